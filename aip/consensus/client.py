@@ -1,4 +1,4 @@
-"""The client of a group: finds the leader, repeats requests until it answers, and fetches files in parts."""
+"""The client of a Raft group: finds the leader, retries requests until it answers, and fetches files in parts."""
 
 from __future__ import annotations
 
@@ -28,13 +28,15 @@ from .requests import (
 )
 
 BACKOFF = Backoff(initial_s=0.01, max_s=0.5)
-# Rounds through all members before a pause doubles: an election takes tens of milliseconds.
+# The pause doubles only after this many rounds through all members, since an election takes tens of milliseconds.
 ROUNDS_PER_STEP = 8
-LEFT_OUT_S = 0.5  # A call to a member that is being restarted would take longer than the election.
-LEARN_COMMIT_S = 0.5  # Two heartbeats: then followers can stand in for a leader whose copy is damaged.
-READ_WITHIN_S = 30.0  # The table of a large home has tens of megabytes.
+# How long a silent member is skipped: a call to a restarting member would outlast the election.
+LEFT_OUT_S = 0.5
+# Followers learn the commit index within two heartbeats, and can then serve files in place of the leader.
+LEARN_COMMIT_S = 0.5
+READ_WITHIN_S = 30.0  # The timeout of large reads: the file table can have tens of megabytes.
 
-Span = tuple[File, File]  # The beginning of a file that is there already, and the whole file.
+Span = tuple[File, File]  # The prefix of a file that is already stored locally, and the complete file.
 
 
 class NotFetched(AIPError):
@@ -48,13 +50,13 @@ class NotFetched(AIPError):
 async def request_to(
     transport: Transport, member: int, request: Request, timeout_s: float = ANSWER_WITHIN_S
 ) -> bytes:
-    """One attempt. Raises one of `UNANSWERED`, or the member's typed error."""
+    """Send a request to a member once. Raises an error in `UNANSWERED`, or the member's typed error."""
     async with asyncio.timeout(timeout_s):
         return await transport(member, encode(request))
 
 
 async def reports_of(transport: Transport, members: Iterable[int]) -> dict[int, MemberReport]:
-    """The reports of the members that answer."""
+    """Return the status reports of the members that respond, by member id."""
 
     async def report(member: int) -> MemberReport | None:
         try:
@@ -62,11 +64,11 @@ async def reports_of(transport: Transport, members: Iterable[int]) -> dict[int, 
         except UNANSWERED:
             return None
 
-    return {found.id: found for found in await asyncio.gather(*map(report, members)) if found is not None}
+    return {reply.id: reply for reply in await asyncio.gather(*map(report, members)) if reply is not None}
 
 
 class GroupClient:
-    """`members` lists those that may be running."""
+    """Sends requests to the leader of a Raft group. `members` returns the ids of the members that may be running."""
 
     def __init__(self, transport: Transport, members: Callable[[], Awaitable[Sequence[int]]]) -> None:
         self._transport = transport
@@ -74,11 +76,11 @@ class GroupClient:
         self._leader = NOBODY
 
     async def request(self, request: Request, timeout_s: float = ANSWER_WITHIN_S) -> bytes:
-        """The leader's answer to an idempotent request. Waits for as long as there is no majority."""
+        """Send an idempotent request to the leader and return its response. Retries for as long as there is no majority."""
         rounds = 0
         untried = [self._leader] if self._leader else []
         now = asyncio.get_running_loop().time
-        silent: dict[int, float] = {}  # By member, until when it is left out.
+        silent: dict[int, float] = {}  # The time until which each unresponsive member is skipped.
         while True:
             while untried:
                 member = untried.pop(0)
@@ -94,11 +96,11 @@ class GroupClient:
                     return answer
             await asyncio.sleep(BACKOFF.plain_s(1 + rounds // ROUNDS_PER_STEP))
             rounds += 1
-            untried = [one for one in await self._members() if silent.get(one, 0.0) <= now()]
+            untried = [peer for peer in await self._members() if silent.get(peer, 0.0) <= now()]
             untried.sort(key=silent.__contains__)
 
     async def read(self) -> tuple[int, FileTable]:
-        """The table with all that was committed before the call, and its index in the log."""
+        """Return the file table, including everything committed before this call, and its log index."""
         return msgspec.msgpack.decode(await self.request(Read(), READ_WITHIN_S), type=tuple[int, FileTable])
 
     async def fetch(
@@ -110,7 +112,7 @@ class GroupClient:
     ) -> None:
         """Fetch files of the table that `read` has returned. Raises `NotFetched`."""
         await asyncio.sleep(LEARN_COMMIT_S)
-        members = sorted(await self._members(), key=lambda one: one != self._leader)
+        members = sorted(await self._members(), key=lambda member: member != self._leader)
         await fetch(self._transport, members, index, [(File(), file) for file in files], write, on_whole)
 
 
@@ -145,7 +147,7 @@ async def fetch(
 
 
 def _parts(spans: Iterable[Span]) -> Iterator[list[tuple[int, int, int]]]:
-    """Ranges for one request each: of many small files, or of a part of a large one."""
+    """Split the spans into byte ranges, one list per request: many small files, or one part of a large file."""
     ranges: list[tuple[int, int, int]] = []
     room_bytes = PART_BYTES_MAX
     for begun, whole in spans:

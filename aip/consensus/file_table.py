@@ -1,12 +1,12 @@
-"""The replicated state machine: the files of a home, their one writer, and the names of the members.
+"""The replicated state machine: the files of a data directory, their single writer, and the names of the members.
 
-The table maps each path to a *blob*, a numbered file on every member, and to the number of its bytes that count. Those bytes
-never change: an append goes behind them, and a replaced file gets a new blob. So applying an entry again after a crash is
-harmless, a snapshot is the table alone, and no path of a home becomes a path on a member.
+The table maps each path to a *blob*, a numbered file on every member, and to the number of valid bytes in that blob. Valid
+bytes never change: an append writes after them, and a replaced file gets a new blob. So reapplying an entry after a crash is
+harmless, a snapshot is just the table, and no path from the data directory becomes a path on a member.
 
 Guarantees
   - One writer. `Claim` begins a new term, and batches of earlier terms are refused. A claim succeeds only if it names the token
-    of the last one, so a home that was left behind, or an old copy of one, cannot overwrite newer state.
+    of the last one, so a stale data directory, or an old copy, cannot overwrite newer state.
   - A repeated claim or batch has no effect. After a time-out the writer sends it again.
   - Writes become visible together, with the batch that has `is_last`. The next claim discards the others.
 """
@@ -20,8 +20,8 @@ import msgspec
 
 from ..errors import AIPError
 
-REMOVED = -1  # In place of an offset.
-EMPTY = 1  # The checksum of no bytes.
+REMOVED = -1  # Used as the offset of a `Write` that removes the file.
+EMPTY = 1  # The checksum of empty data.
 
 
 class Superseded(AIPError):
@@ -32,7 +32,7 @@ class Superseded(AIPError):
 
 
 class OutOfStep(AIPError):
-    """A write does not continue the file that the Raft group has, so its writer must begin a new term."""
+    """A write does not start at the end of the Raft group's copy of the file, so the writer must begin a new term."""
 
     code = "consensus.out_of_step"
     retryable = True
@@ -42,11 +42,12 @@ class File(msgspec.Struct, frozen=True, array_like=True, gc=False):
     blob: int = 0
     size_bytes: int = 0
     checksum: int = EMPTY
-    stamp: int = 0  # Of the original. A writer that finds the same stamp at its start need not read the file.
+    # The source file's stamp. If it is unchanged at startup, the writer need not read the file.
+    stamp: int = 0
 
 
 class Write(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Appends to a file, replaces it (offset 0) or removes it. `checksum` is that of the whole file afterwards."""
+    """Appends to a file, replaces it (offset 0) or removes it. `checksum` covers the complete file after the write."""
 
     path: str
     offset: int
@@ -56,14 +57,14 @@ class Write(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Claim(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Begins a term under a new random token, if the present token is one of `after`."""
+    """Begins a writer's term under a new random token, provided that the current token is in `after`."""
 
     token: str
     after: tuple[str, ...]
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Writes of a term. Batches are numbered from 1."""
+    """A group of writes within a term. Batches are numbered from 1."""
 
     term: int
     number: int
@@ -73,16 +74,16 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 class FileTable(msgspec.Struct, array_like=True):
     files: dict[str, File] = {}
-    staged: dict[str, File | None] = {}  # Written, and not visible yet. None: removed.
+    staged: dict[str, File | None] = {}  # Files written but not yet visible; None marks a removal.
     last_blob: int = 0
     token: str = ""
     term: int = 0
     batches: int = 0
-    nodes: dict[int, str] = {}  # By member, its node when it was added.
-    last_member: int = 0  # Ids are never used again.
+    nodes: dict[int, str] = {}  # The node that each member had when it was added.
+    last_member: int = 0  # The highest member id assigned. Ids are never reused.
 
     def claim(self, claim: Claim) -> int:
-        """The term of the claim. Raises `Superseded`."""
+        """Apply a claim and return its term. Raises `Superseded` if the claim is stale."""
         if claim.token != self.token:
             if self.token not in claim.after:
                 raise Superseded("the replicas have newer state than this data directory")
@@ -90,7 +91,7 @@ class FileTable(msgspec.Struct, array_like=True):
         return self.term
 
     def is_new(self, batch: Batch) -> bool:
-        """False for a repeat. Raises `Superseded`."""
+        """Return False if the batch was already applied. Raises `Superseded` if its term is over."""
         if batch.term < self.term:
             raise Superseded("another data directory has taken over the replicas")
         return (batch.term, batch.number) > (self.term, self.batches)
@@ -126,12 +127,15 @@ class FileTable(msgspec.Struct, array_like=True):
         self.staged = {}
 
     def blobs(self) -> dict[int, File]:
-        """The blobs in use, each with all of its bytes that count or are staged."""
+        """Return the blobs in use by number, with sizes that include staged bytes."""
         return {file.blob: file for file in (*self.files.values(), *self.staged.values()) if file is not None}
 
 
 def checksum_of(data: bytes, before: int = EMPTY) -> int:
-    """Continue a checksum. CRC-32 alone is the same for all files that end with their own CRC, as heads of segments do."""
+    """Extend a checksum with more data.
+
+    CRC-32 is combined with Adler-32, because all files that end with their own CRC, like segment headers, have the same CRC-32.
+    """
     return crc32(data, before >> 32) << 32 | adler32(data, before & 0xFFFF_FFFF)
 
 

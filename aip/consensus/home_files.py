@@ -1,4 +1,4 @@
-"""How the files of a home are replicated, by their paths within it and the declarations of `aip/storage/stores`."""
+"""Decides how each file of a data directory is replicated, from its path and the declarations in `aip/storage/stores`."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from ..storage.stores.store import Copy
 
 
 class Treatment(Enum):
-    LOCAL = "local"  # Stays on this node: locks, drafts, pages of shared memory, and what is computed again.
-    PRIVATE = "private"  # Only its name is replicated, so that a restore can list it.
+    LOCAL = "local"  # Not replicated: locks, temporary files, shared memory pages and derived data.
+    PRIVATE = "private"  # Only the file's name is replicated, so that a restore can list it.
     WHOLE = "whole"
-    GROWS = "grows"  # Is appended to, and later records may rest on each line.
-    LOG = "log"  # Is appended to, and its writer calls `flush` where something rests on it.
+    GROWS = "grows"  # An append-only file; later records may depend on each of its lines.
+    LOG = "log"  # An append-only file whose writer calls `flush` when something depends on it.
 
 
 _TREATMENTS: dict[Copy | None, Treatment] = {
@@ -23,16 +23,16 @@ _TREATMENTS: dict[Copy | None, Treatment] = {
     Copy.LOG: Treatment.LOG,
     Copy.KEY: Treatment.PRIVATE,
 }
-# Folders of which a home may have any number, and most of which never change again.
+# Matches folders that are unlimited in number and mostly never change again.
 _RESTING = re.compile(r"(runs/[^/]+|code/[^/]+|memory/[^/]+/[^/]+)/")
 
 
 def treatment_of(path: str) -> Treatment:
-    """Paths of folders end with a slash."""
+    """Return how a path is replicated. Folder paths must end with a slash."""
     return _TREATMENTS.get(copy_of(path), Treatment.LOCAL)
 
 
 def resting_folder(path: str) -> str:
-    """The folder of the run, the code or the memory that a path belongs to; empty for all others."""
-    found = _RESTING.match(path)
-    return "" if found is None else found.group()
+    """Return the run, code or memory folder that contains a path, or "" for any other path."""
+    match = _RESTING.match(path)
+    return "" if match is None else match.group()

@@ -1,11 +1,12 @@
-"""The log of a member: what its storage has, and behind that what is not written yet.
+"""The Raft log of a member: the entries in storage, followed by those that are not written yet.
 
     first … | … last written | new entries … last
-    storage                    memory, until the write is answered
+    storage                    memory, until the write is acknowledged
 
     applied ≤ applying ≤ committed ≤ last
 
-New entries may replace written ones that no majority had. Until that write has been answered, those in memory count.
+New entries may replace written entries that no majority had. Until that write is acknowledged, the entries in memory take
+precedence.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Protocol
 from ..errors import AIPError
 from .messages import Entry, HardState, MemberIds, Snapshot
 
-OVERHEAD_BYTES = 16  # Of an entry, beside its data.
+OVERHEAD_BYTES = 16  # The bytes counted for each entry in addition to its data.
 NO_LIMIT = 2**62
 
 
@@ -27,18 +28,18 @@ class Compacted(AIPError):
 
 
 class LogBroken(AIPError):
-    """A member's Raft log contradicts what the others know of it, so the member must stop."""
+    """A member's Raft log contradicts what the other members know about it, so the member must stop."""
 
     code = "consensus.log_broken"
     default_hint = "remove this member and add an empty one"
 
 
 class Storage(Protocol):
-    """The disk of a member. Only the member's owner writes to it, as `Ready` and `Kind.WRITE` say."""
+    """A member's durable storage. Only the member's owner writes to it, as instructed by `Ready` and `Kind.WRITE`."""
 
     @property
     def first(self) -> int:
-        """The index behind the newest compacted entry, whose term is still known."""
+        """The index after the newest compacted entry. The term of that compacted entry is still available."""
 
     @property
     def last(self) -> int: ...
@@ -46,13 +47,13 @@ class Storage(Protocol):
     def initial(self) -> tuple[HardState, MemberIds]: ...
 
     def term(self, index: int) -> int:
-        """Raises `Compacted`."""
+        """Return the term of an entry. Raises `Compacted` if it is no longer available."""
 
     def entries(self, begin: int, end: int) -> Sequence[Entry]:
-        """Raises `Compacted`."""
+        """Return the entries from `begin` up to, but excluding, `end`. Raises `Compacted`."""
 
     def snapshot(self) -> Snapshot | None:
-        """The newest one; None as long as it is being made."""
+        """Return the newest snapshot, or None while it is being created."""
 
 
 def size_bytes(entries: Sequence[Entry]) -> int:
@@ -60,7 +61,7 @@ def size_bytes(entries: Sequence[Entry]) -> int:
 
 
 def within(entries: Sequence[Entry], bytes_max: int) -> Sequence[Entry]:
-    """As many of the first entries as have room, and at least one."""
+    """Return the longest prefix of `entries` that fits in `bytes_max`, but at least one entry."""
     total = 0
     for count, entry in enumerate(entries):
         total += len(entry.data) + OVERHEAD_BYTES
@@ -71,13 +72,13 @@ def within(entries: Sequence[Entry], bytes_max: int) -> Sequence[Entry]:
 
 class Log:
     def __init__(self, storage: Storage, applying_bytes_max: int = NO_LIMIT) -> None:
-        """`applying_bytes_max` limits the entries that are handed out and not applied yet."""
+        """`applying_bytes_max` limits the size of the entries that were handed out but are not applied yet."""
         self._storage = storage
         self.new: list[Entry] = []
-        self.snapshot: Snapshot | None = None  # That was received, and is not written yet.
+        self.snapshot: Snapshot | None = None  # A received snapshot that is not written yet.
         self._is_writing_snapshot = False
         self.offset = storage.last + 1  # The index of the first entry of `new`.
-        self._writing_to = self.offset  # The index behind those that are being written.
+        self._writing_to = self.offset  # The index after the last entry that is being written.
         self.committed = self.applying = self.applied = storage.first - 1
         self._applying_bytes = 0
         self._applying_bytes_max = applying_bytes_max
@@ -100,7 +101,7 @@ class Log:
         return self.term(self.last)
 
     def term(self, index: int) -> int:
-        """Raises `Compacted`; 0 for an entry that is not there yet."""
+        """Return the term of an entry, or 0 if the index is past the end. Raises `Compacted`."""
         if index > self.last:
             return 0
         if index >= self.offset:
@@ -118,7 +119,7 @@ class Log:
             return False
 
     def entries(self, begin: int, end: int | None = None, bytes_max: int = NO_LIMIT) -> Sequence[Entry]:
-        """Entries from `begin` on, as many as have room and at least one. Raises `Compacted`."""
+        """Return the entries from `begin` on that fit in `bytes_max`, but at least one. Raises `Compacted`."""
         end = self.last + 1 if end is None else end
         if begin >= end:
             return ()
@@ -132,20 +133,20 @@ class Log:
         return self.snapshot or self._storage.snapshot()
 
     def is_newer(self, term: int, index: int) -> bool:
-        """Whether a log that ends like this lacks entries of ours."""
+        """Return whether this log is more up to date than a log that ends at this term and index."""
         return (self.last_term, self.last) > (term, index)
 
     def may_agree(self, index: int, term: int) -> tuple[int, int]:
-        """The last entry up to `index` whose term is `term` or lower, with its term; 0 where that is not known.
+        """Return the index and term of the last entry up to `index` whose term is at most `term`. The term is 0 if unknown.
 
-        Another log that has `term` at `index` can only agree with this one up to there.
+        Another log that has `term` at `index` can match this log only up to the returned index.
         """
         while index > 0:
             try:
                 if index > self.last:
                     return index, 0
-                if (known := self.term(index)) <= term:
-                    return index, known
+                if (entry_term := self.term(index)) <= term:
+                    return index, entry_term
             except Compacted:
                 return index, 0
             index -= 1
@@ -154,10 +155,10 @@ class Log:
     # Growing --------------------------------------------------------------------------------------------------------
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Add entries, in place of those that are there from the first one's index on."""
+        """Append entries, replacing any existing entries from the first new index on."""
         at = entries[0].index
         if at <= self.committed:
-            raise LogBroken(f"entry {at} would be replaced, and {self.committed} are committed")
+            raise LogBroken(f"entry {at} would be replaced, but {self.committed} are committed")
         if at <= self.offset:
             self.new, self.offset = list(entries), at
             self._writing_to = at
@@ -166,7 +167,7 @@ class Log:
             self._writing_to = min(self._writing_to, at)
 
     def take(self, index: int, term: int, entries: Sequence[Entry], commit: int) -> int | None:
-        """Add what a leader has sent behind the entry `index`; the last index that agrees. None if that entry is another one."""
+        """Append a leader's entries after `index` and return the last matching index; None if the log lacks (`index`, `term`)."""
         if not self.has(index, term):
             return None
         last = index + len(entries)
@@ -179,11 +180,11 @@ class Log:
 
     def commit(self, index: int) -> None:
         if index > self.last:
-            raise LogBroken(f"entry {index} is committed, and the log ends with {self.last}")
+            raise LogBroken(f"entry {index} is committed, but the log ends with {self.last}")
         self.committed = max(self.committed, index)
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Begin anew behind a snapshot."""
+        """Reset the log so that it starts after a snapshot."""
         self.committed = snapshot.index
         self.new, self.offset = [], snapshot.index + 1
         self._writing_to = self.offset
@@ -202,7 +203,7 @@ class Log:
         self._is_writing_snapshot = self.snapshot is not None
 
     def written(self, index: int, term: int) -> None:
-        """Everything up to this entry is written, if it is still the same one."""
+        """Mark the entries up to `index` as written, unless that entry has been replaced meanwhile."""
         if self.offset <= index <= self.last and self.term(index) == term:
             del self.new[: index + 1 - self.offset]
             self.offset = index + 1
@@ -218,7 +219,7 @@ class Log:
         return self.committed if unwritten else min(self.committed, self.offset - 1)
 
     def has_to_apply(self, *, unwritten: bool) -> bool:
-        """`unwritten`: also entries that are committed and not written here yet."""
+        """Return whether entries are ready to apply. `unwritten` includes committed entries not yet written locally."""
         is_free = self.snapshot is None and not self._is_applying_enough
         return is_free and self.applying < self._applicable(unwritten=unwritten)
 

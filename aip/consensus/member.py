@@ -1,13 +1,13 @@
-"""A running member: connects the core of Raft to its disk, its clock and the other members, and answers requests.
+"""A running Raft member: connects the Raft core to its disk, its clock and the other members, and handles requests.
 
 It uses the time of its event loop, so the same code runs in a Ray actor and in the simulator.
 
 Guarantees
   - A claim or a batch is answered when a majority of at least `VOTERS_MIN` voters has synced it.
-  - Votes and acknowledgements leave after the fsync. Heartbeats do not wait for the disk.
-  - At most one `Deliver` to each member is under way; messages that gather meanwhile share the next one.
-  - Any failure of the disk ends the member: `run` raises it, and no request is answered any more.
-  - The bytes of a removed file leave the disk with the next snapshot.
+  - Votes and acknowledgements are sent after the fsync. Heartbeats do not wait for the disk.
+  - At most one `Deliver` to each member is in flight; messages queued meanwhile share the next one.
+  - Any failure of the disk stops the member: `run` raises it, and no request is answered any more.
+  - The bytes of a removed file are deleted from the disk at the next snapshot.
 """
 
 from __future__ import annotations
@@ -52,22 +52,24 @@ from .requests import (
 )
 
 TICK_S = 0.25
-# Elections begin after 1.5 to 3 s. That is for nodes that fall silent: the end of a process is told at once (`Ended`).
+# Elections begin after 1.5 to 3 s. This timeout is for silent nodes; a process exit is reported immediately with `Ended`.
 OPTIONS = Options(election_ticks=6, writes_later=True, forwards_proposals=False, sent_bytes_max=4 * 2**20)
 TURN_S = 0.04  # After `Ended` the members campaign in turn, so that their votes do not split.
 TURNS = 5
-# A follower that the majority does not need gets its entries together, this much later: calls cost more than entries.
+# A follower not needed for the majority gets its entries in one batch after this delay, since calls cost more than entries.
 SPARE_AFTER_S = 0.02
-INSTALL_WITHIN_S = 60.0  # The next attempt continues behind the files that have arrived.
-FETCHED_AGO_S = 5.0  # Blobs and log stay this long after a `Fetch`, for the member that is catching up.
-LOG_SNAPSHOTS_MAX = 8  # Or until the log, which is in memory, has this many times its usual size.
+# The timeout of a snapshot install. A retry skips the files that have already arrived.
+INSTALL_WITHIN_S = 60.0
+FETCHED_AGO_S = 5.0  # Compaction waits this long after a `Fetch`, so that a lagging member can catch up.
+# Compaction stops waiting when the in-memory log reaches this multiple of its usual size.
+LOG_SNAPSHOTS_MAX = 8
 
 _messages = msgspec.msgpack.Decoder(list[Message])
 
 
 @dataclass(frozen=True, slots=True)
 class Compaction:
-    """A snapshot is taken after so many bytes, or so long after the last one."""
+    """The snapshot thresholds: a snapshot is taken after `log_bytes` of log, or `every_s` after the previous snapshot."""
 
     log_bytes: int = 32 * 2**20
     every_s: float = 60.0
@@ -83,7 +85,7 @@ class Member:
         compaction: Compaction | None = None,
         stopwatch: Callable[[], float] | None = None,
     ) -> None:
-        """`stopwatch` times fsyncs and calls, where the clock of the event loop is too coarse for that."""
+        """`stopwatch` measures fsyncs and calls if the event loop's clock is too coarse for them."""
         self.id = store.id
         self.store = store
         self.raft = Raft(store.id, store, rng, OPTIONS, applied=store.applied)
@@ -96,24 +98,25 @@ class Member:
         self._failed: asyncio.Future[None] = self._loop.create_future()
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._outboxes: defaultdict[int, list[Message]] = defaultdict(list)
-        self._sending: set[int] = set()  # Members to which a `Deliver` is under way.
-        self._round_trip_s: dict[int, float] = {}  # Of the last `Deliver` to each.
-        self._answering: list[int] = []  # Members whose `Deliver` takes their messages along.
-        self._promises: deque[tuple[int, Sequence[Message]]] = deque()  # With the record that they wait for.
+        self._sending: set[int] = set()  # The members with a `Deliver` in flight.
+        self._round_trip_s: dict[int, float] = {}  # The latest `Deliver` round trip per member.
+        self._answering: list[int] = []  # Members whose messages will go in the response to their `Deliver`.
+        # Responses that wait for an fsync, each with the index of the journal record that must be durable first.
+        self._promises: deque[tuple[int, Sequence[Message]]] = deque()
         self._promises_sent = asyncio.Event()
         self._promises_sent.set()
-        self._must_sync = 0  # The last record with an entry or a vote.
+        self._must_sync = 0  # The index of the last journal record with an entry or a vote.
         self._sync_s = 0.0
-        self._proposals: dict[int, tuple[bytes, asyncio.Future[bytes]]] = {}  # By index in the log.
+        self._proposals: dict[int, tuple[bytes, asyncio.Future[bytes]]] = {}  # Keyed by log index.
         self._reads: dict[bytes, asyncio.Future[bytes]] = {}
         self._reads_asked = 0
         self._confirmed_reads: deque[tuple[int, bytes]] = deque()
-        self._blobs_held = asyncio.Lock()  # By a snapshot that is taken or installed.
-        self._arrived: dict[int, File] = {}  # Files of a snapshot whose installation was interrupted.
+        self._blobs_held = asyncio.Lock()  # Held while a snapshot is taken or installed.
+        self._arrived: dict[int, File] = {}  # Files already fetched by an interrupted snapshot install.
         self._fetched_at = -FETCHED_AGO_S
 
     async def run(self) -> None:
-        """Work until cancelled. Raises the failure that has ended the member."""
+        """Run the member until cancelled. Raises the error that stopped it, if any."""
         self._task(self._tick())
         self._task(self._compact())
         try:
@@ -143,7 +146,7 @@ class Member:
     # Requests -------------------------------------------------------------------------------------------------------
 
     async def handle(self, payload: bytes) -> bytes:
-        """Answer a request of `requests.py`."""
+        """Handle an encoded request (see `requests.py`) and return the encoded response."""
         match request := decode_request(payload):
             case Deliver():
                 return encode(await self._receive(request))
@@ -161,7 +164,7 @@ class Member:
                 if self.store.applied < request.index:
                     raise self._not_now("is behind")
                 self._fetched_at = self._loop.time()
-                return encode([self.store.blobs.read(*one) for one in request.ranges])
+                return encode([self.store.blobs.read(*span) for span in request.ranges])
             case Report():
                 return encode(self.report())
             case Install():
@@ -184,7 +187,7 @@ class Member:
             raft.members.ids,
             table.nodes,
             table.last_member,
-            {one: known.match for one, known in raft.progress.items() if raft.role is Role.LEADER},
+            {member: peer.match for member, peer in raft.progress.items() if raft.role is Role.LEADER},
             self._sync_s,
         )
 
@@ -214,26 +217,26 @@ class Member:
         return await answer
 
     async def _succeed(self, ended: int) -> None:
-        """Elect a leader in place of one that has ended, without waiting for the election timer."""
+        """Elect a new leader after the leader's process has exited, without waiting for the election timer."""
         others = sorted(self.raft.members.voters - {ended})
         first_term = term = self.raft.term
         for turn, candidate in enumerate(others * TURNS):
             with self._core() as raft:
-                # Also again: its last message may come late.
+                # Repeat this on every round, because the old leader's last message may arrive late.
                 if raft.leader == ended and raft.term == first_term:
                     raft.forget_leader()
                 if raft.leader == NOBODY and candidate == self.id and raft.term == term:
                     raft.campaign()
             if raft.leader != NOBODY:
                 return
-            term = raft.term  # If it rises during the turn, an election is under way.
+            term = raft.term  # If the term rises during the sleep, an election is already in progress.
             await asyncio.sleep(TURN_S * (1 + turn / 4))
 
-    # The work that follows from a step of the core -------------------------------------------------------------------
+    # Processing the output of the Raft core ------ -------------------------------------------------------------------
 
     @contextmanager
     def _core(self) -> Iterator[Raft]:
-        """The core, for calls whose consequences are carried out when the block ends."""
+        """Yield the Raft core, and process its pending output when the block ends."""
         if self._failed.done():
             raise self._not_now("has ended")
         try:
@@ -263,7 +266,7 @@ class Member:
             _settle(answer, encode((self.store.applied, self.store.table)))
 
     def _refuse_waiting(self) -> None:
-        """Send clients to the next leader. Their entries may be committed all the same."""
+        """Fail the pending requests so that clients retry at the next leader. Their entries may still be committed."""
         waiting = [*(answer for _, answer in self._proposals.values()), *self._reads.values()]
         self._proposals, self._reads = {}, {}
         for answer in waiting:
@@ -274,7 +277,7 @@ class Member:
             if message.to != self.id:
                 self._post(message)
             else:
-                with suppress(NoMember):  # A late answer of a member that was removed.
+                with suppress(NoMember):  # Ignore a late response from a removed member.
                     self.raft.step(message)
 
     def _write(self, write: Message, *, must_sync: bool) -> None:
@@ -319,15 +322,15 @@ class Member:
         _settle(answer, outcome if proposed == entry.data else self._not_now("is changing the members"))
 
     def _change_members(self, change: MembersChange) -> None:
-        """Raises `UsageError` for a change that was decided on an outdated view of the group."""
+        """Apply a membership change. Raises `UsageError` if it was based on an outdated view of the group."""
         table, before = self.store.table, self.raft.members
         for step, id in change.steps:
             if step is Step.ADD_LEARNER and id <= table.last_member:
                 raise UsageError(f"there has been a member {member_name(id)} before")
             if step is Step.ADD_VOTER and id not in before.learners:
-                raise UsageError(f"{member_name(id)} is no learner")
+                raise UsageError(f"{member_name(id)} is not a learner")
         if len(before.changed(change).voters) < min(VOTERS_MIN, len(before.voters)):
-            raise UsageError(f"a group keeps at least {VOTERS_MIN} voters")
+            raise UsageError(f"a group must keep at least {VOTERS_MIN} voters")
         members = self.raft.apply_change(change)
         self.store.members = members.ids
         table.nodes = {id: table.nodes.get(id, change.context.decode()) for id in sorted(members.everybody)}
@@ -345,21 +348,22 @@ class Member:
             self._task(self._send(message.to))
 
     def _is_due(self, to: int) -> bool:
-        """Whether messages for a member need a call now. News of a commit goes with the next entry or heartbeat."""
-        known = self.raft.progress.get(to)
-        is_following = known is not None and known.flow is Flow.REPLICATE
+        """Return whether a member's outbox must be sent now. A commit update waits for the next entry or heartbeat."""
+        peer = self.raft.progress.get(to)
+        is_following = peer is not None and peer.flow is Flow.REPLICATE
         return to not in self._answering and any(
-            one.entries or one.kind is not Kind.APPEND or not is_following for one in self._outboxes[to]
+            message.entries or message.kind is not Kind.APPEND or not is_following
+            for message in self._outboxes[to]
         )
 
     def _is_spare(self, to: int) -> bool:
-        """Whether a leader has a majority of followers that are further or faster than this one."""
+        """Return whether this leader has a majority without the follower, because others are further ahead or faster."""
         raft = self.raft
         if raft.role is not Role.LEADER:
             return False
         followers = sorted(
             raft.members.voters - {self.id},
-            key=lambda one: (-raft.progress[one].match, self._round_trip_s.get(one, 0.0)),
+            key=lambda member: (-raft.progress[member].match, self._round_trip_s.get(member, 0.0)),
         )
         return to in followers[len(raft.members.voters) // 2 :] and raft.progress[to].flow is Flow.REPLICATE
 
@@ -385,7 +389,7 @@ class Member:
         try:
             with self._core():
                 self._step(request.messages)
-            with suppress(TimeoutError):  # The answers of a slow disk get a call of their own.
+            with suppress(TimeoutError):  # If the disk is slow, the responses are sent in a separate call.
                 async with asyncio.timeout(TICK_S):
                     await self._promises_sent.wait()
         finally:
@@ -396,14 +400,14 @@ class Member:
 
     async def _send_snapshot(self, message: Message) -> None:
         is_there = False
-        with suppress(*UNANSWERED, NotFetched):  # The core sends another one after the next heartbeat.
+        with suppress(*UNANSWERED, NotFetched):  # On failure, the core retries after the next heartbeat.
             await request_to(self._transport, message.to, Install(message), INSTALL_WITHIN_S)
             is_there = True
         with self._core() as raft:
             raft.snapshot_sent(message.to, is_there=is_there)
 
     async def _install(self, message: Message) -> None:
-        """Fetch and sync the blobs of a snapshot, and only then let the core see it."""
+        """Fetch and sync the blobs of a snapshot before passing the snapshot to the Raft core."""
         if self._blobs_held.locked() or message.snapshot is None:
             raise self._not_now("is busy with another snapshot")
         async with self._blobs_held:
@@ -421,7 +425,7 @@ class Member:
         applied, visible = store.applied, set(table.files.values())
 
         def check_unchanged() -> None:
-            if store.applied != applied:  # Its entries write to the same blobs.
+            if store.applied != applied:  # Applying log entries writes to the same blobs.
                 raise self._not_now("is catching up from the log")
 
         def write(blob: int, offset: int, data: bytes) -> None:
@@ -429,12 +433,12 @@ class Member:
             store.write_blob(blob, offset, data)
 
         def on_whole(file: File) -> None:
-            if file in visible:  # Staged bytes may be others in the next snapshot.
+            if file in visible:  # Staged bytes may differ in the next snapshot.
                 self._arrived[file.blob] = file
 
         present = {file.blob: file for file in store.table.files.values()} | self._arrived
         spans = [(present.get(blob, File()), file) for blob, file in table.blobs().items()]
-        sources = [sender, *(one for one in snapshot.members.voters if one not in (sender, self.id))]
+        sources = [sender, *(voter for voter in snapshot.members.voters if voter not in (sender, self.id))]
         await fetch(self._transport, sources, snapshot.index, spans, write, on_whole)
         await self._loop.run_in_executor(self._executor, store.blobs.sync, store.take_unsynced())
         check_unchanged()

@@ -1,13 +1,13 @@
-"""The disk of a member: its Raft log in a journal, and the blobs of the file table.
+"""A member's storage: its Raft log in a journal, and the blobs of the file table.
 
-    journal/    a snapshot: the member's id, its vote, the table, and the entries behind it. Then a record for each entry or vote;
-                an entry at a place that is taken cuts the log there
+    journal/    a snapshot: the member's id, its vote, the table, and the entries after it. Then a record for each entry or vote;
+                an entry at an existing index truncates the log there
     blobs/N     the bytes of files (`file_table.py`)
 
 Only the journal is synced for each write. Blobs are synced before a snapshot; until then the log can write them again.
 
-A member is who its folder says. `create` is called once for an id, and a folder without a snapshot does not open: a member that
-has lost its disk could vote twice in a term, so it returns under a new id.
+A member's identity is stored in its folder. `create` is called once per id, and a folder without a snapshot cannot be opened. A
+member that has lost its disk could vote twice in a term, so it must rejoin under a new id.
 """
 
 from __future__ import annotations
@@ -28,27 +28,27 @@ from .messages import Entry, HardState, MemberIds, Snapshot
 from .requests import encode
 
 RECORD = 1
-FOUNDER = 1  # The id of the member with which a group begins.
-ENTRIES_KEPT = 32  # In memory before a snapshot, for a follower that is a moment behind.
+FOUNDER = 1  # The id of a group's first member.
+ENTRIES_KEPT = 32  # Entries kept in memory after compaction, for followers that lag slightly.
 
 
 class Blobs(Protocol):
-    """Numbered files. Failures are `OSError`s."""
+    """A store of numbered files. All methods raise `OSError` on failure."""
 
     def write(self, blob: int, offset: int, data: bytes) -> None: ...
 
     def read(self, blob: int, offset: int, size_bytes: int) -> bytes:
-        """Fewer bytes where the blob is shorter or missing."""
+        """Read a byte range of a blob. Returns fewer bytes if the blob is shorter or missing."""
 
     def sync(self, blobs: Iterable[int]) -> None:
-        """May run in another thread."""
+        """Flush the given blobs to disk. May be called from another thread."""
 
     def remove(self, is_unused: Callable[[int], bool]) -> None:
-        """May run in another thread."""
+        """Delete every blob for which `is_unused` is true. May be called from another thread."""
 
 
 class BlobFolder:
-    """`Blobs` on a real disk."""
+    """Implements `Blobs` with a folder on disk."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir(mode=0o700, exist_ok=True)
@@ -94,7 +94,7 @@ _record = msgspec.msgpack.Decoder(tuple[HardState, Entry | None])
 
 
 def create(storage: Storage, id: int, node: str) -> None:
-    """Make a new member. The founder is the only voter of its group; any other one waits for a snapshot."""
+    """Create a new member's storage. The founder starts as the only voter; any other member waits for a snapshot."""
     if id == FOUNDER:
         table = FileTable(nodes={id: node}, last_member=id)
         stored = _Stored(id, HardState(1, commit=1), Snapshot(1, 1, MemberIds((id,)), encode(table)))
@@ -103,23 +103,23 @@ def create(storage: Storage, id: int, node: str) -> None:
     journal = Journal(storage)
     try:
         if journal.newest_snapshot() is None:
-            journal.append(RECORD, encode((stored.hard, None)))  # A snapshot stands behind a record.
+            journal.append(RECORD, encode((stored.hard, None)))  # A journal snapshot must follow a record.
             journal.compact(encode(stored))
     finally:
         journal.close()
 
 
 class MemberStore:
-    """The `Storage` of Raft's core, and the state that the entries up to `applied` lead to."""
+    """The Raft core's `Storage`, together with the state produced by the entries up to `applied`."""
 
     def __init__(self, storage: Storage, blobs: Blobs) -> None:
-        """Raises `LogBroken` for an empty folder."""
+        """Load the member's state. Raises `LogBroken` if its folder is empty."""
         self.journal = Journal(storage)
         self.blobs = blobs
-        found = self.journal.newest_snapshot()
-        if found is None:
+        newest = self.journal.newest_snapshot()
+        if newest is None:
             raise LogBroken("the folder of this member is empty")
-        stored = msgspec.msgpack.decode(found.state, type=_Stored)
+        stored = msgspec.msgpack.decode(newest.state, type=_Stored)
         self.id, self._hard = stored.id, stored.hard
         self._begin_with(stored.snapshot)
         self._entries += stored.entries
@@ -127,17 +127,17 @@ class MemberStore:
             self._hard, entry = _record.decode(record.payload)
             if entry is not None:
                 self._entries[entry.index - self.first :] = [entry]
-        self.log_bytes = size_bytes(self._entries)  # Written since the last snapshot.
+        self.log_bytes = size_bytes(self._entries)  # Bytes written since the last snapshot.
         self._unsynced: set[int] = set()
 
     def _begin_with(self, snapshot: Snapshot) -> None:
         self.table = decode_table(snapshot.state)
         self.members = snapshot.members
         self.applied = snapshot.index
-        self._base = Entry(snapshot.term, snapshot.index)  # The entry before the first one.
+        self._base = Entry(snapshot.term, snapshot.index)  # The entry just before the first retained entry.
         self._entries: list[Entry] = []
 
-    # The core reads
+    # Reads by the Raft core
 
     @property
     def first(self) -> int:
@@ -161,7 +161,7 @@ class MemberStore:
     def snapshot(self) -> Snapshot:
         return Snapshot(self.applied, self.term(self.applied), self.members, encode(self.table))
 
-    # The member writes
+    # Writes by the member
 
     def write(self, hard: HardState | None, entries: Sequence[Entry], snapshot: Snapshot | None) -> None:
         """Append to the journal, without a sync. The blobs of a `snapshot` must be synced already."""
@@ -181,7 +181,7 @@ class MemberStore:
         self.log_bytes += len(payload)
 
     def _hard_so_far(self) -> HardState:
-        """The hard state that is true if a power cut takes the entries that are written next."""
+        """Return a hard state that stays valid even if a power cut loses the entries written next."""
         return HardState(self._hard.term, self._hard.vote, min(self._hard.commit, self.last))
 
     def write_blob(self, blob: int, offset: int, data: bytes) -> None:
@@ -189,12 +189,12 @@ class MemberStore:
         self._unsynced.add(blob)
 
     def take_unsynced(self) -> set[int]:
-        """The blobs that were written since the last call."""
-        found, self._unsynced = self._unsynced, set()
-        return found
+        """Return the blobs written since the last call."""
+        blobs, self._unsynced = self._unsynced, set()
+        return blobs
 
     def compact(self, snapshot: Snapshot) -> None:
-        """Replace the log up to a snapshot, whose blobs are synced."""
+        """Discard the log up to a snapshot. The snapshot's blobs must already be synced."""
         behind = self.entries(snapshot.index + 1, self.last + 1)
         self.journal.compact(encode(_Stored(self.id, self._hard_so_far(), snapshot, behind)))
         self.log_bytes = 0

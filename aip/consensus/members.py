@@ -1,7 +1,7 @@
-"""The members of a group, its majorities, and its changes.
+"""The membership of a Raft group: majorities and membership changes.
 
-A change of one voter takes effect at once. Any other takes two steps (joint consensus): until it has ended, each decision needs a
-majority of the old voters and one of the new. Learners get the log and do not count.
+A change of a single voter takes effect immediately. Any other change takes two steps (joint consensus): until it ends, each
+decision needs a majority of both the old and the new voters. Learners receive the log but do not vote.
 
 Source: D. Ongaro, "Consensus: Bridging Theory and Practice" (2014), chapter 4.
 """
@@ -23,18 +23,18 @@ NONE: Ids = frozenset()
 class Step(IntEnum):
     ADD_VOTER = 0
     REMOVE = 1
-    KEEP = 2  # Changes only what the application knows of a member.
+    KEEP = 2  # Changes only the application's data about a member.
     ADD_LEARNER = 3
 
 
 class Transition(IntEnum):
-    AUTO = 0  # In one step if one is enough, else in two, of which the second follows by itself.
+    AUTO = 0  # Use one step if possible; otherwise two, the second of which follows automatically.
     TWO_STEPS = 1
     TWO_STEPS_ASKED = 2  # The second step is proposed by the application.
 
 
 class MembersChange(msgspec.Struct, frozen=True, array_like=True):
-    """A change of members. An empty one ends a change in two steps."""
+    """A membership change. An empty change ends joint consensus."""
 
     steps: tuple[tuple[Step, int], ...] = ()
     transition: Transition = Transition.AUTO
@@ -53,7 +53,7 @@ _decode = msgspec.msgpack.Decoder(MembersChange).decode
 
 
 def encode_change(change: MembersChange) -> bytes:
-    """The data of an entry. That of the end of a change is empty, so it has room in any log."""
+    """Encode a change as entry data. The change that ends joint consensus is empty, so size limits never reject it."""
     return b"" if change == MembersChange() else msgspec.msgpack.encode(change)
 
 
@@ -69,7 +69,7 @@ class Outcome(Enum):
 
 class Members(msgspec.Struct, frozen=True):
     voters: Ids = NONE
-    outgoing: Ids = NONE  # The voters before a change that is under way.
+    outgoing: Ids = NONE  # The old voters during joint consensus.
     learners: Ids = NONE
     learners_next: Ids = NONE  # Old voters that become learners when the change ends.
     ends_by_itself: bool = False
@@ -105,18 +105,18 @@ class Members(msgspec.Struct, frozen=True):
     # Decisions
 
     def agreed(self, reached: Mapping[int, int]) -> int:
-        """The highest number that a majority has reached; of both groups during a change."""
+        """Return the highest number that a majority has reached. During joint consensus, both voter sets need a majority."""
         groups = [group for group in (self.voters, self.outgoing) if group]
         return min((_agreed(group, reached) for group in groups), default=0)
 
     def outcome(self, votes: Mapping[int, bool]) -> Outcome:
-        """The result of a vote; an empty group agrees to everything."""
+        """Return the result of a vote. An empty voter set counts as agreeing."""
         results = {_outcome(group, votes) for group in (self.voters, self.outgoing)}
         if Outcome.LOST in results:
             return Outcome.LOST
         return Outcome.OPEN if Outcome.OPEN in results else Outcome.WON
 
-    # Changes. Each raises `UsageError` for one that is not possible.
+    # Membership changes. Each method raises `UsageError` if the change is impossible.
 
     def changed(self, change: MembersChange) -> Members:
         if change.ends:
@@ -128,10 +128,10 @@ class Members(msgspec.Struct, frozen=True):
     def at_once(self, steps: Sequence[tuple[Step, int]]) -> Members:
         if self.outgoing:
             raise UsageError("a change of members is under way", hint="end it first")
-        made = self._with(steps)
-        if len(self.voters ^ made.voters) > 1:
+        changed = self._with(steps)
+        if len(self.voters ^ changed.voters) > 1:
             raise UsageError("several voters change at once", hint="make the change in two steps")
-        return made
+        return changed
 
     def begin(self, steps: Sequence[tuple[Step, int]], *, by_itself: bool) -> Members:
         if self.outgoing:
@@ -164,12 +164,12 @@ class Members(msgspec.Struct, frozen=True):
 
 
 def _agreed(group: Ids, reached: Mapping[int, int]) -> int:
-    return sorted(reached.get(one, 0) for one in group)[(len(group) - 1) // 2]
+    return sorted(reached.get(member, 0) for member in group)[(len(group) - 1) // 2]
 
 
 def _outcome(group: Ids, votes: Mapping[int, bool]) -> Outcome:
     needed = len(group) // 2 + 1 if group else 0
-    for_it = sum(votes.get(one, False) for one in group)
-    if for_it >= needed:
+    granted = sum(votes.get(member, False) for member in group)
+    if granted >= needed:
         return Outcome.WON
-    return Outcome.OPEN if for_it + sum(one not in votes for one in group) >= needed else Outcome.LOST
+    return Outcome.OPEN if granted + sum(id not in votes for id in group) >= needed else Outcome.LOST

@@ -6,14 +6,14 @@ from enum import IntEnum, auto
 
 import msgspec
 
-NOBODY = 0  # In place of a member's id, which is 1 or more.
-# Receivers on the member itself, where writes are answered later (`Options.writes_later`).
+NOBODY = 0  # Means "no member"; real member ids start at 1.
+# Local pseudo-recipients for asynchronous writes and applies (`Options.writes_later`).
 DISK, STATE = -1, -2
 
 
 class EntryKind(IntEnum):
     DATA = 0
-    MEMBERS = 1  # A `MembersChange`; without data it ends a change in two steps.
+    MEMBERS = 1  # A `MembersChange`. Empty data ends joint consensus.
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -26,7 +26,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class MemberIds(msgspec.Struct, frozen=True, array_like=True):
-    """The members of a group, as snapshots have them. `outgoing` are the voters before a change that is under way."""
+    """A group's membership as stored in snapshots. `outgoing` holds the old voters during joint consensus."""
 
     voters: tuple[int, ...] = ()
     outgoing: tuple[int, ...] = ()
@@ -36,7 +36,7 @@ class MemberIds(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True):
-    """The state that the entries up to `index` lead to."""
+    """The state produced by applying the entries up to `index`."""
 
     index: int
     term: int
@@ -45,7 +45,7 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HardState(msgspec.Struct, frozen=True, array_like=True):
-    """The state that a member needs after a restart, beside its log."""
+    """The state that a member must persist across restarts, in addition to its log."""
 
     term: int = 0
     vote: int = NOBODY
@@ -63,11 +63,11 @@ class Kind(IntEnum):
     PRE_VOTED = auto()
     VOTE = auto()
     VOTED = auto()
-    TRANSFER = auto()  # From a follower, for the member that is to lead.
+    TRANSFER = auto()  # Asks the leader to transfer leadership to the sender.
     CAMPAIGN_NOW = auto()
     READ = auto()
     READ_AT = auto()
-    # Between a member and its own disk and state
+    # These kinds pass between a member and its own disk or state machine.
     WRITE = auto()
     WRITTEN = auto()
     APPLY = auto()
@@ -75,7 +75,7 @@ class Kind(IntEnum):
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A message. `index` and `log_term` name an entry of the log."""
+    """A Raft message. `index` and `log_term` identify a log entry."""
 
     kind: Kind
     to: int = NOBODY
@@ -88,6 +88,6 @@ class Message(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     vote: int = NOBODY
     snapshot: Snapshot | None = None
     is_refused: bool = False
-    hint: int = 0  # Of a refused append: an index at which the logs may agree.
+    hint: int = 0  # In a refused append, an index at which the logs may match.
     context: bytes = b""
-    answers: tuple[Message, ...] = ()  # Of a write: what is sent when it is done.
+    answers: tuple[Message, ...] = ()  # In a write, the messages to send once it completes.

@@ -1,11 +1,11 @@
-"""The progress of a follower in the eyes of its leader: how far its log agrees, and how much may be sent to it.
+"""The leader's view of a follower: how far its log matches, and how much may be sent to it.
 
     state        sends                                            becomes
     PROBE        one append at a time, to find where logs agree   REPLICATE with an answer
     REPLICATE    appends before earlier ones are answered         PROBE when one is refused or lost
-    SNAPSHOT     nothing until the snapshot is there              PROBE, REPLICATE
+    SNAPSHOT     nothing until the snapshot has arrived            PROBE, REPLICATE
 
-`match` < `next` always: the follower has the entries up to `match`, and those before `next` are on their way.
+`match` is always less than `next`: the follower has the entries up to `match`, and later entries before `next` are in flight.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ class Flow(Enum):
 
 class Progress:
     def __init__(self, next: int, sent_max: int, sent_bytes_max: int, match: int = 0) -> None:
-        """`sent_max` and `sent_bytes_max` limit the appends that are not answered yet; no limit in bytes for 0."""
+        """`sent_max` and `sent_bytes_max` limit the unacknowledged appends. A `sent_bytes_max` of 0 means no byte limit."""
         self.match = match
         self.next = next
         self.flow = Flow.PROBE
         self.sent_commit = 0
         self.pending_snapshot = 0
-        self.is_active = False  # It was heard of since the last check.
-        self.is_waiting = False  # For an answer, or the next heartbeat.
-        # The last index and the bytes of each append on its way.
+        self.is_active = False  # Whether the follower has responded since the last quorum check.
+        self.is_waiting = False  # Whether sending is paused until a response or the next heartbeat.
+        # The last index and the size of each append in flight.
         self._sent: deque[tuple[int, int]] = deque()
         self._sent_bytes = 0
         self._sent_max = sent_max
@@ -38,7 +38,7 @@ class Progress:
 
     @property
     def sent(self) -> int:
-        """The number of appends that are on their way."""
+        """The number of appends in flight."""
         return len(self._sent)
 
     @property
@@ -80,16 +80,16 @@ class Progress:
         self.is_waiting = self.is_full
 
     def answered(self, index: int) -> None:
-        """Everything up to `index` has arrived."""
+        """Release the in-flight appends up to `index`, which the follower has acknowledged."""
         while self._sent and self._sent[0][0] <= index:
             self._sent_bytes -= self._sent.popleft()[1]
 
     def learns_by(self, commit: int) -> bool:
-        """Whether hearing of this commit index can advance the follower's own."""
+        """Return whether sending this commit index could advance the follower's commit index."""
         return commit > self.sent_commit and self.sent_commit < self.next - 1
 
     def advance(self, index: int) -> bool:
-        """Take note of an answer. False for one that is outdated."""
+        """Record an acknowledgement up to `index`. Returns False if it is stale."""
         if index <= self.match:
             return False
         self.match = index
@@ -98,7 +98,7 @@ class Progress:
         return True
 
     def retreat(self, refused: int, hint: int) -> bool:
-        """Take note of a refused append behind the entry `refused`. False for an answer that is outdated."""
+        """Record that the follower rejected the append after index `refused`. Returns False if the rejection is stale."""
         if self.flow is Flow.REPLICATE:
             if refused <= self.match:
                 return False

@@ -1,24 +1,25 @@
-"""A member of a Raft group: decides what is written, sent and applied. It has no clock, disk, network or randomness of its own.
+"""The Raft core: decides what a member writes, sends and applies. It has no clock, disk, network or randomness of its own.
 
-    raft.step(message), raft.tick(), raft.propose(data)      what happens
-    ready = raft.ready()                                     what follows: write, then send, then apply
-    raft.advance()                                           it is done
+    raft.step(message), raft.tick(), raft.propose(data)      feed in events
+    ready = raft.ready()                                     get the work: write, then send, then apply
+    raft.advance()                                           report that the work is done
 
-With `Options.writes_later`, writes are messages to `DISK` and `STATE` instead, whose `answers` are sent when they are done. Those
-of one receiver are handled in order; `advance` is not called.
+With `Options.writes_later`, writes are instead messages to `DISK` and `STATE`, whose `answers` are sent on completion. Each of
+the two must handle its messages in order, and `advance` is not called.
 
-    role           left for
-    FOLLOWER       PRE_CANDIDATE, or CANDIDATE without pre-votes, when no leader was heard of for a while
+    role           changes to
+    FOLLOWER       PRE_CANDIDATE, or CANDIDATE without pre-votes, when the election timer expires
     PRE_CANDIDATE  CANDIDATE, when a majority would vote for it
     CANDIDATE      LEADER, with the votes of a majority
-    each           FOLLOWER, when another one leads, a newer term has begun, or a leader reaches no majority
+    each           FOLLOWER, when another member leads, a newer term has begun, or a leader reaches no majority
 
 Guarantees, as long as a majority keeps what it has written
   - At most one member leads in a term.
-  - What is committed stays, and every member applies the same entries in the same order.
-  - `read` gives an index: a state with all entries up to there has everything that was committed before the question.
+  - Committed entries are never lost, and every member applies the same entries in the same order.
+  - `read` yields an index: a state that has applied the log up to it includes everything committed before the call.
 
-Sources: D. Ongaro, "Consensus: Bridging Theory and Practice" (2014). Where it leaves a choice, this does as etcd's library.
+Source: D. Ongaro, "Consensus: Bridging Theory and Practice" (2014). Where the thesis leaves a choice, this code follows etcd's
+library.
 """
 
 from __future__ import annotations
@@ -35,23 +36,23 @@ from .members import Members, MembersChange, Outcome, decode_change, encode_chan
 from .messages import DISK, NOBODY, STATE, Entry, EntryKind, HardState, Kind, Message, Snapshot
 from .progress import Flow, Progress
 
-TRANSFER = b"transfer"  # The context of votes for a member that its leader has chosen.
+TRANSFER = b"transfer"  # The context that marks vote requests of a leadership transfer.
 ANSWERS = frozenset({Kind.APPENDED, Kind.HEARTBEAT_HEARD, Kind.PRE_VOTED, Kind.VOTED, Kind.READ_AT})
 VOTES = {Kind.VOTE: Kind.VOTED, Kind.PRE_VOTE: Kind.PRE_VOTED}
-# They promise something that must outlive the member's process, so they are sent when it is written.
+# These responses promise state that must survive a crash, so they are sent only after that state is written.
 PROMISES = frozenset({Kind.APPENDED, Kind.VOTED, Kind.PRE_VOTED})
 FROM_LEADER = frozenset({Kind.APPEND, Kind.HEARTBEAT, Kind.SNAPSHOT})
 
 
 class NotProposed(AIPError):
-    """The Raft group did not take the entry: it has no leader, is changing it, or has too many entries in flight."""
+    """The Raft group rejected the entry: it has no leader, is changing its leader, or has too many entries in flight."""
 
     code = "consensus.not_proposed"
     retryable = True
 
 
 class NoMember(AIPError):
-    """An answer came from a process that is no member of the Raft group."""
+    """A response came from a process that is not a member of the Raft group."""
 
     code = "consensus.no_member"
 
@@ -64,42 +65,42 @@ class Role(Enum):
 
 
 class Options(msgspec.Struct, frozen=True):
-    """Time is in ticks. An election begins after once to twice `election_ticks` without a leader."""
+    """Raft options, with times in ticks. An election begins after one to two times `election_ticks` without a leader."""
 
     election_ticks: int = 10
     heartbeat_ticks: int = 1
-    # Ask before an election: a member that was cut off disturbs nobody when it returns.
+    # Poll the voters before an election, so that a member returning from a partition does not disrupt the group.
     pre_vote: bool = True
-    # A leader that hears of no majority steps down, and a heard one cannot be voted out.
+    # A leader steps down if it loses contact with a majority, and members with a live leader ignore vote requests.
     check_quorum: bool = True
-    reads_by_lease: bool = False  # Read without asking the others, trusting that all clocks run alike.
+    reads_by_lease: bool = False  # Serve reads without a quorum check, trusting that clocks do not drift.
     writes_later: bool = False
     forwards_proposals: bool = True
-    checks_changes: bool = True  # Refuse a change of members while another one is under way.
-    leaves_when_removed: bool = True  # A leader that is no voter any more steps down.
-    append_bytes_max: int = 2**20  # Of the entries of one message.
-    applying_bytes_max: int = 2**24  # Handed out and not applied yet.
-    uncommitted_bytes_max: int = 2**26  # Of a leader's entries that no majority has yet.
-    sent_max: int = 256  # Appends to one follower that it has not answered yet.
-    sent_bytes_max: int = 0  # Their bytes; 0: no limit.
+    checks_changes: bool = True  # Refuse a membership change while another is in progress.
+    leaves_when_removed: bool = True  # A leader steps down when it is no longer a voter.
+    append_bytes_max: int = 2**20  # The most entry bytes in one message.
+    applying_bytes_max: int = 2**24  # The most bytes handed out but not yet applied.
+    uncommitted_bytes_max: int = 2**26  # The most bytes of uncommitted entries at a leader.
+    sent_max: int = 256  # The most unacknowledged appends per follower.
+    sent_bytes_max: int = 0  # The most unacknowledged bytes per follower; 0 means no limit.
 
 
 class Ready(msgspec.Struct, frozen=True):
-    """The work for a member's owner, in this order: write, send, apply."""
+    """The work that the caller of `Raft.ready` must do, in this order: write, send, apply."""
 
-    leader: int | None = None  # None: role and leader are as before.
+    leader: int | None = None  # None if the role and the leader are unchanged.
     role: Role | None = None
     hard_state: HardState | None = None
     entries: tuple[Entry, ...] = ()
     snapshot: Snapshot | None = None
     messages: tuple[Message, ...] = ()
-    committed: tuple[Entry, ...] = ()  # To apply.
-    reads: tuple[tuple[int, bytes], ...] = ()  # The indexes that `read` asked for, with its contexts.
-    must_sync: bool = False  # Whether what is written must be on the disk before messages are sent.
+    committed: tuple[Entry, ...] = ()  # The entries to apply.
+    reads: tuple[tuple[int, bytes], ...] = ()  # The (index, context) results of `read` calls.
+    must_sync: bool = False  # Whether the writes must be fsynced before the messages are sent.
 
 
 class Raft:
-    """`step`, `tick` and all others return when what follows is in `ready`. Not for several threads."""
+    """The Raft state machine of one member. Methods queue their resulting work for `ready`. Not thread-safe."""
 
     def __init__(
         self,
@@ -110,7 +111,7 @@ class Raft:
         *,
         applied: int = 0,
     ) -> None:
-        """`applied`: the last index that the state has from before a restart."""
+        """`applied` is the last index that the state machine had applied before a restart."""
         self.id = id
         self.options = options or Options()
         self._rng = rng
@@ -118,15 +119,15 @@ class Raft:
         self.term, self.vote = 0, NOBODY
         self.role, self.leader = Role.FOLLOWER, NOBODY
         self.members = Members()
-        self.progress: dict[int, Progress] = {}  # Of each member, in the eyes of a leader.
+        self.progress: dict[int, Progress] = {}  # The leader's view of each member.
         self.votes: dict[int, bool] = {}
-        self.successor = NOBODY  # To whom this leader hands over.
+        self.successor = NOBODY  # The target of an ongoing leadership transfer.
         self.election_timeout = 0
         self._since_leader = self._since_heartbeat = 0
-        self._change_at = 0  # The last entry that may be a change of members.
+        self._change_at = 0  # The index of the last entry that may be a membership change.
         self._uncommitted_bytes = 0
         self._reads = _Reads()
-        self._early_reads: list[Message] = []  # Before this leader has committed anything.
+        self._early_reads: list[Message] = []  # Reads received before this leader's first commit.
         self._found_reads: list[tuple[int, bytes]] = []
         self._messages: list[Message] = []
         self._promises: list[Message] = []  # Messages that wait for a write.
@@ -150,7 +151,7 @@ class Raft:
     # Events ---------------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """A unit of time has passed."""
+        """Advance the election and heartbeat timers by one tick."""
         self._since_leader += 1
         if self.role is not Role.LEADER:
             if self._can_lead and self._since_leader >= self.election_timeout:
@@ -168,50 +169,50 @@ class Raft:
             self._send_heartbeats()
 
     def campaign(self) -> None:
-        """Try to lead."""
+        """Start an election."""
         self._campaign(Role.PRE_CANDIDATE if self.options.pre_vote else Role.CANDIDATE)
 
     def propose(self, data: bytes) -> None:
-        """Add an entry, or have the leader add it. Raises `NotProposed`. It may get lost: see what is applied."""
+        """Propose an entry, forwarding it to the leader if needed. It may be lost until it is applied. Raises `NotProposed`."""
         self._propose(Entry(data=data))
 
     def propose_change(self, change: MembersChange) -> None:
-        """Add a change of members. Whoever applies it calls `apply_change`. Raises `NotProposed`."""
+        """Propose a membership change. Call `apply_change` when its entry is applied. Raises `NotProposed`."""
         self._propose(Entry(kind=EntryKind.MEMBERS, data=encode_change(change)))
 
     def apply_change(self, change: MembersChange) -> Members:
-        """Bring a committed change of members into force. Raises `UsageError` for one that is not possible."""
+        """Apply a committed membership change. Raises `UsageError` if the change is impossible."""
         self._set_members(self.members.changed(change))
         return self.members
 
     def read(self, context: bytes) -> None:
-        """Ask for the index that a read of the latest state needs; `Ready.reads` has it. Lost without a leader."""
+        """Request the index for a linearizable read, which arrives in `Ready.reads`. Dropped if there is no leader."""
         self._step(Message(kind=Kind.READ, entries=(Entry(data=context),)))
 
     def transfer(self, to: int) -> None:
-        """Have another member lead."""
+        """Transfer leadership to another member."""
         self._step(Message(kind=Kind.TRANSFER, sender=to))
 
     def forget_leader(self) -> None:
-        """Take the leader for dead, as somebody knows who saw it end: this member votes for another one at once."""
+        """Forget a leader that is known to be dead, so that this member can vote for another immediately."""
         if self.role is Role.FOLLOWER and not self.options.reads_by_lease:
             self.leader = NOBODY
 
     def unreachable(self, member: int) -> None:
-        """A message to a member was probably lost."""
-        if self.role is Role.LEADER and (known := self.progress.get(member)) and known.flow is Flow.REPLICATE:
-            known.probe()
+        """Report that a message to a member was probably lost."""
+        if self.role is Role.LEADER and (peer := self.progress.get(member)) and peer.flow is Flow.REPLICATE:
+            peer.probe()
 
     def snapshot_sent(self, member: int, *, is_there: bool) -> None:
-        """A snapshot has arrived, or was lost. The next append waits for an answer or a heartbeat."""
-        if self.role is Role.LEADER and (known := self.progress.get(member)) and known.flow is Flow.SNAPSHOT:
+        """Report whether a snapshot reached a member. The next append waits for a response or a heartbeat."""
+        if self.role is Role.LEADER and (peer := self.progress.get(member)) and peer.flow is Flow.SNAPSHOT:
             if not is_there:
-                known.pending_snapshot = 0
-            known.probe()
-            known.is_waiting = True
+                peer.pending_snapshot = 0
+            peer.probe()
+            peer.is_waiting = True
 
     def step(self, message: Message) -> None:
-        """Handle a message. Raises `NoMember`, and `NotProposed` for a proposal that was passed on."""
+        """Handle a message. Raises `NoMember` for an unknown responder, and `NotProposed` for a refused forwarded proposal."""
         if message.kind in ANSWERS and message.sender not in self.progress:
             raise NoMember(f"{message.sender} is no member")
         self._step(message)
@@ -233,12 +234,12 @@ class Raft:
         )
 
     def ready(self) -> Ready:
-        """The work that is to be done now. It is handed out once."""
+        """Return the pending work. Each piece of work is returned only once."""
         log, later, hard = self.log, self.options.writes_later, self.hard_state
         entries, snapshot = tuple(log.to_write()), log.snapshot_to_write()
         committed = tuple(log.to_apply(unwritten=not later))
-        told = (self.leader, self.role)
-        is_new, is_hard_new = told != self._told, hard != self._written
+        status = (self.leader, self.role)
+        is_new, is_hard_new = status != self._told, hard != self._written
         must_sync = bool(entries) or (hard.term, hard.vote) != (self._written.term, self._written.vote)
         messages = list(self._messages)
         written = self._written_answer(snapshot) if log.new or snapshot else None
@@ -264,9 +265,9 @@ class Raft:
                 messages.append(apply)
         else:
             if self._on_advance:
-                raise UsageError("what was ready before is not done yet", hint="call `advance` first")
-            messages += [one for one in self._promises if one.to != self.id]
-            self._on_advance = [one for one in self._promises if one.to == self.id]
+                raise UsageError("the previous `Ready` is not done yet", hint="call `advance` first")
+            messages += [promise for promise in self._promises if promise.to != self.id]
+            self._on_advance = [promise for promise in self._promises if promise.to == self.id]
             self._on_advance += [written] if written else []
             self._on_advance += [applied] if committed else []
         ready = Ready(
@@ -280,7 +281,7 @@ class Raft:
             reads=tuple(self._found_reads),
             must_sync=must_sync,
         )
-        self._told, self._written = told, hard
+        self._told, self._written = status, hard
         self._messages, self._promises, self._found_reads = [], [], []
         log.begin_writing()
         if committed:
@@ -288,16 +289,16 @@ class Raft:
         return ready
 
     def advance(self) -> None:
-        """The last `ready` has been written, sent and applied."""
+        """Report that the work of the last `ready` call has been written, sent and applied."""
         done, self._on_advance = self._on_advance, []
         for message in done:
             self._step(message)
 
     def _written_answer(self, snapshot: Snapshot | None) -> Message:
-        """The answer to a write. It names the log's last entry, and counts only in this term.
+        """Build the acknowledgement of a write. It names the log's last entry, and is valid only in the current term.
 
-        Entries of an earlier term may have been replaced, and the same ones have come back, while older writes are still under
-        way. So each write of a new term says again what is written.
+        While older writes are in flight, entries of an earlier term may be replaced and then come back unchanged. So each write
+        of a new term states again what has been written.
         """
         index, term = (self.log.last, self.log.last_term) if self.log.new else (0, 0)
         return Message(
@@ -338,15 +339,15 @@ class Raft:
             handler(self, message)
 
     def _ignores_vote(self, message: Message) -> bool:
-        """Whether a vote is asked for while a leader is alive, which did not ask for it."""
+        """Return whether to ignore a vote request because the leader is alive and has not requested a transfer."""
         is_led = self.leader != NOBODY and self._since_leader < self.options.election_ticks
         return message.kind in VOTES and self.options.check_quorum and is_led and message.context != TRANSFER
 
     def _step_outdated(self, message: Message) -> None:
-        """A message of an earlier term. Its sender may be stuck there."""
+        """Handle a message from an earlier term, whose sender may be stuck in that term."""
         options = self.options
         if message.kind in (Kind.HEARTBEAT, Kind.APPEND) and (options.check_quorum or options.pre_vote):
-            self._send(Kind.APPENDED, message.sender)  # Its term makes an old leader step down.
+            self._send(Kind.APPENDED, message.sender)  # The newer term makes an old leader step down.
         elif message.kind is Kind.PRE_VOTE:
             self._send(Kind.PRE_VOTED, message.sender, is_refused=True)
         elif message.kind is Kind.WRITTEN and message.snapshot is not None:
@@ -372,7 +373,8 @@ class Raft:
             try:
                 self.propose_change(MembersChange())
             except NotProposed:
-                return  # While another member is to lead. It does this, or this one with the next entry.
+                # Leadership is being transferred. The new leader, or this member at its next entry, retries.
+                return
 
     # Elections ------------------------------------------------------------------------------------------------------
 
@@ -391,7 +393,7 @@ class Raft:
         self._reads = _Reads()
         last = self.log.last
         self.progress = {
-            one: self._new_progress(last + 1, last if one == self.id else 0) for one in self.progress
+            id: self._new_progress(last + 1, last if id == self.id else 0) for id in self.progress
         }
 
     def _new_progress(self, next: int, match: int = 0) -> Progress:
@@ -402,11 +404,11 @@ class Raft:
 
     def _lead(self) -> None:
         self._begin_role(Role.LEADER, self.term, self.id)
-        own = self.progress[self.id]
-        own.replicate()
-        own.is_active = True
-        self._change_at = self.log.last  # There may be one among the entries that are not applied yet.
-        self._append([Entry()])  # Entries of earlier terms are committed only with one of this term.
+        progress = self.progress[self.id]
+        progress.replicate()
+        progress.is_active = True
+        self._change_at = self.log.last  # An unapplied entry may be a membership change.
+        self._append([Entry()])  # Entries of earlier terms commit only together with an entry of this term.
         self._send_appends()
 
     def _campaign(self, role: Role, context: bytes = b"") -> None:
@@ -420,7 +422,7 @@ class Raft:
             self.vote = self.id
             kind, term = Kind.VOTE, self.term
         for member in sorted(self.members.all_voters):
-            if member == self.id:  # Its own vote counts when it is written.
+            if member == self.id:  # The candidate's own vote counts only once it is written.
                 self._send(VOTES[kind], member, term=term)
             else:
                 last = {"index": self.log.last, "log_term": self.log.last_term}
@@ -431,14 +433,14 @@ class Raft:
         return any(entry.kind is EntryKind.MEMBERS for entry in waiting)
 
     def _on_vote(self, message: Message) -> None:
-        """Anybody votes, also who takes itself for a learner: it may have become a voter without knowing it yet."""
+        """Grant or refuse a vote. Learners vote too, since a learner may have been promoted without knowing it yet."""
         is_free = (
             self.vote == message.sender
             or (self.vote == NOBODY and self.leader == NOBODY)
             or (message.kind is Kind.PRE_VOTE and message.term > self.term)
         )
         if is_free and not self.log.is_newer(message.log_term, message.index):
-            # In the term of the question, or the other one ignores it.
+            # Respond with the request's term, or the candidate would ignore the response.
             self._send(VOTES[message.kind], message.sender, term=message.term)
             if message.kind is Kind.VOTE:
                 self._since_leader = 0
@@ -459,26 +461,24 @@ class Raft:
             self._lead()
 
     def _check_quorum(self) -> None:
-        """Step down without a majority: another one may lead there."""
-        active = {
-            one: self.progress[one].is_active for one in self.members.all_voters if one in self.progress
-        }
+        """Step down unless a majority has responded recently, since that majority may have another leader."""
+        active = {id: self.progress[id].is_active for id in self.members.all_voters if id in self.progress}
         if self.members.outcome(active) is not Outcome.WON:
             self._follow(self.term, NOBODY)
-        for one, known in self.progress.items():
-            if one != self.id:
-                known.is_active = False
+        for member, peer in self.progress.items():
+            if member != self.id:
+                peer.is_active = False
 
     def _on_transfer(self, message: Message) -> None:
-        to, known = message.sender, self.progress.get(message.sender)
-        if known is None or to in self.members.learners or to == self.successor:
+        to, peer = message.sender, self.progress.get(message.sender)
+        if peer is None or to in self.members.learners or to == self.successor:
             return
         self.successor = NOBODY
         if to == self.id:
             return
-        self._since_leader = 0  # It has the time of an election.
+        self._since_leader = 0  # The transfer gets one full election timeout.
         self.successor = to
-        if known.match == self.log.last:
+        if peer.match == self.log.last:
             self._send(Kind.CAMPAIGN_NOW, to)
         else:
             self._send_append(to)
@@ -489,7 +489,7 @@ class Raft:
     # Followers ------------------------------------------------------------------------------------------------------
 
     def _pass_on(self, message: Message) -> None:
-        """Send a request on to the leader."""
+        """Forward a request to the leader."""
         is_proposal = message.kind is Kind.PROPOSE
         if self.leader == NOBODY or (is_proposal and not self.options.forwards_proposals):
             if is_proposal:
@@ -530,7 +530,7 @@ class Raft:
         )
 
     def _restore(self, snapshot: Snapshot) -> bool:
-        """Begin anew behind a snapshot. False if the log has all of it already."""
+        """Restart the log from a snapshot. Returns False if the log already covers it, or it does not list this member."""
         members = Members.of(snapshot.members)
         if snapshot.index <= self.log.committed or self.id not in members.everybody:
             return False
@@ -557,7 +557,8 @@ class Raft:
         for place, entry in enumerate(entries):
             if entry.kind is EntryKind.MEMBERS:
                 if self.options.checks_changes and not self._may_change(decode_change(entry.data)):
-                    entries[place] = Entry()  # An empty one, so that the others keep their places.
+                    # Substitute an empty entry, so that later entries keep their indexes.
+                    entries[place] = Entry()
                 else:
                     self._change_at = self.log.last + place + 1
         if not self._append(entries):
@@ -565,7 +566,7 @@ class Raft:
         self._send_appends()
 
     def _may_change(self, change: MembersChange) -> bool:
-        """One change at a time: the next may begin when this member has applied the last."""
+        """Return whether a membership change may start. The previous change must have been applied first."""
         return self._change_at <= self.log.applied and bool(self.members.outgoing) == (not change.steps)
 
     def _append(self, entries: list[Entry]) -> bool:
@@ -580,7 +581,7 @@ class Raft:
                 for place, entry in enumerate(entries)
             ]
         )
-        # It counts for the majority when it is written.
+        # The leader's own copy counts toward the majority only once it is written.
         self._send(Kind.APPENDED, self.id, index=self.log.last)
         return True
 
@@ -594,26 +595,26 @@ class Raft:
                 self._send_append(member)
 
     def _send_append(self, to: int, *, also_empty: bool = True) -> bool:
-        """Send the next entries, or a snapshot to whom the log cannot help. False if nothing was sent."""
-        known = self.progress[to]
-        if known.is_paused:
+        """Send a follower its next entries, or a snapshot if they were compacted. Returns False if nothing was sent."""
+        peer = self.progress[to]
+        if peer.is_paused:
             return False
-        before = known.next - 1
+        before = peer.next - 1
         try:
             term = self.log.term(before)
-            # An empty append finds out whether those on their way got lost.
-            is_full = known.flow is Flow.REPLICATE and known.is_full
+            # An empty append detects whether the appends in flight were lost.
+            is_full = peer.flow is Flow.REPLICATE and peer.is_full
             entries = (
-                () if is_full else tuple(self.log.entries(known.next, None, self.options.append_bytes_max))
+                () if is_full else tuple(self.log.entries(peer.next, None, self.options.append_bytes_max))
             )
         except Compacted:
-            return self._send_snapshot(to, known)
+            return self._send_snapshot(to, peer)
         if not entries and not also_empty:
             return False
         commit = self.log.committed
         self._send(Kind.APPEND, to, index=before, log_term=term, entries=entries, commit=commit)
-        known.append_sent(len(entries), _payload_bytes(entries))
-        known.sent_commit = commit
+        peer.append_sent(len(entries), _payload_bytes(entries))
+        peer.sent_commit = commit
         return True
 
     def _send_snapshot(self, to: int, known: Progress) -> bool:
@@ -628,47 +629,47 @@ class Raft:
         context = self._reads.context()
         for member in sorted(self.progress):
             if member != self.id:
-                known = self.progress[member]
-                commit = min(known.match, self.log.committed)
+                peer = self.progress[member]
+                commit = min(peer.match, self.log.committed)
                 self._send(Kind.HEARTBEAT, member, commit=commit, context=context)
-                known.sent_commit = commit
+                peer.sent_commit = commit
 
     def _commit(self) -> bool:
-        """Commit what a majority has written. Entries of earlier terms only count with one of this term."""
-        index = self.members.agreed({one: known.match for one, known in self.progress.items()})
+        """Commit the entries that a majority has written. Entries of earlier terms commit only with an entry of this term."""
+        index = self.members.agreed({id: peer.match for id, peer in self.progress.items()})
         if index <= self.log.committed or not self.log.has(index, self.term):
             return False
         self.log.commit(index)
         return True
 
     def _on_appended(self, message: Message) -> None:
-        known = self.progress.get(message.sender)
-        if known is None:
+        peer = self.progress.get(message.sender)
+        if peer is None:
             return
-        known.is_active = True
+        peer.is_active = True
         if message.is_refused:
             hint = message.hint
             if message.log_term:
                 hint, _ = self.log.may_agree(hint, message.log_term)
-            if known.retreat(message.index, hint):
-                if known.flow is Flow.REPLICATE:
-                    known.probe()
+            if peer.retreat(message.index, hint):
+                if peer.flow is Flow.REPLICATE:
+                    peer.probe()
                 self._send_append(message.sender)
             return
-        is_news = known.advance(message.index)
-        if not is_news and not (known.match == message.index and known.flow is Flow.PROBE):
+        is_news = peer.advance(message.index)
+        if not is_news and not (peer.match == message.index and peer.flow is Flow.PROBE):
             return
-        if known.flow is Flow.PROBE:
-            known.replicate()
-        elif known.flow is Flow.SNAPSHOT and known.match + 1 >= self.log.first:
-            known.probe()
-            known.replicate()
-        elif known.flow is Flow.REPLICATE:
-            known.answered(message.index)
-        self._follow_up(message.sender, known)
+        if peer.flow is Flow.PROBE:
+            peer.replicate()
+        elif peer.flow is Flow.SNAPSHOT and peer.match + 1 >= self.log.first:
+            peer.probe()
+            peer.replicate()
+        elif peer.flow is Flow.REPLICATE:
+            peer.answered(message.index)
+        self._follow_up(message.sender, peer)
 
     def _follow_up(self, member: int, known: Progress) -> None:
-        """Commit and send what an answer makes possible."""
+        """After an acknowledgement, advance the commit index and send any further entries."""
         if self._commit():
             early, self._early_reads = self._early_reads, []
             for read in early:
@@ -684,11 +685,11 @@ class Raft:
             self._send(Kind.CAMPAIGN_NOW, member)
 
     def _on_heartbeat_heard(self, message: Message) -> None:
-        known = self.progress.get(message.sender)
-        if known is None:
+        peer = self.progress.get(message.sender)
+        if peer is None:
             return
-        known.is_active, known.is_waiting = True, False
-        if known.match < self.log.last or known.flow is Flow.PROBE:
+        peer.is_active, peer.is_waiting = True, False
+        if peer.match < self.log.last or peer.flow is Flow.PROBE:
             self._send_append(message.sender)
         if message.context and not self.options.reads_by_lease:
             self._reads.heard(message.sender, message.context)
@@ -700,13 +701,14 @@ class Raft:
     def _on_read(self, message: Message) -> None:
         if self.members.all_voters == {self.id}:
             self._answer_read(message, self.log.committed)
-        elif not self.log.has(self.log.committed, self.term):  # It may not know yet what was committed.
+        # A new leader may not know the commit index yet.
+        elif not self.log.has(self.log.committed, self.term):
             self._early_reads.append(message)
         else:
             self._begin_read(message)
 
     def _begin_read(self, message: Message) -> None:
-        """Answer when a majority has confirmed that this member still leads."""
+        """Start a read, which is answered once a majority confirms that this member still leads."""
         if self.options.reads_by_lease:
             self._answer_read(message, self.log.committed)
             return
@@ -724,12 +726,12 @@ class Raft:
 
     def _set_members(self, members: Members) -> None:
         self.members = members
-        known, self.progress = self.progress, {}
-        for one in members.everybody:
-            if one not in known:
-                known[one] = self._new_progress(max(self.log.last, 1))
-                known[one].is_active = True  # It had no time yet to be heard of.
-            self.progress[one] = known[one]
+        previous, self.progress = self.progress, {}
+        for member in members.everybody:
+            if member not in previous:
+                previous[member] = self._new_progress(max(self.log.last, 1))
+                previous[member].is_active = True  # A new member has had no time to respond yet.
+            self.progress[member] = previous[member]
         if self.role is not Role.LEADER:
             return
         if self.id not in members.all_voters:
@@ -739,15 +741,15 @@ class Raft:
         if self._commit():
             self._send_appends()
         else:
-            for one in sorted(self.progress):
-                if one != self.id:
-                    self._send_append(one, also_empty=False)
+            for member in sorted(self.progress):
+                if member != self.id:
+                    self._send_append(member, also_empty=False)
         if self.successor not in members.all_voters:
             self.successor = NOBODY
 
 
 class _Reads:
-    """Reads that wait for a majority. Heartbeats carry their number: an answer to one confirms all up to there."""
+    """Reads that wait for a quorum. Heartbeats carry the newest read's number, and a response confirms all reads up to it."""
 
     def __init__(self) -> None:
         self._waiting: list[tuple[int, Message]] = []
@@ -765,9 +767,9 @@ class _Reads:
 
     def confirmed(self, members: Members) -> list[tuple[int, Message]]:
         count = max(0, members.agreed(self._heard) - self._done)
-        found, self._waiting = self._waiting[:count], self._waiting[count:]
+        reads, self._waiting = self._waiting[:count], self._waiting[count:]
         self._done += count
-        return found
+        return reads
 
 
 def _payload_bytes(entries: tuple[Entry, ...] | list[Entry]) -> int:

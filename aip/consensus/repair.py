@@ -1,8 +1,10 @@
-"""Keeps a group at its size: decides from the members' reports which one is added, promoted or removed next. Pure.
+"""Keeps a Raft group at its configured size: decides from the members' reports which member to add, promote or remove next.
 
-A new member begins as a learner on a node that has none. When it has caught up it becomes a voter, in one joint change with the
-removal of the member whose place it takes. So a group never has fewer voters than before, and a change is only proposed if the
-members that answer are a majority both before and after it.
+No I/O.
+
+A new member starts as a learner on a node without a member. Once it has caught up, one joint change promotes it to voter and
+removes the member that it replaces. So a group never has fewer voters than before. A change is proposed only if the responding
+members are a majority both before and after it.
 """
 
 from __future__ import annotations
@@ -13,18 +15,19 @@ from .members import Members, MembersChange, Outcome, Step
 from .raft import Role
 from .requests import Change, MemberReport, Transfer
 
-VOTERS_MIN = 3  # A group grows from one member, and promises nothing until it can lose one.
-CAUGHT_UP_ENTRIES = 100  # Under load a follower is always a few behind.
-LEARNER_LOST_S = 30.0  # Longer than the start of its process.
+VOTERS_MIN = 3  # A group starts with one member, and accepts no writes until it can survive a member's loss.
+# The lag that still counts as caught up: under load, a follower always lags a little.
+CAUGHT_UP_ENTRIES = 100
+LEARNER_LOST_S = 30.0  # A learner is removed after this long an absence, which exceeds its startup time.
 
 
 def newest_of(reports: Mapping[int, MemberReport]) -> MemberReport | None:
-    """The report that knows the members best."""
+    """Return the report with the most current membership: the leader's, or else the one that has applied the most."""
     return leader_of(reports) or max(reports.values(), key=lambda report: report.applied, default=None)
 
 
 def leader_of(reports: Mapping[int, MemberReport]) -> MemberReport | None:
-    """The report of the leader, if a majority answers."""
+    """Return the leader's report, or None unless a leader and a majority have responded."""
     leaders = (report for report in reports.values() if report.role == Role.LEADER.value)
     leader = max(leaders, key=lambda report: report.term, default=None)
     return leader if leader is not None and is_majority(Members.of(leader.members), reports) else None
@@ -39,13 +42,14 @@ def has_caught_up(id: int, leader: MemberReport) -> bool:
 
 
 class Absences:
-    """The time for which members have been of no use.
+    """Tracks how long each member has been unavailable.
 
-    A voter is back when its log grows again. An answer is not enough: a member whose disk is full answers after each restart.
+    A voter counts as recovered only when its log grows again. A response is not enough, since a member with a full disk
+    responds after each restart.
     """
 
     def __init__(self) -> None:
-        self._since: dict[int, tuple[float, int]] = {}  # With the index that was committed then.
+        self._since: dict[int, tuple[float, int]] = {}  # Each absence's start time and commit index.
 
     def update(self, reports: Mapping[int, MemberReport], newest: MemberReport, now_s: float) -> None:
         def is_back(id: int, committed: int) -> bool:
@@ -53,7 +57,7 @@ class Absences:
             return id in reports and (has_grown or id not in self._since or id in newest.members.learners)
 
         since = {id: self._since.get(id, (now_s, newest.committed)) for id in newest.nodes}
-        self._since = {id: one for id, one in since.items() if not is_back(id, one[1])}
+        self._since = {id: absence for id, absence in since.items() if not is_back(id, absence[1])}
 
     def lost_s(self, now_s: float) -> dict[int, float]:
         return {id: now_s - at_s for id, (at_s, _) in self._since.items()}
@@ -66,19 +70,19 @@ def next_repair(
     unwanted: Collection[int],
     spare_nodes: Sequence[str],
 ) -> Change | Transfer | None:
-    """The next request for the leader. `lost_s` is that of `Absences`; `unwanted` voters are replaced."""
+    """Return the next repair request for the leader, or None. `lost_s` comes from `Absences`; `unwanted` voters are replaced."""
     leader = leader_of(reports)
     if leader is None or leader.members.outgoing:
         return None
     members = Members.of(leader.members)
-    # The first one is missed least.
+    # Sort the voters so that the best candidate for removal comes first.
     voters = sorted(members.voters, key=lambda id: (id not in unwanted, id in reports, id == leader.id, -id))
     is_short = len(voters) < replicas
-    needs_one = is_short or (len(voters) == replicas and voters[0] in unwanted)
+    needs_voter = is_short or (len(voters) == replicas and voters[0] in unwanted)
     learner = min(members.learners, default=0)
-    if learner and (not needs_one or lost_s.get(learner, 0.0) >= LEARNER_LOST_S):
+    if learner and (not needs_voter or lost_s.get(learner, 0.0) >= LEARNER_LOST_S):
         return Change(MembersChange(((Step.REMOVE, learner),)))
-    if needs_one and not learner and spare_nodes:
+    if needs_voter and not learner and spare_nodes:
         new = (Step.ADD_LEARNER, leader.last_member + 1)
         return Change(MembersChange((new,), context=spare_nodes[0].encode()))
     if learner in reports and has_caught_up(learner, leader):
@@ -94,7 +98,7 @@ def next_repair(
 
 
 def is_removed(id: int, reports: Mapping[int, MemberReport]) -> bool:
-    """Whether a member's folder may be deleted. Until the others know of its removal, they may need its vote."""
+    """Return whether a member's folder may be deleted. The others may need its vote until they all know of its removal."""
     leader = leader_of(reports)
     if leader is None or id > leader.last_member:
         return False

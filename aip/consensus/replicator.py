@@ -1,4 +1,4 @@
-"""The one writer of a group: sends the changes of a home's files, and tells when a majority has them.
+"""The single writer of a Raft group: sends file changes from the data directory, and reports when a majority has them.
 
 Guarantees
   - When `flush` returns, a majority has synced all that was written to the files before the call. Callers that wait together
@@ -29,15 +29,17 @@ from .file_table import EMPTY, REMOVED, Batch, Claim, File, Write, checksum_of
 from .requests import PART_BYTES_MAX, PART_FILES_MAX
 
 SEND_EVERY_S = 0.05
-CLAIM_EVERY_S = 300.0  # A copy of a running home that is older than this cannot overwrite the replicas.
-FILES_MAX = 1_000_000  # Each member keeps a table of them in memory, and writes it every minute.
-TAIL_BYTES = 4_096  # Compared before each append: a writer that cuts a torn line goes on at the same place.
+# Claims are renewed this often, so an older copy of a running data directory cannot overwrite the replicas.
+CLAIM_EVERY_S = 300.0
+FILES_MAX = 1_000_000  # Each member keeps the file table in memory and writes it to disk every minute.
+# This many trailing bytes are compared before each append, since a writer may truncate a torn line and rewrite it.
+TAIL_BYTES = 4_096
 
 
 class Changed(Enum):
-    """The change of a file."""
+    """The kind of change detected in a file."""
 
-    PERHAPS = 1  # Found by a scan: it is unchanged if its stamp is.
+    PERHAPS = 1  # Found by a scan; the file is unchanged if its stamp is unchanged.
     GROWN = 2
     ANYHOW = 3
 
@@ -53,20 +55,20 @@ class Source(Protocol):
     """The files to replicate."""
 
     def begin(self, known: Collection[str]) -> None:
-        """Have `changes` list all files, and those of `known` that are gone."""
+        """Make the next `changes` call list all files, plus the paths in `known` that no longer exist."""
 
     def changes(self, *, settling: bool = False) -> Mapping[str, Changed]:
-        """The changes since the last call. With `settling` none, as long as all are appends that a power cut may lose."""
+        """Return the changes since the last call. With `settling`, hold them back if all are appends to logs."""
 
     def open(self, path: str) -> AbstractContextManager[OpenFile | None]:
-        """None if there is no such file."""
+        """Open a file for reading. The context yields None if the file does not exist."""
 
 
 class Tokens(Protocol):
-    """The tokens of claims, on the disk of the home."""
+    """Stores the writer's claim tokens in the data directory."""
 
     def next_claim(self) -> Claim:
-        """A claim after all that may have succeeded. Its token is durable when this returns."""
+        """Return a new claim that follows every claim that may have succeeded. Its token is durable on return."""
 
     def claimed(self, claim: Claim) -> None: ...
 
@@ -77,14 +79,14 @@ class Replicator:
         self._tokens = tokens
         self._group = group
         self._sent: dict[str, File] = {}
-        self._tails: dict[str, int] = {}  # Checksums of the last bytes that were sent.
+        self._tails: dict[str, int] = {}  # The checksum of the last bytes sent of each file.
         self._term = self._number = 0
         self._waiting: dict[asyncio.Future[None], None] = {}
         self._is_wanted = asyncio.Event()
         self.batches = self.sent_bytes = 0
 
     async def flush(self) -> None:
-        """Return when a majority has all that was written before the call."""
+        """Wait until a majority has stored everything written before this call."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting[done] = None
         self._is_wanted.set()
@@ -94,7 +96,7 @@ class Replicator:
             self._waiting.pop(done, None)
 
     async def run(self) -> None:
-        """Replicate until cancelled. Raises `Superseded`, and errors of the source; after those it may be run again."""
+        """Replicate until cancelled. Raises `Superseded` or an error of the source; after a source error it may be run again."""
         loop = asyncio.get_running_loop()
         await self._claim()
         _, table = await self._group.read()
@@ -148,7 +150,7 @@ class Replicator:
         self.sent_bytes += sum(len(write.data) for write in writes)
 
     def _writes(self, path: str, changed: Changed) -> Iterator[Write]:
-        """The writes that make the replica of a file equal to it."""
+        """Yield the writes that bring a file's replica up to date."""
         sent = self._sent.get(path)
         with self._source.open(path) as file:
             if file is None:
@@ -160,21 +162,22 @@ class Replicator:
             if is_alike and changed is Changed.PERHAPS:
                 return
             offset, checksum, tail = 0, EMPTY, b""
-            if sent is not None and (kept := self._kept_tail(path, file, sent, changed)) is not None:
+            if sent is not None and (old_tail := self._kept_tail(path, file, sent, changed)) is not None:
                 if is_alike:
                     return
-                offset, checksum, tail = sent.size_bytes, sent.checksum, kept
+                offset, checksum, tail = sent.size_bytes, sent.checksum, old_tail
             while True:
                 data = file.read(min(PART_BYTES_MAX, file.size_bytes - offset), offset)
                 checksum, tail = checksum_of(data, checksum), (tail + data[-TAIL_BYTES:])[-TAIL_BYTES:]
                 yield Write(path, offset, data, checksum, file.stamp)
                 offset += len(data)
-                if offset == file.size_bytes or not data:  # Without data it was cut, which is another change.
+                # An empty read means a truncation, which is reported as a new change.
+                if offset == file.size_bytes or not data:
                     break
             self._sent[path], self._tails[path] = File(0, offset, checksum, file.stamp), checksum_of(tail)
 
     def _kept_tail(self, path: str, file: OpenFile, sent: File, changed: Changed) -> bytes | None:
-        """The last bytes that were sent, if the file still begins with all of them."""
+        """Return the tail of the bytes already sent, or None if the file no longer begins with those bytes."""
         if file.size_bytes < sent.size_bytes:
             return None
         tail = file.read(min(TAIL_BYTES, sent.size_bytes), max(0, sent.size_bytes - TAIL_BYTES))

@@ -1,4 +1,4 @@
-"""The requests that a member answers, from other members and from clients of the group."""
+"""The requests that a Raft member accepts from other members and from clients."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from .file_table import Batch, Claim
 from .members import MembersChange
 from .messages import MemberIds, Message
 
-PART_BYTES_MAX = 2**20  # Of the data in a batch, and in the answer to a `Fetch`.
-PART_FILES_MAX = 500  # Of either: a member opens each one on its event loop.
-ANSWER_WITHIN_S = 3.0  # Longer than an election. Calls to a node that has lost power do not fail, they hang.
+PART_BYTES_MAX = 2**20  # The most data in one batch or one `Fetch` response.
+PART_FILES_MAX = 500  # The most files per batch or `Fetch`, since a member opens them on its event loop.
+# Longer than an election. A timeout is needed because calls to a powered-off node hang.
+ANSWER_WITHIN_S = 3.0
 
 Transport = Callable[[int, bytes], Awaitable[bytes]]
 """Sends an encoded request to a member. Raises `NotSent`, `CellLost`, or the member's typed error."""
@@ -31,31 +32,31 @@ UNANSWERED = (NotSent, CellLost, TimeoutError, NotNow)
 
 
 class Deliver(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Messages of Raft. The answer has those for the sender, so that an append costs one call."""
+    """Delivers Raft messages. The response carries the messages for the sender, so an append costs one call."""
 
     sender: int
     messages: list[Message]
 
 
 class Install(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """A message with a snapshot. Answered when the member has fetched its blobs."""
+    """Delivers a snapshot message. The member responds once it has fetched the snapshot's blobs."""
 
     message: Message
 
 
 class Fetch(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Asks for (blob, offset, size) of a member that has applied the log up to `index`."""
+    """Requests (blob, offset, size) ranges from a member that has applied the log up to `index`."""
 
     index: int
     ranges: list[tuple[int, int, int]]
 
 
 class Read(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """Asks the leader for the applied index and the table, with all that was committed before."""
+    """Requests the leader's applied index and file table, including everything committed before the request."""
 
 
 class Change(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """Changes the members. The context of the change is the node of a new one."""
+    """Requests a membership change. When a member is added, the change's `context` names its node."""
 
     change: MembersChange
 
@@ -65,7 +66,7 @@ class Transfer(msgspec.Struct, frozen=True, array_like=True, tag=8):
 
 
 class Ended(msgspec.Struct, frozen=True, array_like=True, tag=9):
-    """Tells that the process of a member has ended. If it led, the election begins at once."""
+    """Reports that a member's process has exited. If it was the leader, an election begins immediately."""
 
     member: int
 
@@ -83,8 +84,8 @@ class MemberReport(msgspec.Struct, frozen=True):
     members: MemberIds
     nodes: dict[int, str]
     last_member: int
-    matched: dict[int, int]  # Of a leader: by member, the last entry that it has.
-    sync_s: float  # The duration of its last fsync.
+    matched: dict[int, int]  # The last log index that each member has; only a leader reports this.
+    sync_s: float  # The duration of the member's last fsync.
 
 
 Request = Claim | Batch | Deliver | Install | Fetch | Read | Change | Transfer | Ended | Report
@@ -98,6 +99,6 @@ def member_name(id: int) -> str:
 
 
 def member_id(name: str) -> int:
-    """The id in a member's name; 0 if it is none."""
+    """Return the id in a member name such as "m-3", or 0 if the name is invalid."""
     digits = name.removeprefix("m-")
     return int(digits) if digits != name and digits.isascii() and digits.isdigit() and len(digits) < 10 else 0

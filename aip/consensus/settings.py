@@ -1,4 +1,4 @@
-"""The section `consensus:` of aip.yaml, and the record that ties a home to its group."""
+"""The `consensus:` section of aip.yaml, and the record that ties a data directory to its Raft group."""
 
 from __future__ import annotations
 
@@ -50,18 +50,18 @@ class ConsensusSettings(Section):
 
 
 def settings_of(home: Home) -> ConsensusSettings:
-    """Raises `SettingsInvalid`."""
+    """Return the `consensus:` settings of a data directory. Raises `SettingsInvalid`."""
     return section(home, NAME, ConsensusSettings)
 
 
 class GroupRecord(msgspec.Struct, frozen=True):
-    """The group of a home: `state/consensus.json`. A home without it has one replica."""
+    """Identifies a data directory's Raft group, in `state/consensus.json`. Without this file, there is only one replica."""
 
     group: str
     replicas: int
     folder: str = ""
-    tokens: tuple[str, ...] = ("",)  # Of the last claim that succeeded, and of later attempts.
-    unfinished: str = ""  # "found" or "restore", until that is done.
+    tokens: tuple[str, ...] = ("",)  # The tokens of the last successful claim and of later attempts.
+    unfinished: str = ""  # The operation in progress, "found" or "restore"; empty once done.
 
 
 def group_of(home: Home) -> GroupRecord | None:
@@ -75,8 +75,8 @@ def group_of(home: Home) -> GroupRecord | None:
 
 
 def folder_of(home: Home) -> str:
-    """`consensus.folder`, or the one that the home's group was made in."""
-    return settings_of(home).folder or (known.folder if (known := group_of(home)) else "")
+    """Return the `consensus.folder` setting or, if it is unset, the folder in which the group was created."""
+    return settings_of(home).folder or (record.folder if (record := group_of(home)) else "")
 
 
 def write_group(home: Home, record: GroupRecord) -> None:
@@ -85,7 +85,7 @@ def write_group(home: Home, record: GroupRecord) -> None:
 
 
 class HomeTokens:
-    """The `Tokens` of a replicator, in the record of its home."""
+    """Implements a replicator's `Tokens` by storing them in the data directory's `GroupRecord`."""
 
     def __init__(self, home: Home, record: GroupRecord) -> None:
         self._home = home

@@ -1,13 +1,14 @@
-"""Finds the changes of a home's files with inotify(7): the `Source` of the replicator.
+"""Detects file changes in the data directory with inotify(7). This is the replicator's `Source`.
 
 The kernel queues an event before the writer's system call returns. So reading the queue finds every change that was made before,
 by any process, and writers need not report theirs. If the queue overflows, all folders are scanned.
 
-A user may watch only so many folders (`fs.inotify.max_user_watches`). The folder of a run, a memory or a bundle of code is
-therefore not watched any more after `REST_AFTER_S` without a change. Before a journal writes there again it touches the folder
-(`aip/runtime/journal/replicated.py`), which the watch of its parent reports. Resting folders are also scanned in turn.
+The number of watches per user is limited (`fs.inotify.max_user_watches`). So the folder of a run, a memory or a code bundle is
+unwatched after `REST_AFTER_S` without a change. Before a journal writes there again, it touches the folder
+(`aip/runtime/journal/replicated.py`), which the parent's watch reports. Idle folders are also scanned round-robin.
 
-A file that grows is compared from its beginning only if it is touched: its writer does so after cutting it (`cut_file`).
+An append-only file is compared from its beginning only if it is touched, which its writer does after truncating it
+(`cut_file`).
 """
 
 from __future__ import annotations
@@ -29,26 +30,27 @@ from ..storage.settings import GROUP_RECORD
 from .home_files import Treatment, resting_folder, treatment_of
 from .replicator import Changed, OpenFile
 
-REST_AFTER_S = 120.0  # Far more than `TOUCH_EVERY_S` of a journal.
-SCANS_PER_S = 20  # Of resting folders.
+# A folder is unwatched after this idle time, far longer than a journal's `TOUCH_EVERY_S`.
+REST_AFTER_S = 120.0
+SCANS_PER_S = 20  # The number of idle, unwatched folders scanned per second.
 _EVENTS = flags.MODIFY | flags.ATTRIB | flags.CREATE | flags.DELETE | flags.MOVED_FROM | flags.MOVED_TO
 _GONE = (FileNotFoundError, NotADirectoryError)
 
 
 class HomeWatcher:
-    """Paths are relative to the home. Those of folders end with a slash, and the home's own is empty."""
+    """Watches a data directory for changes. Paths are relative to it; folder paths end with a slash, and the root is ""."""
 
     def __init__(self, root: Path, clock: Callable[[], float] = time.time) -> None:
         self._root = f"{root}/"
         self._clock = clock
         self._inotify = _inotify()
-        self._folders: dict[int, str] = {}  # By watch.
+        self._folders: dict[int, str] = {}  # The folder of each watch descriptor.
         self._watches: dict[str, int] = {}
-        # By folder, the paths that were seen in it.
+        # The paths seen in each folder.
         self._contents: defaultdict[str, set[str]] = defaultdict(set)
         self._changes: dict[str, Changed] = {}
-        self._are_appends = True  # All of `_changes` are appends to logs.
-        # Watched folders that may rest, with the time of their last change.
+        self._are_appends = True  # Whether all pending changes are appends to logs.
+        # The time of the last change in each watched folder that can become idle.
         self._active: dict[str, float] = {}
         self._resting: OrderedDict[str, None] = OrderedDict()
         self._tidied_at = clock()
@@ -74,15 +76,16 @@ class HomeWatcher:
             return {}
         if not settling and abs(now - self._tidied_at) >= 1.0:
             self._tidy(now)
-        found, self._changes, self._are_appends = self._changes, {}, True
-        return found
+        changes, self._changes, self._are_appends = self._changes, {}, True
+        return changes
 
     @contextmanager
     def open(self, path: str) -> Iterator[OpenFile | None]:
         try:
             descriptor = os.open(self._root + path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
         except _GONE:
-            if not os.path.exists(self._root + GROUP_RECORD):  # The replicas must not follow it.
+            # Do not delete the replicas if the whole directory is gone.
+            if not os.path.exists(self._root + GROUP_RECORD):
                 raise Unavailable(
                     f"the data directory {self._root} was moved or removed", hint="see `aip up --restore`"
                 ) from None
@@ -128,9 +131,9 @@ class HomeWatcher:
         self._are_appends &= is_append
 
     def _scan(self, folder: str) -> None:
-        """Watch a folder and those in it, and note all files that are or were there."""
+        """Watch a folder recursively, and mark every file that is or was in it as possibly changed."""
         try:
-            self._watch(folder)  # First: a file that is made meanwhile is listed, or has an event.
+            self._watch(folder)  # Watch before listing, so that a file created meanwhile is not missed.
             with os.scandir(self._root + folder) as entries:
                 listed = [folder + entry.name + "/" * _is_folder(folder, entry) for entry in entries]
             changed_at = os.stat(self._root + folder).st_mtime
@@ -150,7 +153,7 @@ class HomeWatcher:
                 self._rest(folder)
 
     def _forget(self, folder: str) -> None:
-        """Note the files of a folder that is gone."""
+        """Stop tracking a deleted folder, and mark its files as changed."""
         self._unwatch(folder)
         self._active.pop(folder, None)
         self._resting.pop(folder, None)
@@ -173,8 +176,8 @@ class HomeWatcher:
         self._resting[folder] = None
         inside = [folder]
         while inside:
-            self._unwatch(one := inside.pop())
-            inside += [path for path in self._contents.get(one, ()) if path.endswith("/")]
+            self._unwatch(current := inside.pop())
+            inside += [path for path in self._contents.get(current, ()) if path.endswith("/")]
 
     def _watch(self, folder: str) -> None:
         try:
@@ -187,15 +190,15 @@ class HomeWatcher:
                 hint="raise the limit: sysctl fs.inotify.max_user_watches=524288",
             ) from None
         if self._watches.get(folder) != watch:
-            self._unwatch(folder)  # Of another folder that had this name.
-            if watch in self._folders:  # This folder had another name.
+            self._unwatch(folder)  # Drop the watch of an earlier folder with this name.
+            if watch in self._folders:  # The folder was renamed.
                 del self._watches[self._folders[watch]]
             self._folders[watch], self._watches[folder] = folder, watch
 
     def _unwatch(self, folder: str) -> None:
         if (watch := self._watches.pop(folder, None)) is not None:
             del self._folders[watch]
-            with suppress(OSError):  # The kernel has removed it with its folder.
+            with suppress(OSError):  # The kernel removes a watch when its folder is deleted.
                 self._inotify.rm_watch(watch)
 
 
@@ -215,12 +218,16 @@ def _treatment(path: str) -> Treatment:
     try:
         path.encode()
     except UnicodeEncodeError:
-        return Treatment.LOCAL  # AIP writes no such name.
+        return Treatment.LOCAL  # AIP never writes a name that is invalid UTF-8.
     return treatment_of(path)
 
 
 def _is_folder(parent: str, entry: os.DirEntry[str]) -> bool:
-    """Links count at the top only, where they put a part of the home on another disk. Below they could form a loop."""
+    """Return whether an entry is a folder.
+
+    Symlinks are followed only at the top level, where they put part of the data on another disk. Deeper links could form a
+    loop.
+    """
     return entry.is_dir(follow_symlinks=not parent)
 
 

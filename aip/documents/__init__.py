@@ -1,4 +1,4 @@
-"""The text of files: PDF, Word, Excel, PowerPoint, mail, HTML and plain text. Begin with `reader.py`.
+"""Extracts text from PDF, Word, Excel, PowerPoint, mail, HTML and plain text files. Begin with `reader.py`.
 
     document = read(data, "invoice.pdf")    # or raises `Unreadable`, which names the cause
     document.pages[0], document.left_out, document.text

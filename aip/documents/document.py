@@ -9,12 +9,13 @@ from itertools import groupby
 
 from aip.documents.mime import HTML
 
-SCAN = "It is a picture or a scan, whose content is not read."  # Of a page. A model that can see is shown it.
+# Marks a scanned page, which is shown as an image to models with vision.
+SCAN = "It is a picture or a scan, whose content is not read."
 
 
 @dataclass(frozen=True, slots=True)
 class LeftOut:
-    """A part of a file that its text lacks, or may have wrong.
+    """A part of a file that is missing from the extracted text, or may be wrong in it.
 
     `what` is a short sentence, and `page` counts from 1; 0 is the whole file.
     """
@@ -27,20 +28,20 @@ class LeftOut:
 
 
 def in_words(left_out: Iterable[LeftOut], chars_max: int) -> str:
-    """Each sentence once, with its pages: "Pages 2-10, 12: ..."."""
+    """Summarize the omissions, giving each sentence once with its pages: "Pages 2-10, 12: ..."."""
     pages: defaultdict[str, set[int]] = defaultdict(set)
-    for one in left_out:
-        pages[one.what].add(one.page)
+    for omission in left_out:
+        pages[omission.what].add(omission.page)
     sentences = []
     for what, numbers in pages.items():
         runs = [
             [page for _, page in run]
-            for _, run in groupby(enumerate(sorted(numbers)), lambda one: one[1] - one[0])
+            for _, run in groupby(enumerate(sorted(numbers)), lambda pair: pair[1] - pair[0])
         ]
         where = ", ".join(f"{run[0]}-{run[-1]}" if run[1:] else str(run[0]) for run in runs)
         sentences.append(what if 0 in numbers else f"Page{'s' * (len(numbers) > 1)} {where}: {what}")
-    said = " ".join(sentences)
-    return said if len(said) <= chars_max else f"{said[:chars_max]}… [more: open its pages]"
+    summary = " ".join(sentences)
+    return summary if len(summary) <= chars_max else f"{summary[:chars_max]}… [more: open its pages]"
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +57,7 @@ class Document:
 
     @property
     def text(self) -> str:
-        """All pages, each under its number if there are several, and then what was left out.
+        """The text of all pages, with page numbers if there are several, followed by a list of what was left out.
 
         Plain text gets no such list, since programs parse it as CSV or JSON.
         """
@@ -72,4 +73,4 @@ class Document:
 
 
 class Refusal(Exception):
-    """A format's parser gives no text. The argument is a cause of `Unreadable`."""
+    """Raised by a format's parser when it cannot extract text. The argument is one of the causes of `Unreadable`."""

@@ -1,11 +1,11 @@
-"""The encoding of plain text.
+"""Detects the encoding of plain text.
 
-Unicode shows in the bytes, and mail, HTML and XML may name their encoding. A bare file in a code page does not say which one, and
-its bytes cannot prove it. Such a file is read as Windows-1252, with a sentence that says so.
+Unicode is recognizable from the bytes, and mail, HTML and XML may declare their encoding. The code page of any other file
+cannot be determined reliably, so the file is read as Windows-1252, with a warning.
 
-Some words may then not be spelled as in a Western language, while another code page explains them: `Łódź` in Windows-1250
-gives `£ódŸ`. One or two such words may be typing errors, so the sentence names that code page. A file with more, or with whole
-words beyond ASCII, is refused.
+That can yield "odd" words, which no Western language spells that way but another code page explains: `Łódź` in Windows-1250
+becomes `£ódŸ`. One or two odd words may be typos, so the warning only names that code page. A file with more odd words, or with
+entirely non-ASCII words, is refused.
 """
 
 from __future__ import annotations
@@ -17,10 +17,11 @@ from itertools import islice
 from typing import NamedTuple
 
 HEAD_BYTES = 8192
-ODD_WORDS_SHARE_MAX = 0.02  # Of the different words beyond ASCII. A Western list has a few foreign names.
-TYPING_ERRORS_MAX = 2  # Different odd words that never get a Latin text refused.
-WORDS_MAX = 50_000  # That are judged.
-RIVAL_BYTES_MAX = 2 << 20  # That are tried in other code pages.
+# The tolerated share of odd words among distinct non-ASCII words, since Western text has a few foreign names.
+ODD_WORDS_SHARE_MAX = 0.02
+TYPING_ERRORS_MAX = 2  # A Latin text with at most this many distinct odd words is never refused.
+WORDS_MAX = 50_000  # The most non-ASCII words that are examined.
+RIVAL_BYTES_MAX = 2 << 20  # The most bytes that are decoded to try other code pages.
 EXAMPLES_MAX, EXAMPLE_CHARS_MAX = 3, 24
 ASSUMED = (
     "The file does not name its encoding, so Windows-1252 is assumed. If letters or signs are wrong, as perhaps in {}, "
@@ -34,12 +35,12 @@ OTHER_SCRIPT = "in the code page of another script, such as Cyrillic, Chinese or
 UNKNOWN_ENCODING = "The encoding is neither Unicode nor Windows-1252."
 BROKEN = "Some characters are not valid UTF-8, and are shown as \ufffd. Save the file as UTF-8 again."
 
-# UTF-32 comes first: its mark begins with that of UTF-16.
+# UTF-32 comes first, because its byte order mark begins with that of UTF-16.
 _MARKS = {
     (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE): "utf-32",
     (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE): "utf-16",
 }
-# Programs name a standard and write its wider variant, as browsers assume too.
+# Programs declare a standard encoding but write its superset. Browsers assume this too.
 _WIDER = {
     "iso8859-1": "cp1252",
     "iso8859-9": "cp1254",
@@ -50,8 +51,8 @@ _WIDER = {
 _WIDER |= {"euc_kr": "cp949", "big5": "cp950", "tis-620": "cp874", "iso2022_jp": "iso2022_jp_ext"}
 _NO_CODE_PAGE = re.compile(r"ascii|utf-(?:8|16|32)|.*escape|idna|punycode|undefined")
 _ALPHABETS = [
-    frozenset(one)
-    for one in (
+    frozenset(letters)
+    for letters in (
         "äöüßé",
         "àâæçéèêëîïôœùûüÿ",
         "áéíóúñü",
@@ -64,7 +65,7 @@ _ALPHABETS = [
     )
 ]
 _RIVALS = {
-    name: [frozenset(one) for one in ("äöüßé", *alphabets.split())]
+    name: [frozenset(letters) for letters in ("äöüßé", *alphabets.split())]
     for name, alphabets in {
         "cp1250": "ąćęłńóśźż áčďéěíňóřšťúůýž áäčďéíĺľňóôŕšťúýž áéíóöőúüű čćđšž ăâîşţ",
         "cp1254": "çğıöşüâîû",
@@ -78,13 +79,12 @@ _NAMES = {
     "iso8859-2": "ISO 8859-2",
     "iso8859-15": "ISO 8859-15",
 }
-_TURKISH_OR_BALTIC = re.compile(
-    r"ý.*ý|^ð|[aeiouöüý]þ|þ$"
-)  # They have their own letters in the places of Iceland's.
+# Turkish and Baltic code pages put their letters where Windows-1252 has Icelandic letters.
+_TURKISH_OR_BALTIC = re.compile(r"ý.*ý|^ð|[aeiouöüý]þ|þ$")
 _BEYOND_LATIN = re.compile("[^\0-\u017f\u2010-\u2122\ufffd]")
 _LETTER = "[a-zA-ZÀ-ÖØ-öø-ÿŠšŒœŽžŸ]"
 _WORD = re.compile(r"(?<![^\0-@\[-`{-\x7f])[A-Za-z]{0,40}[^\0-\x7f][^\0-@\[-`{-\x7f]{0,40}")
-# Signs and accents at places where Western languages have none, and other code pages have their letters.
+# Matches symbols and accents in positions that are unusual in Western languages but suggest letters of another code page.
 _ODD = re.compile(
     rf"""(?x) [\ufffd¤ƒ] | [ÂÃ][\xa0-¿] | â€ | i—n\b | [a-zß-ÿ][À-ÖØ-ÞŠŒŽŸ] | [ß-ÿ]{{4}} | (?!ÅÅÅÅ|ÁÁÁÁ)[À-ÖØ-Þ]{{4}}
     | {_LETTER}[£¥¢¯¼¾¿¡§±¶¬¦¨¸ˆ˜‰‚„] | [£¥¢¯¼¾§¹³¨¸ˆ˜‰†‡](?!bn\b|mn\b){_LETTER}{{2}} | [¹³]{_LETTER}
@@ -101,7 +101,7 @@ _ODD_LOWER = re.compile(
 
 
 class Decoded(NamedTuple):
-    """A text that is not `is_known` must not be used. `doubt` is a sentence for the list of what was left out, or empty."""
+    """A decoded text, which must not be used unless `is_known` is true. `doubt` is a warning for `left_out`, or empty."""
 
     text: str
     is_known: bool = True
@@ -109,9 +109,9 @@ class Decoded(NamedTuple):
 
 
 def decode(data: bytes, named: str = "") -> Decoded:
-    """A text with the line ends of Unix. `named` is the encoding that the file or mail names."""
-    found = _decode(data, named)
-    return found._replace(text=with_unix_lines(found.text))
+    """Decode bytes to text with Unix line endings. `named` is the encoding that the file or mail declares."""
+    decoded = _decode(data, named)
+    return decoded._replace(text=with_unix_lines(decoded.text))
 
 
 def with_unix_lines(text: str) -> str:
@@ -119,7 +119,7 @@ def with_unix_lines(text: str) -> str:
 
 
 def unicode_text(data: bytes) -> tuple[str, bool]:
-    """The bytes as Unicode, and whether they show that they are UTF-16 or UTF-32."""
+    """Decode bytes as Unicode. Returns the text, and whether it was detected as UTF-16 or UTF-32."""
     head = data[:HEAD_BYTES]
     encoding = next((name for marks, name in _MARKS.items() if head.startswith(marks)), "")
     if not encoding and head.count(0) > len(head) / 4:  # In UTF-16, half of each Latin letter is zero.
@@ -131,11 +131,11 @@ def _decode(data: bytes, named: str) -> Decoded:
     text, is_wide = unicode_text(data)
     invalid = text.count("\ufffd") - data.count("\ufffd".encode())
     valid = len(text) - len(text.encode("ascii", "ignore")) - invalid
-    # Editors save as UTF-8, and leave the old name of the encoding in the text.
+    # Editors often save as UTF-8 without updating the declared encoding.
     if is_wide or (valid and not invalid):
         return Decoded(text)
-    if found := re.match(rb"""<\?xml\s[^>]*encoding\s*=\s*["']([\w-]+)""", data):
-        named = named or found[1].decode()
+    if match := re.match(rb"""<\?xml\s[^>]*encoding\s*=\s*["']([\w-]+)""", data):
+        named = named or match[1].decode()
     if not named and re.search(rb"\x1b\$[B@]", data):
         named = "iso2022_jp"
     with contextlib.suppress(LookupError, ValueError):
@@ -146,16 +146,16 @@ def _decode(data: bytes, named: str) -> Decoded:
             return Decoded(data.decode(_WIDER.get(name, name)))
     if not invalid:
         return Decoded(text)
-    # The bytes of Asian code pages are often valid by chance, but seldom those of Latin letters.
+    # Text in Asian code pages is often valid UTF-8 by chance, but seldom decodes to Latin letters.
     if 3 * invalid <= valid or (invalid <= valid and not _BEYOND_LATIN.search(text)):
         return Decoded(text, doubt=BROKEN)
     text = data.decode("cp1252", "replace")
     words = _words(text)
     is_icelandic = bool(re.search(r"[áíóúÁÍÓÚ]|ær?ð|ið\b", text))
-    odd = [one for one in words if _is_odd(one, is_icelandic)]
-    is_mac = b"\r" in data and b"\n" not in data  # Old Macs end lines so.
+    odd = [word for word in words if _is_odd(word, is_icelandic)]
+    is_mac = b"\r" in data and b"\n" not in data  # Classic Mac OS ends lines with CR alone.
     if is_mac and not odd:
-        odd = [one for one in words if re.search(r"\w[ŠšŸ‡]|[a-z]Ž", one)]
+        odd = [word for word in words if re.search(r"\w[ŠšŸ‡]|[a-z]Ž", word)]
     if len(odd) <= ODD_WORDS_SHARE_MAX * len(words) or not (rival := _rival(data, words, odd)):
         return Decoded(text, doubt=ASSUMED.format(_examples(odd + words)))
     if len(odd) > TYPING_ERRORS_MAX or _has_long_runs(text[text.find(words[0]) :][:HEAD_BYTES]):
@@ -164,19 +164,19 @@ def _decode(data: bytes, named: str) -> Decoded:
 
 
 def _examples(words: list[str]) -> str:
-    return ", ".join(one[:EXAMPLE_CHARS_MAX] for one in [*dict.fromkeys(words)][:EXAMPLES_MAX])
+    return ", ".join(word[:EXAMPLE_CHARS_MAX] for word in [*dict.fromkeys(words)][:EXAMPLES_MAX])
 
 
 def _words(text: str) -> list[str]:
-    """The different words that have a character beyond ASCII."""
-    return list(dict.fromkeys(found[0] for found in islice(_WORD.finditer(text), WORDS_MAX)))
+    """Return the distinct words that contain a non-ASCII character."""
+    return list(dict.fromkeys(match[0] for match in islice(_WORD.finditer(text), WORDS_MAX)))
 
 
 def _is_odd(word: str, is_icelandic: bool = True) -> bool:
-    """Whether no Western language spells a word so."""
+    """Return whether a word's spelling is implausible in every Western language."""
     for part in re.findall(f"{_LETTER}+", word.lower()):
-        letters = {one for one in part if not one.isascii()}
-        if not any(letters <= one for one in _ALPHABETS) or _ODD_LOWER.search(part):
+        letters = {char for char in part if not char.isascii()}
+        if not any(letters <= alphabet for alphabet in _ALPHABETS) or _ODD_LOWER.search(part):
             return True
         if not is_icelandic and _TURKISH_OR_BALTIC.search(part):
             return True
@@ -184,33 +184,37 @@ def _is_odd(word: str, is_icelandic: bool = True) -> bool:
 
 
 def _has_long_runs(text: str) -> bool:
-    """Western words have single accents. In Cyrillic, Greek or Japanese code pages whole words are beyond ASCII."""
+    """Return whether most non-ASCII characters come in long runs, as in Cyrillic, Greek or Japanese but not Western text."""
     runs = re.findall(r"[^\0-\x7f]+", text)
     return 2 * sum(len(run) for run in runs if len(set(run)) > 2) > sum(map(len, runs))
 
 
 def _rival(data: bytes, words: list[str], odd: list[str]) -> str:
-    """The Latin code pages that spell the odd words rightly, or another script, as a part of a sentence. Otherwise ""."""
+    """Return a phrase naming the Latin code pages, or another script, that would explain the odd words; "" if none does."""
     if _has_long_runs(" ".join(words)):
         return OTHER_SCRIPT
     readings: dict[str, str] = {}
     for name, alphabets in _RIVALS.items():
         others = _words(data[:RIVAL_BYTES_MAX].decode(name, "replace"))
-        wrong = sum(not _fits(one, alphabets) or (alphabets is _ALPHABETS and _is_odd(one)) for one in others)
+        wrong = sum(
+            not _fits(word, alphabets) or (alphabets is _ALPHABETS and _is_odd(word)) for word in others
+        )
         if 3 * wrong * len(words) < len(odd) * len(others):
             changed = _examples(sorted({*others} - {*words}))
             readings.setdefault(changed, _NAMES.get(name, name.replace("cp", "Windows-")))
-    if found := [f"{name}, which gives {changed}" for changed, name in readings.items() if changed]:
-        return ", or ".join(found)
-    dense = [one for one in odd if len(set(one)) > 1 and 2 * len(one.encode("ascii", "ignore")) <= len(one)]
+    if phrases := [f"{name}, which gives {changed}" for changed, name in readings.items() if changed]:
+        return ", or ".join(phrases)
+    dense = [
+        word for word in odd if len(set(word)) > 1 and 2 * len(word.encode("ascii", "ignore")) <= len(word)
+    ]
     return OTHER_SCRIPT if 2 * len(dense) > len(words) else ""
 
 
 def _fits(word: str, alphabets: list[frozenset[str]]) -> bool:
     for part in re.split("[’–\xa0]", word):
         core = part.strip("„“”‚‘«»‹›¿¡…—•€°ºª§")
-        letters = {one for one in core.replace("İ", "i").lower() if not one.isascii()}
+        letters = {char for char in core.replace("İ", "i").lower() if not char.isascii()}
         is_cased = core.islower() or core.isupper() or core.istitle()
-        if letters and not (is_cased and any(letters <= one for one in alphabets)):
+        if letters and not (is_cased and any(letters <= alphabet for alphabet in alphabets)):
             return False
     return True

@@ -1,4 +1,4 @@
-"""The files of a folder of documents. Links are never followed, so nothing outside of it is read."""
+"""Lists and reads the files in a folder of documents. Symlinks are never followed, so nothing outside the folder is read."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from aip.documents.sealed import documents_below
 from aip.errors import UsageError
 
 FILES_MAX = 100_000
-SKIPPED_MAX = 200  # Names in an agent's configuration.
+SKIPPED_MAX = 200  # The most skipped names that are listed in an agent's configuration.
 _SKIPPED = (".", "~$", "__pycache__")
-_LITTER = (".git", ".aipignore", ".DS_Store", "._", ".~lock.", "~$", "__pycache__")  # Skipped unreported.
+_LITTER = (".git", ".aipignore", ".DS_Store", "._", ".~lock.", "~$", "__pycache__")  # Never reported.
 _BY_NAME = "a folder with this name is not copied with the code; rename it"
 _LINK, _SPECIAL = "it is a link; put a copy in its place", "it is no plain file"
 _HIDDEN = "it is hidden"
@@ -27,11 +27,11 @@ OF_OWNER = _HIDDEN, _NOT_COPIED  # Models are not told of names that were skippe
 
 
 def files_in(folder: Path) -> dict[str, Path]:
-    """The files by their relative names, without hidden ones and the lock files of Office. Raises `OSError`."""
-    found = sorted(islice(_walk(folder), FILES_MAX + 1))
-    if len(found) > FILES_MAX:
+    """Return the files by relative name, excluding hidden files and Office lock files. Raises `OSError`."""
+    paths = sorted(islice(_walk(folder), FILES_MAX + 1))
+    if len(paths) > FILES_MAX:
         raise UsageError(f"too many files, limit {FILES_MAX:,}", hint="name a folder with fewer")
-    return {_name(path, folder): path for path in found}
+    return {_name(path, folder): path for path in paths}
 
 
 def _name(path: Path, folder: Path) -> str:
@@ -39,7 +39,7 @@ def _name(path: Path, folder: Path) -> str:
 
 
 def skipped_in(folder: Path, served: Collection[str], names: Collection[str] = ()) -> dict[str, str]:
-    """Why each file or whole subfolder is not among those `served`. A bundle leaves out folders with these `names`."""
+    """Return why each file or subfolder is missing from `served`. `names` are the folder names that a bundle excludes."""
     entered = {name.rsplit("/", depth)[0] for name in served for depth in range(1, name.count("/") + 1)}
 
     def skipped(inside: Path) -> Iterator[tuple[str, str]]:
@@ -57,11 +57,11 @@ def skipped_in(folder: Path, served: Collection[str], names: Collection[str] = (
             else:
                 yield f"{name}/", _BY_NAME if path.name in names else _NOT_COPIED
 
-    if len(found := list(skipped(folder))) > SKIPPED_MAX:
-        found[SKIPPED_MAX:] = [
-            (f"{len(found) - SKIPPED_MAX:,} more", "links, hidden files or files that are not copied")
+    if len(reasons := list(skipped(folder))) > SKIPPED_MAX:
+        reasons[SKIPPED_MAX:] = [
+            (f"{len(reasons) - SKIPPED_MAX:,} more", "links, hidden files or files that are not copied")
         ]
-    return dict(found)
+    return dict(reasons)
 
 
 def warnings_of(skipped: Mapping[str, str]) -> list[str]:
@@ -79,7 +79,7 @@ def _walk(folder: Path) -> Iterator[Path]:
 
 
 def bytes_of(path: Path, name: str) -> bytes:
-    """A file's content, up to one byte beyond the limit. Raises `Unreadable`."""
+    """Read a file, up to one byte more than `FILE_BYTES_MAX`. Raises `Unreadable`."""
     try:
         with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW), "rb") as file:
             return file.read(FILE_BYTES_MAX + 1)
@@ -88,13 +88,13 @@ def bytes_of(path: Path, name: str) -> bytes:
 
 
 def documents_in(folder: Path) -> dict[str, Callable[[], bytes]]:
-    """As `files_in`, with the sealed documents of a bundle's folder. Each value reads a file as `bytes_of` does."""
+    """Return a read function for each file, by name. Unlike `files_in`, this includes a bundle's encrypted documents."""
 
     def read(name: str) -> bytes:
         try:
             return sealed[name][: FILE_BYTES_MAX + 1] if name in sealed else bytes_of(files[name], name)
         except Unreadable:
-            sealed.update(documents_below(folder))  # It may have been sealed since it was listed.
+            sealed.update(documents_below(folder))  # The file may have been encrypted since it was listed.
             if name not in sealed:
                 raise
             return read(name)
@@ -106,16 +106,16 @@ def documents_in(folder: Path) -> dict[str, Callable[[], bytes]]:
             raise
         files = {}
     names = sorted(name.split("/") for name in {*files, *sealed})
-    shown = ("/".join(parts) for parts in names if not any(part.startswith(_SKIPPED) for part in parts))
-    return {name: partial(read, name) for name in shown}
+    visible = ("/".join(parts) for parts in names if not any(part.startswith(_SKIPPED) for part in parts))
+    return {name: partial(read, name) for name in visible}
 
 
 def version_of(folder: Path) -> str:
-    """A digest of all names and contents."""
-    whole = hashlib.sha256()
+    """Return a digest of the names and contents of all documents in a folder."""
+    digest = hashlib.sha256()
     for name, read in documents_in(folder).items():
         try:
-            whole.update(name.encode() + b"\0" + hashlib.sha256(read()).digest())
+            digest.update(name.encode() + b"\0" + hashlib.sha256(read()).digest())
         except Unreadable as error:
-            whole.update(error.message.encode())
-    return whole.hexdigest()[:32]
+            digest.update(error.message.encode())
+    return digest.hexdigest()[:32]

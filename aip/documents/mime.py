@@ -1,4 +1,4 @@
-"""The type of a file by its content."""
+"""Detects a file's media type from its content."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ WORD = "application/vnd.openxmlformats-officedocument.wordprocessingml.document"
 EXCEL = "application/vnd.openxmlformats-officedocument.spreadsheetml.sheet"
 POWERPOINT = "application/vnd.openxmlformats-officedocument.presentationml.presentation"
 OPEN_DOCUMENTS = [
-    f"application/vnd.oasis.opendocument.{one}" for one in ("text", "spreadsheet", "presentation")
+    f"application/vnd.oasis.opendocument.{kind}" for kind in ("text", "spreadsheet", "presentation")
 ]
 UNKNOWN = "application/octet-stream"
 HEIC = "image/heic"
-TAKEN_PICTURES = ("image/png", "image/jpeg", "image/gif", "image/webp")  # By every vendor.
+TAKEN_PICTURES = ("image/png", "image/jpeg", "image/gif", "image/webp")  # Every model vendor accepts these.
 _SIGNATURES = {
     rb"\x89PNG\r\n\x1a\n": "image/png",
     rb"\xff\xd8\xff": "image/jpeg",
@@ -43,23 +43,24 @@ STREAMS = {
 }
 _TEXT_SUFFIXES = {"csv": "text/csv", "md": "text/markdown", "htm": HTML, "html": HTML, "xhtml": HTML}
 _HEADERS = re.compile(r"(?:From .*\n)?(?:[!-9;-~]+:.*\n(?:[ \t].*\n)*)+")
-_STRAY_CONTROLS_MAX = 2  # Exports of databases have some. Of random bytes, one in 13 is such a character.
+# Database exports contain a few control characters; in random bytes, one in 13 is one.
+_STRAY_CONTROLS_MAX = 2
 
 
 def mime_of(data: bytes, name: str = "") -> str:
-    """The media type of a file. `name` only tells kinds of plain text apart."""
+    """Detect a file's media type from its content. `name` is used only to distinguish kinds of text."""
     for signature, mime in _SIGNATURES.items():
         if re.match(signature, data, re.DOTALL):
             return mime
     if data.startswith(b"PK\x03\x04"):
-        if found := re.match(_OPEN_DOCUMENT, data[30:100]):
-            return found[1].decode()
-        # Only the archive's directory counts, since a document may embed another. A file that was cut has none.
+        if match := re.match(_OPEN_DOCUMENT, data[30:100]):
+            return match[1].decode()
+        # Search only the archive's directory, since a document may embed another. A truncated file has no directory.
         end = data.rfind(b"PK\x05\x06")
         start = max(0, end - int.from_bytes(data[end + 12 : end + 16], "little"))
         return next((mime for entry, mime in _ZIP_ENTRIES.items() if data.find(entry, start) >= 0), UNKNOWN)
     if data.startswith(b"\xd0\xcf\x11\xe0"):
-        return next((mime for one, mime in STREAMS.items() if one.encode("utf-16-le") in data), UNKNOWN)
+        return next((mime for stream, mime in STREAMS.items() if stream.encode("utf-16-le") in data), UNKNOWN)
     if b"%PDF-" in data[:1024] and data[-1024:].rstrip().endswith(b"%%EOF"):  # Viewers skip a preamble.
         return PDF
     head, _ = unicode_text(data[:HEAD_BYTES])
@@ -74,8 +75,8 @@ def mime_of(data: bytes, name: str = "") -> str:
 def _kind_of_text(head: str, suffix: str) -> str:
     if suffix in _TEXT_SUFFIXES:
         return _TEXT_SUFFIXES[suffix]
-    if found := _HEADERS.match(head):
-        names = set(re.findall(r"(?m)^([\w-]+):", found[0].lower()))
+    if match := _HEADERS.match(head):
+        names = set(re.findall(r"(?m)^([\w-]+):", match[0].lower()))
         is_encoded = names & {"from", "received"} and names & {
             "mime-version",
             "content-transfer-encoding",
@@ -83,7 +84,7 @@ def _kind_of_text(head: str, suffix: str) -> str:
         }
         if is_encoded or suffix in ("eml", "mbox", "mht", "mhtml"):
             return MAIL
-    # Many programs export HTML under the name of a workbook or a Word file.
+    # Many programs export HTML with an .xls or .doc suffix.
     if suffix in ("", "xls", "doc") and re.match(
         r"(?is)(?=<).{0,1000}?<(?:!doctype html|html|table[ >](?!ss:|x:))", head
     ):

@@ -1,7 +1,7 @@
-"""The program in which parsers run. It ends with its input.
+"""The subprocess in which parsers run. It exits when its standard input closes.
 
-A request is the line `MIME SIZE` and the file's bytes. Its answer is a line of JSON: the pages and what was left out, or the
-cause of a failure.
+A request is the line `MIME SIZE` followed by the file's bytes. The response is one line of JSON: the pages and the omissions,
+or the cause of a failure.
 """
 
 from __future__ import annotations
@@ -22,18 +22,19 @@ def answer(data: bytes, mime: str, unpacked_bytes_max: int, text_chars_max: int)
         return document
     if sum(map(len, document.pages)) > text_chars_max:
         return "long"
-    return [document.pages, [(one.what, one.page) for one in document.left_out]]
+    return [document.pages, [(item.what, item.page) for item in document.left_out]]
 
 
 def main() -> None:
     paths, parse_s_max, memory_bytes_max, unpacked_bytes_max, text_chars_max = json.loads(sys.argv[1])
-    sys.path.insert(0, os.path.abspath(f"{__file__}/../../.."))  # This AIP, even if another is installed.
+    # Import this copy of AIP, even if another is installed.
+    sys.path.insert(0, os.path.abspath(f"{__file__}/../../.."))
     import_module("aip")
     sys.path = sys.path[1:] + paths
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    with contextlib.suppress(ValueError):  # A lower limit holds already, or this is macOS.
+    with contextlib.suppress(ValueError):  # This fails if a lower limit is already set, and on macOS.
         resource.setrlimit(resource.RLIMIT_AS, (memory_bytes_max, memory_bytes_max))
-    # The default action of the alarm ends the process even inside native code, and after its parent's death.
+    # SIGALRM's default action kills the process even inside native code, and even after its parent has died.
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGALRM])
     while request := sys.stdin.buffer.readline():

@@ -1,4 +1,4 @@
-"""Documents cut into the passages that a search finds, and hits as citations. Pure."""
+"""Splits documents into searchable passages, and turns search hits into citations. No I/O."""
 
 from __future__ import annotations
 
@@ -13,50 +13,49 @@ from aip.documents.mime import PDF
 from aip.documents.reader import Document
 
 SEARCH, LIST, OPEN = "search_knowledge", "list_documents", "open_page"
-PART_CHARS = 12_000  # A longer page is opened in parts, each of which fits into the result of a tool.
-PASSAGE_CHARS_MAX = 1_000  # Embedding models read about as many.
-OVERLAP_CHARS = 150  # So that a sentence at a cut is whole in one passage.
-TITLE_CHARS_MAX = 200  # Of a heading, or of the line before a table, which their passages repeat.
-HEADER_CHARS_MAX, HEADER_ROWS_MAX = 2_000, 4  # Of the names of a table's columns.
+PART_CHARS = 12_000  # A longer page is opened in parts of this size, so that each fits in a tool result.
+PASSAGE_CHARS_MAX = 1_000  # Embedding models read about this many characters.
+OVERLAP_CHARS = 150  # Passages overlap, so that a sentence at a boundary is complete in one of them.
+TITLE_CHARS_MAX = 200  # The longest heading or table caption that passages repeat.
+HEADER_CHARS_MAX, HEADER_ROWS_MAX = 2_000, 4  # Limits on the table header that passages repeat.
 
 _HEADING_OR_FENCE = re.compile(
     r"^(?:(#{1,6}) +(\S.*)|```.*|(?:\A|(?<=\n\n))(\w.{0,199})\n(={3,}|-{3,})\r?$)", re.MULTILINE
 )
 _TABLE = re.compile(r"^(\|.*)\n\| ?:?--.*\n?((?:\|.*\n?)*+)", re.MULTILINE)
-_AMOUNT = re.compile(
-    r"\|[^\w|]*+(?!(?:19|20)\d\d *\|)\d[\d.,]*+[^\w|]*+(?=\|)"
-)  # A cell with a number that is no year.
+# Matches a cell with a number that is not a year.
+_AMOUNT = re.compile(r"\|[^\w|]*+(?!(?:19|20)\d\d *\|)\d[\d.,]*+[^\w|]*+(?=\|)")
 
 
 class Passage(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     file: str
-    page: int = 0  # Of a PDF, from 1.
-    part: int = 0  # Of a long page, from 2.
-    section: str = ""  # The nearest heading, or the sheet.
+    page: int = 0  # The page number in a PDF, counting from 1.
+    part: int = 0  # The part of a long page; set from the second part on.
+    section: str = ""  # The nearest heading, or the sheet's name.
     headings: tuple[str, ...] = ()  # The path to the section, if there are headings above it.
     text: str
-    weak: bool = False  # As a hit, it matches poorly.
-    left_out: str = ""  # As the first hit of its file: what the text of that file lacks.
+    weak: bool = False  # Whether this search hit matches poorly.
+    left_out: str = ""  # What the file's text is missing; set only on the file's first hit.
 
 
 class Span(NamedTuple):
-    """The place of a passage in the characters of its page, with its context."""
+    """A passage's character range within its page, with its headings and table header."""
 
     page: int
     start: int
     end: int
     headings: tuple[str, ...]
-    header: str  # If it begins within a table: the line before that table, and the names of its columns.
+    header: str  # The table's caption line and column names, if the passage begins inside a table.
 
 
 class _Table(NamedTuple):
-    start: int  # Of the first passage that lacks the header.
+    start: int  # Passages that begin at or after this offset need the header.
     end: int
     header: str
 
 
 def passages(file: str, document: Document) -> Iterator[Passage]:
-    """No passage spans pages or sections. One that begins within a table repeats its header."""
+    """Split a document into passages, none spanning pages or sections. A passage that begins in a table repeats its header."""
     for span in spans(document):
         yield passage(file, span, document.pages[span.page - 1][span.start : span.end], has_pages(document))
 
@@ -76,7 +75,7 @@ def passage(file: str, span: Span, text: str, is_paged: bool) -> Passage:
 
 
 def spans(document: Document) -> Iterator[Span]:
-    """Headings hold across pages, and so does the header of a table that goes on without one."""
+    """Yield the span of each passage. Headings carry over to later pages, as does the header of a continued table."""
     path: dict[int, str] = {}
     before = ""
     for number, page in enumerate(document.pages, 1):
@@ -84,7 +83,7 @@ def spans(document: Document) -> Iterator[Span]:
             tables, sections = [_Table(1, len(page), page.partition("\n")[0][:HEADER_CHARS_MAX])], None
         else:
             tables, sections = list(_tables(page, before)), _sections(page, path)
-        starts = [one.start for one in tables]
+        starts = [table.start for table in tables]
         for headings, first, last in sections or [((), 0, len(page))]:
             for start, end in _pieces(page, first, last):
                 table = tables[at - 1] if (at := bisect_right(starts, start)) else None
@@ -93,16 +92,16 @@ def spans(document: Document) -> Iterator[Span]:
 
 
 def _tables(page: str, before: str) -> Iterator[_Table]:
-    """`before` is the header of a table at the end of the page before."""
-    for found in _TABLE.finditer(page):
-        rows, start = [found[1]], found.start()
-        has_names = any(map(str.isalnum, found[1])) and not _AMOUNT.search(found[1])
-        is_alike = before.rpartition("\n")[2].count("|") == found[1].count("|")
+    """Yield the tables of a page. `before` is the header of the table at the end of the previous page, if any."""
+    for match in _TABLE.finditer(page):
+        rows, start = [match[1]], match.start()
+        has_names = any(map(str.isalnum, match[1])) and not _AMOUNT.search(match[1])
+        is_alike = before.rpartition("\n")[2].count("|") == match[1].count("|")
         if start < TITLE_CHARS_MAX and is_alike and not has_names:
-            yield _Table(0, found.end(), before)
+            yield _Table(0, match.end(), before)
             continue
-        # Reports have periods and units in further rows.
-        for row in found[2].split("\n", HEADER_ROWS_MAX)[: HEADER_ROWS_MAX - 1]:
+        # Reports often put periods and units in extra header rows.
+        for row in match[2].split("\n", HEADER_ROWS_MAX)[: HEADER_ROWS_MAX - 1]:
             if not re.match(r"\| *\|", row) or _AMOUNT.search(row):
                 break
             rows.append(row)
@@ -112,24 +111,24 @@ def _tables(page: str, before: str) -> Iterator[_Table]:
         if len(header) > HEADER_CHARS_MAX:
             header = f"{header[:HEADER_CHARS_MAX]}… [open the first part for the other columns]"
         yield _Table(start, start + 1, "".join(leads))
-        yield _Table(start + 1, found.end(), header)
+        yield _Table(start + 1, match.end(), header)
 
 
 def _sections(text: str, path: dict[int, str]) -> Iterator[tuple[tuple[str, ...], int, int]]:
-    """The ranges of Markdown under each heading. A heading without text of its own joins the next one.
+    """Yield (headings, start, end) for each section of a Markdown text. A heading without text joins the next section.
 
-    `path` has the open headings by their levels, and is changed.
+    `path` maps levels to the currently open headings, and is updated in place.
     """
     start, body, is_code = 0, 0, False
-    for found in _HEADING_OR_FENCE.finditer(text):
-        title = found[2] or found[3]
+    for match in _HEADING_OR_FENCE.finditer(text):
+        title = match[2] or match[3]
         is_code ^= title is None
         if title and not is_code:
-            if text[body : found.start()].strip():
-                yield tuple(path.values()), start, found.start()
-                start = found.start()
-            level, body = len(found[1]) if found[1] else 1 + found[4].startswith("-"), found.end()
-            for closed in [one for one in path if one >= level]:
+            if text[body : match.start()].strip():
+                yield tuple(path.values()), start, match.start()
+                start = match.start()
+            level, body = len(match[1]) if match[1] else 1 + match[4].startswith("-"), match.end()
+            for closed in [depth for depth in path if depth >= level]:
                 del path[closed]
             path[level] = title[:TITLE_CHARS_MAX].strip("* \r")
     yield tuple(path.values()), start, len(text)
@@ -148,7 +147,7 @@ def _pieces(text: str, start: int, last: int) -> Iterator[tuple[int, int]]:
 
 
 def _break(text: str, first: int, last: int) -> int:
-    """The last end of a paragraph in this range; else that of a row, a sentence, a line or a word."""
+    """Return the last paragraph end in a range or, failing that, the last end of a row, sentence, line or word."""
     for mark in ("\n\n", "|\n", ".\n", ". ", "。", "\n", " "):
         if (at := text.rfind(mark, first, last)) >= 0:
             return at + len(mark)
@@ -156,13 +155,14 @@ def _break(text: str, first: int, last: int) -> int:
 
 
 def citations(tool: str, result: str) -> list[dict[str, Any]]:
-    """The places in the result of a search, each with a `title` for people. Weak hits count only if all are."""
+    """Return the citations in a search result, each with a readable `title`. Weak hits are used only if all hits are weak."""
     try:
         hits = msgspec.json.decode(result, type=list[Passage]) if tool.endswith(SEARCH) else []
-    except (msgspec.DecodeError, RecursionError):  # The text of an error, or a result of another tool.
+    # The result is an error message, or came from another tool.
+    except (msgspec.DecodeError, RecursionError):
         return []
     places: dict[str, dict[str, Any]] = {}
-    for hit in [one for one in hits if not one.weak] or hits:
+    for hit in [hit for hit in hits if not hit.weak] or hits:
         place = f"page {hit.page}" if hit.page else " > ".join(hit.headings) or hit.section
         title = ", ".join(filter(None, (hit.file, place)))
         places.setdefault(title, {"title": title, **msgspec.json.decode(msgspec.json.encode(hit))})

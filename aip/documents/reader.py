@@ -1,4 +1,4 @@
-"""Reading a file, and the process in which its parser runs."""
+"""Reads a file's text, and manages the subprocess in which its parser runs."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ if TYPE_CHECKING:
     from subprocess import Popen
 
 FILE_BYTES_MAX = 25 << 20
-TEXT_CHARS_MAX = FILE_BYTES_MAX  # A compressed file gives no more than a plain one.
+TEXT_CHARS_MAX = FILE_BYTES_MAX  # A compressed file may not yield more text than a plain file could.
 UNPACKED_BYTES_MAX = 256 << 20
 PARSE_S_MAX = 60.0
-PARSER_MEMORY_BYTES_MAX = 1 << 30  # macOS does not enforce it.
+PARSER_MEMORY_BYTES_MAX = 1 << 30  # macOS does not enforce this limit.
 
 _SPLIT = "split it into smaller files"
 _CAUSES = {
@@ -52,12 +52,15 @@ _CAUSES = {
     "crash": ("its parser crashed or was killed", "try again, or save the file again"),
     "extra": ("the extra `documents` is not installed", install_command("documents")),
 }
-# Without memory Rust aborts, and PDFium aborts or traps.
+# When memory runs out, Rust code aborts, and PDFium aborts or traps.
 _CAUSE_BY_STATUS = {-signal.SIGALRM: "time", -signal.SIGABRT: "memory", -signal.SIGTRAP: "memory"}
 
 
 class Unreadable(InvalidPayload):
-    """A file gives no text. `details["cause"]` says why, such as `scan`, `encrypted`, `damaged` or `oversized`."""
+    """No text can be extracted from a file.
+
+    `details["cause"]` says why, such as `scan`, `encrypted`, `damaged` or `oversized`.
+    """
 
     code = "payload.unreadable"
 
@@ -68,11 +71,11 @@ class Unreadable(InvalidPayload):
 
 
 def _has_pictures(document: Document) -> bool:
-    return any(one.what.partition(" ")[2].startswith(("picture", "floating")) for one in document.left_out)
+    return any(item.what.partition(" ")[2].startswith(("picture", "floating")) for item in document.left_out)
 
 
 def read(data: bytes, name: str) -> Document:
-    """Read one file, or raise `Unreadable`. It blocks, and any number of threads may call it."""
+    """Read one file, or raise `Unreadable`. This function blocks and is thread-safe."""
     with contextlib.closing(Reader()) as reader:
         return reader.read(data, name)
 
@@ -82,7 +85,7 @@ def _is_plain(mime: str) -> bool:
 
 
 def encoding_doubt(data: bytes, mime: str) -> str:
-    """Why the letters of plain text may be wrong, or "". The other formats say so at the end of their text."""
+    """Return a warning if a plain text file's encoding is uncertain, or "". Other formats include the warning in their text."""
     if not _is_plain(mime):
         return ""
     decoded = decode(data)
@@ -90,7 +93,7 @@ def encoding_doubt(data: bytes, mime: str) -> str:
 
 
 def plain_text(data: bytes, name: str, encoding: str) -> str:
-    """Plain text in an encoding that the caller knows. Raises `Unreadable` and `UsageError`."""
+    """Decode a plain text file with the given encoding. Raises `Unreadable` or `UsageError`."""
     if not _is_plain(mime := mime_of(data, name)) and mime != UNKNOWN:
         raise UsageError(f"`encoding` is only for plain text, and {name} is {mime}", hint="leave it out")
     try:
@@ -109,7 +112,7 @@ def plain_text(data: bytes, name: str, encoding: str) -> str:
 
 
 class Reader:
-    """Reads files one after another in the same process, whose start costs more than most files do."""
+    """Reads files one after another, reusing one parser process, since starting it costs more than parsing most files."""
 
     def __init__(self) -> None:
         self._process: Popen[bytes] | None = None
@@ -136,19 +139,19 @@ class Reader:
         return document
 
     def picture(self, data: bytes, name: str, page: int) -> tuple[bytes, int]:
-        """A page of a picture or a PDF as JPEG or PNG that models take, and the number of pages."""
-        if isinstance(found := self._parse(data, f"{mime_of(data, name)};page={page}"), str):
-            raise Unreadable.of(name, found)
-        return base64.b64decode("".join(found.pages)), len(found.pages)
+        """Render one page of a picture or PDF as a JPEG or PNG for a model. Returns the image and the page count."""
+        if isinstance(result := self._parse(data, f"{mime_of(data, name)};page={page}"), str):
+            raise Unreadable.of(name, result)
+        return base64.b64decode("".join(result.pages)), len(result.pages)
 
     def close(self) -> None:
         if process := self._process:
             self._process = None
-            with contextlib.suppress(BrokenPipeError), process:  # Closing flushes what it has not read.
+            with contextlib.suppress(BrokenPipeError), process:  # Closing stdin flushes unread data.
                 process.kill()
 
     def _parse(self, data: bytes, mime: str) -> Document | str:
-        """The document, or the cause of a failure."""
+        """Parse a file in the subprocess. Returns the document, or the cause of the failure as a string."""
         from subprocess import DEVNULL, PIPE, Popen
 
         if self._process is None:
@@ -156,13 +159,13 @@ class Reader:
             limits = [PARSE_S_MAX, PARSER_MEMORY_BYTES_MAX, UNPACKED_BYTES_MAX, TEXT_CHARS_MAX]
             paths = [path for path in map(str, sys.path) if os.path.isabs(path)]
             command = [sys.executable, "-I", script, json.dumps([paths, *limits])]
-            # Some builds of Python find their own library only by this variable.
+            # Some Python builds need this variable to find their own library.
             env = {name: value for name, value in os.environ.items() if name == "LD_LIBRARY_PATH"}
             self._process = Popen(command, stdin=PIPE, stdout=PIPE, stderr=DEVNULL, env=env, cwd="/")  # noqa: S603
         requests, answers = self._process.stdin, self._process.stdout
         assert requests is not None
         assert answers is not None
-        with contextlib.suppress(BrokenPipeError):  # The exit status says why.
+        with contextlib.suppress(BrokenPipeError):  # If the process died, its exit status gives the cause.
             requests.writelines([f"{mime} {len(data)}\n".encode(), data])
             requests.flush()
         line = answers.readline()
@@ -173,4 +176,4 @@ class Reader:
             self.close()
             return answer
         pages, left_out = answer
-        return Document(mime, tuple(pages), tuple(LeftOut(*one) for one in left_out))
+        return Document(mime, tuple(pages), tuple(LeftOut(*item) for item in left_out))

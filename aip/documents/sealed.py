@@ -1,11 +1,12 @@
-"""The documents of a bundle in an encrypted home: one sealed file beside the bundle, with their names and their bytes.
+"""Stores a bundle's documents in an encrypted data directory: one encrypted file beside the bundle holds their names and bytes.
 
-    code/DIGEST/               the code, without them
+    code/DIGEST/               the code, without the documents
     code/DIGEST.documents      MessagePack of {path within the bundle: bytes}
 
-The bundle keeps its digest and a folder its path, so no specification changes when a home is encrypted or decrypted. The file is
-written before the plain copies are removed, and removed after they are back: a reader finds each document in one of the two.
-`aip/compute/knowledge.py` chooses the documents. Running code finds them in a copy in memory (`aip/compute/working_copy.py`).
+The bundle keeps its digest and each folder keeps its path, so no specification changes when a data directory is encrypted or
+decrypted. The encrypted file is written before the plain copies are removed, and removed only after they are restored, so a
+reader always finds each document in one of the two places. `aip/compute/knowledge.py` chooses the documents. Running code reads
+them from an in-memory copy (`aip/compute/working_copy.py`).
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ def file_of(bundle: Path) -> Path:
 
 
 def read_documents(bundle: Path) -> dict[str, bytes]:
-    """Raises `HomeKeyNeeded` and `Corrupt`."""
+    """Return a bundle's encrypted documents by path, if it has any. Raises `HomeKeyNeeded` or `Corrupt`."""
     try:
         return msgspec.msgpack.decode(read_file(file_of(bundle)), type=dict[str, bytes])
     except FileNotFoundError:
@@ -42,11 +43,11 @@ def write_documents(bundle: Path, documents: Mapping[str, bytes]) -> None:
 
 
 def documents_below(folder: Path) -> dict[str, bytes]:
-    """The sealed documents of a bundle's folder, by their names within it. Any other folder has none."""
-    for bundle in (one for one in (folder, *folder.parents) if BUNDLE.match(one.name)):
+    """Return the encrypted documents under a folder of a bundle, by relative name. Folders outside bundles have none."""
+    for bundle in (path for path in (folder, *folder.parents) if BUNDLE.match(path.name)):
         prefix = "".join(f"{part}/" for part in folder.relative_to(bundle).parts)
-        if found := read_documents(bundle):
+        if documents := read_documents(bundle):
             return {
-                name.removeprefix(prefix): data for name, data in found.items() if name.startswith(prefix)
+                name.removeprefix(prefix): data for name, data in documents.items() if name.startswith(prefix)
             }
     return {}

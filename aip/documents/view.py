@@ -1,4 +1,4 @@
-"""A file as a model gets it: the text of its pages, or one of them as a picture."""
+"""Presents a file to a model: as the text of its pages, or as a picture of one page."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from aip.documents.document import SCAN, Document, LeftOut
 from aip.documents.mime import PDF, TAKEN_PICTURES, mime_of
 from aip.documents.reader import Reader, Unreadable
 
-TEXT_CHARS_MAX = 8_000_000  # Two million tokens.
-LINKS_MAX = 200  # The newest files, which a list and a search cover. Each can be opened.
+TEXT_CHARS_MAX = 8_000_000  # This is about two million tokens.
+LINKS_MAX = 200  # Listing and search cover only this many of the newest files, but any file can be opened.
 
 
 class View(msgspec.Struct, frozen=True):
-    """A picture is a document whose pages are scans. With a `problem`, neither text nor picture can be had."""
+    """A file prepared for a model. An image counts as a document of scanned pages. `problem` says why a file is unreadable."""
 
     document: Document
     picture: bytes = b""
@@ -27,8 +27,8 @@ class View(msgspec.Struct, frozen=True):
 
     @property
     def scans(self) -> list[int]:
-        """The pages that have to be seen."""
-        return [one.page for one in self.document.left_out if one.what == SCAN]
+        """The numbers of the pages that a model must view as pictures."""
+        return [item.page for item in self.document.left_out if item.what == SCAN]
 
     @property
     def size(self) -> int:
@@ -36,7 +36,7 @@ class View(msgspec.Struct, frozen=True):
 
 
 class FilesCall(msgspec.Struct, frozen=True):
-    """A model's call of a tool for reading, with the links of the files that it is about by their names."""
+    """A model's call of a file-reading tool. `links` maps the names of the relevant files to their links."""
 
     tool: str
     links: dict[str, str]
@@ -49,20 +49,22 @@ class FilesCall(msgspec.Struct, frozen=True):
 
 
 def view_of(data: bytes, name: str, page: int = 0) -> View:
-    """The text of a file; with a `page`, or if it has no text, that page or the first as a picture. It blocks."""
+    """Return a file's text, or a picture of `page` if given. A file without text yields a picture of page 1. Blocks."""
     mime = mime_of(data, name)
     try:
         with closing(Reader()) as reader:
-            if not page and not mime.startswith("image/") and (found := _with_text(reader, data, name, mime)):
-                return found
+            if not page and not mime.startswith("image/") and (view := _with_text(reader, data, name, mime)):
+                return view
             picture, count = _picture(reader, data, name, mime, page or 1)
     except Unreadable as error:
         return View(Document(mime, ()), problem=_problem(error))
-    return View(Document(mime, ("",) * count, tuple(LeftOut(SCAN, one + 1) for one in range(count))), picture)
+    return View(
+        Document(mime, ("",) * count, tuple(LeftOut(SCAN, index + 1) for index in range(count))), picture
+    )
 
 
 def text_of(view: View, name: str) -> tuple[str, str]:
-    """A file's text, and why it has none. A picture has neither."""
+    """Return a file's text and, if there is none, the reason. For an image, both are empty."""
     if view.text or view.problem or view.document.mime.startswith("image/"):
         return view.text, view.problem
     return "", _problem(Unreadable.of(name, "scan"))
@@ -78,7 +80,7 @@ def _with_text(reader: Reader, data: bytes, name: str, mime: str) -> View | None
     except Unreadable as error:
         if error.details["cause"] != "scan":
             raise
-        # The user's own tool may read an office file that has only pictures.
+        # This is not an error, since a user's own tool may read an Office file that has only pictures.
         return (
             None
             if mime == PDF
@@ -94,5 +96,5 @@ def _picture(reader: Reader, data: bytes, name: str, mime: str, page: int) -> tu
         return reader.picture(data, name, page)
     except Unreadable as error:
         if mime in TAKEN_PICTURES and error.details["cause"] in ("extra", "damaged"):
-            return data, 1  # The vendor's decoder may take it.
+            return data, 1  # The model vendor's decoder may still accept the image.
         raise

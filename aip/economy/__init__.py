@@ -1,4 +1,4 @@
 """The economic layer: money between projects.
 
-Begin with `bank.py`, the books of the bank. `slots.py` has the payments for scarce nodes.
+Begin with `bank.py`, the bank's ledger. `slots.py` handles payments for slots on scarce nodes.
 """

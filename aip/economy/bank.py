@@ -1,18 +1,18 @@
-"""The books of the bank: who owes whom, in whole micro-dollars.
+"""The bank's ledger: who owes whom, in whole micro-dollars.
 
     transfer         moves money from one account to another
-    hold             sets money of an account aside for another one, until a time
-      post           pays what was held, or a part of it; the rest is free again
-      void           frees all of it, as does the time
-      settle         notes that money outside of the bank is asked for: what is held stays, until its outcome is known
+    hold             reserves an account's money for another account, until an expiry time
+      post           pays all or part of a hold, and releases the rest
+      void           releases the whole hold, as expiry does
+      settle         records a payment request to an outside party; the hold stays until the outcome is known
 
-Accounts are `project:NAME`; `stake:PROJECT/OFFER`, with what a seller pays for broken promises; `slots:KIND`, which gets what
-runs pay for slots on nodes of a kind (`slots.py`); and `outside:NAME`, through which money enters and leaves. Budgets and quotas
-say what may be spent: the bank says who owes whom.
+The accounts are `project:NAME`; `stake:PROJECT/OFFER`, a seller's deposit for broken promises; `slots:KIND`, which receives
+what runs pay for slots on nodes of that kind (`slots.py`); and `outside:NAME`, through which money enters and leaves. Budgets
+and quotas limit what may be spent; the bank records who owes whom.
 
 Guarantees
   - Double entry: the balances of all accounts add up to 0 after each record.
-  - An account never goes below its credit, which is 0 unless the owner allows more. Those of `outside` have no limit.
+  - An account never goes below its credit, which is 0 unless the owner allows more. `outside` accounts have no limit.
   - Each operation has an id from its caller. The same id again is a repeat, and moves nothing; with other contents it is refused.
 
 `Books` is pure. Each method that changes something returns journal records, which the caller journals and applies (`apply`).
@@ -38,23 +38,23 @@ ACCOUNT = re.compile(
     re.ASCII,
 )
 OUTSIDE, STAKE = "outside:", "stake:"
-# The largest whole number that every JSON reader takes exactly: nine billion dollars.
+# The largest integer that every JSON parser represents exactly: nine billion dollars.
 USD_MICRO_MAX = 2**53 - 1
-TEXT_CHARS_MAX = 200  # Of an id, and of what an operation is for.
+TEXT_CHARS_MAX = 200  # The longest id or purpose of an operation.
 ACCOUNTS_MAX = 100_000
-HOLDS_MAX = 100_000  # Open ones. Each call that is being paid has one.
-SETTLEMENTS_MAX = 1_000  # If so many are in doubt, no more should follow.
-REMEMBERED_MAX = 250_000  # Ended operations whose repetition is recognised: some 95 MB.
-# Of the statements of one day. What is beyond them has a common line for each pair of accounts.
+HOLDS_MAX = 100_000  # The most open holds. Each paid call in progress has one.
+SETTLEMENTS_MAX = 1_000  # New settlements are refused while this many are unresolved.
+REMEMBERED_MAX = 250_000  # The most finished operations kept to detect repeats; they take about 95 MB.
+# The most statement lines per day. Further payments share one line per pair of accounts.
 LINES_MAX = 100_000
-DAYS_KEPT = 400  # Of statements: a year, and time to read it.
+DAYS_KEPT = 400  # Statements are kept for a year, plus time to read them.
 DAY_S = 86_400
-COLLECT_S = DAY_S  # Until then a payer can fetch an answer that came late.
+COLLECT_S = DAY_S  # How long a payer can fetch a response that came late.
 
-FORM = FIRST  # The format of the journal, by version.
+FORM = FIRST  # The version of the journal's format.
 
 Written = tuple[int, bytes]
-Pair = tuple[str, str, str]  # Source and target of money, and what it was for.
+Pair = tuple[str, str, str]  # A payment's source account, target account and purpose.
 _MOVED, _HELD, _SETTLED, _CREDIT, _ASKED, _CLOSED = 1, 2, 3, 4, 5, 6
 
 
@@ -73,7 +73,7 @@ class BankFull(Refused):
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Money that moved, or is held until a time."""
+    """A transfer between two accounts or, if `until` is set, a hold."""
 
     id: str
     at: float
@@ -81,7 +81,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     target: str
     usd_micro: int
     purpose: str = ""
-    until: float = 0.0  # Of a hold.
+    until: float = 0.0  # The time at which a hold expires; 0 for a transfer.
 
     def repeats(self, known: Entry) -> bool:
         return (self.source, self.target, self.usd_micro, self.purpose, bool(self.until)) == (
@@ -94,48 +94,48 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Payment(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A transfer, as clients ask for it."""
+    """A client's request for a transfer."""
 
     id: str
     source: str
     target: str
     usd_micro: int
-    by: str  # The person.
+    by: str  # The person who requests the payment.
     purpose: str = ""
 
 
 class Ended(msgspec.Struct, frozen=True, array_like=True, gc=False):
     entry: Entry
-    paid: int  # Of a hold, 0 to what was held.
+    paid: int  # The amount paid. For a hold, it is between 0 and the amount reserved.
 
 
 class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A request to somebody outside to pay what is held. It is in doubt until he has answered."""
+    """A request to an outside party to pay a held amount. The outcome is in doubt until that party responds."""
 
-    id: str  # Of the hold.
+    id: str  # The id of the hold being settled.
     at: float
-    url: str  # Who is asked,
-    request: bytes  # and what.
+    url: str  # The URL to which the payment request is sent.
+    request: bytes  # The body of the payment request.
     purpose: str
     payer: str
     network: str
-    call: bytes = b""  # A digest of what is paid for.
+    call: bytes = b""  # A digest of the call being paid for.
 
 
 class Line(msgspec.Struct, frozen=True):
     """A line of a statement: the payments of one day between two accounts, for one purpose."""
 
-    day: int  # Since 1970, in UTC.
-    account: str  # The other one.
+    day: int  # Days since 1970, in UTC.
+    account: str  # The other party's account.
     purpose: str
     count: int
-    usd_micro: int  # Negative: paid.
+    usd_micro: int  # The amount is negative if this account paid.
 
 
 class Balance(msgspec.Struct, frozen=True):
     account: str
     usd_micro: int
-    held: int  # Of the balance, for what is in progress.
+    held: int  # The part of the balance reserved by open holds.
     credit: int
 
     @property
@@ -145,13 +145,13 @@ class Balance(msgspec.Struct, frozen=True):
 
 
 class Ahead:
-    """Transfers that go into the journal in one write: the decision on the next one counts those before it."""
+    """Pending transfers that share one journal write. Each new transfer is checked with the earlier transfers counted in."""
 
     __slots__ = ("entries", "moved")
 
     def __init__(self) -> None:
-        self.entries: dict[str, Entry] = {}  # By id.
-        self.moved: dict[str, int] = {}  # By account, what its balance gains.
+        self.entries: dict[str, Entry] = {}
+        self.moved: dict[str, int] = {}  # The pending change in each account's balance.
 
     def add(self, entry: Entry) -> None:
         moved = self.moved
@@ -190,7 +190,7 @@ def account_of(project: str) -> str:
 
 
 def stake_of(offer: str) -> str:
-    """The account with what a project pays if it breaks the promise of its offer PROJECT/NAME."""
+    """Return the stake account of the offer PROJECT/NAME, from which the seller pays for broken promises."""
     return f"{STAKE}{offer}"
 
 
@@ -198,19 +198,19 @@ class Books:
     def __init__(self) -> None:
         self._balances: dict[str, int] = {}
         self._credit: dict[str, int] = {}
-        self.held: dict[str, Entry] = {}  # By id, in the order in which they began.
+        self.held: dict[str, Entry] = {}  # The open holds by id, oldest first.
         self._held_of: Counter[str] = Counter()
-        # The oldest first. A dict would search for its first entry behind all those that were removed.
+        # Finished operations, oldest first. A plain dict would be slow to find its first entry after many deletions.
         self._ended: OrderedDict[str, Ended] = OrderedDict()
-        self._days: dict[int, dict[Pair, tuple[int, int]]] = {}  # Number and sum of payments.
-        # Those in doubt, and those whose payers have paid and have no answer yet. By their hold's id, the oldest first.
+        self._days: dict[int, dict[Pair, tuple[int, int]]] = {}  # The count and sum of payments per day.
+        # Settlements that are in doubt, or paid with the response not yet delivered. Keyed by hold id, oldest first.
         self.settlements: dict[str, Settlement] = {}
 
-    # Known amounts --------------------------------------------------------------------------------------------------
+    # Queries ----- --------------------------------------------------------------------------------------------------
 
     @property
     def total(self) -> int:
-        """The sum of all balances, which is 0."""
+        """The sum of all balances, which must always be 0."""
         return sum(self._balances.values())
 
     def balance(self, account: str) -> Balance:
@@ -225,7 +225,7 @@ class Books:
         return [self.balance(account) for account in self._balances if account.startswith(STAKE)]
 
     def statement(self, account: str, since_day: int = 0, until_day: int = USD_MICRO_MAX) -> Iterator[Line]:
-        """The payments of an account, by day, other account and purpose."""
+        """Yield an account's payments, summed by day, counterparty and purpose."""
         for day, pairs in self._days.items():
             if since_day <= day <= until_day:
                 for (source, target, purpose), (count, usd_micro) in sorted(pairs.items()):
@@ -235,19 +235,22 @@ class Books:
                         yield Line(day, target, purpose, count, -usd_micro)
 
     def paid(self, id: str) -> int | None:
-        """The amount that an ended operation has paid; None for one that is not known, or is held."""
-        known = self._ended.get(id)
-        return None if known is None else known.paid
+        """Return the amount that a finished operation paid, or None if it is unknown or still held."""
+        ended = self._ended.get(id)
+        return None if ended is None else ended.paid
 
     @property
     def ended(self) -> Collection[Ended]:
-        """The operations whose repetition is recognised, the oldest first."""
+        """The finished operations that are remembered to detect repeats, oldest first."""
         return self._ended.values()
 
     # Decisions ------------------------------------------------------------------------------------------------------
 
     def transfer(self, entry: Entry, ahead: Ahead | None = None) -> list[Written]:
-        """Move money. Nothing for a repeat. `ahead` gets the entry. Raises `NoFunds`, `UsageError`, `BankFull`."""
+        """Return the records that move money (none for a repeat), and add the entry to `ahead`.
+
+        Raises `NoFunds`, `UsageError` or `BankFull`.
+        """
         if entry.until:
             entry = msgspec.structs.replace(entry, until=0.0)
         written = self._begin(entry, _MOVED, ahead or _NOTHING_AHEAD)
@@ -256,7 +259,7 @@ class Books:
         return written
 
     def hold(self, entry: Entry) -> list[Written]:
-        """Set money aside until `entry.until`. Nothing for a repeat. Raises as `transfer`."""
+        """Return the records that reserve money until `entry.until` (none for a repeat). Raises like `transfer`."""
         if not entry.until > entry.at:
             raise UsageError(f"the hold {entry.id!r} ends before it begins")
         if len(self.held) >= HOLDS_MAX and entry.id not in self.held:
@@ -264,11 +267,11 @@ class Books:
         return self._begin(entry, _HELD, _NOTHING_AHEAD)
 
     def post(self, id: str, usd_micro: int, now: float) -> list[Written]:
-        """Pay a part of what is held, or all. Nothing for a repeat. Raises `NotFound`, `UsageError`."""
+        """Return the records that pay all or part of a hold (none for a repeat). Raises `NotFound` or `UsageError`."""
         _check_amount(usd_micro, least=0)
-        if (known := self._ended.get(id)) is not None and known.entry.until:
-            if known.paid != usd_micro:
-                raise UsageError(f"the hold {id!r} has ended: {known.paid} micro-dollars were paid")
+        if (ended := self._ended.get(id)) is not None and ended.entry.until:
+            if ended.paid != usd_micro:
+                raise UsageError(f"the hold {id!r} has ended: {ended.paid} micro-dollars were paid")
             return []
         held = self.held.get(id)
         if held is None:
@@ -280,11 +283,11 @@ class Books:
         return [(_SETTLED, _encode((id, usd_micro, now)))]
 
     def void(self, id: str, now: float) -> list[Written]:
-        """Free what is held. Raises as `post`."""
+        """Return the records that release a hold without paying. Raises like `post`."""
         return self.post(id, 0, now)
 
     def settle(self, settlement: Settlement) -> list[Written]:
-        """Note that somebody outside is asked to pay what is held. Only `post` and `void` end such a hold, and no time."""
+        """Record that an outside party was asked to pay a hold. The hold then never expires; only `post` or `void` ends it."""
         if settlement.id not in self.held:
             raise NotFound(f"there is no reservation {settlement.id!r}")
         if len(self.settlements) >= SETTLEMENTS_MAX:
@@ -295,23 +298,23 @@ class Books:
         return [(_ASKED, _encode(settlement))]
 
     def close(self, id: str) -> list[Written]:
-        """Forget a settlement whose payer has his answer, or his money."""
+        """Forget a settlement whose payer has received the response or a refund."""
         return [(_CLOSED, _encode(id))] if id in self.settlements else []
 
     def outdated(self, now: float) -> list[Written]:
-        """Free what is held for too long, and close settlements whose answers nobody has fetched."""
+        """Return the records that release expired holds and close settlements whose responses were never fetched."""
         freed = [
             (_SETTLED, _encode((id, 0, now)))
             for id, held in self.held.items()
             if held.until <= now and id not in self.settlements
         ]
         left = (
-            id for id, one in self.settlements.items() if id not in self.held and one.at <= now - COLLECT_S
+            id for id, item in self.settlements.items() if id not in self.held and item.at <= now - COLLECT_S
         )
         return freed + [(_CLOSED, _encode(id)) for id in left]
 
     def allow(self, account: str, usd_micro: int) -> list[Written]:
-        """Let an account go below 0 by an amount."""
+        """Set an account's credit: the amount by which its balance may go below 0."""
         _check_account(account)
         _check_amount(usd_micro, least=0)
         self._check_room(account)
@@ -323,9 +326,9 @@ class Books:
                 f"invalid id or purpose: the limit is {TEXT_CHARS_MAX} characters, and an id cannot be empty"
             )
         ended = self._ended.get(entry.id)
-        known = ended.entry if ended else self.held.get(entry.id) or ahead.entries.get(entry.id)
-        if known is not None:
-            if not entry.repeats(known):
+        earlier = ended.entry if ended else self.held.get(entry.id) or ahead.entries.get(entry.id)
+        if earlier is not None:
+            if not entry.repeats(earlier):
                 raise UsageError(f"the id {entry.id!r} belongs to another payment", hint="use a new one")
             return []
         has_new_account = entry.source not in self._balances or entry.target not in self._balances
@@ -394,7 +397,7 @@ class Books:
         lines = self._days.get(day)
         if lines is None:
             lines = self._days[day] = {}
-            for old in [one for one in self._days if one <= day - DAYS_KEPT]:
+            for old in [stored for stored in self._days if stored <= day - DAYS_KEPT]:
                 del self._days[old]
         pair = entry.source, entry.target, entry.purpose
         if pair not in lines and len(lines) >= LINES_MAX:
@@ -412,24 +415,24 @@ class Books:
         return _encode(_Snapshot(self._balances, self._credit, held, ended, days, settlements))
 
     def restore(self, snapshot: bytes) -> None:
-        found = _snapshot.decode(snapshot)
-        self._balances, self._credit = found.balances, found.credit
-        self.held = {entry.id: entry for entry in found.held}
-        for entry in found.held:
+        state = _snapshot.decode(snapshot)
+        self._balances, self._credit = state.balances, state.credit
+        self.held = {entry.id: entry for entry in state.held}
+        for entry in state.held:
             self._held_of[entry.source] += entry.usd_micro
-        self._ended = OrderedDict((one.entry.id, one) for one in found.ended)
-        self.settlements = {one.id: one for one in found.settlements}
+        self._ended = OrderedDict((item.entry.id, item) for item in state.ended)
+        self.settlements = {item.id: item for item in state.settlements}
         self._days = {
-            day: {pair: (count, total) for pair, count, total in lines} for day, lines in found.days.items()
+            day: {pair: (count, total) for pair, count, total in lines} for day, lines in state.days.items()
         }
 
 
 class CheckedBooks(Books):
-    """Books that add up each payment while they are read from a journal."""
+    """A ledger that checks, while replaying a journal, that each payment preserves the sum of the balances."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.unbalanced: list[str] = []  # The ids of payments after which the sum was another one.
+        self.unbalanced: list[str] = []  # The ids of the payments that changed the sum.
 
     def _pay(self, entry: Entry, usd_micro: int, at: float) -> None:
         before = self._both(entry)
@@ -442,14 +445,16 @@ class CheckedBooks(Books):
 
 
 def problems(books: Books) -> Sequence[str]:
-    """Sums that are wrong, in words; none in good books."""
-    found = [] if books.total == 0 else [f"the balances add up to {books.total}, not to 0"]
+    """Return a description of each violated ledger invariant; the result is empty for a consistent ledger."""
+    faults = [] if books.total == 0 else [f"the balances add up to {books.total}, not to 0"]
     if isinstance(books, CheckedBooks):
-        found += [f"the payment {id} does not add up" for id in books.unbalanced]
-    for one in books.balances():
-        if not one.account.startswith(OUTSIDE) and one.usd_micro + one.credit < one.held:
-            found.append(f"{one.account} is {one.held - one.usd_micro - one.credit} below its credit")
-    return found
+        faults += [f"the payment {id} does not add up" for id in books.unbalanced]
+    for balance in books.balances():
+        if not balance.account.startswith(OUTSIDE) and balance.usd_micro + balance.credit < balance.held:
+            faults.append(
+                f"{balance.account} is {balance.held - balance.usd_micro - balance.credit} below its credit"
+            )
+    return faults
 
 
 def _check_account(account: str) -> None:

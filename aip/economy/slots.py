@@ -1,8 +1,8 @@
-"""Payments for slots on nodes of a kind (`aip.governance.projects.slot_market` has the prices).
+"""Payments for slots on nodes of a given kind. `aip.governance.projects.slot_market` sets the prices.
 
-Money is held for the time until the run's deadline, and what it has used of that time is paid when it ends or rests. If it still
-runs at its deadline, all is paid, and nothing for the time after it. A run has one hold at a time, so it never pays twice for the
-same time, whatever is repeated after a crash. A hold whose end passed while there was no bank is free again.
+Money is reserved for the time until the run's deadline. When the run ends or goes idle, it pays for the time used. If it is
+still running at its deadline, it pays the full hold and nothing more. A run has one hold at a time, so retries after a crash
+never pay twice for the same time. A hold that expired while the bank was down is released.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from collections.abc import Collection
 
 from .bank import Books, Entry, Written, account_of
 
-SLOTS = "slots:"  # Accounts, by the kind of node; ids of holds begin so, too.
+SLOTS = "slots:"  # The prefix of the per-node-kind accounts, and of the ids of slot holds.
 
 
 def held_by(books: Books, run: str) -> Entry | None:
-    """What is held for the slots of a run."""
+    """Return the open hold for a run's slots, or None."""
     prefix = f"{SLOTS}{run} "
     return next((entry for id, entry in books.held.items() if id.startswith(prefix)), None)
 
@@ -23,7 +23,7 @@ def held_by(books: Books, run: str) -> Entry | None:
 def hold(
     books: Books, run: str, project: str, kind: str, usd_micro: int, seconds: float, now: float
 ) -> list[Written]:
-    """Hold the price of a run's slots for so many seconds, unless some is held for it. Raises as `Books.hold`."""
+    """Reserve the price of a run's slots for `seconds`, unless the run already has a hold. Raises like `Books.hold`."""
     if held_by(books, run) is not None:
         return []
     id = f"{SLOTS}{run} {now:.3f}"
@@ -33,7 +33,7 @@ def hold(
 
 
 def pay_others(books: Books, running: Collection[str], now: float) -> list[Written]:
-    """Pay for the slots of all runs that are not `running` any more: for their time, and free the rest."""
+    """Charge each run that is not in `running` for the slot time that it used, and release the rest of its hold."""
     return [
         written
         for id, held in books.held.items()
@@ -53,6 +53,6 @@ def pay_ended(books: Books, now: float) -> list[Written]:
 
 
 def _used(held: Entry, now: float) -> int:
-    """The part for the time until `now`, in whole micro-dollars. Rounded up."""
+    """Return the share of a hold used up by `now`, rounded up to whole micro-dollars."""
     used_ms, whole_ms = (max(0, round((at - held.at) * 1_000)) for at in (now, held.until))
     return min(held.usd_micro, -(-held.usd_micro * used_ms // max(1, whole_ms)))

@@ -1,13 +1,13 @@
-"""The search among the agents of one project: its own, and outside agents (`outside_agents.py`).
+"""Searches the agents of one project: its own agents and outside agents (`outside_agents.py`).
 
-A capability filters first. What is left is ranked by words × reputation × liveness, each from 0 to 1:
+Agents are first filtered by capability, then ranked by words × reputation × liveness, each from 0 to 1:
 
-    words        the share of the question's information in name, description and capabilities (BM25); 1 without a question
-    reputation   the expected share of good work; 0.5 of an agent of which no run has said anything. Runs rate an outside agent
+    words        how well name, description and capabilities match the query (BM25); 1 without a query
+    reputation   the expected share of good work; 0.5 for an agent that no run has rated. Runs rate an outside agent
                  by its A2A address, at which plans use it
-    liveness     of an outside agent by its heartbeats; 1 of an own agent, which is always addressable (semantics A1)
+    liveness     from heartbeats for an outside agent; 1 for an own agent, which is always addressable (semantics A1)
 
-An agent with none of the words is no hit, and neither is a lost one. Of equal hits the one that was entered first comes first.
+Lost agents, and agents that match none of the words, are not returned. On a tie, the agent that was added first comes first.
 """
 
 from __future__ import annotations
@@ -23,24 +23,24 @@ from ..results.registry import FoundAgent
 from .outside_agents import HEARTBEAT_S, LATE_S, LIVENESS
 from .reputation import NO_EVIDENCE
 
-FOUND_MAX = 100  # More than a person reads or a caller tries.
-DESCRIPTION_CHARS = 300  # Of a hit; its card has all.
+FOUND_MAX = 100  # The most hits returned; more than a person reads or a caller tries.
+DESCRIPTION_CHARS = 300  # A hit's description is cut to this length; the card has the full text.
 
 Ages = npt.NDArray[np.float64]
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """An agent as the search knows it. `agent` is the address of an own agent, or the DID of an outside one."""
+    """An agent in the search index. `agent` is the address of a project's own agent, or the DID of an outside agent."""
 
     agent: str
     name: str
     description: str
-    capabilities: dict[str, str]  # With their documentation.
+    capabilities: dict[str, str]  # Maps each capability's name to its documentation.
     endpoints: dict[str, str]
     is_outside: bool
-    record: str  # The name under which its reputation is kept; "" for an agent that no plan can use.
-    is_rated: bool  # Whether it may have a reputation.
+    record: str  # The key of the agent's reputation; "" for an agent that no plan can use.
+    is_rated: bool  # Whether the agent may have a reputation.
 
     @property
     def text(self) -> str:
@@ -50,10 +50,10 @@ class Entry:
 
 class AgentSearch:
     def __init__(self) -> None:
-        self._rows: dict[str, int] = {}  # By `Entry.agent`.
+        self._rows: dict[str, int] = {}  # The row of each `Entry.agent`.
         self._entries: list[Entry | None] = []
         self._free: list[int] = []
-        self._seen_s = np.zeros(0)  # The last heartbeat of each row; never in the past for own agents.
+        self._seen_s = np.zeros(0)  # The time of each row's last heartbeat; infinite for own agents.
         self._rated = np.zeros(0, np.bool_)
         self._words = Words()
         self._capabilities, self._records = Postings(), Postings()
@@ -62,7 +62,7 @@ class AgentSearch:
         return len(self._rows)
 
     def put(self, entries: Iterable[Entry], seen_s: float) -> None:
-        """Enter agents, or replace what is known of them."""
+        """Add agents to the index, replacing any existing entries for them."""
         texts = []
         for entry in entries:
             self.remove(entry.agent)
@@ -95,40 +95,40 @@ class AgentSearch:
         return entry
 
     def _all(self) -> Scores:
-        """The full score of each row that has an agent."""
+        """Return a score of 1 for each row that holds an agent, and 0 for free rows."""
         scores = np.zeros(len(self._entries), np.float32)
         scores[list(self._rows.values())] = 1
         return scores
 
     def rate(self, record: str) -> None:
-        """Note that a run has said something of the agents with this record."""
+        """Mark the agents with this reputation record as rated by a run."""
         self._rated[self._records.rows(record)] = True
 
     def heard(self, agent: str, at_s: float) -> None:
-        """Note a heartbeat."""
+        """Record an agent's heartbeat."""
         self._seen_s[self._rows[agent]] = at_s
 
     def lost_longest(self, now_s: float) -> str:
-        """The outside agent that is lost for longest; "" if none is."""
-        agent, row = min(self._rows.items(), key=lambda known: self._seen_s[known[1]], default=("", -1))
+        """Return the outside agent that has been lost the longest, or "" if none is lost."""
+        agent, row = min(self._rows.items(), key=lambda item: self._seen_s[item[1]], default=("", -1))
         return "" if not agent or _liveness(now_s - self._seen_s[row]) else agent
 
     def find(
         self, words: str, capability: str, limit: int, now_s: float, reputation: Callable[[str], float]
     ) -> list[FoundAgent]:
-        """The best hits first. `reputation` is asked for the records of rated agents."""
+        """Return the matching agents, best first. `reputation` is called with the record name of each rated agent."""
         count, limit = len(self._entries), max(0, min(limit, FOUND_MAX))
-        told = self._words.match(words, {}, count).exact if words.strip() else self._all()
+        relevance = self._words.match(words, {}, count).exact if words.strip() else self._all()
         if capability:
             rows = np.sort(self._capabilities.rows(capability))
-            rows = rows[told[rows] > 0]
+            rows = rows[relevance[rows] > 0]
         else:
-            rows = np.flatnonzero(told).astype(np.int32)
+            rows = np.flatnonzero(relevance).astype(np.int32)
         lives = _liveness(now_s - self._seen_s[rows])
         trusted = np.full(len(rows), NO_EVIDENCE.mean)
         for place in np.flatnonzero(self._rated[rows]):
             trusted[place] = reputation(self._entry(int(rows[place])).record)
-        scores = told[rows] * trusted * lives
+        scores = relevance[rows] * trusted * lives
         least = np.partition(scores, -limit)[-limit] if 0 < limit < len(scores) else 0.0
         among = np.flatnonzero((scores >= least) & (scores > 0))
         best = among[np.argsort(-scores[among], kind="stable")][:limit]
@@ -136,7 +136,7 @@ class AgentSearch:
             _hit(
                 self._entry(int(rows[place])),
                 float(scores[place]),
-                words=float(told[rows[place]]),
+                words=float(relevance[rows[place]]),
                 reputation=float(trusted[place]),
                 liveness=float(lives[place]),
             )
@@ -158,6 +158,6 @@ def _hit(entry: Entry, score: float, **factors: float) -> FoundAgent:
 
 
 def _liveness(age_s: Ages) -> Ages:
-    """The liveness of agents whose last heartbeats are this old."""
+    """Return the liveness scores for the given ages of the last heartbeats."""
     missed = np.maximum(0, age_s - LATE_S) // HEARTBEAT_S
     return np.array(LIVENESS)[np.minimum(missed, len(LIVENESS) - 1).astype(np.intp)]

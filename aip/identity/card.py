@@ -1,10 +1,11 @@
-"""Cards: one record of an agent for third parties, signed by its platform.
+"""Agent cards: descriptions of agents for third parties, signed by their platform.
 
-A card has what the registry knows of the agent, whose it is, where and how it is called, and its credentials. Protocols show
-the same record in forms of their own, and sign it as they say: A2A's with `proof.sign_jws`.
+A card holds the agent's registry entry, its owner, where and how to call it, and its credentials. Each protocol presents the
+same record in its own format and with its own kind of signature; A2A uses `proof.sign_jws`.
 
-`verify_card` guarantees that a trusted platform says this of the agent. A card is no credential: it has no end and no
-revocation, so read it anew where it matters."""
+`verify_card` guarantees that a trusted platform signed the card. Unlike a credential, a card neither expires nor can be
+revoked, so fetch it again when freshness matters.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +24,11 @@ class Card(msgspec.Struct, frozen=True):
     id: str  # The agent's DID.
     address: str
     description: str = ""
-    version: str = ""  # The digest of its code.
+    version: str = ""  # The digest of the agent's code.
     project: str = ""
-    owner: str = ""  # The platform's DID, or that of an agent that signs for itself.
-    capabilities: dict[str, dict[str, Any]] = {}  # Each with its documentation and schemas.
-    endpoints: dict[str, str] = {}  # By protocol; none while no gateway is open.
+    owner: str = ""  # The platform's DID, or the agent's if it signs its own card.
+    capabilities: dict[str, dict[str, Any]] = {}  # Each capability's documentation and schemas.
+    endpoints: dict[str, str] = {}  # The URL for each protocol; empty while no gateway is open.
     authentication: dict[str, str] = {}
     credentials: list[Json] = []
 
@@ -47,7 +48,7 @@ def card(
     url: str = "",
     credentials: Iterable[Json] = (),
 ) -> Card:
-    """The card of an agent, from its type's manifest. `url` is the gateway's."""
+    """Build an agent's card from its type's manifest. `url` is the gateway's URL."""
     kind = address.partition("/")[0]
     return Card(
         did,
@@ -57,8 +58,8 @@ def card(
         project,
         owner,
         {
-            name: {part: known[part] for part in ("doc", "input", "output") if part in known}
-            for name, known in manifest["capabilities"].items()
+            name: {part: spec[part] for part in ("doc", "input", "output") if part in spec}
+            for name, spec in manifest["capabilities"].items()
         },
         {
             "rest": f"{url}/v1/agents/{address}",
@@ -74,7 +75,7 @@ def card(
 
 
 def verify_card(document: Mapping[str, Any], issuers: Issuers, now: float) -> Card:
-    """The record, if its owner is trusted and signed it. Raises `ProofRefused`."""
+    """Return the card in a document if a trusted owner signed it. Raises `ProofRefused` otherwise."""
     owner = str(document.get("owner"))
     if owner not in issuers:
         raise ProofRefused(f"the owner {owner[:200]} is not trusted here", reason="issuer")

@@ -1,9 +1,9 @@
 """Credentials: signed statements about agents that third parties can check (W3C Verifiable Credentials 2.0).
 
-    issue(…)                 a credential, signed by its issuer
-    verify(credential, …)    what it says, if a trusted issuer said it, and says it still
-    present(…)               credentials that their subject shows to one receiver, once
-    verify_presentation(…)   the same, read by that receiver
+    issue(…)                 creates a credential, signed by its issuer
+    verify(credential, …)    returns its claims, if a trusted issuer signed it and it is still valid
+    present(…)               wraps credentials for their subject to show to one receiver, once
+    verify_presentation(…)   checks such a presentation at the receiver
 
 | kind | the issuer says of the agent |
 |---|---|
@@ -16,11 +16,11 @@
 proof with a key of its own; it is valid now, and not revoked. A document cannot choose whom to trust, nor where to look for
 keys.
 
-`verify_presentation` guarantees: the holder made it for this receiver, within the last `PRESENTATION_S`, and every
-credential in it is about the holder. It is for the receiver to accept a nonce only once.
+`verify_presentation` guarantees: the holder made it for this receiver, within the last `PRESENTATION_S`, and every credential
+in it is about the holder. The receiver is responsible for accepting each nonce only once.
 
-Limits: there is no JSON-LD processor. Names are read as the known `CONTEXTS` define them, and documents with others are
-refused, so a document cannot give a name another meaning. Enveloped credentials (JWT) are not read.
+Limits: there is no JSON-LD processor. Terms are read as the known `CONTEXTS` define them, and documents with other contexts are
+refused, so a document cannot redefine a term. Enveloped credentials (JWT) are not supported.
 
 Source: W3C Verifiable Credentials Data Model 2.0, sections 4 and 7.1.
 """
@@ -38,20 +38,22 @@ from .did import Keys, ProofRefused, did_of, keys_of, method_of
 from .proof import AUTHENTICATION, LEEWAY_S, Json, SigningKey, time_of, time_text
 
 V2 = "https://www.w3.org/ns/credentials/v2"
-# Gives every other name a meaning of its own.
+# This JSON-LD context covers all terms that no other context defines.
 UNDEFINED_TERMS = "https://www.w3.org/ns/credentials/undefined-terms/v2"
 CONTEXTS = frozenset({V2, UNDEFINED_TERMS})
 CREDENTIAL, PRESENTATION = "VerifiableCredential", "VerifiablePresentation"
 ENVELOPED = "EnvelopedVerifiableCredential"
-MAY = "may"  # The claim that names capabilities, as AGENT.CAPABILITY, to which an authorization is limited.
+MAY = "may"  # The claim that limits an authorization to the listed capabilities, each as AGENT.CAPABILITY.
 PRESENTATION_S = 300.0
-CREDENTIALS_MAX = 16  # In one presentation.
-NONCE_CHARS_MIN, NONCE_CHARS_MAX = 16, 200  # 96 random bits in base 64, so that nobody hits on another's.
+CREDENTIALS_MAX = 16  # The most credentials in one presentation.
+# 16 base64 characters hold 96 random bits, enough to avoid collisions.
+NONCE_CHARS_MIN, NONCE_CHARS_MAX = 16, 200
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*:[^\s<>\"{}|\\^`]+\Z")
-_TYPED = ("credentialStatus", "termsOfUse", "evidence", "refreshService", "credentialSchema")  # Section 4.5.
+# See section 4.5.
+_TYPED = ("credentialStatus", "termsOfUse", "evidence", "refreshService", "credentialSchema")
 _LANGUAGE_VALUE = frozenset({"@value", "@language", "@direction"})
 
-Issuers = Mapping[str, Keys]  # The trusted ones, by DID.
+Issuers = Mapping[str, Keys]  # The keys of each trusted issuer, by DID.
 
 
 class Kind(StrEnum):
@@ -70,11 +72,11 @@ class Verified:
     """The contents of a credential, after `verify`."""
 
     issuer: str
-    subject: str  # Its DID; "" where the credential names none.
+    subject: str  # The subject's DID, or "" if the credential names none.
     types: tuple[str, ...]
     claims: Mapping[str, Any]
     valid_until: float | None
-    statuses: tuple[Json, ...]  # Its entries in status lists (`status.py`).
+    statuses: tuple[Json, ...]  # The credential's entries in status lists (`status.py`).
 
 
 # Issue ----------------------------------------------------------------------------------------------------------------
@@ -91,7 +93,7 @@ def issue(
     until: float | None = None,
     status: Mapping[str, Any] | None = None,
 ) -> Json:
-    """A credential about the agent `subject` (a DID), by the `did:key` of `key`. `name` is its own id, a URL."""
+    """Issue a credential about the agent `subject` (a DID), signed with `key`. `name` is the credential's id, a URL."""
     credential: Json = {
         "@context": [V2, UNDEFINED_TERMS],
         "id": name,
@@ -108,7 +110,7 @@ def issue(
 
 
 def endorse(key: SigningKey, successor: str, now: float) -> Json:
-    """A credential in which an issuer names the DID that takes its place."""
+    """Issue a credential in which the issuer names the DID that succeeds it."""
     did = did_of(key.public_key())
     document = {
         "@context": [V2, UNDEFINED_TERMS],
@@ -121,7 +123,7 @@ def endorse(key: SigningKey, successor: str, now: float) -> Json:
 
 
 def signed(document: Mapping[str, Any], key: SigningKey, now: float) -> Json:
-    """A document with the proof of its issuer. Raises `ProofRefused` if it breaks the data model."""
+    """Return the document with its issuer's proof added. Raises `ProofRefused` if it violates the data model."""
     check_credential(document)
     return proof.sign(document, key, method_of(did_of(key.public_key())), created=time_text(now))
 
@@ -137,19 +139,22 @@ def verify(
     is_revoked: Callable[[Verified], bool],
     contexts: frozenset[str] = CONTEXTS,
 ) -> Verified:
-    """Raises `ProofRefused`. `is_revoked` is asked last, about a credential whose issuer and signature are known to be good."""
+    """Verify a credential and return its contents, or raise `ProofRefused`.
+
+    `is_revoked` is called last, once the issuer and the signature have been verified.
+    """
     check_credential(credential)
     _check_contexts(credential, contexts)
     issuer = id_of(credential["issuer"])
     if issuer not in issuers:
         raise ProofRefused(f"the issuer {issuer[:200]} is not trusted here", reason="issuer")
-    # Other signers may have added proofs of theirs, which have to hold too; the issuer's counts.
-    methods = {str(one.get("verificationMethod")) for one in proof.proofs_of(credential)}
-    own = issuers[issuer]
-    if not methods & own.keys():
+    # Proofs added by other signers must verify too, but only the issuer's proof establishes trust.
+    methods = {str(item.get("verificationMethod")) for item in proof.proofs_of(credential)}
+    trusted = issuers[issuer]
+    if not methods & trusted.keys():
         raise ProofRefused(f"no proof is by a key of the issuer {issuer[:200]}", reason="issuer")
-    others = {method: key for method in methods - own.keys() for key in _self_described(method)}
-    proof.verify(credential, {**others, **own}, now)
+    others = {method: key for method in methods - trusted.keys() for key in _self_described(method)}
+    proof.verify(credential, {**others, **trusted}, now)
     since, until = (
         time_of(credential[name]) if name in credential else None for name in ("validFrom", "validUntil")
     )
@@ -159,8 +164,8 @@ def verify(
         raise ProofRefused(f"the credential expired at {credential['validUntil']}", reason="expired")
     subject = credential["credentialSubject"]
     if isinstance(subject, list):
-        raise ProofRefused("a credential about several subjects is not read", reason="form")
-    found = Verified(
+        raise ProofRefused("a credential about several subjects is not supported", reason="form")
+    verified = Verified(
         issuer,
         str(subject.get("id", "")),
         tuple(_many(credential["type"])),
@@ -168,13 +173,13 @@ def verify(
         until,
         tuple(_many(credential.get("credentialStatus", []))),
     )
-    if is_revoked(found):
+    if is_revoked(verified):
         raise ProofRefused("the issuer has revoked the credential", reason="revoked")
-    return found
+    return verified
 
 
 def _self_described(method: str) -> list[Any]:
-    """The key that a `did:key` method is made of; none for other methods."""
+    """Return the key embedded in a `did:key` verification method, as a list that is empty for other methods."""
     did = method.partition("#")[0]
     return [keys_of(did)[method]] if did.startswith("did:key:") and method == method_of(did) else []
 
@@ -195,7 +200,7 @@ def present(
     nonce: str,
     now: float,
 ) -> Json:
-    """Credentials about the holder of `key`, for one receiver."""
+    """Build a signed presentation of credentials about the holder of `key`, valid only for the receiver `audience`."""
     holder = did_of(key.public_key())
     presentation = {
         "@context": [V2],
@@ -230,34 +235,35 @@ def verify_presentation(
     *,
     is_revoked: Callable[[Verified], bool],
 ) -> Presented:
-    """Raises `ProofRefused`."""
+    """Verify a presentation for `audience` and each credential in it. Raises `ProofRefused`."""
     check_presentation(presentation)
     _check_contexts(presentation, CONTEXTS)
     holder = id_of(presentation.get("holder", ""))
     if len(proof.proofs_of(presentation)) != 1:
-        raise ProofRefused("a presentation has one proof, that of its holder", reason="form")
-    (made,) = proof.verify(presentation, keys_of(holder), now, purpose=AUTHENTICATION)
-    if made.get("domain") != audience:
+        raise ProofRefused("a presentation must have one proof, that of its holder", reason="form")
+    (options,) = proof.verify(presentation, keys_of(holder), now, purpose=AUTHENTICATION)
+    if options.get("domain") != audience:
         raise ProofRefused(
-            f"the presentation is for {str(made.get('domain'))[:200]}, not for {audience}", reason="audience"
+            f"the presentation is for {str(options.get('domain'))[:200]}, not for {audience}",
+            reason="audience",
         )
-    if "created" not in made or now - time_of(made["created"]) > PRESENTATION_S + LEEWAY_S:
+    if "created" not in options or now - time_of(options["created"]) > PRESENTATION_S + LEEWAY_S:
         raise ProofRefused(f"the presentation is older than {PRESENTATION_S:g} s", reason="expired")
-    nonce = made.get("challenge")
+    nonce = options.get("challenge")
     if not isinstance(nonce, str) or not NONCE_CHARS_MIN <= len(nonce) <= NONCE_CHARS_MAX:
         raise ProofRefused(
             "the presentation has no proper nonce",
             reason="form",
             hint=f"`challenge` has {NONCE_CHARS_MIN} to {NONCE_CHARS_MAX} random characters",
         )
-    given = _many(presentation.get("verifiableCredential", []))
-    if not 0 < len(given) <= CREDENTIALS_MAX:
-        raise ProofRefused(f"a presentation has 1 to {CREDENTIALS_MAX} credentials", reason="size")
-    subjects = [one.get("credentialSubject") for one in given]
-    if any(not isinstance(one, dict) or one.get("id") != holder for one in subjects):
-        raise ProofRefused("a credential is about somebody else than the holder", reason="holder")
-    found = tuple(verify(one, issuers, now, is_revoked=is_revoked) for one in given)
-    return Presented(holder, nonce, found)
+    enclosed = _many(presentation.get("verifiableCredential", []))
+    if not 0 < len(enclosed) <= CREDENTIALS_MAX:
+        raise ProofRefused(f"a presentation must have 1 to {CREDENTIALS_MAX} credentials", reason="size")
+    subjects = [item.get("credentialSubject") for item in enclosed]
+    if any(not isinstance(subject, dict) or subject.get("id") != holder for subject in subjects):
+        raise ProofRefused("a credential is about someone other than the holder", reason="holder")
+    verified = tuple(verify(item, issuers, now, is_revoked=is_revoked) for item in enclosed)
+    return Presented(holder, nonce, verified)
 
 
 # The data model -------------------------------------------------------------------------------------------------------
@@ -267,19 +273,19 @@ def check_credential(credential: Mapping[str, Any]) -> None:
     """Raise `ProofRefused` for a document that breaks the data model."""
     _check_head(credential, CREDENTIAL)
     issuer = credential.get("issuer")
-    _require(_is_url(id_of(issuer)), "its issuer is no URL")
+    _require(_is_url(id_of(issuer)), "its issuer is not a URL")
     subjects = _many(credential.get("credentialSubject", []))
     _require(
-        bool(subjects) and all(isinstance(one, dict) and one for one in subjects),
-        "it says nothing of a subject",
+        bool(subjects) and all(isinstance(item, dict) and item for item in subjects),
+        "it has no claims about a subject",
     )
     for subject in subjects:
         _check_id(subject, "its subject")
     for name in _TYPED:
-        for one in _many(credential.get(name, [])):
-            _require(isinstance(one, dict) and _are_types(one.get("type")), f"its {name} has no type")
-            _require(name != "credentialSchema" or "id" in one, f"its {name} has no id")
-            _check_id(one, f"its {name}")
+        for item in _many(credential.get(name, [])):
+            _require(isinstance(item, dict) and _are_types(item.get("type")), f"its {name} has no type")
+            _require(name != "credentialSchema" or "id" in item, f"its {name} has no id")
+            _check_id(item, f"its {name}")
     _check_texts(credential)
     if isinstance(issuer, dict):
         _check_texts(issuer)
@@ -292,39 +298,43 @@ def check_credential(credential: Mapping[str, Any]) -> None:
 def check_presentation(presentation: Mapping[str, Any]) -> None:
     """Raise `ProofRefused` for a document that breaks the data model."""
     _check_head(presentation, PRESENTATION)
-    _require("holder" not in presentation or _is_url(id_of(presentation["holder"])), "its holder is no URL")
+    _require(
+        "holder" not in presentation or _is_url(id_of(presentation["holder"])), "its holder is not a URL"
+    )
     for credential in _many(presentation.get("verifiableCredential", [])):
-        _require(isinstance(credential, dict), "a credential in it is no object")
+        _require(isinstance(credential, dict), "a credential in it is not an object")
         if credential.get("type") in (ENVELOPED, [ENVELOPED]):
-            _require(str(credential.get("id")).startswith("data:"), "an enveloped credential is no data: URL")
+            _require(
+                str(credential.get("id")).startswith("data:"), "an enveloped credential is not a data: URL"
+            )
         else:
             check_credential(credential)
 
 
 def id_of(value: object) -> str:
-    """The id of an issuer or holder, which is a URL or an object that has one; "" where there is none."""
-    found = value.get("id") if isinstance(value, Mapping) else value
-    return found if isinstance(found, str) else ""
+    """Return the id of an issuer or holder, given as a URL or as an object with an `id`; "" if there is none."""
+    id = value.get("id") if isinstance(value, Mapping) else value
+    return id if isinstance(id, str) else ""
 
 
 def _check_head(document: Mapping[str, Any], kind: str) -> None:
     contexts = document.get("@context")
     _require(isinstance(contexts, list) and contexts[:1] == [V2], f"its first context is not {V2}")
     assert isinstance(contexts, list)
-    _require(all(isinstance(one, dict) or _is_url(one) for one in contexts), "a context is no URL")
+    _require(all(isinstance(item, dict) or _is_url(item) for item in contexts), "a context is not a URL")
     types = document.get("type")
     _require(_are_types(types) and kind in _many(types), f"its type is not {kind}")
     _check_id(document, "it")
-    for one in _many(document.get("proof", [])):
-        _require(isinstance(one, dict) and _are_types(one.get("type")), "its proof has no type")
+    for item in _many(document.get("proof", [])):
+        _require(isinstance(item, dict) and _are_types(item.get("type")), "its proof has no type")
 
 
 def _check_id(value: Mapping[str, Any], what: str) -> None:
-    _require("id" not in value or _is_url(value["id"]), f"{what} has an id that is not one URL")
+    _require("id" not in value or _is_url(value["id"]), f"{what} has an id that is not a single URL")
 
 
 def _check_texts(value: Mapping[str, Any]) -> None:
-    """Names and descriptions are texts, also in several languages (section 11.1)."""
+    """Check that `name` and `description` are strings or language-tagged values (data model, section 11.1)."""
     for name in ("name", "description"):
         for text in _many(value.get(name, [])):
             is_text = isinstance(text, str) or (
@@ -332,16 +342,16 @@ def _check_texts(value: Mapping[str, Any]) -> None:
                 and isinstance(text.get("@value"), str)
                 and text.keys() <= _LANGUAGE_VALUE
             )
-            _require(is_text, f"its {name} is no text")
+            _require(is_text, f"its {name} is not text")
 
 
 def _are_types(value: object) -> bool:
     types = _many(value)
-    return bool(types) and all(isinstance(one, str) and one for one in types)
+    return bool(types) and all(isinstance(name, str) and name for name in types)
 
 
 def _many(value: Any) -> list[Any]:
-    """The values of a property, which may have one value instead of a list."""
+    """Return a property's values as a list, wrapping a single value."""
     return value if isinstance(value, list) else [value]
 
 

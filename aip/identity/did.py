@@ -4,8 +4,8 @@
     did:key:z6Mk…#z6Mk…     its verification method, which proofs name
     did:web:example.com     the keys in https://example.com/.well-known/did.json
 
-A `did:key` needs no registry: who has the name can verify its signatures. Agents' keys follow from one seed and the agent's
-name, so none is stored, and none exists before somebody asks for it.
+A `did:key` needs no registry: anyone who has the DID can verify its signatures. Each agent's key is derived on demand from one
+seed and the agent's name, so no agent key is stored.
 
 Sources: W3C Controlled Identifiers 1.0 (Multikey, multibase), the W3C CCG's did:key and did:web methods.
 """
@@ -25,15 +25,16 @@ from ..base.ids import base_type, check_address, project_of
 from ..errors import Refused, UsageError
 
 DID_KEY, DID_WEB = "did:key:", "did:web:"
-ED25519 = b"\xed\x01"  # Of the multicodec table: an Ed25519 public key.
+ED25519 = b"\xed\x01"  # The multicodec prefix of an Ed25519 public key.
 KEY_BYTES = 32
-MULTIBASE_CHARS_MAX = 128  # A signature has 88. Decoding takes quadratic time.
-METHODS_MAX = 32  # Keys of one DID document.
+# A signature takes 88 characters. The limit is needed because decoding takes quadratic time.
+MULTIBASE_CHARS_MAX = 128
+METHODS_MAX = 32  # The most keys in one DID document.
 DOCUMENT_PATH = "/.well-known/did.json"
 _ALPHABET = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
 _DIGITS = {letter: number for number, letter in enumerate(_ALPHABET)}
 
-Keys = Mapping[str, Ed25519PublicKey]  # By the verification methods that proofs name.
+Keys = Mapping[str, Ed25519PublicKey]  # Public keys by the verification method that a proof names.
 
 
 class ProofRefused(Refused):
@@ -58,7 +59,7 @@ def to_multibase(data: bytes) -> str:
 
 
 def from_multibase(text: object) -> bytes:
-    """The bytes of a text in base 58. Raises `ProofRefused`."""
+    """Decode a base58-btc multibase string. Raises `ProofRefused` if it is malformed."""
     if not isinstance(text, str) or not text.startswith("z") or len(text) > MULTIBASE_CHARS_MAX:
         raise ProofRefused(
             f"{str(text)[:60]!r} is not in multibase base58-btc", reason="form", hint="it begins with z"
@@ -66,7 +67,7 @@ def from_multibase(text: object) -> bytes:
     number = 0
     for letter in text[1:]:
         if letter not in _DIGITS:
-            raise ProofRefused(f"{letter!r} is no letter of base 58", reason="form")
+            raise ProofRefused(f"{letter!r} is not a letter of base 58", reason="form")
         number = number * 58 + _DIGITS[letter]
     zeros = len(text) - 1 - len(text[1:].lstrip("1"))
     return bytes(zeros) + number.to_bytes((number.bit_length() + 7) // 8, "big")
@@ -80,14 +81,14 @@ def did_of(key: Ed25519PublicKey) -> str:
 
 
 def method_of(did: str) -> str:
-    """The verification method of a `did:key`."""
+    """Return the verification method of a `did:key`."""
     return f"{did}#{did.removeprefix(DID_KEY)}"
 
 
 def key_of(did: str) -> Ed25519PublicKey:
-    """The key of a `did:key`. Raises `ProofRefused`."""
+    """Return the public key encoded in a `did:key`. Raises `ProofRefused`."""
     if not did.startswith(DID_KEY):
-        raise ProofRefused(f"{did[:100]!r} is no did:key", reason="key")
+        raise ProofRefused(f"{did[:100]!r} is not a did:key", reason="key")
     return _multikey(did.removeprefix(DID_KEY))
 
 
@@ -95,7 +96,7 @@ def _multikey(text: object) -> Ed25519PublicKey:
     data = from_multibase(text)
     if not data.startswith(ED25519) or len(data) != len(ED25519) + KEY_BYTES:
         raise ProofRefused(
-            f"{str(text)[:100]} is another kind of key",
+            f"{str(text)[:100]} is an unsupported kind of key",
             reason="key",
             hint="only Ed25519 counts: did:key:z6Mk…",
         )
@@ -103,7 +104,7 @@ def _multikey(text: object) -> Ed25519PublicKey:
 
 
 def keys_of(did: str) -> dict[str, Ed25519PublicKey]:
-    """The keys of a `did:key` by verification method, of which it has one. Raises `ProofRefused`."""
+    """Return the single key of a `did:key`, keyed by its verification method. Raises `ProofRefused`."""
     return {method_of(did): key_of(did)}
 
 
@@ -111,13 +112,13 @@ def keys_of(did: str) -> dict[str, Ed25519PublicKey]:
 
 
 def agent_name(address: str) -> str:
-    """The name to which an agent's key belongs: its address without the version of its code, `greeter@acme/ada` in a project."""
+    """Return the name from which an agent's key is derived: its address without the code version, such as `greeter@acme/ada`."""
     project = project_of(check_address(address))
     return f"{base_type(address)}{f'@{project}' if project else ''}/{address.partition('/')[2]}"
 
 
 def agent_key(seed: bytes, address: str) -> Ed25519PrivateKey:
-    """The key of an agent, the same at every call and after every upgrade of its code."""
+    """Derive an agent's private key from the seed. The key is deterministic and survives upgrades of the agent's code."""
     derive = HKDF(hashes.SHA256(), KEY_BYTES, salt=None, info=b"aip agent\x01" + agent_name(address).encode())
     return Ed25519PrivateKey.from_private_bytes(derive.derive(seed))
 
@@ -126,7 +127,7 @@ def agent_key(seed: bytes, address: str) -> Ed25519PrivateKey:
 
 
 def web_did(url: str) -> str:
-    """The `did:web` of a host. Raises `UsageError` for a URL that is not only a host."""
+    """Return the `did:web` of a host's URL. Raises `UsageError` if the URL has a path or no host."""
     parts = urlsplit(url)
     if not parts.netloc or parts.path.strip("/"):
         raise UsageError(f"a did:web is made of a host, not of {url!r}", hint="such as https://example.com")
@@ -134,7 +135,7 @@ def web_did(url: str) -> str:
 
 
 def document_url(did: str) -> str:
-    """Where the document of a `did:web` is. Raises `UsageError`."""
+    """Return the URL of a `did:web`'s document. Raises `UsageError`."""
     host, *path = map(unquote, did.removeprefix(DID_WEB).split(":"))
     if not did.startswith(DID_WEB) or not host or path or "/" in host or "@" in host:
         raise UsageError(f"not the did:web of a host: {did[:100]!r}", hint="such as did:web:example.com")
@@ -142,19 +143,19 @@ def document_url(did: str) -> str:
 
 
 def did_document(did: str, key: Ed25519PublicKey) -> dict[str, Any]:
-    """The document that names the platform's key under a `did:web`."""
-    known = did_of(key)
-    method = f"{did}#{known.removeprefix(DID_KEY)}"
+    """Build the DID document that publishes the platform's key under a `did:web`."""
+    key_did = did_of(key)
+    method = f"{did}#{key_did.removeprefix(DID_KEY)}"
     return {
         "@context": ["https://www.w3.org/ns/cid/v1"],
         "id": did,
-        "alsoKnownAs": [known],
+        "alsoKnownAs": [key_did],
         "verificationMethod": [
             {
                 "id": method,
                 "type": "Multikey",
                 "controller": did,
-                "publicKeyMultibase": known.removeprefix(DID_KEY),
+                "publicKeyMultibase": key_did.removeprefix(DID_KEY),
             }
         ],
         "assertionMethod": [method],
@@ -162,7 +163,7 @@ def did_document(did: str, key: Ed25519PublicKey) -> dict[str, Any]:
 
 
 def keys_for(document: Mapping[str, Any], purpose: str) -> dict[str, Ed25519PublicKey]:
-    """The keys that a DID document names for a purpose, such as `assertionMethod`, by verification method.
+    """Return the keys that a DID document lists for a purpose, such as `assertionMethod`, by verification method.
 
     Methods for other purposes, of other controllers and of other kinds of keys are left out. Raises `ProofRefused`.
     """
@@ -171,10 +172,10 @@ def keys_for(document: Mapping[str, Any], purpose: str) -> dict[str, Ed25519Publ
     if not isinstance(did, str) or not isinstance(methods, list) or not isinstance(named, list):
         raise ProofRefused(f"not a DID document: it has no id, no keys or no {purpose}", reason="form")
     if len(methods) > METHODS_MAX or len(named) > METHODS_MAX:
-        raise ProofRefused(f"a DID document of more than {METHODS_MAX} keys", reason="size")
-    chosen = [one for one in named if isinstance(one, str)]
-    found: dict[str, Ed25519PublicKey] = {}
-    for method in (*methods, *(one for one in named if isinstance(one, dict))):
+        raise ProofRefused(f"the DID document has more than {METHODS_MAX} keys", reason="size")
+    chosen = [item for item in named if isinstance(item, str)]
+    keys: dict[str, Ed25519PublicKey] = {}
+    for method in (*methods, *(item for item in named if isinstance(item, dict))):
         if (
             not isinstance(method, dict)
             or method.get("type") != "Multikey"
@@ -185,16 +186,16 @@ def keys_for(document: Mapping[str, Any], purpose: str) -> dict[str, Ed25519Publ
         if name in chosen or method in named:
             with suppress(ProofRefused):
                 key = _multikey(method.get("publicKeyMultibase"))
-                found[f"{did}{name}" if name.startswith("#") else name] = key
-    if not found:
+                keys[f"{did}{name}" if name.startswith("#") else name] = key
+    if not keys:
         raise ProofRefused(f"{did[:100]} names no Ed25519 key for {purpose}", reason="key")
-    return found
+    return keys
 
 
 def issuers_of(document: Mapping[str, Any]) -> dict[str, dict[str, Ed25519PublicKey]]:
-    """The issuers that a DID document vouches for, with their keys: itself, and each of its assertion keys as a `did:key`.
+    """Return the issuers that a DID document vouches for, with their keys: its own DID, and each assertion key as a `did:key`.
 
     Raises `ProofRefused`.
     """
-    found = keys_for(document, "assertionMethod")
-    return {document["id"]: found} | {known: keys_of(known) for known in map(did_of, found.values())}
+    keys = keys_for(document, "assertionMethod")
+    return {document["id"]: keys} | {did: keys_of(did) for did in map(did_of, keys.values())}

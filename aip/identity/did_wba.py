@@ -3,8 +3,8 @@
     did:wba:agents.example.com                        https://agents.example.com/.well-known/did.json
     did:wba:agents.example.com%3A8800:billing:e1_…    https://agents.example.com:8800/billing/e1_…/did.json
 
-The last part of a path is `e1_` and the thumbprint of the key that signed the document. So the host cannot put another key in its
-place. Documents with keys on other curves (`k1_`) are not read.
+The last path segment is `e1_` followed by the thumbprint of the key that signed the document, so the host cannot substitute
+another key. Documents with keys on other curves (`k1_`) are not supported.
 
 Sources: ANP-03 1.1, 2.2 and 2.5; RFC 7638; RFC 8037, appendix A.3.
 """
@@ -32,10 +32,10 @@ _BASE64_SIGNATURE = re.compile(r"[A-Za-z0-9_-]{86}\Z")
 
 
 def document_url(did: str) -> str:
-    """Where the document of a `did:wba` or `did:web` is. Raises `ProofRefused`."""
+    """Return the URL of the document of a `did:wba` or `did:web`. Raises `ProofRefused`."""
     host, *path = did.removeprefix(DID_WBA).removeprefix(DID_WEB).split(":")
     host = unquote(host).lower()
-    is_path = all(_SEGMENT.match(one) and one.strip(".") for one in path)
+    is_path = all(_SEGMENT.match(segment) and segment.strip(".") for segment in path)
     if not did.startswith((DID_WBA, DID_WEB)) or not _HOST.match(host) or not is_path:
         raise ProofRefused(
             f"not a did:wba: {did[:200]!r}", reason="did", hint="such as did:wba:agents.example.com"
@@ -44,9 +44,11 @@ def document_url(did: str) -> str:
 
 
 def authentication_keys(document: Mapping[str, Any], did: str, now: float) -> Keys:
-    """The keys with which the subject of a document signs its requests. Raises `ProofRefused`."""
+    """Return the keys with which a DID document's subject signs its requests. Raises `ProofRefused`."""
     if document.get("id") != did:
-        raise ProofRefused(f"the document is of {str(document.get('id'))[:200]}, not of {did}", reason="did")
+        raise ProofRefused(
+            f"the document is for {str(document.get('id'))[:200]}, not for {did}", reason="did"
+        )
     if did.startswith(DID_WBA) and (last := did.rpartition(":")[2]) != did.split(":")[2]:
         if not last.startswith(BOUND):
             raise ProofRefused(
@@ -57,24 +59,24 @@ def authentication_keys(document: Mapping[str, Any], did: str, now: float) -> Ke
 
 
 def _check_binding(document: Mapping[str, Any], bound: str, now: float) -> None:
-    """The document is signed by the key whose thumbprint is in the DID. Raises `ProofRefused`."""
+    """Raise `ProofRefused` unless the document is signed by the key whose thumbprint is in the DID."""
     keys = keys_for(document, proof.ASSERTION)
     signers = [
-        keys[made["verificationMethod"]] for made in proof.verify(_with_multibase(document), keys, now)
+        keys[item["verificationMethod"]] for item in proof.verify(_with_multibase(document), keys, now)
     ]
     if bound not in [f"{BOUND}{thumbprint(key)}" for key in signers]:
         raise ProofRefused("the document is signed by another key than its DID names", reason="did")
 
 
 def thumbprint(key: Ed25519PublicKey) -> str:
-    """The thumbprint of a key's JSON Web Key (RFC 7638)."""
+    """Return the JSON Web Key thumbprint (RFC 7638) of a public key."""
     x = base64url(key.public_bytes_raw())
     return base64url(hashlib.sha256(f'{{"crv":"Ed25519","kty":"OKP","x":"{x}"}}'.encode()).digest())
 
 
 def _with_multibase(document: Mapping[str, Any]) -> dict[str, Any]:
-    """The document with the signature in W3C's form. ANP's own SDK (`anp` 1.0.7, proof/proof.py) writes it in base64url."""
-    made = document.get("proof")
-    if isinstance(made, dict) and _BASE64_SIGNATURE.match(str(made.get("proofValue"))):
-        made = {**made, "proofValue": to_multibase(urlsafe_b64decode(f"{made['proofValue']}=="))}
-    return {**document, "proof": made or []}
+    """Convert the document's signature to W3C's multibase form. ANP's SDK (`anp` 1.0.7, proof/proof.py) writes base64url."""
+    entry = document.get("proof")
+    if isinstance(entry, dict) and _BASE64_SIGNATURE.match(str(entry.get("proofValue"))):
+        entry = {**entry, "proofValue": to_multibase(urlsafe_b64decode(f"{entry['proofValue']}=="))}
+    return {**document, "proof": entry or []}

@@ -1,4 +1,4 @@
-"""Evidence on agents from the journal of a run, for their reputation. Pure: the same journal always gives the same evidence.
+"""Derives reputation evidence about agents from a run's journal. The same journal always yields the same evidence.
 
     event                                 for                          against
     AttemptSucceeded                      reliability, responsiveness
@@ -10,9 +10,9 @@
     the answer of a task with `rates`     quality, honesty             quality, honesty
     a person's decision at such a gate    quality, if approved         quality, if denied
 
-A failure is the agent's fault unless its code says otherwise: mistakes of the caller, refusals, and troubles of the platform or
-of outside services are not. An attempt that was fenced counts neither way, and a bid is no work, so it says nothing of
-reliability. No agent is rated by another one of its own type.
+A failure is the agent's fault unless its code indicates a caller's mistake, a refusal, or a problem of the platform or an
+outside service. A fenced attempt counts neither way, and a bid is not work, so it does not affect reliability. No agent is
+rated by another agent of its own type.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from ..orchestration.run_values import Load, OutputInvalid
 from ..runtime import codec
 from .reputation import NO_EVIDENCE, Beta, Factor, Marks
 
-# The first words of the codes of errors that are not the agent's fault.
+# Errors whose code begins with one of these words are not the agent's fault.
 NOT_ITS_FAULT = frozenset(
     {
         "artifact",
@@ -52,19 +52,19 @@ NOT_ITS_FAULT = frozenset(
         "work",
     }
 )
-# Their failures count against `models.NAME` and `tools.NAME` alone.
+# Errors with these prefixes count only against the `models.NAME` and `tools.NAME` agents.
 OF_SERVICES = frozenset({"model", "tool"})
 GOOD, BAD = Beta(1.0, 0.0), Beta(0.0, 1.0)
 
-Address = Callable[[str, int], str]  # An agent's name in the plan, and the number of its replica.
+Address = Callable[[str, int], str]  # Maps an agent's name in the plan and its replica number to its address.
 
 
 def marks_of(plan: Plan, events: Iterable[ev.AnyEvent], address: Address, load: Load) -> dict[str, Marks]:
-    """The marks that a run gives its agents, by their `record_name`. `load` opens large results.
+    """Return the marks that a run gives its agents, keyed by `record_name`. `load` fetches large results.
 
     Raises `Corrupt` if an event contradicts those before it.
     """
-    reader = _Reader(plan, address, load)
+    reader = _MarkCollector(plan, address, load)
     for event in events:
         try:
             reader.read(event)
@@ -73,13 +73,13 @@ def marks_of(plan: Plan, events: Iterable[ev.AnyEvent], address: Address, load: 
     return reader.marks
 
 
-class _Reader:
+class _MarkCollector:
     def __init__(self, plan: Plan, address: Address, load: Load) -> None:
         self.marks: dict[str, Marks] = {}
         self._run = Run(plan)
         self._address = address
         self._load = load
-        self._workers: dict[str, dict[int, str]] = {}  # By task and unit: the agent that has done it.
+        self._workers: dict[str, dict[int, str]] = {}  # The agent that completed each unit of each task.
 
     def read(self, event: ev.AnyEvent) -> None:
         match event:
@@ -87,7 +87,7 @@ class _Reader:
                 self._succeeded(self._run.in_flight[event.lease], event)
             case ev.AttemptFailed():
                 self._failed(self._run.in_flight[event.lease], event)
-            case ev.GateDecided() if event.by != "aip":  # A deadline's decision is no grade.
+            case ev.GateDecided() if event.by != "aip":  # A decision made by a deadline is not a rating.
                 mark = GOOD if event.decision == "approve" else BAD
                 for worker in self._rated(self._run.tasks[event.task], 0):
                     self._mark(worker, Factor.QUALITY, mark)
@@ -101,7 +101,7 @@ class _Reader:
         marks[factor] = marks.get(factor, NO_EVIDENCE).plus(mark)
 
     def _worker(self, attempt: Attempt, found: str) -> str:
-        """The agent whose record an attempt goes to; "" for a run of another plan."""
+        """Return the reputation record that an attempt counts for, or "" if the attempt is a run of another plan."""
         if attempt.agent is None:
             return record_name(found) if found else ""
         return record_name(self._address(attempt.agent, attempt.replica))
@@ -136,7 +136,7 @@ class _Reader:
             self._mark(worker, Factor.COOPERATIVENESS, BAD)
 
     def _value(self, value: ev.Value) -> object:
-        """The value; None if it no longer exists."""
+        """Decode or load a result. Returns None if it no longer exists."""
         try:
             return codec.decode(value) if isinstance(value, bytes) else self._load(value)
         except AIPError:
@@ -156,7 +156,10 @@ class _Reader:
                 self._mark(worker, Factor.HONESTY, GOOD if honest else BAD)
 
     def _rated(self, task: TaskRun, item: int) -> set[str]:
-        """The agents that a task rates: those that did the item of the same number, if both tasks have the same items."""
+        """Return the agents that a task rates.
+
+        If both tasks have equally many items, only the matching item's agents are rated.
+        """
         if task.spec.rates is None:
             return set()
         rated = self._run.tasks[task.spec.rates]
@@ -167,7 +170,7 @@ class _Reader:
 
 
 def is_own_fault(code: str, worker: str) -> bool:
-    """Whether a failure with this code counts against the agent that failed."""
+    """Return whether a failure with this error code counts against the agent that failed."""
     word = code.partition(".")[0]
     return worker.startswith(f"{word}s.") if word in OF_SERVICES else word not in NOT_ITS_FAULT
 

@@ -1,13 +1,13 @@
 """Signatures of HTTP requests (RFC 9421) with digests of their bodies (RFC 9530), by Ed25519 keys that a DID names.
 
-    signed = read(fields, "POST", url, now)      the signature, whose key has to be looked up
+    signed = read(fields, "POST", url, now)      parses the signature; the caller then looks up its key
     signed.verify(keys, body)
 
-`read` and `verify` guarantee: the key that `keys` has for `signed.method` signed this method, this URL and this body, within the
-last `WINDOW_S`. The caller makes sure that the URL is its own, since another server could pass the request on, and that
-`signed.once` counts only once.
+`read` and `verify` guarantee that the key in `keys` for `signed.method` signed this HTTP method, URL and body within the last
+`WINDOW_S`. The caller must check that the URL is its own, since another server could forward the request, and must accept each
+`signed.once` only once.
 
-Limits: one signature a request. Components are the derived ones of `_DERIVED` and header fields without parameters.
+Limits: one signature per request. Only the derived components in `_base` and header fields without parameters are supported.
 """
 
 from __future__ import annotations
@@ -27,8 +27,9 @@ from .did import Keys, ProofRefused
 from .proof import LEEWAY_S
 
 INPUT, SIGNATURE, DIGEST = "signature-input", "signature", "content-digest"
-COVERED = ("@method", "@target-uri")  # Each signature covers them, and the digest of a body if there is one.
-WINDOW_S = 300.0  # The longest that ANP-02 recommends.
+# Every signature must cover these, plus the body's digest if there is a body.
+COVERED = ("@method", "@target-uri")
+WINDOW_S = 300.0  # The longest validity that ANP-02 recommends.
 COMPONENTS_MAX = 32
 _HASHES = {"sha-256": hashlib.sha256, "sha-512": hashlib.sha512}
 
@@ -48,7 +49,7 @@ class SignedRequest:
     signature: bytes
     nonce: str
     created_s: int
-    digest: str | None  # Of the body; None where the signature does not cover one.
+    digest: str | None  # The body's digest; None if the signature does not cover it.
 
     @property
     def did(self) -> str:
@@ -56,11 +57,11 @@ class SignedRequest:
 
     @property
     def once(self) -> str:
-        """The part of a request that must not come twice: the signer's nonce, or without one the signature itself."""
+        """The key for replay detection: the signer's nonce or, without a nonce, the signature itself."""
         return f"{self.method} {self.nonce or base64.b64encode(self.signature).decode()}"
 
     def verify(self, keys: Keys, body: bytes) -> None:
-        """Raises `ProofRefused`."""
+        """Raise `ProofRefused` unless the digest matches the body and the signature verifies with its key in `keys`."""
         if self.digest is not None:
             _check_digest(self.digest, body)
         elif body:
@@ -76,15 +77,15 @@ class SignedRequest:
 
 
 def read(fields: Mapping[str, str], verb: str, url: str, now: float) -> SignedRequest:
-    """The signature of a request. `fields`: its headers by lower-case names. Raises `ProofRefused`."""
-    found = _INPUT.fullmatch(fields.get(INPUT, "").strip())
-    given = _BYTES.fullmatch(fields.get(SIGNATURE, "").strip())
-    if found is None or given is None or given[1] != found[1]:
+    """Parse a request's signature and check its age. `fields` holds the headers by lower-case name. Raises `ProofRefused`."""
+    inputs = _INPUT.fullmatch(fields.get(INPUT, "").strip())
+    value = _BYTES.fullmatch(fields.get(SIGNATURE, "").strip())
+    if inputs is None or value is None or value[1] != inputs[1]:
         raise ProofRefused(
-            "the request has not one signature with its input", reason="form", hint="see RFC 9421"
+            "the request must have exactly one signature with its input", reason="form", hint="see RFC 9421"
         )
-    components = [one[1:-1] for one in re.findall(_TEXT, found[3])]
-    parameters = _parameters(found[4])
+    components = [quoted[1:-1] for quoted in re.findall(_TEXT, inputs[3])]
+    parameters = _parameters(inputs[4])
     _check_time(parameters, now)
     if not parameters.get("keyid", "").partition("#")[2]:
         raise ProofRefused("the signature names no key", reason="form", hint="keyid is a DID with a fragment")
@@ -94,17 +95,17 @@ def read(fields: Mapping[str, str], verb: str, url: str, now: float) -> SignedRe
         raise ProofRefused(f"the signature does not cover {', '.join(sorted(missing))}", reason="signature")
     if len(components) > COMPONENTS_MAX or len(set(components)) < len(components):
         raise ProofRefused("a component is covered twice, or too many are", reason="form")
-    base = _base(components, found[2], fields, verb, url)
+    base = _base(components, inputs[2], fields, verb, url)
     digest = fields.get(DIGEST, "") if DIGEST in components else None
-    signature, nonce = _from_base64(given[2]), parameters.get("nonce", "")
+    signature, nonce = _from_base64(value[2]), parameters.get("nonce", "")
     return SignedRequest(parameters["keyid"], base, signature, nonce, int(parameters["created"]), digest)
 
 
 def _parameters(text: str) -> dict[str, str]:
-    found = [(name, value.strip('"')) for name, value in _PARAMETER.findall(text)]
-    parameters = dict(found)
+    pairs = [(name, value.strip('"')) for name, value in _PARAMETER.findall(text)]
+    parameters = dict(pairs)
     quoted = {name for name, value in _PARAMETER.findall(text) if value.startswith('"')}
-    if len(parameters) < len(found) or quoted - _TEXTS or (parameters.keys() - quoted) - _NUMBERS:
+    if len(parameters) < len(pairs) or quoted - _TEXTS or (parameters.keys() - quoted) - _NUMBERS:
         raise ProofRefused("the signature has parameters that are not known here", reason="form")
     return parameters
 
@@ -119,19 +120,19 @@ def _check_time(parameters: Mapping[str, str], now: float) -> None:
 
 
 def _check_digest(field: str, body: bytes) -> None:
-    digests = [_BYTES.fullmatch(one.strip()) for one in field.split(",")]
-    known = [one for one in digests if one is not None and one[1] in _HASHES]
-    if not known:
+    digests = [_BYTES.fullmatch(part.strip()) for part in field.split(",")]
+    supported = [match for match in digests if match is not None and match[1] in _HASHES]
+    if not supported:
         raise ProofRefused(
             "the request has no digest that is known here", reason="digest", hint="send sha-256"
         )
-    for one in known:
-        if not hmac.compare_digest(_HASHES[one[1]](body).digest(), _from_base64(one[2])):
-            raise ProofRefused("the digest is of another body", reason="digest")
+    for match in supported:
+        if not hmac.compare_digest(_HASHES[match[1]](body).digest(), _from_base64(match[2])):
+            raise ProofRefused("the digest does not match the body", reason="digest")
 
 
 def _base(components: list[str], parameters: str, fields: Mapping[str, str], verb: str, url: str) -> bytes:
-    """The signature base (RFC 9421, 2.5)."""
+    """Build the signature base, the text that is signed (RFC 9421, 2.5)."""
     parts = urlsplit(url)
     derived = {
         "@method": verb.upper(),
@@ -146,7 +147,7 @@ def _base(components: list[str], parameters: str, fields: Mapping[str, str], ver
         value = derived.get(name) if name.startswith("@") else fields.get(name)
         if value is None:
             raise ProofRefused(
-                f"the signature covers {name[:60]!r}, which the request has not", reason="signature"
+                f"the signature covers {name[:60]!r}, which the request lacks", reason="signature"
             )
         lines.append(f'"{name}": {value.strip()}')
     lines.append(f'"@signature-params": {parameters}')

@@ -1,4 +1,4 @@
-"""Outside agents: agents of other platforms and programs that announced themselves here, and are found as long as they live.
+"""The registry of outside agents: agents of other platforms that have announced themselves, and are searchable while alive.
 
     announce     a card (`card.py`) → its form, size and signature → its owner and its age → journal
     heartbeat    every `HEARTBEAT_S`, under the agent's DID
@@ -6,7 +6,7 @@
 | missed heartbeats | liveness | |
 |---|---|---|
 | none | 1 | |
-| 1 or 2 | 0.5 | suspect: found behind agents that are alive |
+| 1 or 2 | 0.5 | suspect: ranked below agents that are alive |
 | 3 | 0 | lost: hidden until its next heartbeat |
 
 Guarantees
@@ -14,7 +14,8 @@ Guarantees
   - Only the owner that announced an agent can change its card, and no older card replaces a newer one.
   - No address that a card names is ever contacted.
 
-A project has room for `AGENTS_MAX` agents. When it is full, the agent that has been lost for longest makes room for a new one.
+A project holds at most `AGENTS_MAX` agents. When it is full, the agent that has been lost the longest is evicted for a new
+agent.
 """
 
 from __future__ import annotations
@@ -31,17 +32,17 @@ from .card import Card, verify_card
 from .did import ProofRefused, keys_of
 from .proof import read_document, time_of
 
-CARD_BYTES_MAX = 64 * 2**10  # Fifty capabilities with their schemas; a card is a description, not a manual.
-AGENTS_MAX = 10_000  # Of one project: as many as a search ranks within a millisecond.
-# Of all cards of a project, which are kept in memory: 6 KiB each, where there are 10,000.
+CARD_BYTES_MAX = 64 * 2**10  # Enough for fifty capabilities with their schemas.
+AGENTS_MAX = 10_000  # The most agents per project; a search ranks this many within a millisecond.
+# The total size of a project's cards, which are kept in memory: 6 KiB each for 10,000 agents.
 PROJECT_BYTES_MAX = 64 * 2**20
 DID_CHARS_MAX = 300
 
 HEARTBEAT_S = 30.0
-LATE_S = 10.0  # A heartbeat this late is not missed: timers and networks are not exact.
-LIVENESS = (1.0, 0.5, 0.5, 0.0)  # By missed heartbeats; more are as three.
+LATE_S = 10.0  # The grace period before a heartbeat counts as missed.
+LIVENESS = (1.0, 0.5, 0.5, 0.0)  # Indexed by missed heartbeats; more than three count as three.
 
-FORM = Form()  # The format of the journal, by version.
+FORM = Form()  # The version of the journal's format.
 ANNOUNCED, WITHDRAWN = 1, 2
 
 Written = tuple[int, bytes]  # A record of the journal: its kind and payload.
@@ -49,12 +50,12 @@ _encode = msgspec.msgpack.Encoder(order="deterministic").encode
 
 
 class Announced(msgspec.Struct, frozen=True):
-    """An announcement, as the journal keeps it."""
+    """An agent's announcement, as stored in the journal."""
 
     project: str
-    card: bytes  # JSON, as it was signed.
+    card: bytes  # The card's JSON, exactly as signed.
     signed_at_s: float
-    by: str  # The person whose key announced it.
+    by: str  # The person whose API key announced the agent.
 
 
 class RegistryFull(Refused):
@@ -71,16 +72,16 @@ class OutsideAgent(msgspec.Struct, frozen=True):
 
 
 def record_of(url: str, project: str) -> str:
-    """The name under which the reputation of an outside agent is kept, by its A2A address. No type of agents has such a name."""
+    """Return the key of an outside agent's reputation, from its A2A address. It cannot collide with an agent type's name."""
     return f"a2a:@{project}{'.' if project else ''}{'0' * 12}/{url.rstrip('/')}"
 
 
 class OutsideAgents:
-    """The outside agents of all projects: the state of their journal."""
+    """The outside agents of all projects, rebuilt from their journal."""
 
     def __init__(self) -> None:
         self._projects: dict[str, dict[str, OutsideAgent]] = {}
-        self._bytes: Counter[str] = Counter()  # Of each project's cards.
+        self._bytes: Counter[str] = Counter()  # The total size of each project's cards.
 
     def of(self, project: str) -> Mapping[str, OutsideAgent]:
         return self._projects.get(project, {})
@@ -90,13 +91,13 @@ class OutsideAgents:
         return list(self._projects)
 
     def get(self, project: str, agent: str) -> OutsideAgent:
-        """Raises `NotFound`."""
-        known = self.of(project).get(agent)
-        if known is None:
+        """Return an announced agent of a project. Raises `NotFound`."""
+        entry = self.of(project).get(agent)
+        if entry is None:
             raise NotFound(
                 f"no external agent {agent[:DID_CHARS_MAX]!r} is announced here", hint="announce it again"
             )
-        return known
+        return entry
 
     # The journal
 
@@ -116,11 +117,11 @@ class OutsideAgents:
         self._bytes[announced.project] += len(announced.card)
 
     def _remove(self, project: str, agent: str) -> None:
-        if known := self._projects.get(project, {}).pop(agent, None):
-            self._bytes[project] -= len(known.announced.card)
+        if entry := self._projects.get(project, {}).pop(agent, None):
+            self._bytes[project] -= len(entry.announced.card)
 
     def snapshot(self) -> bytes:
-        return _encode([one.announced for agents in self._projects.values() for one in agents.values()])
+        return _encode([agent.announced for agents in self._projects.values() for agent in agents.values()])
 
     def restore(self, snapshot: bytes) -> None:
         for announced in msgspec.msgpack.decode(snapshot, type=list[Announced]):
@@ -131,25 +132,25 @@ class OutsideAgents:
     def announce(
         self, project: str, document: bytes, by: str, now_s: float, proven: str = "", lost: str = ""
     ) -> tuple[str, list[Written]]:
-        """The agent's DID, and the records that enter its card; none where the same card is known.
+        """Return the agent's DID and the journal records that register its card; no records if the card is unchanged.
 
-        `proven` is a DID that the sender has proven to be its own. `lost` is the agent that makes room where there is none.
-        Raises `ProofRefused`, `RegistryFull`.
+        `proven` is a DID that the sender has proven to own. `lost` is the agent to evict if the project is full. Raises
+        `ProofRefused` or `RegistryFull`.
         """
         card, signed_at_s = _own_card(document, proven, now_s) if proven else _signed_card(document, now_s)
         agents = self.of(project)
-        known = agents.get(card.id)
+        current = agents.get(card.id)
         written: list[Written] = []
-        if known is not None:
-            if known.card.owner != card.owner:
+        if current is not None:
+            if current.card.owner != card.owner:
                 raise ProofRefused(
                     f"{card.id} was announced by another owner",
                     reason="holder",
                     hint="that owner can withdraw it",
                 )
-            if known.announced.card == document:
+            if current.announced.card == document:
                 return card.id, written
-            if signed_at_s < known.announced.signed_at_s:
+            if signed_at_s < current.announced.signed_at_s:
                 raise ProofRefused(
                     f"a newer card of {card.id} is known", reason="replay", hint="sign a new one"
                 )
@@ -157,7 +158,7 @@ class OutsideAgents:
             if not lost:
                 raise RegistryFull(f"limit of {AGENTS_MAX} external agents reached in this project")
             written.append((WITHDRAWN, _encode((project, lost))))
-        replaced = 0 if known is None else len(known.announced.card)
+        replaced = 0 if current is None else len(current.announced.card)
         if self._bytes[project] - replaced + len(document) > PROJECT_BYTES_MAX:
             raise RegistryFull(
                 f"the cards of the project's external agents exceed the limit of {PROJECT_BYTES_MAX} bytes"
@@ -166,29 +167,29 @@ class OutsideAgents:
         return card.id, written
 
     def withdraw(self, project: str, agent: str) -> Written:
-        """Raises `NotFound`."""
+        """Return the journal record that removes an agent. Raises `NotFound`."""
         self.get(project, agent)
         return WITHDRAWN, _encode((project, agent))
 
 
 def _signed_card(document: bytes, now_s: float) -> tuple[Card, float]:
-    """A card with the time of its signature. Raises `ProofRefused`."""
+    """Verify a signed card, and return it with the time of its signature. Raises `ProofRefused`."""
     plain = read_document(document, CARD_BYTES_MAX)
     owner = str(plain.get("owner", ""))
     card = _checked(verify_card(plain, {owner: keys_of(owner)}, now_s))
-    signed = [time_of(one.get("created")) for one in proof.proofs_of(plain)]
+    signed = [time_of(item.get("created")) for item in proof.proofs_of(plain)]
     return card, max(signed)
 
 
 def _own_card(document: bytes, proven: str, now_s: float) -> tuple[Card, float]:
-    """The unsigned card of an agent that has proven its DID. Raises `ProofRefused`."""
+    """Parse the unsigned card of an agent that has proven its DID, and return it with `now_s`. Raises `ProofRefused`."""
     read_document(document, CARD_BYTES_MAX)
     try:
         card = _checked(msgspec.json.decode(document, type=Card))
     except msgspec.ValidationError as error:
         raise ProofRefused(f"not a card: {error}", reason="form") from None
     if (card.id, card.owner) != (proven, proven):
-        raise ProofRefused(f"the card is of {card.id}, and {proven} sent it", reason="holder")
+        raise ProofRefused(f"the card is for {card.id}, but {proven} sent it", reason="holder")
     return card, now_s
 
 
@@ -199,5 +200,5 @@ def _checked(card: Card) -> Card:
         or not card.id.isprintable()
         or " " in card.id
     ):
-        raise ProofRefused(f"the card's id is no DID: {card.id[:100]!r}", reason="form")
+        raise ProofRefused(f"the card's id is not a DID: {card.id[:100]!r}", reason="form")
     return card

@@ -1,17 +1,17 @@
 """Proofs on JSON documents: W3C Data Integrity 1.0 with the suite `eddsa-jcs-2022`, and JSON Web Signatures over canonical
 JSON.
 
-    sign(document, key, method, created=…)     the document with one more proof
-    verify(document, keys, now)                its proofs, if all of them hold
+    sign(document, key, method, created=…)     returns the document with one more proof
+    verify(document, keys, now)                returns its proofs, if all of them verify
 
 A proof signs SHA-256 of its own canonical options, then SHA-256 of the canonical document (RFC 8785). Several proofs are a
 *set*. A proof with `previousProof` also signs the proofs that it names, which makes a *chain*.
 
-`verify` guarantees: every proof is by a key that `keys` has for its method, for this purpose, and over all of the
-document; none was made later than `now` or has expired. It does not say whether the signer may claim what the document says:
-the caller compares the methods with the issuer (`credential.py`).
+`verify` guarantees that every proof was made by the key in `keys` for its method, for this purpose, and over the entire
+document, and that none was made after `now` or has expired. It does not check whether the signer may make the document's
+claims: the caller compares the methods with the issuer (`credential.py`).
 
-Limits: other suites are refused, also beside a proof that holds. Contexts are compared as text, never fetched.
+Limits: other suites are refused, even alongside a valid proof. Contexts are compared as text, never fetched.
 
 Sources: W3C Verifiable Credential Data Integrity 1.0, 4.2 to 4.6; Data Integrity EdDSA Cryptosuites 1.0, 3.3; RFC 7515.
 """
@@ -38,15 +38,16 @@ Json = dict[str, Any]
 
 TYPE, SUITE = "DataIntegrityProof", "eddsa-jcs-2022"
 ASSERTION, AUTHENTICATION = "assertionMethod", "authentication"
-DOCUMENT_BYTES_MAX = 256 * 2**10  # A status list of a million entries has 170 KB, if no bit repeats.
-PROOFS_MAX = 16  # Each costs a hash of the document. A quorum of signers fits.
-LEEWAY_S = 60.0  # Between two clocks that are set by the network.
+# Fits a status list of a million entries, which takes 170 KB if incompressible.
+DOCUMENT_BYTES_MAX = 256 * 2**10
+PROOFS_MAX = 16  # Each proof costs a hash of the document. This is enough for a quorum of signers.
+LEEWAY_S = 60.0  # The tolerated skew between network-synchronized clocks.
 JWS_ALGORITHM = "EdDSA"
 _TIME = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{1,9})?(Z|[+-]\d\d:\d\d)\Z", re.ASCII)
 
 
 class Signable(msgspec.Struct, frozen=True):
-    """A document before it is signed. The head has the options of a proof, or a JWS header. Both parts are canonical JSON."""
+    """A document ready for signing. `head` holds the proof's options or the JWS header; both parts are canonical JSON."""
 
     form: Literal["proof", "jws"]
     head: bytes
@@ -61,7 +62,7 @@ class Signable(msgspec.Struct, frozen=True):
 
 
 class DocumentSigner(Protocol):
-    """A key that has to see a document, not only its hash, such as one that nodes hold."""
+    """A signer that needs to see the document rather than only its hash, such as a key shared among nodes."""
 
     def public_key(self) -> Ed25519PublicKey: ...
 
@@ -83,33 +84,33 @@ def base64url(data: bytes) -> str:
 
 
 def read_document(data: bytes, most: int = DOCUMENT_BYTES_MAX) -> Json:
-    """A JSON object, of which every reader sees the same content. Raises `ProofRefused`."""
+    """Parse a JSON object strictly, so that every JSON parser would see the same content. Raises `ProofRefused`."""
     if len(data) > most:
         raise ProofRefused(f"document too large: {len(data)} bytes, limit {most}", reason="size")
     try:
         value = json.loads(data.decode(), object_pairs_hook=_unique, parse_constant=_no_number)
-        canonical(value)  # Raises for numbers that readers round, and for values that are too deep.
+        canonical(value)  # This rejects numbers that parsers would round, and too deep nesting.
     except RecursionError:
         raise ProofRefused("the document is too deep", reason="size") from None
     except (ValueError, NotCanonical) as error:
         raise ProofRefused(f"the document is not plain JSON: {error}", reason="form") from None
     if not isinstance(value, dict):
-        raise ProofRefused("the document is no JSON object", reason="form")
+        raise ProofRefused("the document is not a JSON object", reason="form")
     return value
 
 
 def _unique(members: Sequence[tuple[str, Any]]) -> Json:
-    """Readers differ in which of two members of one name counts (RFC 8259, section 4)."""
-    found = dict(members)
-    if len(found) < len(members):
+    """Reject duplicate names in an object, since JSON parsers disagree on which value wins (RFC 8259, section 4)."""
+    unique = dict(members)
+    if len(unique) < len(members):
         names = [name for name, _ in members]
         twice = next(name for name in names if names.count(name) > 1)
         raise ValueError(f"the name {twice[:60]!r} is there twice")
-    return found
+    return unique
 
 
 def _no_number(text: str) -> Any:
-    raise ValueError(f"{text} is no JSON number")
+    raise ValueError(f"{text} is not a JSON number")
 
 
 def time_text(at: float) -> str:
@@ -117,7 +118,7 @@ def time_text(at: float) -> str:
 
 
 def time_of(text: object) -> float:
-    """Seconds since the Unix epoch of an XML Schema dateTimeStamp. Raises `ProofRefused`."""
+    """Parse an XML Schema dateTimeStamp into seconds since the Unix epoch. Raises `ProofRefused`."""
     try:
         if isinstance(text, str) and _TIME.match(text):
             return datetime.fromisoformat(text).timestamp()
@@ -140,7 +141,7 @@ def sign(
     purpose: str = ASSERTION,
     **options: Any,
 ) -> Json:
-    """The document with a proof by `method`, behind those that it has. `options` are further members of the proof."""
+    """Return the document with a new proof by `method` after its existing proofs. `options` become members of the proof."""
     proofs = proofs_of(document)
     proof = {
         "type": TYPE,
@@ -157,7 +158,7 @@ def sign(
 
 
 def verify(document: Mapping[str, Any], keys: Keys, now: float, *, purpose: str = ASSERTION) -> list[Json]:
-    """The proofs of the document, if each of them holds. Raises `ProofRefused`."""
+    """Verify every proof of the document, and return the proofs. Raises `ProofRefused`."""
     proofs = proofs_of(document)
     if not proofs:
         raise ProofRefused("the document has no proof", reason="signature")
@@ -180,18 +181,18 @@ def verify(document: Mapping[str, Any], keys: Keys, now: float, *, purpose: str 
 
 
 def proofs_of(document: Mapping[str, Any]) -> list[Json]:
-    """The proofs of a document, which may be one, a list or none. Raises `ProofRefused`."""
-    found = document.get("proof", [])
-    proofs = found if isinstance(found, list) else [found]
+    """Return a document's proofs as a list, whether it has none, one or several. Raises `ProofRefused`."""
+    value = document.get("proof", [])
+    proofs = value if isinstance(value, list) else [value]
     if len(proofs) > PROOFS_MAX:
         raise ProofRefused(f"too many proofs: {len(proofs)}, limit {PROOFS_MAX}", reason="size")
     if not all(isinstance(proof, dict) for proof in proofs):
-        raise ProofRefused("a proof is no JSON object", reason="form")
+        raise ProofRefused("a proof is not a JSON object", reason="form")
     return proofs
 
 
 def signed_bytes(document: Mapping[str, Any], proof: Mapping[str, Any], proofs: Iterable[Json]) -> bytes:
-    """The 64 bytes that a proof signs. Raises `ProofRefused`."""
+    """Return the 64 bytes that a proof signs. Raises `ProofRefused`."""
     return _signable(document, proof, proofs).message
 
 
@@ -205,23 +206,25 @@ def _signable(document: Mapping[str, Any], proof: Mapping[str, Any], proofs: Ite
 
 
 def covered(document: Mapping[str, Any], proof: Mapping[str, Any], proofs: Iterable[Json]) -> Json:
-    """The part of the document that a proof signs: all but the proofs that it does not name."""
+    """Return the content that a proof signs: the document without proofs, except those named in `previousProof`."""
     content = {name: value for name, value in document.items() if name != "proof"}
     if "@context" in proof:
         content["@context"] = _first_contexts(document.get("@context"), proof["@context"])
     if (previous := proof.get("previousProof")) is not None:
         names = previous if isinstance(previous, list) else [previous]
-        matching = [one for one in proofs if one.get("id") in names and one is not proof]
-        found = [one["id"] for one in matching if isinstance(one["id"], str)]
-        if not names or not len(names) == len(matching) == len(set(found)):
-            raise ProofRefused("a proof names a previous one that is not there once", reason="signature")
+        matching = [other for other in proofs if other.get("id") in names and other is not proof]
+        ids = [other["id"] for other in matching if isinstance(other["id"], str)]
+        if not names or not len(names) == len(matching) == len(set(ids)):
+            raise ProofRefused(
+                "a proof names a previous proof that is missing or duplicated", reason="signature"
+            )
         content["proof"] = matching
     return content
 
 
 def _first_contexts(present: Any, signed: Any) -> Any:
-    """The contexts that were signed. Others may have been added behind them, which does not change what they say."""
-    have, were = (one if isinstance(one, list) else [one] for one in (present, signed))
+    """Return the signed contexts, after checking that the document's contexts begin with them. Later additions are allowed."""
+    have, were = (value if isinstance(value, list) else [value] for value in (present, signed))
     if have[: len(were)] != were:
         raise ProofRefused("the document has other contexts than its proof", reason="context")
     return signed
@@ -230,13 +233,15 @@ def _first_contexts(present: Any, signed: Any) -> Any:
 def _check_options(proof: Mapping[str, Any], now: float, purpose: str) -> None:
     if (proof.get("type"), proof.get("cryptosuite")) != (TYPE, SUITE):
         suite = str(proof.get("cryptosuite", proof.get("type")))[:60]
-        raise ProofRefused(f"proofs of the kind {suite!r} are not read", reason="key", hint=f"only {SUITE}")
+        raise ProofRefused(
+            f"proofs of the kind {suite!r} are not supported", reason="key", hint=f"only {SUITE}"
+        )
     if proof.get("proofPurpose") != purpose:
         raise ProofRefused(f"the proof is not made for {purpose}", reason="purpose")
     created = time_of(proof["created"]) if "created" in proof else -math.inf
     expires = time_of(proof["expires"]) if "expires" in proof else math.inf
     if created > now + LEEWAY_S:
-        raise ProofRefused(f"the proof is of the future: {proof['created']}", reason="early")
+        raise ProofRefused(f"the proof is dated in the future: {proof['created']}", reason="early")
     if now >= expires:
         raise ProofRefused(f"the proof has expired: {proof['expires']}", reason="expired")
 
@@ -245,15 +250,16 @@ def _check_options(proof: Mapping[str, Any], now: float, purpose: str) -> None:
 
 
 def sign_jws(document: Mapping[str, Any], key: SigningKey, method: str) -> dict[str, str]:
-    """A signature over the canonical document, which stays outside of it, as A2A's cards have them (A2A 1.0, 8.4)."""
+    """Create a detached JWS over the canonical document, as A2A agent cards use (A2A 1.0, 8.4)."""
     head = canonical({"alg": JWS_ALGORITHM, "typ": "JOSE", "kid": method})
     signature = _signature(key, Signable("jws", head, canonical(document)))
     return {"protected": base64url(head), "signature": base64url(signature)}
 
 
 def verify_jws(document: Mapping[str, Any], signature: Mapping[str, Any], keys: Keys) -> str:
-    """The method whose signature holds. A `jku` or `jwk` that it names for itself is ignored. Raises `ProofRefused`."""
-    import jwt  # Not at the top: every process of the platform has this module, and plans may bring a version of their own.
+    """Verify a detached JWS and return its signing method. Any `jku` or `jwk` header is ignored. Raises `ProofRefused`."""
+    # Imported late: every platform process loads this module, and plans may bring their own PyJWT version.
+    import jwt
 
     payload = jwt.utils.base64url_encode(canonical(document)).decode()
     text = f"{signature.get('protected')}.{payload}.{signature.get('signature')}"

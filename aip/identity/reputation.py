@@ -1,25 +1,25 @@
-"""Reputation: how well agents have worked, folded from what runs report of them (`evidence.py`).
+"""Reputation: how well agents have worked, aggregated from the evidence that runs report (`evidence.py`).
 
     factor              for                              against
     reliability         an attempt that succeeded        one that failed by the agent's own fault
     quality             a grade                          a low grade, a result that breaks its schema
     responsiveness      an answer in time                a missed timeout or deadline
-    honesty             a claim that was checked, held   one that was not true
+    honesty             a claim verified as true         a claim found to be false
     cooperativeness     a valid bid or vote when asked   silence, an invalid one, work that was won and dropped
 
-Each factor is a Beta distribution over the share of good work: `Beta(1 + for, 1 + against)`, so that without evidence every share
-is equally likely. An agent's score is that of its weakest factor that has evidence: the one with the lowest upper bound, since a
-low mean may only say that little is known. Evidence loses half of its weight in 30 days.
+Each factor is a Beta distribution over the share of good work: `Beta(1 + for, 1 + against)`, so that without evidence every
+share is equally likely. An agent's score is that of its weakest factor with evidence. The weakest factor is the one with the
+lowest upper bound, since a low mean may only reflect scarce evidence. Evidence loses half of its weight every 30 days.
 
-Evidence is kept for each version of a type, and for each standing agent. The versions of a type have one name in one project; a
-new one starts with the record of the one before it, which counts as ten observations of each factor at most.
+Evidence is kept for each version of a type, and for each standing agent. The versions of a type share one name within a
+project. A new version inherits its predecessor's record, capped at ten observations per factor.
 
-One person counts as three observations of each factor of an agent at most, however many runs they have. Evidence from the runs
-of a person who brought the agent counts for that person alone. So reputations differ by who looks, and a person cannot raise
-their own agents in the eyes of others. docs/advanced/reputation.md says how many people it takes to do so together.
+One person counts as at most three observations per factor and agent, however many runs they have. Evidence from the runs of a
+person who supplied the agent's code counts only for that person. So a reputation depends on the viewer, and people cannot boost
+their own agents for others. docs/advanced/reputation.md says how many colluding people that would take.
 
-`Beta.sample` is for Thompson sampling: whoever takes the agent with the highest sample takes each one as often as it is likely to
-be the best, so that good agents get the work and new ones a chance.
+`Beta.sample` supports Thompson sampling: choosing the agent with the highest sample picks each agent with the probability that
+it is the best, so good agents get the work and new agents get a chance.
 """
 
 from __future__ import annotations
@@ -39,17 +39,20 @@ if TYPE_CHECKING:
     from ..results.registry import AgainstRow, Scores, ScoreView
 
 HALF_LIFE_S = 30 * 86_400.0
-INHERITED_MAX = 10.0  # Observations that a new version takes over: a few bad ones of its own outweigh them.
-OF_ONE_PERSON_MAX = 3.0  # Observations of each factor. More accounts, not more runs, would have to agree.
-RUNS_OF_ONE_MAX = 200  # Of one person about one agent: older ones are forgotten, and nobody else's with them.
-FORGOTTEN_AFTER_S = 10 * HALF_LIFE_S  # A thousandth of the weight is left.
-VERSIONS_MAX = 10  # Of one agent. What an older one leaves to the tenth after it no longer counts.
+# The most observations that a new version inherits, so that a few failures of its own outweigh them.
+INHERITED_MAX = 10.0
+# One person's most observations per factor, so that many runs cannot replace many people.
+OF_ONE_PERSON_MAX = 3.0
+# The most runs kept per person and agent, so that nobody can push out other people's evidence.
+RUNS_OF_ONE_MAX = 200
+FORGOTTEN_AFTER_S = 10 * HALF_LIFE_S  # By this age, evidence has a thousandth of its weight.
+VERSIONS_MAX = 10  # The most versions kept per agent. Evidence on older versions is dropped.
 # Standard deviations from the mean to the 10th and the 90th percentile of a normal distribution.
 LIKELY = 1.2816
-STEP = 0.05  # Of reputations in policies: equal ones share a decision.
+STEP = 0.05  # Policies see reputations rounded up to this step, so that equal values share a decision.
 
-FORM = Form()  # The format of the journal, by version.
-REPORTED = 1  # The kind of its records: `Evidence`.
+FORM = Form()  # The version of the journal's format.
+REPORTED = 1  # The journal record kind for `Evidence`.
 
 
 class Factor(StrEnum):
@@ -61,7 +64,7 @@ class Factor(StrEnum):
 
 
 class Beta(NamedTuple):
-    """Observations for and against one factor, which need not be whole numbers."""
+    """The counts of good and bad observations for one factor. Counts may be fractional."""
 
     good: float = 0.0
     bad: float = 0.0
@@ -76,12 +79,12 @@ class Beta(NamedTuple):
 
     @property
     def lower(self) -> float:
-        """The 10th percentile, by the normal approximation: at most 0.05 from the exact one."""
+        """The 10th percentile by the normal approximation, which is within 0.05 of the exact value."""
         return max(0.0, self.mean - LIKELY * self._deviation)
 
     @property
     def upper(self) -> float:
-        """The 90th percentile; 1 as long as there is nothing against the agent."""
+        """The 90th percentile, or 1 if there are no bad observations."""
         return min(1.0, self.mean + LIKELY * self._deviation) if self.bad else 1.0
 
     @property
@@ -95,15 +98,15 @@ class Beta(NamedTuple):
         return Beta(self.good * weight, self.bad * weight)
 
     def at_most(self, observations: float) -> Beta:
-        """The same share, from no more than this many observations."""
+        """Scale the counts down to at most this many observations, keeping their ratio."""
         return self if self.observations <= observations else self.times(observations / self.observations)
 
     def sample(self, rng: random.Random) -> float:
-        """A share of good work that is as likely as the evidence says."""
+        """Draw a random share of good work from the Beta distribution."""
         return rng.betavariate(1 + self.good, 1 + self.bad)
 
     def score(self) -> ScoreView:
-        mean, lower, upper = (round(one, 3) for one in (self.mean, self.lower, self.upper))
+        mean, lower, upper = (round(value, 3) for value in (self.mean, self.lower, self.upper))
         return {"mean": mean, "lower": lower, "upper": upper, "observations": round(self.observations, 3)}
 
 
@@ -112,18 +115,18 @@ NO_EVIDENCE = Beta()
 
 
 class Evidence(msgspec.Struct, frozen=True):
-    """The report of one run on its agents, at its end. A later report of the same run replaces it."""
+    """The report on its agents that a run submits when it ends. A later report from the same run replaces it."""
 
     run: str
-    person: str  # For whom the run worked.
+    person: str  # The person on whose behalf the run worked.
     at_s: float
-    marks: dict[str, Marks]  # By the agent's `record_name`.
-    brought: list[str] = []  # The types whose code came with the run.
+    marks: dict[str, Marks]  # Keyed by each agent's `record_name`.
+    brought: list[str] = []  # The agent types whose code the run supplied.
 
 
 def weakest(marks: Mapping[Factor, Beta]) -> Beta:
-    """The evidence that decides the score. Among factors with nothing against the agent, that with the most observations."""
-    return min(marks.values(), key=lambda known: (known.upper, -known.observations), default=NO_EVIDENCE)
+    """Return the factor that decides the score: the lowest upper bound, with ties going to the most observations."""
+    return min(marks.values(), key=lambda beta: (beta.upper, -beta.observations), default=NO_EVIDENCE)
 
 
 def summary(marks: Mapping[Factor, Beta]) -> Scores:
@@ -132,7 +135,7 @@ def summary(marks: Mapping[Factor, Beta]) -> Scores:
 
 
 def in_steps(upper: float) -> float:
-    """An upper bound as policies see it, never less than it is."""
+    """Round an upper bound up to a multiple of `STEP`, which is how policies see it."""
     return round(min(1.0, ceil(round(upper / STEP, 6)) * STEP), 2)
 
 
@@ -145,7 +148,10 @@ class _Run(msgspec.Struct, frozen=True):
 
 
 class Bounds(msgspec.Struct, frozen=True):
-    """Upper bounds for policies, by `record_name` and person. `revision` follows from the contents: equal ones are sent once."""
+    """Reputation upper bounds for policies, by `record_name` and person.
+
+    `revision` is derived from the contents, so an unchanged table is sent only once.
+    """
 
     revision: int = 0
     table: dict[str, dict[str, float]] = {}
@@ -155,15 +161,16 @@ _State = tuple[dict[str, dict[str, list[_Run]]], dict[str, float], list[tuple[st
 
 
 class Reputations:
-    """The records of all agents: the state of the registry's journal of evidence."""
+    """The reputation records of all agents, rebuilt from the registry's evidence journal."""
 
     def __init__(self) -> None:
-        # By the agent's `record_name` and person, oldest first.
+        # The reports by agent (`record_name`) and person, oldest first.
         self._runs: dict[str, dict[str, list[_Run]]] = {}
-        self._since: dict[str, float] = {}  # By subject: its first evidence, for the order of versions.
-        self._brought: set[tuple[str, str]] = set()  # Names of types, each with a person who brought one.
-        self._versions: dict[str, list[str]] = {}  # Subjects by `_name_of`, oldest first.
-        # The sum of each person's reports on an agent, with the time of the newest one. Made when it is needed.
+        # The time of each subject's first evidence, which orders versions.
+        self._since: dict[str, float] = {}
+        self._brought: set[tuple[str, str]] = set()  # (type name, person who supplied its code) pairs.
+        self._versions: dict[str, list[str]] = {}  # Each agent's versions, oldest first, keyed by `_name_of`.
+        # A lazy cache of the sum of each person's reports on an agent, with the time of the newest report.
         self._sums: dict[tuple[str, str], tuple[float, Marks]] = {}
 
     # The journal
@@ -185,21 +192,21 @@ class Reputations:
         person = evidence.person
         self._brought |= {(_type_name(kind), person) for kind in evidence.brought}
         for subject, marks in evidence.marks.items():
-            known = self._runs.setdefault(subject, {}).setdefault(person, [])
-            known[:] = [one for one in known if one.run != evidence.run]
-            known.append(_Run(evidence.run, evidence.at_s, marks))
-            known.sort(key=lambda one: (one.at_s, one.run))
-            del known[:-RUNS_OF_ONE_MAX]
+            runs = self._runs.setdefault(subject, {}).setdefault(person, [])
+            runs[:] = [run for run in runs if run.run != evidence.run]
+            runs.append(_Run(evidence.run, evidence.at_s, marks))
+            runs.sort(key=lambda run: (run.at_s, run.run))
+            del runs[:-RUNS_OF_ONE_MAX]
             self._sums.pop((subject, person), None)
             self._enter(subject, evidence.at_s)
 
     def _enter(self, subject: str, at_s: float) -> None:
-        """Put a subject into the order of its versions, and forget those that no longer count."""
+        """Insert a subject into its agent's version order, and drop the oldest versions beyond `VERSIONS_MAX`."""
         if at_s >= self._since.get(subject, float("inf")):
             return
         self._since[subject] = at_s
         versions = self._versions.setdefault(_name_of(subject), [])
-        versions[:] = sorted({*versions, subject}, key=lambda one: (self._since[one], one))
+        versions[:] = sorted({*versions, subject}, key=lambda name: (self._since[name], name))
         for old in versions[:-VERSIONS_MAX]:
             self._remove(old)
 
@@ -210,45 +217,45 @@ class Reputations:
         self._versions[_name_of(subject)].remove(subject)
 
     def forget(self, now_s: float) -> None:
-        """Forget agents that no run has reported on for so long that nothing of it counts."""
+        """Drop the agents whose newest evidence is older than `FORGOTTEN_AFTER_S`."""
         for subject, people in list(self._runs.items()):
             newest = max(runs[-1].at_s for runs in people.values())
             if now_s - newest > FORGOTTEN_AFTER_S:
                 self._remove(subject)
 
-    # Questions
+    # Queries
 
     def subjects(self) -> KeysView[str]:
         return self._runs.keys()
 
     def marks(self, subject: str, now_s: float, person: str = "") -> Marks:
-        """The evidence on an agent that counts for a person; without one, for persons who did not bring it."""
+        """Return the evidence on an agent as `person` sees it; by default, as seen by people who did not supply its code."""
         total: Marks = {}
         for version in self._until(subject):
-            total = {factor: known.at_most(INHERITED_MAX) for factor, known in total.items()}
-            for factor, known in self._own_marks(version, now_s, person).items():
-                total[factor] = total.get(factor, NO_EVIDENCE).plus(known)
+            total = {factor: beta.at_most(INHERITED_MAX) for factor, beta in total.items()}
+            for factor, beta in self._own_marks(version, now_s, person).items():
+                total[factor] = total.get(factor, NO_EVIDENCE).plus(beta)
         return total
 
     def against(self, subject: str, now_s: float, person: str = "") -> list[AgainstRow]:
-        """The runs that count against an agent, newest first."""
-        found: list[AgainstRow] = [
-            {"run": one.run, "at_s": one.at_s, "person": by, "marks": marks}
+        """Return the runs that count against an agent, newest first."""
+        rows: list[AgainstRow] = [
+            {"run": run.run, "at_s": run.at_s, "person": by, "marks": marks}
             for version in self._until(subject)
             for by, runs in self._runs.get(version, {}).items()
             if by == person or not self._has_brought(by, version)
-            for one in runs
-            if now_s - one.at_s < FORGOTTEN_AFTER_S
-            and (marks := {factor.value: known.bad for factor, known in one.marks.items() if known.bad})
+            for run in runs
+            if now_s - run.at_s < FORGOTTEN_AFTER_S
+            and (marks := {factor.value: beta.bad for factor, beta in run.marks.items() if beta.bad})
         ]
-        return sorted(found, key=lambda one: (one["at_s"], one["run"]), reverse=True)
+        return sorted(rows, key=lambda row: (row["at_s"], row["run"]), reverse=True)
 
     def versions_of(self, subject: str) -> Sequence[str]:
-        """The known versions of an agent, whose records may depend on each other."""
+        """Return the known versions of an agent. Their records may depend on each other."""
         return self._versions.get(_name_of(subject), ())
 
     def in_versions(self, types: Iterable[str]) -> Iterator[str]:
-        """The agents of these types, and the standing ones, that have a record in any version."""
+        """Yield the agents of these types, including standing agents, that have a record in any version."""
         keys: dict[str, list[str]] = {}
         for name in self._versions:
             kind, _, key = name.partition("/")
@@ -257,18 +264,20 @@ class Reputations:
             yield from (f"{kind}/{key}" if key else kind for key in keys.get(_type_name(kind), ()))
 
     def upper_bounds(self, subjects: Iterable[str], now_s: float) -> dict[str, dict[str, float]]:
-        """For policies: by agent and person the upper bound, in steps. "" is everybody else, and what is missing is 1."""
+        """Return the rounded upper bounds for policies, by agent and person. "" stands for everyone else; missing means 1."""
         table: dict[str, dict[str, float]] = {}
         for subject in subjects:
             people = {person for version in self._until(subject) for person in self._runs.get(version, ())}
             viewers = {person for person in people if self._has_brought(person, subject)} | {""}
-            bounds = {one: in_steps(weakest(self.marks(subject, now_s, one)).upper) for one in viewers}
+            bounds = {
+                viewer: in_steps(weakest(self.marks(subject, now_s, viewer)).upper) for viewer in viewers
+            }
             if any(bound < 1 for bound in bounds.values()):
                 table[subject] = bounds
         return table
 
     def _until(self, subject: str) -> list[str]:
-        """The versions up to this one, oldest first. One without evidence comes after all others."""
+        """Return an agent's versions up to this one, oldest first. A version without evidence counts as the newest."""
         versions = self._versions.get(_name_of(subject), [])
         return versions[: versions.index(subject) + 1] if subject in versions else [*versions, subject]
 
@@ -283,35 +292,35 @@ class Reputations:
                 continue
             newest_s, theirs = self._sum(subject, by)
             weight = _weight(now_s - newest_s)
-            for factor, known in theirs.items():
-                known = known.times(weight)
-                counted = known if brought else known.at_most(OF_ONE_PERSON_MAX)
+            for factor, beta in theirs.items():
+                beta = beta.times(weight)
+                counted = beta if brought else beta.at_most(OF_ONE_PERSON_MAX)
                 total[factor] = total.get(factor, NO_EVIDENCE).plus(counted)
         return total
 
     def _sum(self, subject: str, person: str) -> tuple[float, Marks]:
-        found = self._sums.get((subject, person))
-        if found is None:
+        cached = self._sums.get((subject, person))
+        if cached is None:
             runs = self._runs[subject][person]
             newest_s, total = runs[-1].at_s, Marks()
-            for one in runs:
-                weight = _weight(newest_s - one.at_s)
-                for factor, known in one.marks.items():
-                    total[factor] = total.get(factor, NO_EVIDENCE).plus(known.times(weight))
-            found = self._sums[subject, person] = newest_s, total
-        return found
+            for run in runs:
+                weight = _weight(newest_s - run.at_s)
+                for factor, beta in run.marks.items():
+                    total[factor] = total.get(factor, NO_EVIDENCE).plus(beta.times(weight))
+            cached = self._sums[subject, person] = newest_s, total
+        return cached
 
 
 def _weight(age_s: float) -> float:
-    """The remaining weight of evidence at this age."""
+    """Return the remaining weight of evidence of this age."""
     return float(0.5 ** (max(0.0, age_s) / HALF_LIFE_S))
 
 
 def _type_name(subject: str) -> str:
-    """The name that all versions of a type share: with its project, without the digest of the code."""
+    """Return the name shared by all versions of a type: it includes the project, but not the code's digest."""
     return f"{base_type(subject)}@{project_of(subject)}"
 
 
 def _name_of(subject: str) -> str:
-    """The name that all versions of an agent share."""
+    """Return the name shared by all versions of an agent."""
     return f"{_type_name(subject)}/{subject.partition('/')[2]}"

@@ -1,14 +1,15 @@
 """Status lists: an issuer publishes which of its credentials are revoked (W3C Bitstring Status List 1.0).
 
-A list is a credential too, with one bit for each of `ENTRIES`. A credential names the list and its place in it. So a
-verifier reads the same list for all, and the issuer does not learn whose credential is being verified.
+A status list is itself a credential, with `ENTRIES` bits. Each credential names the list and its index in it. A verifier
+fetches the same list for all credentials, so the issuer does not learn which one is being verified.
 
-`is_revoked` guarantees that the list is by the credential's issuer, valid now, and the one that the credential names. A list
-that cannot be read refuses the credential. `decoded` never unpacks more than `LIST_BYTES_MAX`, whatever the compressed list
-claims.
+`is_revoked` guarantees that the list is signed by the credential's issuer, is valid now, and is the list that the credential
+names. If the list cannot be read, the credential is refused. `decoded` never unpacks more than `LIST_BYTES_MAX`, whatever the
+compressed list claims.
 
-`IssuedCredentials` is the state of an issuer. Places are drawn at random, so that a place does not tell when its credential
-was issued."""
+`IssuedCredentials` is the state of an issuer. Indexes are drawn at random, so that an index does not reveal when its credential
+was issued.
+"""
 
 from __future__ import annotations
 
@@ -29,20 +30,21 @@ from .credential import CREDENTIAL, V2, Issuers, Verified
 from .did import ProofRefused, did_of
 from .proof import Json, SigningKey, base64url, time_text
 
-ENTRIES = 131_072  # The least that the specification allows, so that a credential hides among many.
-LIST_BYTES_MAX = 2**20  # Eight million credentials of one list.
-ISSUED_MAX = ENTRIES // 2  # That are valid at once. A random place is free at the second try, on average.
-STATUSES_MAX = 4  # Lists of one credential, each of which has to be read.
+ENTRIES = 131_072  # The specification's minimum list size, which hides each credential among many.
+LIST_BYTES_MAX = 2**20  # Enough for eight million credentials in one list.
+# The most credentials valid at once, so that finding a free index takes two tries on average.
+ISSUED_MAX = ENTRIES // 2
+STATUSES_MAX = 4  # The most status lists per credential, since each must be fetched.
 LIST_TYPE, ENTRY_TYPE = "BitstringStatusListCredential", "BitstringStatusListEntry"
 REVOCATION = "revocation"
-REFUSING = frozenset({REVOCATION, "suspension"})  # Other purposes only inform.
+REFUSING = frozenset({REVOCATION, "suspension"})  # Other status purposes are only informational.
 
 
 # Lists ----------------------------------------------------------------------------------------------------------------
 
 
 def encoded(places: Iterable[int]) -> str:
-    """A list with these bits set. The first place is the highest bit of the first byte."""
+    """Encode a status list with the given bits set. Index 0 is the highest bit of the first byte."""
     bits = bytearray(ENTRIES // 8)
     for place in places:
         bits[place // 8] |= 0x80 >> place % 8
@@ -50,7 +52,7 @@ def encoded(places: Iterable[int]) -> str:
 
 
 def decoded(text: object) -> bytes:
-    """The bits of a list. Raises `ProofRefused`."""
+    """Decode a status list into its bits. Raises `ProofRefused` if it is malformed or has an invalid size."""
     if not isinstance(text, str) or not text.startswith("u"):
         raise ProofRefused("the status list is not in multibase base64url", reason="status")
     inflater = zlib.decompressobj(wbits=31)
@@ -64,12 +66,12 @@ def decoded(text: object) -> bytes:
             f"the status list is cut short or unpacks to more than {LIST_BYTES_MAX} bytes", reason="size"
         )
     if len(bits) * 8 < ENTRIES:
-        raise ProofRefused(f"a status list has at least {ENTRIES} entries", reason="status")
+        raise ProofRefused(f"a status list must have at least {ENTRIES} entries", reason="status")
     return bits
 
 
 def entry(url: str, place: int) -> Json:
-    """The `credentialStatus` of a credential."""
+    """Build a credential's `credentialStatus` entry for its index in the list at `url`."""
     return {
         "type": ENTRY_TYPE,
         "statusPurpose": REVOCATION,
@@ -81,7 +83,7 @@ def entry(url: str, place: int) -> Json:
 def list_credential(
     url: str, places: Iterable[int], key: SigningKey, now: float, until: float | None
 ) -> Json:
-    """The signed list of revoked credentials."""
+    """Build the signed status list in which the given indexes are revoked."""
     document: Json = {
         "@context": [V2],
         "id": url,
@@ -101,10 +103,10 @@ def list_credential(
 
 
 def is_revoked(found: Verified, issuers: Issuers, now: float, read: Callable[[str], Json]) -> bool:
-    """Whether a list says that the credential no longer counts. `read` returns the list at a URL. Raises `ProofRefused`."""
+    """Return whether a status list revokes or suspends the credential. `read` fetches a list by URL. Raises `ProofRefused`."""
     if len(found.statuses) > STATUSES_MAX:
-        raise ProofRefused(f"a credential in more than {STATUSES_MAX} status lists", reason="size")
-    return any(_is_set(one, found.issuer, issuers, now, read) for one in found.statuses)
+        raise ProofRefused(f"the credential is in more than {STATUSES_MAX} status lists", reason="size")
+    return any(_is_set(status, found.issuer, issuers, now, read) for status in found.statuses)
 
 
 def _is_set(
@@ -122,9 +124,7 @@ def _is_set(
     document = read(url)
     listed = credential.verify(document, {issuer: issuers[issuer]}, now, is_revoked=lambda _: False)
     if LIST_TYPE not in listed.types or document.get("id") != url:
-        raise ProofRefused(
-            f"the document at {url[:200]} is another one than the status list", reason="status"
-        )
+        raise ProofRefused(f"the document at {url[:200]} is not the status list", reason="status")
     purposes = listed.claims.get("statusPurpose")
     if purpose not in (purposes if isinstance(purposes, list) else [purposes]):
         raise ProofRefused(f"the status list is not about {purpose}", reason="status")
@@ -139,9 +139,9 @@ def _is_set(
 
 class Issued(msgspec.Struct, frozen=True, array_like=True):
     place: int
-    id: str  # The credential's own.
-    address: str  # The agent's, with the version of its code.
-    epoch: int  # The newest kill order's epoch when it was issued.
+    id: str  # The credential's id.
+    address: str  # The agent's address, including its code version.
+    epoch: int  # The newest kill order's epoch at the time of issue.
     until: float
     document: bytes
     revoked: bool = False
@@ -153,7 +153,7 @@ _all_issued = msgspec.msgpack.Decoder(list[Issued])
 
 
 class IssuedCredentials:
-    """The credentials of an issuer by their places, as its journal gives them."""
+    """An issuer's credentials by status list index, rebuilt from its journal."""
 
     ISSUED, REVOKED = 1, 2
 
@@ -161,9 +161,9 @@ class IssuedCredentials:
         self.by_place: dict[int, Issued] = {}
 
     def new_place(self, rng: random.Random, now: float) -> int:
-        """A free place. Places of expired credentials are free again. Raises `UsageError`."""
+        """Pick a random free index, reusing those of expired credentials. Raises `UsageError` if the list is full."""
         if len(self.by_place) >= ISSUED_MAX:
-            self.by_place = {place: one for place, one in self.by_place.items() if one.until > now}
+            self.by_place = {place: item for place, item in self.by_place.items() if item.until > now}
         if len(self.by_place) >= ISSUED_MAX:
             raise UsageError(
                 f"limit of {ISSUED_MAX} valid credentials reached", hint="issue them for a shorter time"
@@ -173,7 +173,7 @@ class IssuedCredentials:
         return place
 
     def issued(self, one: Issued) -> tuple[int, bytes]:
-        """Take in a credential. Returns its record for the journal."""
+        """Register an issued credential, and return its journal record."""
         self.by_place[one.place] = one
         return self.ISSUED, _encode(one)
 
@@ -191,4 +191,4 @@ class IssuedCredentials:
         return _encode(list(self.by_place.values()))
 
     def restore(self, snapshot: bytes) -> None:
-        self.by_place = {one.place: one for one in _all_issued.decode(snapshot)}
+        self.by_place = {item.place: item for item in _all_issued.decode(snapshot)}

@@ -1,11 +1,11 @@
-"""`Memory`: a memory as an agent. Every platform has them, one for each name: `memory/ada`.
+"""`Memory`, the agent that serves a memory. Every platform has one for each name, such as `memory/ada`.
 
     ada = ctx.memory("ada")
     new = await ada.remember(text="Ada moved to Oslo", person="ada@example.org", replaces=old)
     hits = await ada.recall(query="where does Ada live?")
 
-Its contents are in a journal of its own on the control node, and stay there when the agent leaves RAM, after `aip down`, and over
-upgrades of AIP. Neither a model nor the network takes part.
+A memory's contents are in its own journal on the control node, so they survive passivation, `aip down`, and upgrades of AIP. It
+uses neither a language model nor the network.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ from .store import MemoryStore, folder_of, folders, size_of
 R = TypeVar("R")
 T = TypeVar("T")
 
-HITS_MAX = 100  # A model reads far fewer, and each has to be ranked.
-HISTORY_MAX = 1_000  # With texts of 16 KiB that is more than a message takes, so an answer ends earlier.
+HITS_MAX = 100  # The most hits per query. A model reads far fewer, and each must be ranked.
+HISTORY_MAX = 1_000  # The most items per page. With large texts, `ANSWER_BYTES_MAX` ends a page earlier.
 RELATIONS_MAX = 1_000
-ANSWER_BYTES_MAX = 4 * 2**20  # The items of one answer. Further ones are asked for with `after`.
-QUERY_CHARS_MAX = 4_000  # A longer question is a document: ask for its paragraphs.
-LISTED_MAX = 1_000  # Of each list in the report of an erasure. The numbers count all.
-LISTED_CHARS_MAX = 200  # Of a text there: `item` has the rest.
+ANSWER_BYTES_MAX = 4 * 2**20  # The most item bytes in one response. Callers page on with `after`.
+QUERY_CHARS_MAX = 4_000  # A longer query is a document; callers should search for its paragraphs.
+LISTED_MAX = 1_000  # The most entries per list in an erasure report. The counts include all.
+LISTED_CHARS_MAX = 200  # Texts in an erasure report are cut to this length; `item` returns the full text.
 
 
 class Remembered(TypedDict):
@@ -51,26 +51,26 @@ class Remembered(TypedDict):
 
     id: int
     text: str
-    at: str  # When it was last said, in UTC.
+    at: str  # When the text was last said, in UTC.
     person: NotRequired[str]
-    speaker: NotRequired[str]  # An agent that said it to that person.
+    speaker: NotRequired[str]  # The agent that said the text to the person.
     session: NotRequired[str]
     run: NotRequired[str]
     importance: float
     pinned: NotRequired[bool]
     replaced_by: NotRequired[int]  # The item that corrects this one.
-    sources: NotRequired[list[int]]  # The items that it summarises.
-    labels: NotRequired[list[str]]  # Of the data that was known when it was remembered, such as `secret`.
-    earlier: NotRequired[list[Time]]  # When it was said before, oldest first.
+    sources: NotRequired[list[int]]  # The items that this item summarises.
+    labels: NotRequired[list[str]]  # The caller's data labels when the item was stored, such as `secret`.
+    earlier: NotRequired[list[Time]]  # The earlier times at which the text was said, oldest first.
 
 
 class Hit(Remembered):
     """A found item. `reasons` has the shares of words, meaning, conversation, speaker, relation, time and reranker."""
 
     score: float
-    weak: bool  # It is the best there is, and has little to do with the question.
+    weak: bool  # True if the hit is among the best available but matches the query poorly.
     reasons: dict[str, float]
-    path: NotRequired[list[str]]  # The things and relations that lead to it.
+    path: NotRequired[list[str]]  # The entities and relations that lead to the hit.
 
 
 class Statement(TypedDict):
@@ -79,7 +79,7 @@ class Statement(TypedDict):
     relation: str
     object: str
     at: str
-    source: NotRequired[int]  # The item that says so.
+    source: NotRequired[int]  # The item that states this relation.
     labels: NotRequired[list[str]]
 
 
@@ -88,7 +88,7 @@ class About(TypedDict):
 
     name: str
     items: int
-    replaced: int  # Of these.
+    replaced: int  # How many of the items have been replaced.
     relations: int
     size_bytes: int
     last_id: int
@@ -99,7 +99,7 @@ class Stored(TypedDict):
     """A memory on disk."""
 
     name: str
-    key: str  # Of its address.
+    key: str  # The key part of the memory's address.
     size_bytes: int
 
 
@@ -115,15 +115,15 @@ class Erased(TypedDict):
     """The report of an erasure."""
 
     erased: int
-    doubtful: int  # These may mean the person, and stay.
-    erased_items: list[Listed]  # Of a dry run only.
+    doubtful: int  # The number of entries that may refer to the person but were kept.
+    erased_items: list[Listed]  # Filled only in a dry run.
     doubtful_items: list[Listed]
 
 
 class Memory(Agent):
     """Remembers texts and relations, and finds them again by words, meaning, relation and time."""
 
-    _leaving: ClassVar[int] = 0  # Memories of this process that are stopping.
+    _leaving: ClassVar[int] = 0  # The number of memories in this process that are stopping.
     _home_of_test: ClassVar[Home | None] = None  # Set in a subclass by `aip.testing`.
 
     async def on_start(self, ctx: Context) -> None:
@@ -133,14 +133,14 @@ class Memory(Agent):
         self._embedding = asyncio.ensure_future(self._embed())
 
     async def _embed(self) -> None:
-        """Make the vectors of all items. Until an item has one, it is found by its words."""
-        while self._has_news:  # Items may come between the last batch and its return to the loop.
+        """Compute the missing embeddings in the background. Until an item has an embedding, word search still finds it."""
+        while self._has_news:  # New items may arrive while the last batch is returning to the event loop.
             self._has_news = False
             while await asyncio.to_thread(self._store.embed):
                 continue
 
     def _embed_news(self) -> None:
-        """Have the vectors made that the index left for later."""
+        """Make sure that the background task computes the embeddings that the index has deferred."""
         self._has_news = True
         if self._embedding.done():
             self._embedding = asyncio.ensure_future(self._embed())
@@ -153,7 +153,7 @@ class Memory(Agent):
         finally:
             Memory._leaving -= 1
         del self._store
-        if not Memory._leaving:  # Memories that were idle leave together, so it is done once for all.
+        if not Memory._leaving:  # Idle memories stop together, so only the last releases the RAM.
             await asyncio.to_thread(release_free_memory)
 
     async def on_failure(self, ctx: Context, error: Exception) -> None:
@@ -200,7 +200,7 @@ class Memory(Agent):
         old = [replaces] if isinstance(replaces, int) else replaces or ()
         texts: Sequence[Any] = [text] if isinstance(text, str) else text
         # Rows have no capability of their own, so that a policy that forbids `remember` forbids imports too.
-        if all(isinstance(one, str) for one in texts):
+        if all(isinstance(entry, str) for entry in texts):
             ids = await asyncio.to_thread(
                 self._store.remember, texts, like, old, estimated=importance is None
             )
@@ -212,10 +212,13 @@ class Memory(Agent):
                 del shared["at"]
             if importance is None:
                 del shared["importance"]
-            rows = [cast(ItemRow, shared | ({"text": one} if isinstance(one, str) else one)) for one in texts]
-            said = await asyncio.to_thread(_checked, rows, lambda row: said_of(row, now_s, run, labels))
-            ids = await asyncio.to_thread(self._store.remember_rows, said)
-        if len(texts) > 1:  # A single text gets its vector at once, or with those that wait.
+            rows = [
+                cast(ItemRow, shared | ({"text": entry} if isinstance(entry, str) else entry))
+                for entry in texts
+            ]
+            checked = await asyncio.to_thread(_checked, rows, lambda row: said_of(row, now_s, run, labels))
+            ids = await asyncio.to_thread(self._store.remember_rows, checked)
+        if len(texts) > 1:  # A single text is embedded immediately, or with the existing backlog.
             self._embed_news()
         return ids[0] if isinstance(text, str) else ids
 
@@ -240,7 +243,7 @@ class Memory(Agent):
                 f"invalid length of the question: {len(query)} characters",
                 hint=f"write 1 to {QUERY_CHARS_MAX}",
             )
-        asked = Query(
+        search = Query(
             text=query,
             limit=_within(limit, HITS_MAX),
             near=near,
@@ -250,9 +253,9 @@ class Memory(Agent):
             person=person,
             now_s=time.time(),
         )
-        hits = await asyncio.to_thread(self._store.recall, asked)
+        hits = await asyncio.to_thread(self._store.recall, search)
         await _pass_on(ctx, [item for item, _ in hits])
-        return [_hit(item, found) for item, found in hits]
+        return [_hit(item, match) for item, match in hits]
 
     @capability
     async def relate(
@@ -270,13 +273,13 @@ class Memory(Agent):
 
         `source` is the item that says so, and `at` the time. `labels` are added to the caller's. `more` has further relations.
         """
-        now_s, known = time.time(), await ctx.data_labels()
+        now_s, inherited = time.time(), await ctx.data_labels()
         first = RelationRow(
             subject=subject, relation=relation, object=object, source=source, at=at, labels=labels or []
         )
-        stated = [relation_of(first, now_s, known)]
+        stated = [relation_of(first, now_s, inherited)]
         if more:
-            stated += _checked(more, lambda row: relation_of(row, now_s, known))
+            stated += _checked(more, lambda row: relation_of(row, now_s, inherited))
         return (await asyncio.to_thread(self._store.relate_rows, stated))[0]
 
     @capability
@@ -302,11 +305,11 @@ class Memory(Agent):
             raise InvalidPayload("after pages through all relations", hint="leave it out, and raise limit")
         most = _within(limit, RELATIONS_MAX)
         if subject or relation or object:
-            found = await asyncio.to_thread(self._store.relations, subject, relation, object, to, most)
+            matches = await asyncio.to_thread(self._store.relations, subject, relation, object, to, most)
         else:
-            found = await asyncio.to_thread(self._store.all_relations, after, most)
-        await _pass_on(ctx, found)
-        return [_statement(one) for one in found]
+            matches = await asyncio.to_thread(self._store.all_relations, after, most)
+        await _pass_on(ctx, matches)
+        return [_statement(match) for match in matches]
 
     @capability
     async def graph(self, ctx: Context) -> str:
@@ -330,7 +333,7 @@ class Memory(Agent):
         most = _within(limit, HISTORY_MAX)
 
         def choose(contents: Contents) -> list[Item]:
-            found: list[Item] = []
+            page: list[Item] = []
             size = 0
             for item in contents.items.values():
                 if (
@@ -344,10 +347,10 @@ class Memory(Agent):
                     )
                 ):
                     size += len(msgspec.json.encode(item))
-                    if len(found) == most or (found and size > ANSWER_BYTES_MAX):
+                    if len(page) == most or (page and size > ANSWER_BYTES_MAX):
                         break
-                    found.append(item)
-            return found
+                    page.append(item)
+            return page
 
         items = await asyncio.to_thread(self._store.read, choose)
         await _pass_on(ctx, items)
@@ -356,13 +359,13 @@ class Memory(Agent):
     @capability
     async def item(self, id: int, ctx: Context) -> Remembered:
         """One item."""
-        found = await asyncio.to_thread(
+        items = await asyncio.to_thread(
             self._store.read, lambda contents: [item for item in (contents.items.get(id),) if item]
         )
-        if not found:
+        if not items:
             raise NotFound(f"there is no item {id}, or it was forgotten")
-        await _pass_on(ctx, found)
-        return _remembered(found[0])
+        await _pass_on(ctx, items)
+        return _remembered(items[0])
 
     @capability
     async def forget(self, ids: list[int]) -> int:
@@ -382,7 +385,7 @@ class Memory(Agent):
         name = name_of_key(self._address.partition("/")[2])
         user = f"user:{person.strip().removeprefix('user:')}"
         if conversation_owner(self._address).casefold() == owner_name(user).casefold():
-            name = user  # The memory of one of their conversations is their own, too.
+            name = user  # The memory of one of the person's conversations also belongs to them.
         erasure = await asyncio.to_thread(self._store.erase, person, name, dry_run=dry_run)
         return await self._report(erasure, ctx, dry_run) if report else len(erasure.gone)
 
@@ -392,14 +395,14 @@ class Memory(Agent):
         if (owner and owner != person_name(ctx.principal.id)) or is_of_another(
             self._address, ctx.principal.id
         ):
-            # An administrator may erase here, and not read. Even the number of doubtful items would tell which words occur.
+            # An administrator may erase here, but not read. Even the number of doubtful items would reveal which words occur.
             gone, doubtful = [], []
         await _pass_on(ctx, [*gone[:LISTED_MAX], *doubtful[:LISTED_MAX]])
         return {
             "erased": len(erasure.gone),
             "doubtful": len(doubtful),
-            "erased_items": [_listed(one) for one in gone[:LISTED_MAX]],
-            "doubtful_items": [_listed(one) for one in doubtful[:LISTED_MAX]],
+            "erased_items": [_listed(entry) for entry in gone[:LISTED_MAX]],
+            "doubtful_items": [_listed(entry) for entry in doubtful[:LISTED_MAX]],
         }
 
     @capability
@@ -430,31 +433,31 @@ class Memory(Agent):
     @capability
     async def memories(self, ctx: Context) -> list[Stored]:
         """The memories of this project that have contents, by name. Those of others' conversations are for admins."""
-        found, who = await asyncio.to_thread(_stored, self._home, project_of(self._address)), ctx.principal
+        stored, who = await asyncio.to_thread(_stored, self._home, project_of(self._address)), ctx.principal
         if "admin" in who.roles or who.id == f"user:{getpass.getuser()}":
-            return found
-        return [one for one in found if not is_of_another(f"memory/{one['key']}", who.id)]
+            return stored
+        return [memory for memory in stored if not is_of_another(f"memory/{memory['key']}", who.id)]
 
 
 async def _pass_on(ctx: Context, found: Sequence[Item | Relation]) -> None:
-    """Label the caller's run with the labels of what it is about to read."""
-    if labels := {label for one in found for label in one.labels}:
+    """Add the data labels of the items that the caller is about to read to the caller's run."""
+    if labels := {label for entry in found for label in entry.labels}:
         await ctx.data_labels(*sorted(labels))
 
 
 def _stored(home: Home, project: str) -> list[Stored]:
-    found = [
+    stored = [
         Stored(name=name_of_key(path.name), key=path.name, size_bytes=size_of(path))
         for path in folders(home, project)
     ]
-    return sorted(found, key=lambda one: one["name"])
+    return sorted(stored, key=lambda memory: memory["name"])
 
 
 def new_index() -> Any:
-    """An empty index with the models of this platform."""
+    """Create an empty search index that uses this platform's embedding and reranker models."""
     from .embedding import embedding_model
     from .reranker import reranker
-    from .search import MemorySearch  # Its libraries are imported where memories live, and nowhere else.
+    from .search import MemorySearch  # Import the search libraries only in processes that host memories.
 
     home = Home.find()
     return MemorySearch(embedding_model(home), reranker(home))
@@ -482,7 +485,7 @@ def _call_digest(ctx: Context, session: str) -> int:
 
 
 def _known(fields: dict[str, Any]) -> Any:
-    """The fields without those that say nothing."""
+    """Drop the fields with empty values, except for those that a response always includes."""
     return {
         name: value
         for name, value in fields.items()
@@ -495,15 +498,17 @@ def _remembered(item: Item) -> Remembered:
     fields["at"] = moment(fields.pop("at_s"))
     fields["earlier"] = [_known({"at": moment(at_s), "session": session}) for at_s, session in item.earlier]
     del fields["calls"]
-    shown: Remembered = _known({**fields, "sources": list(item.sources), "labels": list(item.labels)})
-    return shown
+    view: Remembered = _known({**fields, "sources": list(item.sources), "labels": list(item.labels)})
+    return view
 
 
-def _listed(one: Item | Relation) -> Listed:
-    if isinstance(one, Item):
-        listed: Listed = _known({"id": one.id, "text": one.text[:LISTED_CHARS_MAX], "person": one.person})
+def _listed(entry: Item | Relation) -> Listed:
+    if isinstance(entry, Item):
+        listed: Listed = _known(
+            {"id": entry.id, "text": entry.text[:LISTED_CHARS_MAX], "person": entry.person}
+        )
         return listed
-    return {"id": one.id, "text": f"{one.subject} · {one.relation} · {one.object}"[:LISTED_CHARS_MAX]}
+    return {"id": entry.id, "text": f"{entry.subject} · {entry.relation} · {entry.object}"[:LISTED_CHARS_MAX]}
 
 
 def _hit(item: Item, found: Found) -> Hit:
@@ -517,5 +522,5 @@ def _hit(item: Item, found: Found) -> Hit:
 def _statement(relation: Relation) -> Statement:
     fields = msgspec.structs.asdict(relation)
     fields["at"] = moment(fields.pop("at_s"))
-    shown: Statement = _known({**fields, "labels": list(relation.labels)})
-    return shown
+    view: Statement = _known({**fields, "labels": list(relation.labels)})
+    return view

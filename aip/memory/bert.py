@@ -14,15 +14,15 @@ import numpy as np
 import numpy.typing as npt
 
 Floats = npt.NDArray[np.float32]
-Tokens = npt.NDArray[np.int64]  # A row for each text.
+Tokens = npt.NDArray[np.int64]  # Token arrays have one row per text.
 
-GELU_ROWS = 16  # The intermediate results of so many stay in the processor's cache.
+GELU_ROWS = 16  # GELU processes this many rows at a time, so that intermediate results stay in the CPU cache.
 
 _SUPPORTED = {"model_type": "bert", "hidden_act": "gelu", "position_embedding_type": "absolute"}
 
 
 class Bert:
-    """Gives the last layer, or the logits if the model has a classifier."""
+    """A BERT model. Calling it returns the last hidden layer, or the logits if the model has a classifier."""
 
     def __init__(self, file: Path, config: Mapping[str, Any]) -> None:
         from safetensors import safe_open
@@ -91,7 +91,7 @@ class Bert:
 
 
 def _gelu(x: Floats) -> Floats:
-    """The approximation by tanh, within 0.001: numpy has no erf. Overwrites its argument."""
+    """Apply GELU in place. Uses the tanh approximation, accurate to 0.001, because numpy has no erf."""
     for start in range(0, len(x), GELU_ROWS):
         part = x[start : start + GELU_ROWS]
         part *= 0.5 * (1 + np.tanh(math.sqrt(2 / math.pi) * part * (1 + 0.044715 * part * part)))

@@ -1,22 +1,22 @@
 """The contents of one memory: a state machine that is fed from its journal.
 
-`decide_*` check a request and return the records to journal, or raise; `apply` folds a record in. So a memory that was restarted
-knows what it had acknowledged, and nothing else.
+The `decide_*` methods validate a request and return the records to journal, or raise; `apply` applies a record. So a restarted
+memory holds exactly what it had acknowledged.
 
     remember    a text that is new         → an item with the next id
-                the same text again        → the item that is there, with one more time; its importance only rises
+                the same text again        → the existing item, with one more timestamp; its importance only rises
                 with `replaces`            → the older item stays for the history, and is no longer current
-    rows        a row that came before     → the item that is there, even if it was corrected since
+    rows        a row that came before     → the existing item, even if it was corrected since
                 any other row              → as `remember`
-    relate      the same statement again   → the relation that is there
-    forget      ids                        → gone, with the relations and summaries that were made of them
+    relate      the same statement again   → the existing relation
+    forget      ids                        → removed, with the relations and summaries derived from them
     erase       a person                   → the same for what is certainly theirs or names them (`persons.py`)
 
 Two texts are the same if they have the same words in the same order, from the same person. Case, spaces and a full stop at the
 end do not count. Texts that are merely alike are never merged: "500 EUR" is not "5000 EUR".
 
-A full memory makes room: items that were replaced go first, then the least important, of these the one that was not said for
-longest, and never what is pinned. What was summarised may go, and its summary stays.
+A full memory evicts items: replaced items first, then the least important, and among equals the least recently said. Pinned
+items are never evicted. A summary stays when its sources are evicted.
 """
 
 from __future__ import annotations
@@ -38,20 +38,20 @@ from .importance import estimate
 from .items import UNKNOWN, Item, Relation
 from .persons import KIND, Match, Person
 
-ITEMS_MAX = 250_000  # About 200 MB with their indexes. More belongs into several memories.
+ITEMS_MAX = 250_000  # This many items take about 200 MB with their indexes. Use several memories for more.
 RELATIONS_MAX = 250_000
 RELATIONS_OF_ONE_MAX = (
-    10_000  # A thing that is related to everything leads nowhere, and its neighbours take long to read.
+    10_000  # The most relations per entity. Hubs are useless in a search, and slow to read.
 )
-TEXTS_MAX = 1_000  # In one request, which others wait for.
-TEXT_BYTES_MAX = 16 * 2**10  # A model reads the hits: split longer texts into paragraphs.
-BYTES_MAX = 256 * 2**20  # Of all texts. A snapshot has them twice in memory.
-NAME_CHARS_MAX = 256  # Of a person, a session, a thing or a relation.
+TEXTS_MAX = 1_000  # The most texts per request, since other requests wait meanwhile.
+TEXT_BYTES_MAX = 16 * 2**10  # A model reads the hits, so longer texts must be split into paragraphs.
+BYTES_MAX = 256 * 2**20  # The total size of all texts. Taking a snapshot doubles it in RAM.
+NAME_CHARS_MAX = 256  # The longest name of a person, session, entity or relation.
 EARLIER_MAX = (
-    32  # Earlier times of an item. Only greetings are said more often, and each change journals all.
+    32  # The most earlier timestamps per item. Each change journals them all, and only greetings have more.
 )
-CALLS_MAX = 4  # Calls of an item whose retries are recognised.
-ROOM_SHARE = 0.01  # So much of a full memory goes at once, since the search for it reads every item.
+CALLS_MAX = 4  # The number of recent calls remembered per item to detect retries.
+ROOM_SHARE = 0.01  # The share of a full memory evicted at once, since each eviction scans every item.
 
 FORM = FIRST
 RECORD_KIND = 1
@@ -65,7 +65,7 @@ class MemoryFull(AIPError):
 
 
 class ItemsRecord(msgspec.Struct, frozen=True, array_like=True, tag="i"):
-    """Items as they are from now on: new ones, and changed ones under their old ids."""
+    """A journal record with the new state of items: new items, and changed items under their existing ids."""
 
     items: list[Item]
 
@@ -75,26 +75,27 @@ class RelationRecord(msgspec.Struct, frozen=True, array_like=True, tag="r"):
 
 
 class ForgottenRecord(msgspec.Struct, frozen=True, array_like=True, tag="f"):
-    """Ids of items and relations."""
+    """A journal record with the ids of removed items and relations."""
 
     ids: list[int]
 
 
 class Erasure(NamedTuple):
-    """The memories that the erasure of a person removes, and the possible matches that it leaves."""
+    """The entries that erasing a person removes, and the possible matches that it keeps."""
 
     gone: list[Item | Relation]
     doubtful: list[Item | Relation]
-    is_whole: bool = False  # The memory is the person's own.
+    is_whole: bool = False  # Whether the entire memory belongs to the person.
 
 
 class Said(NamedTuple):
-    """An item without an id, and which of its fields the caller gave."""
+    """An incoming item that has no id yet, with flags for the fields that the caller set explicitly."""
 
     item: Item
     has_importance: bool = True
     has_time: bool = True
-    # Corrected rows before it in its file, with the same words and time. They are other items: Rome, Oslo, and Rome again.
+    # The number of earlier corrected rows in the same file with the same words and time. They are distinct items, as in: Rome,
+    # Oslo, Rome again.
     twins: int = 0
 
 
@@ -110,22 +111,22 @@ def encode_record(record: Record) -> bytes:
 
 
 class Contents:
-    """Items and relations by id, in the order of their ids. `items_max` replaces `ITEMS_MAX`."""
+    """A memory's items and relations, keyed and ordered by id. `items_max` overrides `ITEMS_MAX`."""
 
     def __init__(self, items_max: int | None = None) -> None:
         self._items_max = items_max
         self.items: dict[int, Item] = {}
         self.relations: dict[int, Relation] = {}
         self.last_id = 0
-        self.size_bytes = 0  # Of all texts.
-        self.has_forgotten = False  # Since the last snapshot: the journal still has what is gone.
-        self._same: dict[bytes, int] = {}  # Digest of person and words -> the current item.
-        self._corrected: dict[bytes, set[int]] = {}  # The same -> the items that were replaced.
+        self.size_bytes = 0  # The total size of all texts.
+        self.has_forgotten = False  # Whether the journal still holds data deleted since the last snapshot.
+        self._same: dict[bytes, int] = {}  # Maps a digest of person and words to the current item.
+        self._corrected: dict[bytes, set[int]] = {}  # Maps such a digest to the replaced items.
         self._statements: dict[tuple[str, str, str], int] = {}
-        self._degrees: Counter[str] = Counter()  # Thing -> its relations.
+        self._degrees: Counter[str] = Counter()  # The number of relations of each entity.
 
     def current(self) -> Iterator[Item]:
-        """The items that no other has replaced."""
+        """Iterate over the items that have not been replaced."""
         return (item for item in self.items.values() if not item.replaced_by)
 
     # Decide ---------------------------------------------------------------------------------------------------------
@@ -133,7 +134,7 @@ class Contents:
     def decide_remember(
         self, texts: Sequence[str], like: Item, replaces: Collection[int] = (), *, estimated: bool = False
     ) -> tuple[list[int], list[Record]]:
-        """Remember texts, with everything else as in `like`. Returns their ids, and the records to journal.
+        """Decide how to store texts, taking all other fields from `like`. Returns their ids and the records to journal.
 
         With `estimated`, the importance of each new item is estimated from its text.
         """
@@ -151,15 +152,16 @@ class Contents:
         return ids, self._records(change, ids)
 
     def decide_rows(self, rows: Sequence[Said]) -> tuple[list[int], list[Record]]:
-        """Remember checked items that each have their own source. The same rows a second time change nothing."""
+        """Decide how to store validated rows, each with its own metadata. Storing the same rows again changes nothing."""
         change, ids = _Change(self), []
-        for said in rows:
-            for id in {said.item.replaced_by} - {0, UNKNOWN} | set(said.item.sources):
+        for row in rows:
+            for id in {row.item.replaced_by} - {0, UNKNOWN} | set(row.item.sources):
                 self._check_id(id)
-            digest = digest_of(said.item)
-            item = change.say(said, digest, change.of_row(said, digest))
-            if said.item.replaced_by and item.at_s // 1 <= said.item.at_s:  # Else it was said again since.
-                change.correct(item, digest, said.item.replaced_by)
+            digest = digest_of(row.item)
+            item = change.say(row, digest, change.of_row(row, digest))
+            # A later repeat overrides the correction.
+            if row.item.replaced_by and item.at_s // 1 <= row.item.at_s:
+                change.correct(item, digest, row.item.replaced_by)
             ids.append(item.id)
         return ids, self._records(change, ids)
 
@@ -168,12 +170,12 @@ class Contents:
         return [*self._make_room(put, kept={*ids, *change.put}), ItemsRecord(put)] if put else []
 
     def _whose(self, replaces: Collection[int]) -> str:
-        """The person whom the replaced items are about, if there is only one."""
+        """Return the person whom the replaced items are about, or "" unless there is exactly one."""
         persons = {self.items[id].person for id in replaces if id in self.items}
         return persons.pop() if len(persons) == 1 else ""
 
     def _newest(self, replaces: Collection[int], by: Sequence[int]) -> Iterator[Item]:
-        """The items to replace: an old one may have been corrected before, then its correction is meant."""
+        """Yield the items to replace. For an item that was already corrected, yield its latest correction."""
         for id in replaces:
             self._check_id(id)
             item = self.items.get(id)
@@ -183,7 +185,7 @@ class Contents:
                 yield item
 
     def _make_room(self, put: Sequence[Item], kept: Collection[int]) -> list[Record]:
-        """The record that forgets items, if these new and changed ones would not fit."""
+        """Return a record that evicts items if the new and changed items would not fit. Raises `MemoryFull`."""
         before = [self.items[item.id] for item in put if item.id in self.items]
         new_bytes = sum(map(_size, put)) - sum(map(_size, before))
         over = len(self.items) + len(put) - len(before) - (self._items_max or ITEMS_MAX)
@@ -227,16 +229,19 @@ class Contents:
                     raise MemoryFull(f"the memory has {RELATIONS_MAX} relations, the limit")
                 added[statement] = replace(relation, id=self.last_id + len(added) + 1)
             ids.append(self._statements.get(statement) or added[statement].id)
-        return ids, [RelationRecord(one) for one in added.values()]
+        return ids, [RelationRecord(relation) for relation in added.values()]
 
     def decide_forget(self, ids: Collection[int]) -> list[Record]:
-        """Forget items and relations, with what was made of them. Those that are gone already are left out."""
+        """Return the records that remove items and relations, and everything derived from them.
+
+        Already removed ids are ignored.
+        """
         for id in ids:
             self._check_id(id)
         return self._forget({id for id in ids if id in self.items or id in self.relations})
 
     def decide_erase(self, id: str, name: str = "") -> Erasure:
-        """Find what is from or about a person, or unmistakably names them. `name` is that of this memory."""
+        """Find the entries that are from or about a person, or unmistakably name them. `name` is this memory's name."""
         person = Person(id)
         if not person:
             raise InvalidPayload("the person is empty", hint="give their id, such as ada@example.org")
@@ -246,24 +251,24 @@ class Contents:
             return Erasure(list(every.values()), [], is_whole=True)
         matches = {item.id: person.in_item(item) for item in self.items.values()}
         matches |= {relation.id: person.in_relation(relation) for relation in self.relations.values()}
-        gone = self._with_derived({one for one, match in matches.items() if match is Match.CERTAIN})
-        doubtful = [one for one, match in matches.items() if (match or is_namesake) and one not in gone]
-        return Erasure([every[one] for one in sorted(gone)], [every[one] for one in sorted(doubtful)])
+        gone = self._with_derived({key for key, match in matches.items() if match is Match.CERTAIN})
+        doubtful = [key for key, match in matches.items() if (match or is_namesake) and key not in gone]
+        return Erasure([every[key] for key in sorted(gone)], [every[key] for key in sorted(doubtful)])
 
     def _is_own(self, person: Person, id: str, name: str) -> bool:
-        """Whether a memory with the person's name is theirs. A plain name, such as `support`, may be that of a shared one."""
+        """Return whether a memory named like the person belongs to them. A plain name like `support` may be a shared memory."""
         if name.startswith(KIND) or "@" in name:
             return True
         persons = {item.person for item in self.items.values()} - {""}
-        # The memory `ada` may know its one person as `ada@example.org`.
+        # The memory `ada` may store its only person as `ada@example.org`.
         return all(map(person.has_id, persons)) or (len(persons) == 1 and not id.strip().startswith(KIND))
 
     def _forget(self, ids: set[int]) -> list[Record]:
         return [ForgottenRecord(sorted(self._with_derived(ids)))] if ids else []
 
     def _with_derived(self, ids: set[int]) -> set[int]:
-        """The ids with those of the summaries and relations that were made of them."""
-        for item in self.items.values():  # In order of ids: a summary comes after its sources.
+        """Return the ids plus those of the summaries and relations derived from them."""
+        for item in self.items.values():  # One pass suffices: a summary has a higher id than its sources.
             if not ids.isdisjoint(item.sources):
                 ids.add(item.id)
         return ids | {relation.id for relation in self.relations.values() if relation.source in ids}
@@ -292,7 +297,7 @@ class Contents:
     def _put(self, item: Item) -> None:
         if (old := self.items.get(item.id)) is not None:
             self._leave(old)
-        self.items[item.id] = item  # An old one keeps its place in the order.
+        self.items[item.id] = item  # An existing item keeps its position in the dict.
         if item.id > self.last_id:
             self.last_id = item.id
         self.size_bytes += _size(item)
@@ -318,7 +323,7 @@ class Contents:
                     del self._degrees[thing]
 
     def _leave(self, item: Item) -> None:
-        """Take an item out of the counts."""
+        """Remove an item from the size total and the digest indexes."""
         self.size_bytes -= _size(item)
         digest = digest_of(item)
         if item.replaced_by:
@@ -344,7 +349,7 @@ class Contents:
 
 
 class _Change:
-    """The items of a memory as they will be after one request."""
+    """An overlay that shows a memory's items as they will be after one request."""
 
     def __init__(self, contents: Contents) -> None:
         self.put: dict[int, Item] = {}
@@ -357,7 +362,7 @@ class _Change:
         return self._items.get(self._same.get(digest, 0))
 
     def of_row(self, said: Said, digest: bytes) -> Item | None:
-        """The item that a row means: the one with its words and time, or else the current one with its words."""
+        """Return the existing item for a row: the item with its words and time, or else the current item with its words."""
         current = self.current(digest)
         alike = [*(self._items[id] for id in sorted(self._corrected.get(digest, ()))), current]
         same = [item for item in alike if item and is_among(said, item)]
@@ -366,7 +371,7 @@ class _Change:
         return None if said.item.replaced_by else current
 
     def say(self, said: Said, digest: bytes, known: Item | None) -> Item:
-        """Add an item, or one more time to the known one."""
+        """Add a new item or, if `known` is given, record that the known item was said again."""
         item = said.item
         if known is None:
             self._last_id += 1
@@ -384,7 +389,7 @@ class _Change:
         return item
 
     def correct(self, item: Item, digest: bytes, by: int) -> None:
-        """Have an item replaced, unless its correction is known already or the corrections would form a circle."""
+        """Mark an item as replaced by the item `by`, unless it already has a correction or this would create a cycle."""
         if item.replaced_by not in (0, UNKNOWN):
             return
         newest = self._items.get(by)
@@ -401,13 +406,13 @@ class _Change:
 
 
 def is_among(said: Said, item: Item) -> bool:
-    """Whether a row tells of a time that an item with its words has, or has dropped. Files have times to the second."""
+    """Return whether a row's time is one that the item has recorded, or may have dropped. Times are compared to the second."""
     if len(item.earlier) == EARLIER_MAX and (not said.has_time or said.item.at_s < item.at_s):
         return True
     if not said.has_time:
         return any(session == said.item.session for _, session in item.times)
-    known = {(at_s // 1, session) for at_s, session in item.times}
-    return any((at_s // 1, session) in known for at_s, session in said.item.times)
+    times = {(at_s // 1, session) for at_s, session in item.times}
+    return any((at_s // 1, session) in times for at_s, session in said.item.times)
 
 
 def _said_again(known: Item, said: Said) -> Item:
@@ -427,14 +432,17 @@ def _said_again(known: Item, said: Said) -> Item:
 
 
 def _with_times(item: Item, times: Iterable[tuple[float, str]]) -> Item:
-    """The item as said at these times. Of too many, the oldest go, but first those whose session has a later one."""
+    """Return the item with these timestamps.
+
+    If there are too many, the oldest are dropped, starting with those whose session has a later timestamp.
+    """
     distinct: dict[tuple[float, str], float] = {}
     for at_s, session in times:
         distinct[at_s // 1, session] = max(at_s, distinct.get((at_s // 1, session), at_s))
-    ordered = sorted(((at_s, session) for (_, session), at_s in distinct.items()), key=lambda one: one[0])
+    ordered = sorted(((at_s, session) for (_, session), at_s in distinct.items()), key=lambda pair: pair[0])
     last = {session: at_s for at_s, session in ordered}
-    kept = set(sorted(ordered, key=lambda one: last[one[1]] == one[0])[-EARLIER_MAX - 1 :])
-    *earlier, (at_s, session) = (one for one in ordered if one in kept)
+    kept = set(sorted(ordered, key=lambda pair: last[pair[1]] == pair[0])[-EARLIER_MAX - 1 :])
+    *earlier, (at_s, session) = (pair for pair in ordered if pair in kept)
     return replace(item, at_s=at_s, session=session, earlier=tuple(earlier))
 
 
@@ -447,7 +455,7 @@ def _size(item: Item) -> int:
 
 
 def digest_of(item: Item) -> bytes:
-    """A digest that is equal for items with the same words from the same person."""
+    """Return a digest that is equal for items with the same words from the same person."""
     words = " ".join(unicodedata.normalize("NFC", item.text).casefold().split()).rstrip(" .")
     return blake2b("\0".join((item.person, item.speaker, words)).encode(), digest_size=16).digest()
 

@@ -1,7 +1,7 @@
-"""The days that a question names, such as "in May", "last week" or "on 3 June 2023".
+"""Parses the dates in a search query, such as "in May", "last week" or "on 3 June 2023".
 
-Words are English; dates in digits are read in any language. Days are those of UTC. A date without a year means each year, and
-3/6/2023 means both 3 June and 6 March: dates only lift items, so a second reading costs little.
+Words must be English; dates in digits are read in any language. Days are in UTC. A date without a year matches every year, and
+3/6/2023 matches both 3 June and 6 March: dates only boost items, so an extra interpretation costs little.
 """
 
 from __future__ import annotations
@@ -17,18 +17,19 @@ import numpy as np
 import numpy.typing as npt
 
 DAY_S = 86_400.0
-DATES_MAX = 4  # Of one question. A text with more is a pasted document.
-YEARS_MAX = 10  # A date without a year is looked for in so many, up to that of the newest item.
-# People tell of an event for days after it, and announce it shortly before.
+DATES_MAX = 4  # The most dates read from one query. A text with more is a pasted document.
+YEARS_MAX = 10  # A date without a year matches in this many years, up to that of the newest item.
+# The half-lives of closeness: people mention an event for days afterwards, but only shortly before.
 BEFORE_HALVED_S, AFTER_HALVED_S = 0.5 * DAY_S, 2 * DAY_S
-TODAY = 0.25  # "What shall I cook today?" seldom asks for what was said today.
+TODAY = 0.25  # The low closeness for "today": "What shall I cook today?" seldom asks what was said today.
 OPEN_END = 0.5  # The closeness of all earlier times to "before 3 June", and of later ones to "since May".
 
 _MONTHS = "january|february|march|april|may|june|july|august|september|october|november|december"
 _SHORT_MONTHS = [name[:3] for name in _MONTHS.split("|")]
 _WEEKDAYS = "monday|tuesday|wednesday|thursday|friday|saturday|sunday"
 _COUNTS = "one|two|three|four|five|six|seven|eight|nine|ten"
-_SEASONS = {"spring": 3, "summer": 6, "autumn": 9, "fall": 9, "winter": 12}  # Northern, by their first month.
+# Northern seasons by first month.
+_SEASONS = {"spring": 3, "summer": 6, "autumn": 9, "fall": 9, "winter": 12}
 _UNIT_DAYS = {"day": 1, "week": 7, "month": 30.5, "year": 365.25}
 
 _MONTH = rf"(?P<month>{_MONTHS}|sept|{'|'.join(_SHORT_MONTHS)})\.?"
@@ -37,7 +38,7 @@ _YEAR = r"(?P<year>(?:19|20)\d\d)"
 _OF_YEAR = rf"(?:, ?| of | ){_YEAR}"
 _IN = r"(?:in|during|of|since|before|after|until|early|mid|late|last|this)[ -]"  # "May" alone may be a name.
 _COUNTED = rf"(?P<count>\d{{1,3}}|a|{_COUNTS}) (?P<unit>day|week|month|year)s?"
-# The most exact forms come first, and take their words from the question.
+# The most specific patterns come first, and each match is removed from the query.
 _FORMS = [
     re.compile(rf"(?<![a-z\d]){form}(?![a-z\d])", re.IGNORECASE | re.ASCII)
     for form in (
@@ -75,43 +76,43 @@ class Period(NamedTuple):
 
 
 class Dates(NamedTuple):
-    """The periods of a question, the words of its calendar dates, and its other words."""
+    """The dates in a query: their periods, the words that name calendar dates, and the remaining words."""
 
     periods: list[Period]
     words: str
     rest: str
 
     def closeness(self, at_s: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
-        """1 for each time within a period, and less the further it is from one."""
-        found = np.zeros(len(at_s))
+        """Score each timestamp: highest within a period, and decaying with the distance from it."""
+        scores = np.zeros(len(at_s))
         for start_s, end_s, closeness in self.periods:
             halved = np.maximum((start_s - at_s) / BEFORE_HALVED_S, (at_s - end_s) / AFTER_HALVED_S)
             near = np.flatnonzero(halved < 8)
-            found[near] = np.maximum(found[near], closeness * np.exp2(-np.maximum(halved[near], 0)))
-        return found
+            scores[near] = np.maximum(scores[near], closeness * np.exp2(-np.maximum(halved[near], 0)))
+        return scores
 
 
 def dates_in(question: str, now_s: float, newest_s: float) -> Dates:
-    """Read the dates of a question that is asked at `now_s`, of a memory whose last item is from `newest_s`."""
+    """Parse the dates in a query asked at `now_s`. `newest_s` is the time of the memory's newest item."""
     periods: list[Period] = []
     words: list[str] = []
     rest = question
     for forms, read, at_s in ((_FORMS, _absolute, newest_s), (_RELATIVE_FORMS, _relative, now_s)):
-        if periods:  # "The last week of May" is not last week.
+        if periods:  # An absolute date wins: "the last week of May" does not mean last week.
             break
         for form in forms:
             for match in islice(form.finditer(rest), DATES_MAX - len(words)):
                 parts = {name: part.lower() for name, part in match.groupdict().items() if part}
-                with suppress(ValueError, OverflowError):  # Beyond the calendar: the words stay words.
+                with suppress(ValueError, OverflowError):  # Treat an impossible date as ordinary words.
                     if named := list(read(parts, at_s)):
                         lead = rest[: min(map(match.start, parts))]
                         periods += [*named, *_open_end(lead, named, at_s)]
                         words.append(match[0])
                         rest = rest[: match.start()] + "\0" * len(match[0]) + rest[match.end() :]
-            if periods and read is _relative:  # A text that says "yesterday" means another day.
+            if periods and read is _relative:  # Stored texts that say "yesterday" refer to other days.
                 return Dates(periods, "", question)
     if len(words) == 2 and _RANGE.search(rest):
-        periods += _between([one for one in periods if one.closeness == 1])
+        periods += _between([period for period in periods if period.closeness == 1])
     return Dates(periods, " ".join(words), " ".join(rest.replace("\0", " ").split()))
 
 
@@ -120,7 +121,7 @@ def _absolute(parts: dict[str, str], newest_s: float) -> Iterator[Period]:
     for year in [int(parts["year"])] if "year" in parts else range(newest, newest - YEARS_MAX, -1):
         if "season" in parts:
             yield _months(year, _SEASONS[parts["season"]], 3)
-            if parts["season"] == "winter":  # A year has a part of two.
+            if parts["season"] == "winter":  # Each year contains parts of two winters.
                 yield _months(year, 0, 3)
         elif (name := parts.get("month")) is None:
             yield _months(year, 1, 12)
@@ -131,7 +132,7 @@ def _absolute(parts: dict[str, str], newest_s: float) -> Iterator[Period]:
                 continue
             day = int(parts["day"])
             for reading in [(month, day), (day, month)] if "either" in parts else [(month, day)]:
-                with suppress(ValueError):  # No such day.
+                with suppress(ValueError):  # Skip a day that does not exist.
                     yield _days(datetime(year, *reading, tzinfo=UTC).timestamp(), 0, 1)
 
 
@@ -160,16 +161,16 @@ def _relative(parts: dict[str, str], now_s: float) -> Iterator[Period]:
 
 
 def _open_end(lead: str, named: list[Period], latest_s: float) -> Iterator[Period]:
-    """The time before or after a date, if the words before it ask for that."""
+    """Yield the open-ended period before or after a date, if a word like "before" or "since" precedes it."""
     if side := _SIDE.search(lead):
-        start_s = next((one for one in named if one.start_s <= latest_s), named[0]).start_s
+        start_s = next((period for period in named if period.start_s <= latest_s), named[0]).start_s
         yield Period(-np.inf, start_s, OPEN_END) if side[1] else Period(start_s, np.inf, OPEN_END)
 
 
 def _between(ends: list[Period]) -> Iterator[Period]:
-    """The time between two dates. If they have several readings, that between the closest ones."""
+    """Yield the period between two dates. If they have several interpretations, use the closest pairs."""
     ends = sorted(ends)
-    gaps_s = np.diff([one.start_s for one in ends])
+    gaps_s = np.diff([end.start_s for end in ends])
     for place in np.flatnonzero(gaps_s <= gaps_s.min() + DAY_S):
         yield Period(ends[place].start_s, ends[place + 1].end_s)
 
@@ -181,6 +182,7 @@ def _days(at_s: float, back: float, count: float) -> Period:
 
 def _months(year: int, month: int, count: int) -> Period:
     start, end = (
-        datetime(year + one // 12, one % 12 + 1, 1, tzinfo=UTC) for one in (month - 1, month - 1 + count)
+        datetime(year + index // 12, index % 12 + 1, 1, tzinfo=UTC)
+        for index in (month - 1, month - 1 + count)
     )
     return Period(start.timestamp(), end.timestamp())

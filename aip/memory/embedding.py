@@ -1,4 +1,4 @@
-"""Embedding models: a text as a vector of length 1, so that the product of two vectors tells how alike the texts are.
+"""Embedding models, which map a text to a unit vector, so that the dot product of two vectors measures the texts' similarity.
 
 static              the vectors of word parts in the package wordllama, averaged; 0.03 ms a text, no network
 a folder            a transformer (transformer.py); some 10 ms a text
@@ -28,23 +28,24 @@ from .transformer import CONFIG_FILE, POOLING_FILE, PROMPTS_FILE, TOKENS_MAX, Tr
 
 _log = logging.getLogger("aip.memory")
 
-Embeddings = npt.NDArray[np.float32]  # A row for each text.
+Embeddings = npt.NDArray[np.float32]  # One row per text.
 
-BATCH_TEXTS = 16  # A batch takes the memory of its longest text, times this.
-FOREIGN_WEIGHT = 0.2  # Enough to order equal hits, and too little to outweigh a word.
+BATCH_TEXTS = 16  # A batch needs this many times the RAM of its longest text.
+# The weight of a non-English query's vector: it breaks ties, but cannot outweigh a word.
+FOREIGN_WEIGHT = 0.2
 
 _CHOOSE = f"set memory.embedding to static, or to a model such as {MULTILINGUAL}"
 
 
 class EmbeddingModel(Protocol):
     dimensions: int
-    texts_at_once: int  # So many take some tens of milliseconds.
+    texts_at_once: int  # The number of texts that can be embedded in tens of milliseconds.
 
     def embed(self, texts: Sequence[str]) -> Embeddings: ...
 
 
 def embedding_model(home: Home) -> EmbeddingModel | None:
-    """The model of this platform; None if there is none, and then words and relations find alone."""
+    """Return the platform's embedding model, or None if it is disabled or unavailable. Search then uses words and relations."""
     try:
         return load(section(home, NAME, MemorySettings).embedding)
     except Unavailable as error:
@@ -54,17 +55,17 @@ def embedding_model(home: Home) -> EmbeddingModel | None:
 
 @cache
 def load(name: str) -> EmbeddingModel | None:
-    """The model of this name, one for all memories of a process. Raises `Unavailable`."""
+    """Load a model by name, sharing it among all memories in the process. Raises `Unavailable`."""
     if name == NONE:
         return None
     return StaticModel() if name == STATIC else TransformerModel(name)
 
 
 def question_vector(model: EmbeddingModel, question: str) -> Embeddings:
-    """The vector of a question, which some models make in another way than that of a text.
+    """Embed a query. Some models embed queries differently from stored texts.
 
-    To an English model all texts of another language look alike. The vector of such a question is shortened, so that words
-    decide, and the log says so once.
+    To an English-only model, all texts in another language look alike. The vector of such a query is scaled down so that word
+    matches decide, and a warning is logged once.
     """
     if isinstance(model, TransformerModel):
         vector, english_only = model.embed_question(question), model.english_only
@@ -82,14 +83,15 @@ def _announce_english_only() -> None:
 
 
 class StaticModel:
-    """The sum of the vectors of a text's tokens."""
+    """Embeds a text as the normalized sum of its tokens' static vectors."""
 
     texts_at_once = 500
 
     def __init__(self) -> None:
         from safetensors.numpy import load_file
 
-        spec = importlib.util.find_spec("wordllama")  # Its own `load` would go to the network.
+        # Read the files directly, since wordllama's `load` uses the network.
+        spec = importlib.util.find_spec("wordllama")
         if spec is None or not spec.submodule_search_locations:
             raise Unavailable(
                 "the package wordllama is not installed", hint="install AIP again, with its dependencies"
@@ -98,19 +100,19 @@ class StaticModel:
         self.tokenizer = read_tokenizer(place / "tokenizers" / "l2_supercat_tokenizer_config.json")
         self._known = lru_cache(WORDS_MAX)(self._encode)
         (vectors,) = load_file(place / "weights" / "l2_supercat_256.safetensors").values()
-        # 32 MB, and four times as fast as the file's half precision.
+        # In float32 the table takes 32 MB, but is four times as fast as the file's float16.
         self._vectors = vectors.astype(np.float32)
         self.dimensions = self._vectors.shape[1]
 
     def embed(self, texts: Sequence[str]) -> Embeddings:
-        found = np.zeros((len(texts), self.dimensions), np.float32)
+        sums = np.zeros((len(texts), self.dimensions), np.float32)
         for row, text in enumerate(texts):
             if tokens := self.tokens(text):
-                found[row] = self._vectors.take(tokens, 0).sum(0)
-        return _unit(found)
+                sums[row] = self._vectors.take(tokens, 0).sum(0)
+        return _unit(sums)
 
     def tokens(self, text: str) -> list[int]:
-        """The tokens of each word: none has a space within it, and to look up a word is far cheaper than to encode it."""
+        """Tokenize a text word by word. No token spans a space, and a cached word is far cheaper than encoding it again."""
         tokens: list[int] = []
         for word in text.split(maxsplit=TOKENS_MAX)[:TOKENS_MAX]:
             tokens += self._known(word) if len(word) <= WORD_CHARS_MAX else self._encode(word)
@@ -121,9 +123,9 @@ class StaticModel:
 
 
 class TransformerModel:
-    """A transformer's last layer, with the pooling and the prefixes that its files of sentence-transformers name.
+    """Embeds texts with a transformer, using the pooling and prefixes from its sentence-transformers files.
 
-    E5 names its prefixes in no file, and copies of BGE in ONNX form lack the pooling file, so both are known by their names.
+    E5 declares its prefixes in no file, and ONNX copies of BGE lack the pooling file, so both are recognized by name.
     """
 
     texts_at_once = 4
@@ -131,7 +133,9 @@ class TransformerModel:
     def __init__(self, name: str) -> None:
         self._transformer = model = Transformer(name)
         if len(model.output_shape) != 3:
-            raise Unavailable(f"{name} is no embedding model: it gives no vectors of tokens", hint=_CHOOSE)
+            raise Unavailable(
+                f"{name} is not an embedding model: it gives no vectors of tokens", hint=_CHOOSE
+            )
         self.dimensions, self.english_only = model.output_shape[-1], model.english_only
         origin = Path(str(model.config(CONFIG_FILE).get("_name_or_path", "")))
         family = re.split(r"[\W_]", f"{Path(name).name} {origin.name}".lower())
@@ -141,18 +145,18 @@ class TransformerModel:
                 f"{name} pools by {self._pooling}; only mean and cls are supported", hint=_CHOOSE
             )
         prompts = model.config(PROMPTS_FILE).get("prompts") or {}
-        if not isinstance(prompts, dict) or not all(isinstance(one, str) for one in prompts.values()):
+        if not isinstance(prompts, dict) or not all(isinstance(text, str) for text in prompts.values()):
             raise Unavailable(f"the prompts in {PROMPTS_FILE} of {name} are not texts by name", hint=_CHOOSE)
         question, text = ("query: ", "passage: ") if "e5" in family else ("", "")
         self._question_prefix = prompts.get("query") or question
         self._text_prefix = prompts.get("document") or prompts.get("passage") or text
 
     def embed(self, texts: Sequence[str]) -> Embeddings:
-        found = [
+        batches = [
             self._batch([self._text_prefix + text for text in texts[start : start + BATCH_TEXTS]])
             for start in range(0, len(texts), BATCH_TEXTS)
         ]
-        return np.concatenate(found) if found else np.zeros((0, self.dimensions), np.float32)
+        return np.concatenate(batches) if batches else np.zeros((0, self.dimensions), np.float32)
 
     def embed_question(self, question: str) -> Embeddings:
         return self._batch([self._question_prefix + question]).ravel()
@@ -165,11 +169,11 @@ class TransformerModel:
 
 
 def _pooling(config: Mapping[str, object]) -> str:
-    """The modes in a pooling file, such as "mean" for `pooling_mode_mean_tokens`."""
+    """Return the modes set in a pooling file, such as "mean" for `pooling_mode_mean_tokens`."""
     modes = [key.split("_")[2] for key, on in config.items() if on and key.startswith("pooling_mode_")]
     return str(config.get("pooling_mode") or " and ".join(modes))
 
 
 def _unit(vectors: Embeddings) -> Embeddings:
-    """Vectors of length 1; those of empty texts stay 0, which is like nothing."""
+    """Normalize vectors to length 1. The zero vector of an empty text stays zero, and so matches nothing."""
     return np.asarray(vectors / np.maximum(np.linalg.norm(vectors, axis=1, keepdims=True), 1e-9), np.float32)

@@ -1,8 +1,8 @@
-"""The files of `aip memory import` and `export`: JSON Lines and CSV, as records with the number of their first line.
+"""Reads and writes the JSON Lines and CSV files of `aip memory import` and `export`. Each record carries its line number.
 
-JSON may also be one array, indented objects, or the document of `export -o json`. CSV has a header, perhaps below a title, and
-commas, semicolons, tabs or bars. An exported cell that a spreadsheet would run as a formula gets a leading apostrophe. So does a
-cell that has one before a formula already, which lets the import remove exactly one.
+JSON may also be one array, indented objects, or the document from `export -o json`. CSV needs a header, which may follow a
+title, and may be separated by commas, semicolons, tabs or bars. An exported cell that a spreadsheet would run as a formula gets
+a leading apostrophe. So does a cell that already has an apostrophe before a formula, so that the import can remove exactly one.
 """
 
 from __future__ import annotations
@@ -23,17 +23,16 @@ COLUMNS = (
     *("replaced_by", "sources", "earlier", "run", "subject", "relation", "object", "source"),
 )
 DELIMITERS = ",;\t|"
-LINE_CHARS_MAX = 2**22  # Of CSV: far more than a row of the longest texts.
-TITLE_LINES_MAX = 20  # Above the header.
+LINE_CHARS_MAX = 2**22  # The longest CSV line, far more than a row with the longest texts needs.
+TITLE_LINES_MAX = 20  # The most title lines allowed above the header.
 
 Record = tuple[int, dict[str, Any]]
 
 _JSON = re.compile(r"\s*(\{|\[\s*[{\]])")
 _LINE = re.compile(r"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
-_TEXT = re.compile(
-    r'"(?:[^"\\]++|\\.)*+(?:"|(\\?)\Z)', re.DOTALL
-)  # Its group is set if the piece ends within it.
-_BETWEEN = re.compile(r"[\s,\ufeff]*")  # Files that were joined have a byte order mark each.
+# Matches a JSON string. The group is set if the chunk ends inside the string.
+_TEXT = re.compile(r'"(?:[^"\\]++|\\.)*+(?:"|(\\?)\Z)', re.DOTALL)
+_BETWEEN = re.compile(r"[\s,\ufeff]*")  # Concatenated files may each have a byte order mark.
 
 
 def at_line(line: int, message: str, hint: str = "") -> InvalidPayload:
@@ -67,8 +66,8 @@ def json_records(text: str) -> Iterator[Record]:
         try:
             value, end = decoder.raw_decode(text, start)
         except json.JSONDecodeError as error:
-            if found := stray(text[error.pos : error.pos + 1]):
-                raise at_line(error.lineno, f"invalid JSON: {found.message}", found.hint) from None
+            if problem := stray(text[error.pos : error.pos + 1]):
+                raise at_line(error.lineno, f"invalid JSON: {problem.message}", problem.hint) from None
             raise at_line(
                 line, f"invalid JSON: {error.msg} (line {error.lineno}, column {error.colno})"
             ) from None
@@ -85,7 +84,7 @@ def json_records(text: str) -> Iterator[Record]:
 
 
 def json_rows(pieces: Iterable[str]) -> Iterator[None]:
-    """Yield at the start of each row. Only braces are read, so a file of one line needs no memory either."""
+    """Yield once at the start of each JSON row. Only braces are tracked, so even a one-line file needs little memory."""
     depth, row_depth, unended = 0, 0, ""
     for piece in pieces:
         row_depth = row_depth or (2 if re.match(r'\s*\{\s*"(items|relations)"\s*:\s*\[', piece) else 1)
@@ -100,10 +99,10 @@ def json_rows(pieces: Iterable[str]) -> Iterator[None]:
 def _lines(pieces: Iterable[str]) -> Iterator[str]:
     last = ""
     for piece in pieces:
-        for number, found in enumerate(_LINE.finditer(last + piece)):
+        for number, match in enumerate(_LINE.finditer(last + piece)):
             if number:
                 yield last
-            if len(last := found[0]) > LINE_CHARS_MAX:
+            if len(last := match[0]) > LINE_CHARS_MAX:
                 raise InvalidPayload(
                     f"a line is too long: the limit is {LINE_CHARS_MAX} characters", hint="split it"
                 )
@@ -111,13 +110,13 @@ def _lines(pieces: Iterable[str]) -> Iterator[str]:
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    if len(found := dict(pairs)) < len(pairs):
+    if len(fields := dict(pairs)) < len(pairs):
         raise ValueError("an object has the same key twice")
-    return found
+    return fields
 
 
 def csv_records(text: str | Iterable[str], known: Callable[[Sequence[str]], int]) -> Iterator[Record]:
-    """The rows below the header. `known` counts the cells that name a field, and is 0 for a line that is no header."""
+    """Yield the CSV rows below the header. `known` counts a line's cells that name a field, and returns 0 for a non-header."""
     lines = _lines([text] if isinstance(text, str) else text)
     above, delimiter, header = _header(first := list(islice(lines, TITLE_LINES_MAX + 1)), known)
     if len(named := [name for name in header if name]) > len(set(named)):
@@ -141,7 +140,7 @@ def csv_records(text: str | Iterable[str], known: Callable[[Sequence[str]], int]
 
 
 def _header(lines: Sequence[str], known: Callable[[Sequence[str]], int]) -> tuple[int, str, list[str]]:
-    """The line number, delimiter and names of the first line that names most fields."""
+    """Find the header line, which names the most known fields. Returns its line number, delimiter and names."""
     most, best = 0, None
     for number, line in enumerate(lines, 1):
         for delimiter in DELIMITERS:
@@ -151,7 +150,7 @@ def _header(lines: Sequence[str], known: Callable[[Sequence[str]], int]) -> tupl
             names = [cell.strip() for cell in cells]
             if (count := known(names)) > most:
                 most, best = count, (number, delimiter, names)
-        if most > 1:  # A single word may be a title.
+        if most > 1:  # A single matching word may just be a title.
             break
     if best is None:
         raise at_line(
@@ -161,7 +160,7 @@ def _header(lines: Sequence[str], known: Callable[[Sequence[str]], int]) -> tupl
 
 
 def csv_lines(rows: Iterable[Mapping[str, Any]]) -> Iterator[str]:
-    """Items and relations as CSV. Excel needs the byte order mark to read UTF-8."""
+    """Yield items and relations as CSV lines, starting with the byte order mark that Excel needs to read UTF-8."""
     yield "\ufeff" + ",".join(COLUMNS) + "\n"
     for row in rows:
         yield csv_row(_cell(row.get(name, "")) for name in COLUMNS).decode()
@@ -178,6 +177,5 @@ def _unescaped(cell: str) -> str:
 
 
 def _is_formula(text: str) -> bool:
-    return len(formula_safe(text)) > len(
-        text
-    )  # Its result is not used, because that has lost the line breaks.
+    # Only the length is used, since `formula_safe` drops line breaks.
+    return len(formula_safe(text)) > len(text)

@@ -1,9 +1,9 @@
-"""The index of one version of a folder of `knowledge`. It never changes, so a search sees all of an update or none of it.
+"""The search index of one version of a `knowledge` folder. It is immutable, so a search sees all of an update or none of it.
 
-Each file is parsed, cut and embedded once, and stored by the digest of its content (`indexed_file.py`), also if the process is
-killed. These records lie beside the bundles, sealed if the home is. Retention removes those that no start has read for
-`code_days`. In memory the files are spread over `SHARDS` by their names, and versions share each shard whose files are the same.
-So a change costs the reading of that file, and a merge of the stored terms of its shard.
+Each file is parsed, split and embedded once, and the result is cached under the digest of its content (`indexed_file.py`),
+which survives a killed process. These records are stored beside the bundles, encrypted if the data directory is. Retention
+removes records that have not been read for `code_days`. In memory, files are spread over `SHARDS` by name, and versions share
+each shard whose files are unchanged. So a change costs reading that file and merging the stored terms of its shard.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ from .passage_search import PassageSearch, Shard
 from .reranker import reranker
 from .settings import NAME, MemorySettings
 
-PASSAGES_MAX = 600_000  # Some 150,000 pages.
-INDEX_BYTES_MAX = 1_400 << 20  # With the models and a file that is being read, that is 2 GiB.
+PASSAGES_MAX = 600_000  # This is about 150,000 pages.
+INDEX_BYTES_MAX = 1_400 << 20  # With the models and one file being read, this totals 2 GiB.
 SHARDS = 64
-TEXT_FORM = 4  # Raise it when a parser reads files differently.
-PASSING = ("time", "crash", "extra")  # Causes that say nothing about the file.
+TEXT_FORM = 4  # Increment this when a parser's output changes.
+PASSING = ("time", "crash", "extra")  # Transient failure causes, which are not the file's fault.
 
 Read = Callable[[], bytes]
 
@@ -49,15 +49,15 @@ class _Group:
     """The files of one shard."""
 
     shard: Shard
-    keys: Mapping[str, str]  # Of their records, by name.
-    unreadable: Mapping[str, str]  # The causes, by name.
+    keys: Mapping[str, str]  # The cache key of each file, by name.
+    unreadable: Mapping[str, str]  # Why each unreadable file failed, by name.
 
 
 _groups: WeakValueDictionary[tuple[object, ...], _Group] = WeakValueDictionary()
 
 
 class FolderIndex:
-    """`texts` is the folder that keeps the record of each file. All but `read_next` need the last file to be read."""
+    """Indexes a folder of documents. `texts` is the cache folder. Call `read_next` until it returns False before any search."""
 
     def __init__(self, folder: Path, texts: Path | None = None, project: str = "") -> None:
         self._texts, self._project = texts, project
@@ -67,9 +67,9 @@ class FolderIndex:
         self._groups: list[_Group] = []
         self._passages = self._size_bytes = 0
         self.documents: Mapping[str, IndexedFile] = {}
-        self.unreadable: dict[str, str] = {}  # The causes, by name.
+        self.unreadable: dict[str, str] = {}  # Why each unreadable file failed, by name.
         self.files = self.done = self.parsed = 0
-        self.may_improve = False  # Another try may read more.
+        self.may_improve = False  # Whether indexing again might read more files.
 
     def __len__(self) -> int:
         return self._passages
@@ -77,7 +77,7 @@ class FolderIndex:
     def read_next(self) -> bool:
         """Add one more file, and return False after the last."""
         with self._lock:
-            if self._failure:  # A part must not pass for the whole.
+            if self._failure:  # A partial index must not be mistaken for a complete one.
                 raise self._failure
             try:
                 return next(self._steps, False)
@@ -86,7 +86,7 @@ class FolderIndex:
                 raise
 
     def embed(self) -> bool:
-        """Make some vectors of a slow model, and return False after the last. A passage without one is found by its words."""
+        """Embed the next batch with a slow model; returns False when done. Passages without vectors are still found by words."""
         with self._lock:
             return next(self._embedding, False)
 
@@ -95,7 +95,7 @@ class FolderIndex:
 
     @property
     def passages(self) -> list[Passage]:
-        return [one.passage(name, row) for name, one in self.documents.items() for row in range(len(one))]
+        return [file.passage(name, row) for name, file in self.documents.items() for row in range(len(file))]
 
     def _read(self, folder: Path) -> Iterator[bool]:
         files, home = documents_in(folder), Home.find()
@@ -108,10 +108,10 @@ class FolderIndex:
         with closing(Reader()) as reader:
             for number in sorted(spread):
                 yield from self._read_group(reader, spread[number])
-        self._search = PassageSearch([one.shard for one in self._groups], self._model, reranker(home))
-        self._search.search("first question", 1)  # It loads the synonyms.
+        self._search = PassageSearch([group.shard for group in self._groups], self._model, reranker(home))
+        self._search.search("first question", 1)  # This warm-up search loads the synonyms.
         self.documents = dict(sorted(self._search.files.items()))
-        self.unreadable = dict(sorted(pair for one in self._groups for pair in one.unreadable.items()))
+        self.unreadable = dict(sorted(pair for group in self._groups for pair in group.unreadable.items()))
 
     def _read_group(self, reader: Reader, files: Mapping[str, Read]) -> Iterator[bool]:
         keys: dict[str, str] = {}
@@ -128,7 +128,7 @@ class FolderIndex:
             self.done += len(files)
             yield True
             return
-        found, unreadable, is_final = dict[str, IndexedFile](), dict[str, str](), True
+        records, unreadable, is_final = dict[str, IndexedFile](), dict[str, str](), True
         for name, read in files.items():
             try:
                 keys[name], file = self._file(reader, name, keys[name], read)
@@ -137,7 +137,7 @@ class FolderIndex:
                         f"no room for {name}: limit {PASSAGES_MAX:,} passages and {INDEX_BYTES_MAX >> 20:,} MiB of index",
                         hint="split the folder",
                     )
-                found[name] = file
+                records[name] = file
             except Unreadable as error:
                 unreadable[name], cause = f"{error.message}; {error.hint}", error.details.get("cause")
                 self.may_improve |= cause in PASSING
@@ -145,7 +145,7 @@ class FolderIndex:
             self.done += 1
             yield True
         self._groups.append(
-            group := _Group(Shard(found, self._model_name, self._dimensions), keys, unreadable)
+            group := _Group(Shard(records, self._model_name, self._dimensions), keys, unreadable)
         )
         if is_final:
             _groups[self._texts, self._model_name, *keys.items()] = group
@@ -160,7 +160,7 @@ class FolderIndex:
         return fits
 
     def _file(self, reader: Reader, name: str, key: str, read: Read) -> tuple[str, IndexedFile]:
-        """The record of a file, with its key: the file may have changed since `key` was taken."""
+        """Return a file's cache key and record. The key may differ from `key` if the file has changed since."""
         outcome = stored = self._load(key)
         if outcome is None:
             key = self._key(name, data := read())
@@ -188,12 +188,12 @@ class FolderIndex:
                 if self._model is None or shard.has_vector[shard.starts[at] : shard.starts[at + 1]].all():
                     continue
                 vectors = []
-                for some in shard.files[at].embedded(self._model):
-                    vectors.append(some)
+                for batch in shard.files[at].embedded(self._model):
+                    vectors.append(batch)
                     yield True
-                shard.put_vectors(at, whole := b"".join(vectors))
+                shard.put_vectors(at, packed := b"".join(vectors))
                 if isinstance(stored := self._load(group.keys[name]), IndexedFile):
-                    self._store(name, group.keys[name], self._with_vectors(stored, whole))
+                    self._store(name, group.keys[name], self._with_vectors(stored, packed))
 
     def _with_vectors(self, file: IndexedFile, vectors: bytes) -> IndexedFile:
         return msgspec.structs.replace(file, model=self._model_name, vectors=vectors)
@@ -208,14 +208,14 @@ class FolderIndex:
         return self._texts / f"{key}.text"
 
     def _load(self, key: str) -> IndexedFile | str | None:
-        """A record, or the cause for which its file is unreadable. None if it is new, or a power cut has damaged it."""
+        """Return a cached record, or the cached cause of its file's failure. Returns None if it is missing or damaged."""
         with suppress(OSError, ValueError, Corrupt):
             if self._texts and key:
                 data = read_file(self._path(key))
                 if data[-4:] == _checksum(body := memoryview(data)[:-4]):
                     os.utime(self._path(key))
-                    found: IndexedFile | str = msgspec.msgpack.decode(body, type=IndexedFile | str)
-                    return found
+                    record: IndexedFile | str = msgspec.msgpack.decode(body, type=IndexedFile | str)
+                    return record
         return None
 
     def _store(self, name: str, key: str, outcome: IndexedFile | str) -> None:
@@ -228,5 +228,8 @@ class FolderIndex:
 
 
 def _checksum(data: bytes | memoryview) -> bytes:
-    """Packed arrays decode whatever has become of them. It ends a record, whose first byte tells whether it is sealed."""
+    """Return a record's CRC-32, which is needed because packed arrays decode even when corrupted.
+
+    The checksum goes at the record's end, since the first byte shows whether the file is encrypted.
+    """
     return zlib.crc32(data).to_bytes(4)

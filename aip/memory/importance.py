@@ -1,12 +1,12 @@
 """Estimates the importance of a text: how likely it is to be asked for later.
 
-People ask for what others told of themselves, with its names, numbers and days. They rarely ask for greetings, questions, or
-remarks on the listener. The estimate is a logistic function of such cues. Length, questions and digits count in any script, and
-names in those with capitals. The words below are English, German, French, Spanish, Portuguese, Italian, Russian, Arabic, Hindi,
-Korean, Chinese, Japanese and Thai, without those that mean something else in English.
+People ask for what others said about themselves, with its names, numbers and dates. They rarely ask for greetings, questions,
+or remarks about the listener. The estimate is a logistic function of such cues. Length, questions and digits count in any
+script, and names in scripts with capitals. The words below are English, German, French, Spanish, Portuguese, Italian, Russian,
+Arabic, Hindi, Korean, Chinese, Japanese and Thai, without those that mean something else in English.
 
-The weights were fitted to English chats and rounded (`scripts/bench_rows/importance.py`). Length counts more than the fit asks
-for, because it is the main cue in other languages and in facts about third persons.
+The weights were fitted to English chats and rounded (`scripts/bench_rows/importance.py`). Length is weighted higher than
+fitted, because it is the main cue in other languages and in facts about third persons.
 """
 
 from __future__ import annotations
@@ -16,23 +16,24 @@ import re
 
 import regex
 
-LEAST, MOST = 0.1, 0.8  # A caller's 0 or 0.9 ranks below or above every estimate.
-READ_CHARS_MAX = 1_000  # A longer text is close to the top anyway.
+# The range of estimates, so that an explicit 0 or 0.9 ranks below or above all of them.
+LEAST, MOST = 0.1, 0.8
+READ_CHARS_MAX = 1_000  # Only this much is read, since a longer text scores near the maximum anyway.
 BIAS, LENGTH, STATED, NAMES, NUMBERS, SPEAKER, LISTENER, TIMES = -1.3, 0.3, 0.2, 0.4, 0.6, 0.8, -0.5, 0.8
-SYLLABLE_LETTERS = 3  # A Chinese character or a syllable says about as much as so many letters.
-FACT_LETTERS_MIN = 20  # A shorter text, such as "I see", tells little of its speaker.
+SYLLABLE_LETTERS = 3  # A Chinese character or a syllable carries about as much as this many letters.
+FACT_LETTERS_MIN = 20  # A shorter text, such as "I see", says little about its speaker.
 
 
 class _Cue:
-    """Whole words, and parts of words for scripts without spaces or with joined particles."""
+    """Counts cue words in a text: whole words, and substrings for scripts without spaces or with attached particles."""
 
     def __init__(self, words: str, parts: str) -> None:
         self._words = frozenset(words.split())
         self._parts = re.compile("|".join(parts.split()))
 
     def count(self, text: str, words: list[str]) -> int:
-        whole = sum(map(self._words.__contains__, words))
-        return whole if text.isascii() else whole + len(self._parts.findall(text))
+        matches = sum(map(self._words.__contains__, words))
+        return matches if text.isascii() else matches + len(self._parts.findall(text))
 
 
 _SPEAKER = _Cue(
@@ -76,23 +77,24 @@ _TIMES = _Cue(
 )
 _WORD = regex.compile(r"[\p{L}\p{M}\p{N}]+")
 _SYLLABLE = regex.compile(r"[\p{Han}\p{Hangul}\p{Hiragana}\p{Katakana}]")
-_NAME = regex.compile(r"\p{Lu}(?<=[\p{L},] .)\p{Ll}|\p{Katakana}{2,}")  # A capital within a sentence.
+# Matches a capitalized word inside a sentence, or katakana.
+_NAME = regex.compile(r"\p{Lu}(?<=[\p{L},] .)\p{Ll}|\p{Katakana}{2,}")
 _NUMBER = re.compile(r"\d+(?:[.,:/-]\d+)*")
 _SENTENCE = re.compile(r"([^.!?。！？؟।\n]+)!*([?？؟]?)")
 
 
 def estimate(text: str) -> float:
-    """The importance of a text, from `LEAST` to `MOST`. A short plain fact has about 0.5."""
+    """Estimate a text's importance, from `LEAST` to `MOST`. A short plain fact scores about 0.5."""
     text = text[:READ_CHARS_MAX]
     words = _WORD.findall(text.lower())
-    distinct = "".join(set(words))  # A repeated word says no more.
+    distinct = "".join(set(words))  # Repeated words add no information.
     length = len(distinct)
     if not distinct.isascii():
         length += (SYLLABLE_LETTERS - 1) * len(_SYLLABLE.findall(distinct))
-    asked = sum(len(sentence) + 1 for sentence, mark in _SENTENCE.findall(text) if mark)
+    question_chars = sum(len(sentence) + 1 for sentence, mark in _SENTENCE.findall(text) if mark)
     cues = (
         (LENGTH, length),
-        (STATED, length * (1 - asked / max(1, len(text)))),
+        (STATED, length * (1 - question_chars / max(1, len(text)))),
         (NAMES, len(_NAME.findall(text))),
         (NUMBERS, len(_NUMBER.findall(text))),
         (SPEAKER * min(1, length / FACT_LETTERS_MIN), _SPEAKER.count(text, words)),

@@ -1,10 +1,10 @@
 """Imports a file into a memory: `read` checks every row, then `send` passes them to `remember` and `relate` in batches.
 
-What it guarantees
+Guarantees
   - A file with an invalid row is refused before the first call.
-  - An import that is repeated, whole or after an interruption, adds only what is missing (`Contents.decide_rows`).
+  - An import that is repeated, after completing or being interrupted, adds only what is missing (`Contents.decide_rows`).
   - A corrected item is never found, even before its correction has arrived.
-  - Items get new ids, and corrections, summaries and relations follow them. So an erasure still takes what was derived.
+  - Items get new ids, and corrections, summaries and relations follow them. So an erasure still removes derived items.
 """
 
 from __future__ import annotations
@@ -40,14 +40,14 @@ from .items import UNKNOWN, Item
 from .rows import ItemRow, RelationRow, Time, relation_of, said_of
 from .written_times import date_order, iso_time
 
-FILE_BYTES_MAX = 2 * BYTES_MAX  # The export of a full memory fits.
+FILE_BYTES_MAX = 2 * BYTES_MAX  # Large enough for the export of a full memory.
 ROWS_MAX = ITEMS_MAX + RELATIONS_MAX
 PIECE_BYTES = 2**20
-BATCH_BYTES_MAX = 2**20  # Far below the limit of a message, also when JSON escapes every character.
-TWINS_MAX = 1_000  # Corrected rows with the same words. Each is compared with the others.
+BATCH_BYTES_MAX = 2**20  # Far below the message size limit, even if JSON escapes every character.
+TWINS_MAX = 1_000  # The most corrected rows with the same words, since they are compared pairwise.
 
 PARTS = ("subject", "relation", "object")
-# Names that other programs give to the columns, the most exact first.
+# Column names that other programs use for each field, the most specific first.
 OTHER_NAMES = {
     "text": ("message", "content", "body", "utterance", "memory", "note"),
     "person": ("speaker", "author", "sender", "from", "user", "username", "userid", "name", "role"),
@@ -62,17 +62,17 @@ TRUTH = {
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """The facts that a file does not tell about itself."""
+    """Import options: what cannot be detected from the file itself."""
 
-    format: str = ""  # `jsonl`, `csv`, or "" to look at the text.
-    columns: Mapping[str, str] = field(default_factory=dict)  # Field -> column; "" for none.
-    defaults: Mapping[str, str] = field(default_factory=dict)  # For items that lack the field.
+    format: str = ""  # The format is `jsonl` or `csv`; "" detects it from the text.
+    columns: Mapping[str, str] = field(default_factory=dict)  # Maps a field to its column; "" means none.
+    defaults: Mapping[str, str] = field(default_factory=dict)  # Values for fields that a row lacks.
     date_order: str = ""
     zone: tzinfo = UTC
 
 
 class Row(NamedTuple):
-    """A checked row. Ids are those of the file."""
+    """A validated row. Its ids are those in the file, not those in the memory."""
 
     line: int
     fields: dict[str, Any]
@@ -82,12 +82,12 @@ class Row(NamedTuple):
 
 
 class Import(NamedTuple):
-    """A checked file."""
+    """The validated contents of an import file."""
 
     items: list[Row]
     relations: list[Row]
-    columns: dict[str, str]  # Field -> column.
-    ignored: list[str]  # The other columns.
+    columns: dict[str, str]  # Maps each field to its column.
+    ignored: list[str]  # The columns that map to no field.
 
     @property
     def steps(self) -> int:
@@ -98,71 +98,71 @@ class Import(NamedTuple):
 
 
 def bounded(file: IO[bytes], encoding: str, options: Options) -> bytes:
-    """The bytes of a file. Raises `InvalidPayload` for too many bytes or rows, which it counts without keeping them.
+    """Read a file's bytes. Raises `InvalidPayload` for too many bytes or rows, which it counts in a streaming pass first.
 
-    Only the bytes of a pipe are kept meanwhile, since they cannot be read twice.
+    During that pass, only a pipe's bytes are buffered, since a pipe cannot be read twice.
     """
-    kept, start = io.BytesIO(), file.tell() if file.seekable() else None
+    buffer, start = io.BytesIO(), file.tell() if file.seekable() else None
     too_large = InvalidPayload(f"too large: the limit is {FILE_BYTES_MAX // 2**20} MiB", hint="split it")
     if start is not None and file.seek(0, io.SEEK_END) - file.seek(start) > FILE_BYTES_MAX:
         raise too_large
 
     def pieces(size_bytes: int = 0) -> Iterator[bytes]:
         while size_bytes <= FILE_BYTES_MAX and (piece := file.read(PIECE_BYTES)):
-            size_bytes += kept.write(piece) if start is None else len(piece)
+            size_bytes += buffer.write(piece) if start is None else len(piece)
             yield piece
 
     rest, rows = pieces(), 0
     head = next(rest, b"")
     with suppress(
         InvalidPayload, LookupError, UnicodeError
-    ):  # `text_of` and `read` report these, with their lines.
+    ):  # `text_of` and `read` report these errors with line numbers.
         name = encoding or marked_encoding(head)[1]
-        head.decode(name, "replace")  # Refuses a codec that is not for text.
+        head.decode(name, "replace")  # This raises for a codec that is not a text encoding.
         texts = codecs.iterdecode(chain([head], rest), name, "replace")
         first = next(texts, "").removeprefix("\ufeff")
-        each = json_rows if _is_json(first, options) else partial(csv_records, known=partial(_known, options))
-        rows = sum(1 for _ in islice(each(chain([first], texts)), ROWS_MAX + 1))
+        scan = json_rows if _is_json(first, options) else partial(csv_records, known=partial(_known, options))
+        rows = sum(1 for _ in islice(scan(chain([first], texts)), ROWS_MAX + 1))
     if rows > ROWS_MAX:
         raise InvalidPayload(f"too many rows: the limit is {ROWS_MAX}", hint="use several memories")
     if start is not None:
         file.seek(start)
-    while kept.tell() <= FILE_BYTES_MAX:
-        if not kept.write(file.read(PIECE_BYTES)):
-            return kept.getvalue()
+    while buffer.tell() <= FILE_BYTES_MAX:
+        if not buffer.write(file.read(PIECE_BYTES)):
+            return buffer.getvalue()
     raise too_large
 
 
 def read(
     text: str, options: Options, now_s: float, on_row: Callable[[int, int], object] = lambda done, total: None
 ) -> Import:
-    """Check a whole file. Raises `InvalidPayload` with the line of the first invalid row."""
+    """Parse and validate an entire file. Raises `InvalidPayload` with the line number of the first invalid row."""
     records = list(_records(text, options))
     names = dict.fromkeys(name for _, record in records for name in record)
     columns = _columns(names, options.columns)
     if records and (
-        missing := [name for one, name in options.columns.items() if name and one not in columns]
+        missing := [name for key, name in options.columns.items() if name and key not in columns]
     ):
         raise InvalidPayload(f"there is no column {missing[0]!r}", hint=f"it has: {', '.join(names)[:400]}")
     order = options.date_order or date_order(
         str(record.get(columns.get("at", "at"))) for _, record in records
     )
     used = set(columns.values())
-    found = Import([], [], columns, [name for name in names if name and name not in used])
+    result = Import([], [], columns, [name for name in names if name and name not in used])
     checker = _Checker(options, order, now_s)
     for number, (line, record) in enumerate(records, 1):
-        given = {one: record[name] for one, name in columns.items() if record.get(name) not in (None, "")}
+        cells = {key: record[name] for key, name in columns.items() if record.get(name) not in (None, "")}
         try:
-            if "text" not in given and "relation" in given:
-                found.relations.append(checker.relation(line, given))
+            if "text" not in cells and "relation" in cells:
+                result.relations.append(checker.relation(line, cells))
             else:
-                found.items.append(checker.item(line, given))
+                result.items.append(checker.item(line, cells))
         except InvalidPayload as error:
             is_one_of_many = len(records) > 1 and records[0][0] == records[-1][0]
             raise at_line(line, f"row {number}: " * is_one_of_many + error.message, error.hint) from None
         on_row(number, len(records))
-    _check_references(found)
-    return found
+    _check_references(result)
+    return result
 
 
 def _known(options: Options, names: Sequence[str]) -> int:
@@ -189,24 +189,27 @@ def _key(name: str) -> str:
 
 
 def _columns(names: Collection[str], chosen: Mapping[str, str]) -> dict[str, str]:
-    """The column of each field. `time` is the time of day, where a column of its own has it."""
+    """Map each field to its column. The extra field `time` is the time of day, if it has a separate column."""
     free = {_key(name): name for name in reversed(list(names)) if name}
-    columns = {one: free.pop(_key(name)) for one, name in chosen.items() if name and _key(name) in free}
-    # In an export `speaker` is an agent. In other files without `person` it is the person.
+    columns = {target: free.pop(_key(name)) for target, name in chosen.items() if name and _key(name) in free}
+    # In AIP's exports, `speaker` is an agent. In other files without `person`, it is the person.
     is_export = free.keys() >= {"id", "at", "text", "importance"}
-    for one in COLUMNS:
-        keys = (_key(one), *(key for key in OTHER_NAMES.get(one, ()) if not (is_export and key == "speaker")))
-        if one not in chosen and (key := next((key for key in keys if key in free), None)):
-            columns[one] = free.pop(key)
+    for target in COLUMNS:
+        keys = (
+            _key(target),
+            *(key for key in OTHER_NAMES.get(target, ()) if not (is_export and key == "speaker")),
+        )
+        if target not in chosen and (key := next((key for key in keys if key in free), None)):
+            columns[target] = free.pop(key)
     if _key(columns.get("at", "")) == "date" and "time" in free:
         columns["time"] = free["time"]
     # Other files use these names for other things, such as the subject of a mail.
     unused = (() if "relation" in columns else (*PARTS, "source")) + (() if "id" in columns else ("sources",))
-    return {one: name for one, name in columns.items() if one not in unused}
+    return {target: name for target, name in columns.items() if target not in unused}
 
 
 class _Checker:
-    """Turns the cells of rows into fields, and applies the checks of the memory to them."""
+    """Converts a row's cells to fields, and validates them as the memory would."""
 
     def __init__(self, options: Options, order: str, now_s: float) -> None:
         self._options, self._order, self._now_s = options, order, now_s
@@ -242,7 +245,7 @@ class _Checker:
             self._statements.add(statement)
             self._degrees.update(things := set(statement[::2]))
             if len(self._statements) > RELATIONS_MAX or any(
-                self._degrees[one] > RELATIONS_OF_ONE_MAX for one in things
+                self._degrees[thing] > RELATIONS_OF_ONE_MAX for thing in things
             ):
                 raise InvalidPayload(
                     f"too many relations: the limit is {RELATIONS_MAX}, and {RELATIONS_OF_ONE_MAX} of one thing"
@@ -269,7 +272,7 @@ def _text(name: str, value: object) -> str:
 
 def _texts(name: str, value: object) -> list[str]:
     if isinstance(value, list):
-        return [_text(name, one) for one in value]
+        return [_text(name, entry) for entry in value]
     return re.findall(r"""[^\s,;|\[\]"']+""", _text(name, value))
 
 
@@ -282,9 +285,9 @@ def _number(value: object) -> float:
 
 
 def _truth(value: object) -> bool:
-    if (found := TRUTH.get(str(value).strip().lower())) is None:
+    if (truth := TRUTH.get(str(value).strip().lower())) is None:
         raise InvalidPayload(f"pinned is neither true nor false: {value!r:.60}")
-    return found
+    return truth
 
 
 def _earlier(value: object) -> list[Time]:
@@ -295,7 +298,7 @@ def _earlier(value: object) -> list[Time]:
 
 
 def _check_references(found: Import) -> None:
-    """An id that the file lacks is allowed: a memory may have forgotten the source of a summary."""
+    """Reject references to duplicate ids or later rows. A missing id is allowed, since its item may have been forgotten."""
     counts = Counter(row.id for row in found.items if row.id)
     seen: set[str] = set()
     for row in (*found.items, *found.relations):
@@ -313,7 +316,7 @@ def _check_references(found: Import) -> None:
 
 def send(found: Import, call: Callable[..., Any]) -> Iterator[int]:
     """Send the rows with `call(capability, **arguments)`. Yields the `Import.steps` of each batch once it is stored."""
-    ids: dict[str, int] = {}  # Of the file -> of the memory.
+    ids: dict[str, int] = {}  # Maps the file's ids to the memory's ids.
 
     def item(row: Row) -> dict[str, Any]:
         fields = dict(row.fields)
@@ -323,7 +326,7 @@ def send(found: Import, call: Callable[..., Any]) -> Iterator[int]:
             fields["replaced_by"] = ids.get(row.replaced_by, UNKNOWN)
         return fields
 
-    # Corrected items are sent twice: the second time, their corrections have ids.
+    # Corrected items are sent twice, because the ids of their corrections are known only after the first pass.
     for rows in (found.items, [row for row in found.items if row.replaced_by]):
         for batch in _batches(rows):
             stored = call("remember", text=[item(row) for row in batch])
@@ -338,7 +341,7 @@ def send(found: Import, call: Callable[..., Any]) -> Iterator[int]:
 
 
 def _batches(rows: Iterable[Row]) -> Iterator[list[Row]]:
-    """A summary is never in one batch with its sources, because it needs their ids."""
+    """Split rows into batches. A summary never shares a batch with its sources, because it needs their ids."""
     batch: list[Row] = []
     ids: set[str] = set()
     size_bytes = 0

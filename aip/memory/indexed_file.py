@@ -1,6 +1,6 @@
-"""One document of `knowledge` as it is stored: its text, its passages, their terms and their vectors. Pure.
+"""The stored form of one `knowledge` document: its text, its passages, their terms and their vectors. No I/O.
 
-The record depends on the file's content alone, so it serves under any name and in each version of its folder.
+The record depends only on the file's content, so it can be reused under any name and in every version of the folder.
 """
 
 from __future__ import annotations
@@ -24,30 +24,30 @@ from ..errors import NotFound
 from .embedding import EmbeddingModel, Embeddings
 from .terms import term_counts
 
-FORM = 1  # Raise it when passages, terms or this record change.
-LEFT_OUT_CHARS_MAX = 2_000  # Of what an opened page lacks.
-COUNT_MAX = 255  # Of a term in a passage.
-STEPS = 254  # Of a vector's number, from 0 to 1. Hardly any is above one half.
-OBJECT_BYTES = 200  # About what Python takes for a part or a context, without its text.
+FORM = 1  # Increment this when passages, terms or this record change.
+LEFT_OUT_CHARS_MAX = 2_000  # The longest description of an opened page's omissions.
+COUNT_MAX = 255  # The cap on a term's count in a passage.
+STEPS = 254  # Quantization steps per 1.0 of a vector component; components rarely exceed 0.5.
+OBJECT_BYTES = 200  # Python's approximate overhead per part or context, excluding its text.
 
 Hashes = npt.NDArray[np.uint64]
 PLACE = np.dtype([("part", "<u4"), ("start", "<u2"), ("end", "<u2"), ("context", "<u4"), ("terms", "<u4")])
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A page, or a piece of a long one. Each passage lies within one."""
+    """A page, or a piece of a long page. No passage spans two parts."""
 
     page: int
-    number: int  # Within its page, from 1.
-    text: bytes  # UTF-8: one curly quote doubles the size of a `str`.
+    number: int  # The part's number within its page, from 1.
+    text: bytes  # Stored as UTF-8, since one curly quote doubles the size of a `str`.
 
 
 class Postings(msgspec.Struct, frozen=True, array_like=True):
-    """Which passage has which term how often. The last three are columns of one table."""
+    """A file's inverted index. `terms`, `rows` and `counts` are parallel arrays of (term, passage, frequency)."""
 
-    hashes: bytes = b""  # Of the terms, 8 bytes each.
-    terms: bytes = b""  # 4 bytes each: a place in `hashes`.
-    rows: bytes = b""  # 4 bytes each.
+    hashes: bytes = b""  # The hash of each distinct term, 8 bytes each.
+    terms: bytes = b""  # Indexes into `hashes`, 4 bytes each.
+    rows: bytes = b""  # Passage numbers, 4 bytes each.
     counts: bytes = b""
 
 
@@ -55,19 +55,19 @@ class IndexedFile(msgspec.Struct, frozen=True, kw_only=True):
     is_paged: bool
     left_out: tuple[LeftOut, ...]
     parts: list[Part]
-    contexts: list[tuple[tuple[str, ...], str]]  # Headings, and the header of a table.
+    contexts: list[tuple[tuple[str, ...], str]]  # The distinct pairs of headings and table header.
     places: bytes  # A `PLACE` for each passage.
     postings: Postings
-    model: str = ""  # That of the vectors.
-    vectors: bytes = b""  # One byte a dimension, as in `QT_8bit_direct_signed` of faiss.
+    model: str = ""  # The model that produced the vectors.
+    vectors: bytes = b""  # One byte per dimension, as in faiss's `QT_8bit_direct_signed`.
 
     def __len__(self) -> int:
         return len(self.places) // PLACE.itemsize
 
     @property
     def size_bytes(self) -> int:
-        """About its share of an index in memory, without vectors."""
-        texts = sum(len(one.text) + OBJECT_BYTES for one in self.parts)
+        """The approximate RAM that this file takes in an index, excluding vectors."""
+        texts = sum(len(part.text) + OBJECT_BYTES for part in self.parts)
         texts += sum(
             len(header) + sum(map(len, headings)) + OBJECT_BYTES for headings, header in self.contexts
         )
@@ -77,15 +77,15 @@ class IndexedFile(msgspec.Struct, frozen=True, kw_only=True):
         at, start, end, context, _ = np.frombuffer(self.places, PLACE)[row].tolist()
         part = self.parts[at]
         span = Span(part.page, start, end, *self.contexts[context])
-        found = passage(name, span, part.text.decode()[start:end], self.is_paged)
-        return msgspec.structs.replace(found, part=part.number) if part.number > 1 else found
+        hit = passage(name, span, part.text.decode()[start:end], self.is_paged)
+        return msgspec.structs.replace(hit, part=part.number) if part.number > 1 else hit
 
     def page(self, file: str, page: int, part: int) -> dict[str, Any]:
-        """A part of a page as a model opens it. Raises `NotFound`."""
+        """Return one part of a page as the result of the `open_page` tool. Raises `NotFound`."""
         if page > (pages := self.parts[-1].page):
             raise NotFound(f"{file} has no page {page}; its last page is {pages}, and a long page has parts")
         first, end = (
-            find(self.parts, page, key=lambda one: one.page) for find in (bisect_left, bisect_right)
+            find(self.parts, page, key=lambda item: item.page) for find in (bisect_left, bisect_right)
         )
         if part > end - first:
             raise NotFound(f"page {page} of {file} has no part {part}; its last part is {end - first}")
@@ -93,7 +93,7 @@ class IndexedFile(msgspec.Struct, frozen=True, kw_only=True):
             self.context_of(first + part - 1),
             self.parts[first + part - 1].text.decode(),
         )
-        left_out = in_words((one for one in self.left_out if one.page in (0, page)), LEFT_OUT_CHARS_MAX)
+        left_out = in_words((item for item in self.left_out if item.page in (0, page)), LEFT_OUT_CHARS_MAX)
         return {
             "file": file,
             "page": page,
@@ -105,13 +105,13 @@ class IndexedFile(msgspec.Struct, frozen=True, kw_only=True):
         }
 
     def context_of(self, part: int) -> tuple[tuple[str, ...], str]:
-        """The headings and the header that hold where a part begins."""
+        """Return the headings and the table header that apply at the start of a part."""
         places = np.frombuffer(self.places, PLACE)
         within = places["context"][places["part"] == part]
         return self.contexts[within[0]] if len(within) else ((), "")
 
     def embedded(self, model: EmbeddingModel) -> Iterator[bytes]:
-        """The vectors of all passages, some tens of milliseconds' worth at a time."""
+        """Yield the quantized vectors of all passages, in batches that take tens of milliseconds each."""
         for first in range(0, len(self), model.texts_at_once):
             rows = range(first, min(first + model.texts_at_once, len(self)))
             vectors = model.embed([searched_text(self.passage("", row)) for row in rows])
@@ -127,21 +127,22 @@ def searched_text(found: Passage) -> str:
 
 
 def hashes_of(terms: Iterable[str]) -> Hashes:
-    digests = (hashlib.blake2b(one.encode(errors="replace"), digest_size=8).digest() for one in terms)
+    digests = (hashlib.blake2b(term.encode(errors="replace"), digest_size=8).digest() for term in terms)
     return np.frombuffer(b"".join(digests), "<u8")
 
 
 def indexed(document: Document) -> IndexedFile:
-    """The record of a document, without vectors."""
-    pages = tuple(page.encode(errors="replace").decode() for page in document.pages)  # No lone surrogates.
+    """Build the index record of a document, without vectors."""
+    # Replace lone surrogates.
+    pages = tuple(page.encode(errors="replace").decode() for page in document.pages)
     by_page = {
-        page: list(some)
-        for page, some in groupby(spans(Document(document.mime, pages)), lambda one: one.page)
+        page: list(group)
+        for page, group in groupby(spans(Document(document.mime, pages)), lambda span: span.page)
     }
     parts: list[Part] = []
     places: list[tuple[int, ...]] = []
     contexts: defaultdict[tuple[tuple[str, ...], str], int] = defaultdict(count().__next__)
-    known: defaultdict[str, int] = defaultdict(count().__next__)
+    term_ids: defaultdict[str, int] = defaultdict(count().__next__)
     terms, rows, counts = array("I"), array("I"), array("I")
     for page, text in enumerate(pages, 1):
         if page not in by_page:
@@ -149,17 +150,17 @@ def indexed(document: Document) -> IndexedFile:
         for number, within in enumerate(_parts(by_page.get(page, ())), 1):
             first = within[0].start
             for span in within:
-                found = term_counts(searched_text(passage("", span, text[span.start : span.end], False)))
-                terms.extend(map(known.__getitem__, found))
-                rows.extend([len(places)] * len(found))
-                counts.extend(found.values())
+                frequency = term_counts(searched_text(passage("", span, text[span.start : span.end], False)))
+                terms.extend(map(term_ids.__getitem__, frequency))
+                rows.extend([len(places)] * len(frequency))
+                counts.extend(frequency.values())
                 context = contexts[span.headings, span.header]
                 places.append(
-                    (len(parts), span.start - first, span.end - first, context, sum(found.values()))
+                    (len(parts), span.start - first, span.end - first, context, sum(frequency.values()))
                 )
-            parts.append(Part(page, number, text[first : max(one.end for one in within)].encode()))
+            parts.append(Part(page, number, text[first : max(last.end for last in within)].encode()))
     postings = Postings(
-        hashes_of(known).tobytes(),
+        hashes_of(term_ids).tobytes(),
         np.asarray(terms, "<u4").tobytes(),
         np.asarray(rows, "<u4").tobytes(),
         np.minimum(np.asarray(counts), COUNT_MAX).astype(np.uint8).tobytes(),

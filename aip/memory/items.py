@@ -1,70 +1,71 @@
-"""The contents of a memory: items and relations, and questions about them with their answers."""
+"""The data types of a memory: items, relations, queries and hits."""
 
 from __future__ import annotations
 
 import msgspec
 
-UNKNOWN = -1  # An id that no item has.
+UNKNOWN = -1  # A placeholder id that no item has.
 
 
 class Item(msgspec.Struct, frozen=True, array_like=True):
     """A remembered text with its source.
 
-    Ids count up from 1 within a memory and are never used again. New fields are added at the end, with a default: journals have
-    items in this form.
+    Ids count up from 1 within a memory and are never reused. Journals store items by field position, so new fields must go at
+    the end and have a default.
     """
 
     id: int
     text: str
-    at_s: float  # When it was last said, in seconds since 1970.
-    person: str = ""  # The person whom it is from or about.
-    speaker: str = ""  # An agent that said it to that person; "" if the person did.
-    session: str = ""  # The conversation in which it was last said.
+    at_s: float  # When the text was last said, in seconds since 1970.
+    person: str = ""  # The person whom the text is from or about.
+    speaker: str = ""  # The agent that said the text to the person; "" if the person said it.
+    session: str = ""  # The conversation in which the text was last said.
     run: str = ""
-    importance: float = 0.5  # 0 to 1
-    pinned: bool = False  # Retention never removes it.
-    replaced_by: int = 0  # The item that corrects this one; `UNKNOWN` if an import did not bring it.
-    sources: tuple[int, ...] = ()  # The items that it summarises.
-    labels: tuple[str, ...] = ()  # Of the data that the remembering run had read, such as `secret`.
-    earlier: tuple[tuple[float, str], ...] = ()  # When and in which session it was said before, oldest first.
-    calls: tuple[int, ...] = ()  # Digests of the last calls that said it: a retry does not say it again.
+    importance: float = 0.5  # The importance ranges from 0 to 1.
+    pinned: bool = False  # A pinned item is never evicted.
+    replaced_by: int = 0  # The item that corrects this item; `UNKNOWN` if an import lacked that item.
+    sources: tuple[int, ...] = ()  # The items that this item summarises.
+    labels: tuple[str, ...] = ()  # The data labels of the run that stored the item, such as `secret`.
+    earlier: tuple[tuple[float, str], ...] = ()  # Earlier (time, session) pairs, oldest first.
+    # Digests of the latest calls that stored the text, so that retries are ignored.
+    calls: tuple[int, ...] = ()
 
     @property
     def times(self) -> tuple[tuple[float, str], ...]:
-        """Each time that it was said, with its session."""
+        """Every (time, session) at which the text was said, oldest first."""
         return (*self.earlier, (self.at_s, self.session))
 
 
 class Relation(msgspec.Struct, frozen=True, array_like=True):
     """A statement of three parts, such as Ada · lives in · Oslo."""
 
-    id: int  # From the same numbers as items.
+    id: int  # Relations and items share one id sequence.
     subject: str
     relation: str
     object: str
     at_s: float
-    source: int = 0  # The item that says so.
+    source: int = 0  # The id of the item that states this relation.
     labels: tuple[str, ...] = ()
 
 
 class Query(msgspec.Struct, frozen=True):
-    """A question. Each filter that is set holds before anything is ranked."""
+    """A search query. Its filters are applied before ranking."""
 
     text: str
     limit: int = 10
-    near: str = ""  # A thing of the relations: what is close to it is lifted.
+    near: str = ""  # An entity in the relation graph; items close to it rank higher.
     since_s: float | None = None
     until_s: float | None = None
     session: str = ""
     person: str = ""
-    now_s: float | None = None  # The time of the question, for words such as "last week".
+    now_s: float | None = None  # The current time, for phrases such as "last week".
 
 
 class Found(msgspec.Struct, frozen=True):
-    """A hit: the id of an item, and why it was found."""
+    """A search hit: the id of an item, and why it was found."""
 
     id: int
-    score: float  # 0 to 1
-    weak: bool = False  # Close to nothing that was asked, but the best there is.
-    reasons: dict[str, float] = {}  # The shares in the score, such as `words`, `speaker` and `time`.
-    path: tuple[str, ...] = ()  # The things and relations that lead to it from those of the question.
+    score: float  # The score ranges from 0 to 1.
+    weak: bool = False  # True if the hit is among the best available but barely matches.
+    reasons: dict[str, float] = {}  # The score's components, such as `words`, `speaker` and `time`.
+    path: tuple[str, ...] = ()  # The entities and relations that lead from the query to the hit.

@@ -1,6 +1,6 @@
-"""Lists, searches and opens the files of a conversation as `knowledge` does its own, but by words alone.
+"""Lists, searches and opens a conversation's files like `knowledge` does, but searches by words only.
 
-The index is made for each call: it takes less time than the model's step, and nothing is left to erase.
+The index is rebuilt for each call. That takes less time than the model's step, and leaves nothing to erase.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from .agent import QUERY_CHARS_MAX
 from .indexed_file import indexed
 from .passage_search import PassageSearch, Shard
 
-CHARS_MAX = 16_000_000  # That one call reads, of the newest files. It names the others.
+CHARS_MAX = 16_000_000  # The most text that one call reads, newest files first. Other files are only named.
 HITS_MAX = 10
 NOTE_CHARS_MAX = 300
 
 
 async def answer(encoded: bytes, view_of: Callable[[str], Awaitable[bytes]]) -> Any:
-    """The result of a `FilesCall`. `view_of` gives the encoded view of a link."""
+    """Execute an encoded `FilesCall` and return its result. `view_of` returns the encoded `View` of a link."""
     try:
         call = msgspec.msgpack.decode(encoded, type=FilesCall)
-    except msgspec.DecodeError as error:  # It may come from a sandbox.
+    except msgspec.DecodeError as error:  # The call may come from a sandbox.
         raise InvalidPayload(f"not a call for files: {error}") from None
     if not 0 < len(call.links) <= (1 if call.tool == OPEN else LINKS_MAX):
         raise InvalidPayload(f"a call for {len(call.links)} files: limit {LINKS_MAX}, and one for {OPEN}")
@@ -57,7 +57,7 @@ def _list(call: FilesCall, views: Mapping[str, View]) -> list[dict[str, Any]]:
     for name in call.links:
         pages, parts = len(views[name].document.pages), len(indexed(views[name].document).parts)
         row = {"file": name, "pages": pages, "parts": parts * (parts > pages), "left_out": _gap(views[name])}
-        rows.append({key: one for key, one in row.items() if one})
+        rows.append({key: value for key, value in row.items() if value})
     return rows
 
 
@@ -67,9 +67,9 @@ def _open(call: FilesCall, views: Mapping[str, View]) -> dict[str, Any]:
         raise NotFound(view.problem)
     opened = indexed(view.document).page(name, page, part)
     is_lacking = (
-        view.document.mime == PDF and part == 1 and any(one.page == page for one in view.document.left_out)
+        view.document.mime == PDF and part == 1 and any(item.page == page for item in view.document.left_out)
     )
-    if page in view.scans or is_lacking:  # `aip/models/input/reading_tools.py` finds this.
+    if page in view.scans or is_lacking:  # `aip/models/input/reading_tools.py` looks for this key.
         opened["picture"] = f"{call.links[name].rpartition(SCHEME)[2][:-1]}#page={page}"
     return opened
 
@@ -78,12 +78,12 @@ def _search(call: FilesCall, views: Mapping[str, View]) -> list[dict[str, Any]]:
     if not call.query.strip() or len(call.query) > QUERY_CHARS_MAX:
         raise InvalidPayload(f"query: give 1 to {QUERY_CHARS_MAX:,} characters")
     files = {name: indexed(view.document) for name, view in views.items() if view.text}
-    found = PassageSearch([Shard(files, "", 0)], None, None).search(
+    passages = PassageSearch([Shard(files, "", 0)], None, None).search(
         call.query, min(max(1, call.limit or 5), HITS_MAX)
     )
     gaps = {name: _gap(view) for name, view in views.items()}
-    hits = [msgspec.structs.replace(hit, left_out=gaps.pop(hit.file, "")) for hit in found]
-    # Finding nothing in a scan does not show that it has nothing.
+    hits = [msgspec.structs.replace(hit, left_out=gaps.pop(hit.file, "")) for hit in passages]
+    # List the files that could not be searched, since a scan may contain the answer.
     unseen = (name for name, gap in gaps.items() if name not in files or SCAN in gap)
     hits += [Passage(file=name, text="", weak=True, left_out=gaps[name]) for name in unseen]
     return list(msgspec.to_builtins(hits))

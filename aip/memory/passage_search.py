@@ -1,14 +1,14 @@
-"""The search of `knowledge`: finds passages among the files of some shards. Pure.
+"""The search behind `knowledge`: finds passages in the files of a set of shards. No I/O.
 
-The index of a memory takes items one by one, and weighs speakers, turns and times. This one is made of whole files that never
-change, in packed arrays, and weighs what documents have. A score is the sum of
+A memory's index adds items one by one, and weighs speakers, turns and times. This index is built from immutable files, in
+packed arrays, and weighs document features. A score is the sum of:
 
     words      BM25 of the passage with its headings, the header of its table and the name of its file
     page       BM25 of the page around it
-    meaning    the likeness of the vectors, and synonyms
+    meaning    the similarity of the vectors, and synonyms
     phrases    words that follow each other as they do in the question
     label      a whole cell, line or heading that the question names, such as "Deferred revenue" and not "Revenue, deferred tax"
-    line       the words that one row or sentence has together
+    line       the question's words that occur together in one row or sentence
     reranker   the judgement of a cross-encoder, if there is one
 
 The first three choose the candidates, whose texts are then read for the others. The weights were chosen with the development
@@ -40,37 +40,39 @@ from .synonyms import synonyms
 from .terms import is_foreign, is_matched_by_parts, keywords, question_terms, term_counts
 from .words import LENGTH_SATURATION, LENGTH_WEIGHT, Scores
 
-# Beside the words, which weigh 1.
+# The weights of the score's components, relative to a weight of 1 for words.
 PAGE, SYNONYMS, PHRASES, LABEL, LINE = 0.2, 0.3, 1.2, 1.5, 0.3
 VECTORS_STATIC, VECTORS_TRANSFORMER = 0.5, 1.5
 CANDIDATES = 50
-POSTINGS_MAX = 1_000_000  # Read for one question. The terms that tell least are left out beyond it.
+POSTINGS_MAX = 1_000_000  # The most postings read per query. The least informative terms are skipped.
+# Skip a common term with more postings than both POSTINGS_MIN and its share of the query times POSTINGS_A_SHARE.
 POSTINGS_MIN, POSTINGS_A_SHARE = (
     20_000,
     4_000_000,
-)  # So is a term with more than these: "the" tells next to nothing.
+)
 SAMPLED_EVERY = 8
+# Vectors are compared for the best passages by words, and for each shard's nearest neighbours.
 COMPARED, NEAREST = (
     4_000,
     20,
-)  # Vectors count for so many of the best by words, and the nearest ones of each shard.
+)
 
 Rows = npt.NDArray[np.intp]
 
 _LINE = re.compile(r"\n|(?<=[.;!?]) |[。；]")
-_END_OF_CELL, _END_OF_LINE = "0cell0", "0line0"  # As words, so that a text is split only once.
+_END_OF_CELL, _END_OF_LINE = "0cell0", "0line0"  # These markers are words, so a text is tokenized only once.
 
 
 class Shard:
-    """Some files with one index of their terms. Only its vectors are ever added to."""
+    """A group of files with a merged term index. It is immutable, except that vectors can be added."""
 
     def __init__(self, files: Mapping[str, IndexedFile], model: str, dimensions: int) -> None:
         self.names = list(files)
         self.files = [
-            msgspec.structs.replace(one, postings=Postings(), vectors=b"") for one in files.values()
+            msgspec.structs.replace(file, postings=Postings(), vectors=b"") for file in files.values()
         ]
         self.starts = [0, *accumulate(map(len, self.files))]  # The first row of each file.
-        self.size_bytes = sum(one.size_bytes for one in files.values()) + len(self) * dimensions
+        self.size_bytes = sum(file.size_bytes for file in files.values()) + len(self) * dimensions
         self.has_vector = np.zeros(len(self), np.bool_)
         if dimensions and len(self):
             kind = faiss.ScalarQuantizer.QT_8bit_direct_signed
@@ -79,9 +81,9 @@ class Shard:
             self._codes = faiss.rev_swig_ptr(self._index.codes.data(), len(self) * dimensions).reshape(
                 len(self), -1
             )
-        for at, one in enumerate(files.values()):
-            if one.vectors and one.model == model:
-                self.put_vectors(at, one.vectors)
+        for at, file in enumerate(files.values()):
+            if file.vectors and file.model == model:
+                self.put_vectors(at, file.vectors)
         self._merge(files)
 
     def __len__(self) -> int:
@@ -89,23 +91,24 @@ class Shard:
 
     def _merge(self, files: Mapping[str, IndexedFile]) -> None:
         hashes, terms, rows = [np.zeros(0, np.uint64)], [np.zeros(0, np.int64)], [np.zeros(0, np.uint32)]
-        counts, known = [np.zeros(0, np.uint8)], 0
+        counts, offset = [np.zeros(0, np.uint8)], 0
         for (name, file), start in zip(files.items(), self.starts, strict=False):
-            own, title = file.postings, hashes_of(term_counts(os.path.splitext(name)[0]))
-            hashes += [np.frombuffer(own.hashes, "<u8"), title]
-            terms.append(np.frombuffer(own.terms, "<u4").astype(np.int64) + known)
-            known += len(hashes[-2]) + len(title)
-            terms.append(np.arange(known - len(title), known).repeat(len(file)))
+            postings, title = file.postings, hashes_of(term_counts(os.path.splitext(name)[0]))
+            hashes += [np.frombuffer(postings.hashes, "<u8"), title]
+            terms.append(np.frombuffer(postings.terms, "<u4").astype(np.int64) + offset)
+            offset += len(hashes[-2]) + len(title)
+            terms.append(np.arange(offset - len(title), offset).repeat(len(file)))
             every = np.arange(start, start + len(file), dtype=np.uint32)
-            rows += [np.frombuffer(own.rows, "<u4") + np.uint32(start), np.tile(every, len(title))]
-            counts += [np.frombuffer(own.counts, np.uint8), np.ones(len(rows[-1]), np.uint8)]
+            rows += [np.frombuffer(postings.rows, "<u4") + np.uint32(start), np.tile(every, len(title))]
+            counts += [np.frombuffer(postings.counts, np.uint8), np.ones(len(rows[-1]), np.uint8)]
         self.hashes, merged = np.unique(np.concatenate(hashes), return_inverse=True)
-        # One number for term, row and count sorts several times as fast as three columns.
+        # Packing term, row and count into one integer sorts several times as fast as three columns.
         packed = (merged[np.concatenate(terms)] * len(self) + np.concatenate(rows)) << 8 | np.concatenate(
             counts
         )
         packed.sort()
-        firsts = np.flatnonzero(np.diff(packed >> 8, prepend=-1))  # A name may repeat a term of its text.
+        # A file's name may repeat a term of its text.
+        firsts = np.flatnonzero(np.diff(packed >> 8, prepend=-1))
         self.counts = np.minimum(np.add.reduceat(packed & COUNT_MAX, firsts), COUNT_MAX).astype(np.uint8)
         term, row = np.divmod(packed[firsts] >> 8, max(1, len(self)))
         self.rows = row.astype(np.min_scalar_type(len(self)))
@@ -117,17 +120,17 @@ class Shard:
         self.has_vector[rows] = True
 
     def likeness(self, vector: Embeddings, wanted: npt.NDArray[np.bool_]) -> Scores:
-        """The likeness of the `wanted` rows and of the most alike ones; 0 for the others."""
-        found, asked = np.zeros(len(self), np.float32), quantized(vector)
+        """Return the similarity to `vector` of the `wanted` rows and of its nearest neighbours; other rows get 0."""
+        scores, query = np.zeros(len(self), np.float32), quantized(vector)
         if not wanted.all():
-            products, rows = self._index.search(asked[None], min(NEAREST, len(self)))
-            found[rows[0]] = products[0]
-        found[wanted] = (self._codes[wanted].astype(np.float32) - 128) @ asked
-        return np.asarray(np.maximum(found, 0) / STEPS**2, np.float32)
+            products, rows = self._index.search(query[None], min(NEAREST, len(self)))
+            scores[rows[0]] = products[0]
+        scores[wanted] = (self._codes[wanted].astype(np.float32) - 128) @ query
+        return np.asarray(np.maximum(scores, 0) / STEPS**2, np.float32)
 
 
-class _Found(NamedTuple):
-    """The postings of some terms: for each shard and term, where they begin and end."""
+class _TermRanges(NamedTuple):
+    """The start and end of the postings of a query's terms, for each shard and term."""
 
     ranges: npt.NDArray[np.int64]
     places: Mapping[str, int]
@@ -135,18 +138,20 @@ class _Found(NamedTuple):
 
 
 class PassageSearch:
-    """Any number of threads may search."""
+    """Searches the passages of a set of shards. Thread-safe."""
 
     def __init__(
         self, shards: Sequence[Shard], model: EmbeddingModel | None, reranker: Reranker | None
     ) -> None:
-        self._shards, self._model, self._reranker = [one for one in shards if len(one)], model, reranker
-        self.files = {name: file for one in shards for name, file in zip(one.names, one.files, strict=True)}
+        self._shards, self._model, self._reranker = [shard for shard in shards if len(shard)], model, reranker
+        self.files = {
+            name: file for shard in shards for name, file in zip(shard.names, shard.files, strict=True)
+        }
         self._first_rows = np.cumsum([0, *map(len, self._shards)])[:-1]
         self._names, files = list(self.files), self.files.values()
         self._starts = [0, *accumulate(map(len, files))]
-        places = np.frombuffer(b"".join(one.places for one in files), PLACE)
-        first_parts = np.cumsum([0, *(len(one.parts) for one in files)])[:-1]
+        places = np.frombuffer(b"".join(file.places for file in files), PLACE)
+        first_parts = np.cumsum([0, *(len(file.parts) for file in files)])[:-1]
         self._parts = first_parts.repeat(np.diff(self._starts)) + places["part"]
         self._damping = _damping(places["terms"])
         self._part_damping = _damping(np.bincount(self._parts, places["terms"]))
@@ -159,7 +164,7 @@ class PassageSearch:
         return self.files[self._names[at]].passage(self._names[at], row - self._starts[at])
 
     def search(self, question: str, limit: int, file: str = "") -> list[Passage]:
-        """The best hits, the best one first. `file` is one of `files`."""
+        """Return the best passages, best first. `file` restricts the search to one of `files`."""
         if not len(self):
             return []
         words, page, similar, information = self._by_words(question)
@@ -181,7 +186,7 @@ class PassageSearch:
             odds = self._reranker(question, [searched_text(hits[row]) for row in best])
             for row, lift in zip(best, np.clip(1 + odds / LOG_ODDS_MAX, 0, 2).tolist(), strict=True):
                 totals[row] += RERANKER * lift
-        # A hit is weak by the measure of a memory.
+        # Use the same threshold for weak hits as memory search.
         meaning = MEANING_STATIC if is_static else MEANING_TRANSFORMER
         least = STRONG_BY_PARTS if round(trust) == 0 and is_matched_by_parts(question) else STRONG
 
@@ -191,100 +196,100 @@ class PassageSearch:
         return [msgspec.structs.replace(hits[row], weak=is_weak(row)) for row in ranked()[:limit]]
 
     def _by_words(self, question: str) -> tuple[Scores, Scores, Scores, dict[str, float]]:
-        """The shares of the question's information in each passage, its page and its synonyms; and that of each term."""
+        """Score each passage by its words, its page and its synonyms. Also returns each query term's share of the information."""
         alike = {} if self._model is None or is_foreign(question) else synonyms(question)
         possible: list[str] = []
         question_terms(question, possible.append)
-        found = self._look_up(
-            [*possible, *question_terms(question), *(one for some in alike.values() for one in some)]
+        lookup = self._look_up(
+            [*possible, *question_terms(question), *(term for group in alike.values() for term in group)]
         )
-        weights = question_terms(question, found.counts.get)
+        weights = question_terms(question, lookup.counts.get)
         information = {
-            term: weight * self._information(found.counts.get(term, 0)) for term, weight in weights.items()
+            term: weight * self._information(lookup.counts.get(term, 0)) for term, weight in weights.items()
         }
         total = sum(information.values()) or 1
         information = {
-            term: part / total for term, part in sorted(information.items(), key=lambda one: -one[1])
+            term: part / total for term, part in sorted(information.items(), key=lambda pair: -pair[1])
         }
         words, similar = np.zeros(len(self), np.float32), np.zeros(len(self), np.float32)
         pages, room = np.zeros(len(self._part_damping), np.float32), POSTINGS_MAX
         having = {}
         for term, share in information.items():
-            if 0 < found.counts.get(term, 0) <= min(room, max(POSTINGS_MIN, share * POSTINGS_A_SHARE)):
-                having[term], counts = rows, _ = self._postings(found, [term])
+            if 0 < lookup.counts.get(term, 0) <= min(room, max(POSTINGS_MIN, share * POSTINGS_A_SHARE)):
+                having[term], counts = rows, _ = self._postings(lookup, [term])
                 room -= len(rows)
                 np.add.at(words, rows, share * _saturated(counts, self._damping.take(rows)))
                 firsts = np.flatnonzero(np.diff(parts := self._parts.take(rows), prepend=-1))
                 parts, counts = parts.take(firsts), np.add.reduceat(counts, firsts)
                 np.add.at(pages, parts, share * _saturated(counts, self._part_damping.take(parts)))
         for term, others in alike.items():
-            if rare := [one for one in others if one != term and 0 < found.counts[one] <= POSTINGS_MIN]:
+            if rare := [word for word in others if word != term and 0 < lookup.counts[word] <= POSTINGS_MIN]:
                 best = np.zeros(len(self), np.float32)
-                ranges = found.ranges[:, :, [found.places[one] for one in rare]]
-                likeness = np.tile(np.array([others[one] for one in rare], np.float32), len(ranges))
+                ranges = lookup.ranges[:, :, [lookup.places[word] for word in rare]]
+                likeness = np.tile(np.array([others[word] for word in rare], np.float32), len(ranges))
                 np.maximum.at(
                     best,
-                    self._postings(found, rare)[0],
+                    self._postings(lookup, rare)[0],
                     likeness.repeat((ranges[:, 1] - ranges[:, 0]).ravel()),
                 )
                 best[having.get(term, [])] = 0
                 similar += information.get(term, 0) * best
         return words, pages.take(self._parts), similar, information
 
-    def _look_up(self, terms: Sequence[str]) -> _Found:
+    def _look_up(self, terms: Sequence[str]) -> _TermRanges:
         places = {term: at for at, term in enumerate(dict.fromkeys(terms))}
         hashes = hashes_of(places)
         sides = [
             [
-                one.offsets[one.hashes.searchsorted(hashes)],
-                one.offsets[one.hashes.searchsorted(hashes, "right")],
+                shard.offsets[shard.hashes.searchsorted(hashes)],
+                shard.offsets[shard.hashes.searchsorted(hashes, "right")],
             ]
-            for one in self._shards
+            for shard in self._shards
         ]
         ranges = np.array(sides, np.int64)
-        return _Found(
+        return _TermRanges(
             ranges, places, dict(zip(places, (ranges[:, 1] - ranges[:, 0]).sum(0).tolist(), strict=True))
         )
 
-    def _postings(self, found: _Found, terms: Sequence[str]) -> tuple[Rows, Scores]:
-        """The rows and counts of some terms that the index has, by shard, then by term, then by row."""
-        ranges = found.ranges[:, :, [found.places[one] for one in terms]]
+    def _postings(self, found: _TermRanges, terms: Sequence[str]) -> tuple[Rows, Scores]:
+        """Return the rows and counts of the postings of indexed terms, ordered by shard, term and row."""
+        ranges = found.ranges[:, :, [found.places[term] for term in terms]]
         slices = [
             (shard, slice(start, end))
             for shard, (starts, ends) in zip(self._shards, ranges.tolist(), strict=True)
             for start, end in zip(starts, ends, strict=True)
             if start < end
         ]
-        rows = np.concatenate([one.rows[some] for one, some in slices], dtype=np.intp)
+        rows = np.concatenate([shard.rows[span] for shard, span in slices], dtype=np.intp)
         rows += self._first_rows.repeat((ranges[:, 1] - ranges[:, 0]).sum(1))
-        return rows, np.concatenate([one.counts[some] for one, some in slices], dtype=np.float32)
+        return rows, np.concatenate([shard.counts[span] for shard, span in slices], dtype=np.float32)
 
     def _information(self, having: int) -> float:
         return math.log1p((len(self) - having + 0.5) / (having + 0.5))
 
     def _by_meaning(self, question: str, rows: Rows) -> tuple[Scores, float]:
-        """The likeness of these rows and the most alike ones, and how well the model reads the question."""
-        has_vector = np.concatenate([one.has_vector for one in self._shards])
+        """Return the vector similarity of these rows and the nearest neighbours, and how far the query's vector is trusted."""
+        has_vector = np.concatenate([shard.has_vector for shard in self._shards])
         if self._model is None or not has_vector.any():
             return np.zeros(len(self), np.float32), 0.0
         vector, wanted = question_vector(self._model, question), np.zeros(len(self), np.bool_)
         wanted[rows] = True
-        faiss.omp_set_num_threads(1)  # For this thread; see `vectors.py`.
+        faiss.omp_set_num_threads(1)  # The setting is per thread; see `vectors.py`.
         by_shard = zip(self._shards, np.split(wanted, self._first_rows[1:]), strict=True)
-        likeness = np.concatenate([shard.likeness(vector, some) for shard, some in by_shard])
-        if (known := wanted & has_vector).any():  # A vector that is still missing counts as the mean.
-            likeness[wanted & ~has_vector] = likeness[known].mean()
+        likeness = np.concatenate([shard.likeness(vector, mask) for shard, mask in by_shard])
+        if (embedded := wanted & has_vector).any():  # Rows that have no vector yet get the mean similarity.
+            likeness[wanted & ~has_vector] = likeness[embedded].mean()
         return likeness, float(np.linalg.norm(vector))
 
 
 def _best(scores: Scores, among: slice, count: int) -> Rows:
-    """The rows with the highest scores, in no order."""
-    if len(some := scores[among]) <= count:
+    """Return the rows with the highest scores, in no particular order."""
+    if len(values := scores[among]) <= count:
         return np.arange(among.start, among.stop)
-    # A sample gives a bound that few scores reach. To partition many equal ones is slow.
-    sample = np.sort(some[:: min(SAMPLED_EVERY, len(some) // count)])
-    rows = np.flatnonzero(some >= max(sample[-count], np.finfo(np.float32).tiny))
-    return np.asarray(among.start + rows[np.argsort(some[rows])[-count:]], np.intp)
+    # Filter by a threshold from a sample, since partitioning many equal scores is slow.
+    sample = np.sort(values[:: min(SAMPLED_EVERY, len(values) // count)])
+    rows = np.flatnonzero(values >= max(sample[-count], np.finfo(np.float32).tiny))
+    return np.asarray(among.start + rows[np.argsort(values[rows])[-count:]], np.intp)
 
 
 def _damping(lengths: npt.ArrayLike) -> Scores:
@@ -298,25 +303,26 @@ def _saturated(counts: Scores, damping: Scores) -> Scores:
 
 
 class _Wording:
-    """Scores how closely a text words what a question asks: its phrases, its best label and its best line."""
+    """Scores how closely a text's wording matches a question: shared phrases, the best label and the best line."""
 
     def __init__(self, question: str, information: Mapping[str, float]) -> None:
-        self._question, asked = question, keywords(question, question)
-        self._shares = shares = {term: information.get(term, 0.0) for term in asked}
-        self._pairs = {pair: min(shares[pair[0]], shares[pair[1]]) for pair in pairwise(asked)}
+        self._question, terms = question, keywords(question, question)
+        self._shares = shares = {term: information.get(term, 0.0) for term in terms}
+        self._pairs = {pair: min(shares[pair[0]], shares[pair[1]]) for pair in pairwise(terms)}
 
     def score(self, text: str) -> float:
         marked = _LINE.sub(f" {_END_OF_LINE} ", text).replace("|", f" {_END_OF_CELL} ")
-        found, shares = keywords(marked, self._question), self._shares
+        stems, shares = keywords(marked, self._question), self._shares
         label = best = 0.0
         cell, line = list[str](), set[str]()
-        for term in (*found, _END_OF_LINE):
+        for term in (*stems, _END_OF_LINE):
             if term not in (_END_OF_CELL, _END_OF_LINE):
                 cell.append(term)
                 continue
             if common := shares.keys() & cell:
                 line |= common
-                while cell[-1].isdigit() and not cell[0].isdigit():  # The row of a table without rules.
+                # Drop the trailing numbers of an unruled table row.
+                while cell[-1].isdigit() and not cell[0].isdigit():
                     cell.pop()
                 if common.issuperset(cell):
                     label = max(label, sum(map(shares.__getitem__, set(cell))))
@@ -324,6 +330,6 @@ class _Wording:
             if line and term == _END_OF_LINE:
                 best, line = max(best, sum(map(shares.__getitem__, line))), set()
         phrases = sum(
-            map(self._pairs.__getitem__, self._pairs.keys() & pairwise(filter(_END_OF_LINE.__ne__, found)))
+            map(self._pairs.__getitem__, self._pairs.keys() & pairwise(filter(_END_OF_LINE.__ne__, stems)))
         )
         return PHRASES * phrases + LABEL * label + LINE * best

@@ -1,10 +1,10 @@
-"""Recognises a person's id in what a memory holds, for an erasure: certainly, perhaps, or not at all.
+"""Finds mentions of a person's id in a memory's contents for an erasure, and grades them as certain or doubtful.
 
-An erasure cannot be undone, so it takes only what is certain and lists what is doubtful. A mention is certain if both hold:
+An erasure cannot be undone, so it removes only certain matches and lists the doubtful ones. A mention is certain if both hold:
 
     the id is distinctive   an address (`li@example.org`), an id with its kind (`user:will`), a telephone number with `+`, or
                             a code of letters and digits (`cust-4711`). `will`, `4711` and `王伟` are words and numbers too.
-    it stands whole         nothing beside it could be a part of a longer id: `wei.li@example.org` is not `li@example.org`.
+    it stands alone         nothing beside it could be a part of a longer id: `wei.li@example.org` is not `li@example.org`.
 
 Many languages write no spaces, or join particles to a word. So a change of script ends an id, as in `请联系li@example.org谢谢`.
 Case and the width of characters do not count.
@@ -23,19 +23,20 @@ import msgspec
 from .items import Item, Relation
 
 KIND = "user:"
-CODE_CHARS_MIN = 6  # Shorter mixtures of letters and digits are everywhere: A4, mp3, 10kg.
-NEIGHBOURS_MAX = 8  # The characters on each side of a mention that are read.
+CODE_CHARS_MIN = 6  # Shorter mixtures of letters and digits are common: A4, mp3, 10kg.
+NEIGHBOURS_MAX = 8  # The number of characters examined on each side of a mention.
 
 _ADDRESS = re.compile(r"[^\s@]+@[^\s@]+")
 _WITH_KIND = re.compile(r"[a-z]+:\S+")
 _TELEPHONE = re.compile(r"\+[0-9]{8,}")
-_ESCAPED_SPACE = re.compile(r"\\[nrt]")  # In JSON within a text.
+_ESCAPED_SPACE = re.compile(r"\\[nrt]")  # Matches whitespace escapes in embedded JSON.
 _POSSESSIVE = re.compile("['\u2019]s(?![a-z0-9])")
 # Punctuation that joins the parts of an id. `mailto:` may precede an address, and only a longer domain continues one.
 _JOIN_BEFORE = ".-+@'\u2019"
 _JOIN_AFTER = f"{_JOIN_BEFORE}:"
 _JOIN_DOMAIN = ".-"
-_HAN = frozenset({"CJK", "HIRAGANA", "KATAKANA", "KATAKANA-HIRAGANA", "IDEOGRAPHIC"})  # One name mixes them.
+# These count as one script, since names mix them.
+_HAN = frozenset({"CJK", "HIRAGANA", "KATAKANA", "KATAKANA-HIRAGANA", "IDEOGRAPHIC"})
 
 
 class Match(IntEnum):
@@ -45,7 +46,7 @@ class Match(IntEnum):
 
 
 class Person:
-    """A person by their id. `user:Ada` and `ada` are one person."""
+    """Matches text against one person's id. `user:Ada` and `ada` are the same person."""
 
     def __init__(self, id: str) -> None:
         self._typed = _folded(id.strip())
@@ -62,7 +63,7 @@ class Person:
     def in_item(self, item: Item) -> Match:
         if self.has_id(item.person):
             return Match.CERTAIN
-        # Another person's id is no text: an address that is a part of it is not meant.
+        # If the item's person is another address, this id being a substring of it is not a mention.
         other = (
             Match.NO if _ADDRESS.fullmatch(item.person) else min(self.in_text(item.person), Match.DOUBTFUL)
         )
@@ -70,14 +71,14 @@ class Person:
         return max(other, *map(self.in_text, (item.text, item.speaker, *sessions)))
 
     def in_relation(self, relation: Relation) -> Match:
-        """A relation belongs to the person of its source, and without a source to its subject."""
+        """Match a relation by its text. A relation without a source also belongs to the person who is its subject."""
         if not relation.source and _folded(relation.subject) == self._typed:
             return Match.CERTAIN
         return max(map(self.in_text, (relation.subject, relation.relation, relation.object)))
 
     def in_text(self, text: str) -> Match:
         text = _folded(text)
-        loose = text.casefold()  # Also takes ß for ss, which makes two names alike.
+        loose = text.casefold()  # Casefolding turns ß into ss, so it can conflate two names.
         if self._loose not in loose:
             return Match.NO
         if Match.CERTAIN in _mentions(self._distinctive, text):
@@ -86,14 +87,14 @@ class Person:
 
 
 class Mentions:
-    """Finds the certain mentions of a person in what belongs to others: events, messages, transcripts, lines of logs.
+    """Finds certain mentions of a person in other people's data: events, messages, transcripts and log lines.
 
-    The platform writes the id of an approver, `user:ada`, into the work that they have decided. So that form counts only in what
-    a sender has `given`.
+    The platform itself writes an approver's id, such as `user:ada`, into the work that they decided on. So that form counts
+    only in `given`, the content that a sender supplied.
     """
 
     def __init__(self, id: str) -> None:
-        mailbox = id.rpartition("/")[2]  # Of `user:app/shop/li@example.org`.
+        mailbox = id.rpartition("/")[2]  # An id like `user:app/shop/li@example.org` ends in an address.
         self._persons = [
             Person(id),
             *([Person(mailbox)] if "/" in id and _ADDRESS.fullmatch(mailbox) else ()),
@@ -103,31 +104,31 @@ class Mentions:
     def are_in(self, value: object, *, given: object = None) -> bool:
         texts = chain(_texts(given), (self._as_principal.sub(" ", text) for text in _texts(value)))
         plain = (_ESCAPED_SPACE.sub(" ", text).replace("%40", "@") for text in texts)
-        return any(one.in_text(text) is Match.CERTAIN for text in plain for one in self._persons)
+        return any(person.in_text(text) is Match.CERTAIN for text in plain for person in self._persons)
 
 
 def _texts(value: object) -> Iterator[str]:
-    """All texts in a value, also in the MessagePack that records hold as bytes."""
+    """Yield every string in a value, including those in MessagePack bytes nested in records."""
     left = [value]
     while left:
-        match one := left.pop():
+        match item := left.pop():
             case str():
-                yield one
+                yield item
             case bytes() | msgspec.Raw():
                 try:
-                    left.append(msgspec.msgpack.decode(one))
+                    left.append(msgspec.msgpack.decode(item))
                 except (ValueError, RecursionError):
-                    yield bytes(one).decode(errors="replace")
+                    yield bytes(item).decode(errors="replace")
             case dict():
-                left += one.items()
+                left += item.items()
             case list() | tuple():
-                left += one
+                left += item
             case msgspec.Struct():
-                left += msgspec.structs.astuple(one)
+                left += msgspec.structs.astuple(item)
 
 
 def _folded(text: str) -> str:
-    # Greek has two small sigmas.
+    # Greek has two lower-case sigmas; treat them as one.
     return unicodedata.normalize("NFKC", text).lower().replace("\u03c2", "\u03c3")
 
 
@@ -139,7 +140,7 @@ def _is_distinctive(id: str) -> bool:
 
 
 def _mentions(id: str, text: str) -> Iterator[Match]:
-    """For each place of the id in the text, whether it stands whole there."""
+    """Grade each occurrence of the id in the text by whether it stands alone or is part of something longer."""
     join_after = _JOIN_DOMAIN if _ADDRESS.fullmatch(id) else _JOIN_AFTER
     start = text.find(id)
     while start >= 0:
@@ -153,16 +154,16 @@ def _mentions(id: str, text: str) -> Iterator[Match]:
 
 
 def _ends(id: str, beyond: str, joining: str) -> Match:
-    """Whether the id ends where the text `beyond` it begins. Both are reversed for its beginning."""
+    """Grade whether the id ends where the adjacent text `beyond` begins. Reverse both to test the id's start."""
     last, first = id[-1], beyond[:1]
     if last.isdigit() and first.isdigit():
-        return Match.NO  # A longer number.
+        return Match.NO  # The id is part of a longer number.
     if _has_case(last) and _has_case(first) and _script(last) == _script(first):
-        return Match.NO  # A longer word, in a script that has spaces.
+        return Match.NO  # The id is part of a longer word.
     neighbour = beyond.lstrip(joining)[:1]
-    own = next((_script(char) for char in reversed(id) if char.isalpha()), "")
+    script = next((_script(char) for char in reversed(id) if char.isalpha()), "")
     is_letter = bool(neighbour) and unicodedata.category(neighbour)[0] in "LM"
-    continues = is_letter and _script(neighbour) in (own, "LATIN", "COMBINING")
+    continues = is_letter and _script(neighbour) in (script, "LATIN", "COMBINING")
     continues |= last.isdigit() and _has_case(neighbour)
     return Match.DOUBTFUL if continues or neighbour.isdigit() or neighbour == "_" else Match.CERTAIN
 
@@ -172,6 +173,6 @@ def _has_case(char: str) -> bool:
 
 
 def _script(char: str) -> str:
-    """The script of a letter or mark, which is the first word of its name in Unicode."""
+    """Return the script of a letter or mark, taken from the first word of its Unicode name."""
     script = unicodedata.name(char, "").partition(" ")[0]
     return "CJK" if script in _HAN else script

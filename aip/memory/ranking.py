@@ -1,7 +1,7 @@
-"""The score of a hit: a sum of shares, which are its reasons.
+"""Scores memory hits. A score is a sum of the following components, which a hit reports as its `reasons`.
 
     words          the question's information that is in the text
-    meaning        the likeness of their vectors, and synonyms; until a text has a vector, its words count for it
+    meaning        the similarity of their vectors, and synonyms; until a text has a vector, its words count for it
     conversation   the turns around it, the question that it answers, and the best of its session
     relation       its closeness to a thing that the question names, and names that it shares with the best hits
     speaker        the question names its speaker, or a speaker whom it is about
@@ -25,25 +25,26 @@ from .speakers import Named
 from .turns import NONE
 from .words import Match, Rows, Scores, Words
 
-MEANING_STATIC, MEANING_TRANSFORMER = 0.5, 0.7  # The weight of the vectors; words have the rest.
-LENGTH_WEIGHT = 0.2  # The usual b of BM25 prefers small talk: a message worth finding tends to be long.
+MEANING_STATIC, MEANING_TRANSFORMER = 0.5, 0.7  # The weight of vector similarity; words get the rest.
+LENGTH_WEIGHT = 0.2  # BM25's b. The usual value favours small talk, but useful messages tend to be long.
 
-REACH, FADING = 5, 0.85  # So many turns on each side are context, and each counts less than the one before.
-COVERED = 0.7  # The terms of the question that these turns have together,
-NEIGHBOUR = 0.5  # the best of them,
-ANSWER = 0.7  # a question right before,
-SESSION = 0.9  # and the best turn of the session.
+# The context is this many turns on each side, and each step multiplies the weight by FADING.
+REACH, FADING = 5, 0.85
+COVERED = 0.7  # The weight of the query terms that the surrounding turns cover together.
+NEIGHBOUR = 0.5  # The weight of the best surrounding turn.
+ANSWER = 0.7  # The weight of a question directly before the turn.
+SESSION = 0.9  # The weight of the session's best turn.
 ALONE = 1 + COVERED + NEIGHBOUR + SESSION  # Multiplies the words and meaning of an item without a session.
-# People tell their news early in a session, and in the first person. Other turns lose these parts of their context.
+# People share news early in a session, and in the first person. Other turns lose these fractions of their context score.
 LATE, IMPERSONAL, ADDRESSING = 0.2, 0.2, 0.08
 
-# These multiply a turn's relevance plus BASE, so that a name or a date alone does not beat an answer.
+# These weights multiply a turn's relevance plus BASE, so that a name or a date alone does not beat an answer.
 SAID, PRESENT, MENTIONED = 0.5, 0.4, 0.3
 DATED, WHEN = 1.2, 0.2
 BASE = 0.7
 NEWER, NEWER_HALVED_S = 0.02, 30 * 86_400.0
 
-# The traits of a text. Those by words are English; in other languages all texts are alike in them.
+# Bit flags for traits of a text. The word-based traits are detected only in English.
 ASKS, FIRST_PERSON, SECOND_PERSON, TELLS_TIME, NO_SPEAKER = 1, 2, 4, 8, 16
 _TIMES = """yesterday today tomorrow tonight ago last next weekend week weeks month months year years recently now just
 monday tuesday wednesday thursday friday saturday sunday"""
@@ -60,14 +61,14 @@ Traits = npt.NDArray[np.uint8]
 
 
 def traits_of(item: Item) -> int:
-    found = {_TRAITS[token] for token in _TRAITS.keys() & _TOKEN.findall(item.text.lower())}
-    return sum(found) + (0 if item.person or item.speaker else NO_SPEAKER)
+    flags = {_TRAITS[token] for token in _TRAITS.keys() & _TOKEN.findall(item.text.lower())}
+    return sum(flags) + (0 if item.person or item.speaker else NO_SPEAKER)
 
 
 def context(
     around: Rows, sessions: npt.NDArray[np.int64], own: Scores, match: Match, traits: Traits
 ) -> Scores:
-    """The relevance of each turn's context. `around` has the rows of `Turns.around`, and `own` is by row."""
+    """Score the conversation around each turn. `around` holds the rows for `Turns.around`; `own` holds each row's own score."""
     fading = (FADING ** np.abs(np.arange(-REACH, REACH + 1, dtype=np.float32)))[:, None]
     nearby = own.take(around)
     covered = np.zeros(len(sessions), np.float32)
@@ -76,24 +77,24 @@ def context(
     _, session = np.unique(sessions, return_inverse=True)
     best = np.zeros(len(sessions), np.float32)
     np.maximum.at(best, session, nearby[REACH])
-    found = (
+    scores = (
         COVERED * covered
         + NEIGHBOUR * (nearby * fading).max(0)
         + ANSWER * nearby[REACH - 1] * (traits[around[REACH - 1]] & ASKS > 0)
         + SESSION * best[session]
     )
     kind = traits[around[REACH]]
-    found *= (
+    scores *= (
         1
         - LATE * (around[:REACH] != NONE).mean(0)
         - IMPERSONAL * (kind & FIRST_PERSON == 0)
         - ADDRESSING * (kind & SECOND_PERSON > 0)
     )
-    return np.where(sessions > 0, found, 0).astype(np.float32)
+    return np.where(sessions > 0, scores, 0).astype(np.float32)
 
 
 def speaker_lift(named: Sequence[Named], around: Rows, words: Words, traits: Traits) -> Scores:
-    """The lift of each turn by the named speakers. A name that is said to its bearer ("Thanks, Ada!") is no mention."""
+    """Return each turn's boost from the speakers that the query names. Direct address ("Thanks, Ada!") is not a mention."""
     lift = np.zeros(around.shape[1], np.float32)
     by_any = np.zeros(len(lift), np.bool_)
     for name, rows in named:
@@ -108,14 +109,14 @@ def speaker_lift(named: Sequence[Named], around: Rows, words: Words, traits: Tra
 
 
 def _among(rows: Rows, others: Rows) -> npt.NDArray[np.bool_]:
-    """A faster `np.isin` for small numbers."""
+    """A faster `np.isin` for small non-negative integers."""
     flags = np.zeros(max(rows.max(), others.max(initial=0)) + 1, np.bool_)
     flags.put(others, True)
     return flags.take(rows)
 
 
 def time_lift(question: str, dated: Scores, traits: Traits) -> Scores:
-    """The lift of each turn by its closeness to the question's dates, and by telling a time if one is asked for."""
+    """Return each turn's boost for being near the query's dates, and for mentioning a time if the query asks when."""
     tells = (traits & TELLS_TIME > 0) & bool(_WHEN.search(question))
     return np.asarray(DATED * dated + WHEN * tells, np.float32)
 

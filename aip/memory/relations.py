@@ -1,7 +1,7 @@
-"""The relations of a memory as a graph: what is related to a thing, and the way from one thing to another.
+"""A memory's relations as a graph of entities ("things"): finds an entity's neighbours and the path between two entities.
 
-Things are the same whatever their case and spaces. A relation can be followed both ways. What is close to a thing is at most two
-relations away, and the closer the more of these ways lead to it: PageRank on that neighbourhood, from the thing.
+Entity names ignore case and extra spaces. A relation can be followed in both directions. An entity's neighbourhood reaches two
+relations away, and closeness within it is personalized PageRank from that entity.
 """
 
 from __future__ import annotations
@@ -18,23 +18,23 @@ from .items import Relation
 
 HOPS = 2
 NEIGHBOURS_MAX = (
-    50  # The newest relations of a thing. Further ones would only take time: they would rank far below.
+    50  # Only an entity's newest neighbours are followed. More would cost time and rank far lower.
 )
-PAGERANK_STEPS = 20  # Each brings the ranks 15 % closer to their end.
-NAME_WORDS_MAX = 4  # Of a thing that a question names.
+PAGERANK_STEPS = 20  # Each step brings the ranks 15 % closer to convergence.
+NAME_WORDS_MAX = 4  # The most words in an entity name that is recognized in a query.
 
 
 class Near(NamedTuple):
-    """A thing close to another one."""
+    """An entity in the neighbourhood of the entities that a query names."""
 
     thing: str
-    closeness: float  # 1 for the closest.
-    relations: list[Relation]  # Between it and the thing before it on the way.
-    path: tuple[str, ...]  # Things and relations, from the first thing to this one.
+    closeness: float  # The closest entity has a closeness of 1.
+    relations: list[Relation]  # The relations between this entity and the previous entity on the path.
+    path: tuple[str, ...]  # Alternating entities and relations, from the start to this entity.
 
 
 class Relations:
-    """Relations by their ids, which are the keys of the graph's edges."""
+    """A graph of relations, in which each edge is keyed by its relation's id."""
 
     def __init__(self) -> None:
         self._graph: nx.MultiDiGraph[str] = nx.MultiDiGraph()
@@ -47,7 +47,7 @@ class Relations:
         )
 
     def remove(self, id: int) -> None:
-        """Remove a relation that is there, and things that have no other."""
+        """Remove a relation if it exists, along with any entities left without relations."""
         if (relation := self._by_id.pop(id, None)) is None:
             return
         ends = {folded(relation.subject), folded(relation.object)}
@@ -55,7 +55,7 @@ class Relations:
         self._graph.remove_nodes_from([thing for thing in ends if not self._graph.degree(thing)])
 
     def find(self, subject: str, relation: str, object: str, limit: int) -> list[Relation]:
-        """Relations with these parts, the newest first; "" stands for any."""
+        """Return the relations that match these parts, newest first. "" matches anything."""
         start, wanted, end = folded(subject), folded(relation), folded(object)
         if (start and start not in self._graph) or (end and end not in self._graph):
             return []
@@ -64,15 +64,15 @@ class Relations:
             among = (self._by_id[id] for _, _, id in self._graph.out_edges(start, keys=True))
         elif end:
             among = (self._by_id[id] for _, _, id in self._graph.in_edges(end, keys=True))
-        found = [
-            one
-            for one in among
-            if (not wanted or folded(one.relation) == wanted) and (not end or folded(one.object) == end)
+        matches = [
+            edge
+            for edge in among
+            if (not wanted or folded(edge.relation) == wanted) and (not end or folded(edge.object) == end)
         ]
-        return nlargest(limit, found, key=_id)
+        return nlargest(limit, matches, key=_id)
 
     def path(self, start: str, end: str) -> list[Relation]:
-        """The newest relations along a shortest way between two things; none if there is no way."""
+        """Return the newest relation for each step of a shortest path between two entities, or [] if there is no path."""
         both_ways = self._graph.to_undirected(as_view=True)
         try:
             things = nx.bidirectional_shortest_path(both_ways, folded(start), folded(end))
@@ -81,7 +81,7 @@ class Relations:
         return [max(self._between(a, b), key=_id) for a, b in pairwise(things)]
 
     def named(self, question: str) -> list[str]:
-        """The things that a question names."""
+        """Return the known entities that a question mentions."""
         if not self._graph:
             return []
         words = [word.strip(".,;:!?\"'()").removesuffix("'s") for word in folded(question).split()]
@@ -93,27 +93,27 @@ class Relations:
         return [name for name in dict.fromkeys(names) if name in self._graph]
 
     def near(self, things: Iterable[str]) -> list[Near]:
-        """The things close to these, without themselves."""
+        """Return the entities within `HOPS` relations of the given entities, excluding those."""
         starts = [thing for thing in map(folded, things) if thing in self._graph]
-        found: dict[str, Near] = {thing: Near(thing, 1.0, [], (thing,)) for thing in starts}
+        visited: dict[str, Near] = {thing: Near(thing, 1.0, [], (thing,)) for thing in starts}
         frontier = list(starts)
         for _ in range(HOPS):
             reached = []
             for before in frontier:
                 for thing in list(dict.fromkeys(nx.all_neighbors(self._graph, before)))[-NEIGHBOURS_MAX:]:
-                    if thing not in found:
+                    if thing not in visited:
                         between = list(self._between(before, thing))
-                        path = (*found[before].path, max(between, key=_id).relation, thing)
-                        found[thing] = Near(thing, 0.0, between, path)
+                        path = (*visited[before].path, max(between, key=_id).relation, thing)
+                        visited[thing] = Near(thing, 0.0, between, path)
                         reached.append(thing)
             frontier = reached[-NEIGHBOURS_MAX:]
-        ranks = self._ranks(list(found), starts)
-        others = [near for thing, near in found.items() if thing not in starts]
+        ranks = self._ranks(list(visited), starts)
+        others = [near for thing, near in visited.items() if thing not in starts]
         closest = max((ranks[near.thing] for near in others), default=1.0)
         return [near._replace(closeness=ranks[near.thing] / closest) for near in others]
 
     def _ranks(self, things: list[str], starts: list[str]) -> dict[str, float]:
-        """PageRank from the starts. networkx's own needs scipy."""
+        """Compute PageRank personalized on `starts`. The implementation in networkx would require scipy."""
         if not starts:
             return {}
         graph = nx.Graph(self._graph.subgraph(things))
@@ -126,16 +126,21 @@ class Relations:
         return dict(zip(things, ranks.tolist(), strict=True))
 
     def graphml(self) -> str:
-        """The graph for other tools, in GraphML."""
+        """Export the graph as GraphML."""
         graph: nx.MultiDiGraph[str] = nx.MultiDiGraph()
-        for one in self._by_id.values():
+        for edge in self._by_id.values():
             graph.add_edge(
-                one.subject, one.object, key=one.id, relation=one.relation, at_s=one.at_s, source=one.source
+                edge.subject,
+                edge.object,
+                key=edge.id,
+                relation=edge.relation,
+                at_s=edge.at_s,
+                source=edge.source,
             )
         return "\n".join(nx.generate_graphml(graph))
 
-    def _between(self, one: str, other: str) -> Iterator[Relation]:
-        for start, end in ((one, other), (other, one)):
+    def _between(self, first: str, other: str) -> Iterator[Relation]:
+        for start, end in ((first, other), (other, first)):
             for edge in (self._graph.get_edge_data(start, end) or {}).values():
                 yield edge["relation"]
 

@@ -21,14 +21,14 @@ from .words import Scores
 
 _log = logging.getLogger("aip.memory")
 
-Reranker = Callable[[str, Sequence[str]], Scores]  # The log-odds that each text answers a question.
+Reranker = Callable[[str, Sequence[str]], Scores]  # Returns the log-odds that each text answers a question.
 
 SUGGESTED = "cross-encoder/ms-marco-MiniLM-L6-v2"
-BATCH_TEXTS = 8  # Of similar length, since each is padded to the longest.
+BATCH_TEXTS = 8  # Texts are batched by similar length, since each is padded to the longest.
 
 
 def reranker(home: Home) -> Reranker | None:
-    """The reranker of this platform; None if there is none, and then hits keep their order."""
+    """Return the platform's reranker, or None if it is disabled or unavailable, in which case hits keep their order."""
     try:
         return load(section(home, NAME, MemorySettings).reranker)
     except Unavailable as error:
@@ -38,7 +38,7 @@ def reranker(home: Home) -> Reranker | None:
 
 @cache
 def load(name: str) -> Reranker | None:
-    """The reranker of this name, one for all memories of a process. Raises `Unavailable`."""
+    """Load a reranker by name, sharing it among all memories in the process. Raises `Unavailable`."""
     if name == NONE:
         return None
     model = Transformer(name)
@@ -51,11 +51,11 @@ def load(name: str) -> Reranker | None:
     def rerank(question: str, texts: Sequence[str]) -> Scores:
         scores = np.full(len(texts), -np.inf, np.float32)
         if model.english_only and is_foreign(question):
-            return scores  # Lifts no text.
+            return scores  # These scores leave the order unchanged.
         order = np.argsort([len(text) for text in texts], kind="stable")
         for start in range(0, len(texts), BATCH_TEXTS):
             batch = order[start : start + BATCH_TEXTS]
-            scores[batch] = model.run([(question, texts[one]) for one in batch])[0][:, 0]
+            scores[batch] = model.run([(question, texts[index]) for index in batch])[0][:, 0]
         return scores
 
     return rerank

@@ -1,4 +1,7 @@
-"""Items and relations as callers write them: rows with the fields that `history` and `relations` return, and times as texts."""
+"""Converts callers' rows to items and relations.
+
+Rows have the fields that `history` and `relations` return, with times as text.
+"""
 
 from __future__ import annotations
 
@@ -15,9 +18,9 @@ from .contents import EARLIER_MAX, Said, check_item, check_relation
 from .items import Item, Relation
 
 AHEAD_S_MAX = (
-    86_400.0  # A local time that is read as UTC may be ahead. A later one would stay the newest item.
+    86_400.0  # Allows for local times read as UTC. An item further in the future would stay the newest.
 )
-LABELS_MAX = 64  # Of a row: a run that reads it can carry no more.
+LABELS_MAX = 64  # The most labels per row, since a run that reads the row can carry no more.
 EARLIEST_S = datetime(1000, 1, 1, tzinfo=UTC).timestamp()
 
 
@@ -36,14 +39,14 @@ class ItemRow(TypedDict):
     person: NotRequired[str]
     speaker: NotRequired[str]
     session: NotRequired[str]
-    run: NotRequired[str]  # Counts only outside of runs: a run cannot name another as the source.
+    run: NotRequired[str]  # Ignored inside a run, which cannot name another run as the source.
     importance: NotRequired[float]
     pinned: NotRequired[bool]
     replaced_by: NotRequired[int]
     sources: NotRequired[list[int]]
-    labels: NotRequired[list[str]]  # Added to those of the caller.
+    labels: NotRequired[list[str]]  # These are added to the caller's labels.
     earlier: NotRequired[list[Time]]
-    twins: NotRequired[int]  # `Said.twins`
+    twins: NotRequired[int]  # See `Said.twins`.
 
 
 class RelationRow(TypedDict):
@@ -58,7 +61,7 @@ class RelationRow(TypedDict):
 
 
 def said_of(row: ItemRow, now_s: float, run: str = "", labels: Iterable[str] = ()) -> Said:
-    """Check a row. `run` and `labels` are those of the caller. Raises `InvalidPayload`."""
+    """Validate a row and convert it to an incoming item. `run` and `labels` are the caller's. Raises `InvalidPayload`."""
     earlier = row.get("earlier", ())
     if len(earlier) > EARLIER_MAX:
         raise InvalidPayload(f"too many earlier times: {len(earlier)}, limit {EARLIER_MAX}")
@@ -75,14 +78,14 @@ def said_of(row: ItemRow, now_s: float, run: str = "", labels: Iterable[str] = (
         replaced_by=row.get("replaced_by", 0),
         sources=tuple(row.get("sources", ())),
         labels=_labels(row.get("labels", ()), labels),
-        earlier=tuple((said_at_s(one["at"], now_s), one.get("session", "")) for one in earlier),
+        earlier=tuple((said_at_s(entry["at"], now_s), entry.get("session", "")) for entry in earlier),
     )
     check_item(item)
     return Said(item, "importance" in row, bool(row.get("at")), max(0, row.get("twins", 0)))
 
 
 def relation_of(row: RelationRow, now_s: float, labels: Iterable[str] = ()) -> Relation:
-    """Check a row. `labels` are those of the caller. Raises `InvalidPayload`."""
+    """Validate a row and convert it to a relation. `labels` are the caller's. Raises `InvalidPayload`."""
     parts = row["subject"].strip(), row["relation"].strip(), row["object"].strip()
     at_s = said_at_s(row.get("at", ""), now_s)
     relation = Relation(0, *parts, at_s, row.get("source", 0), _labels(row.get("labels", ()), labels))
@@ -91,19 +94,19 @@ def relation_of(row: RelationRow, now_s: float, labels: Iterable[str] = ()) -> R
 
 
 def _labels(given: Iterable[str], known: Iterable[str]) -> tuple[str, ...]:
-    own = set(given)
-    for label in own:
+    labels = set(given)
+    for label in labels:
         if not LABEL.match(label):
             raise InvalidPayload(
                 f"not a label of data: {label[:80]!r}", hint="such as secret, pii or internal"
             )
-    if len(own) > LABELS_MAX:
-        raise InvalidPayload(f"too many labels: {len(own)}, limit {LABELS_MAX}")
-    return tuple(sorted(own.union(known)))
+    if len(labels) > LABELS_MAX:
+        raise InvalidPayload(f"too many labels: {len(labels)}, limit {LABELS_MAX}")
+    return tuple(sorted(labels.union(known)))
 
 
 def said_at_s(at: str | float | datetime, now_s: float) -> float:
-    """The time at which something was said. A number is seconds since 1970, and an empty text means now."""
+    """Convert and validate the time at which something was said. A number is seconds since 1970, and "" means now."""
     at = at.isoformat() if isinstance(at, datetime) else at
     at_s = seconds("at", at) if isinstance(at, str) else at
     if at_s is None:
@@ -115,14 +118,14 @@ def said_at_s(at: str | float | datetime, now_s: float) -> float:
 
 
 def seconds(name: str, text: str, *, is_end: bool = False) -> float | None:
-    """The time of a text. A day without a time begins at its midnight, or ends with it."""
+    """Parse an ISO 8601 time to seconds since 1970. A bare date means the start of that day or, with `is_end`, its end."""
     if not text:
         return None
     try:
-        found = datetime.fromisoformat(text)
+        parsed = datetime.fromisoformat(text)
         if is_end and len(text) <= len("2026-03-01"):
-            found += timedelta(days=1)
-        return (found if found.tzinfo else found.replace(tzinfo=UTC)).timestamp()
+            parsed += timedelta(days=1)
+        return (parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)).timestamp()
     except (ValueError, OverflowError):
         raise InvalidPayload(f"{name} is not a time: {text[:40]!r}", hint="such as 2026-03-01") from None
 

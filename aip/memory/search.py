@@ -1,13 +1,12 @@
-"""The search of a memory: what it holds, by words, meaning, relation and time.
+"""Searches a memory's items by words, meaning, relation and time.
 
-It is made from the journal's items and lives in the memory of one process. What is added is found by the next search, and what
-is removed is gone from it. Filters hold before anything is ranked, so a question within one conversation ranks that conversation
-only.
+The index is built from the journal's items and lives in one process's RAM. Additions and removals take effect in the next
+search. Filters apply before ranking, so a query within one conversation ranks only that conversation.
 
 A search takes the speakers and dates out of the question, finds candidates for the rest by words and by meaning, adds the turns
 around the best of them, and scores each turn (`ranking.py`). An item has the score of its best turn.
 
-A hit is weak if it and the turns next to it have little of what was asked, and no relation or date leads to it.
+A hit is weak if it and its adjacent turns match little of the query, and no relation or date leads to it.
 """
 
 from __future__ import annotations
@@ -34,70 +33,71 @@ from .turns import NONE, Flags, Turns
 from .vectors import Vectors
 from .words import Match, Postings, Rows, Scores, Words, grown
 
-HITS_MAX = 1_000  # More than a model or a person reads.
-# Candidates by meaning, and half as many by words, for each hit but at least so many: 99.8 % of the best ten are among them.
+HITS_MAX = 1_000  # The most hits per search; more than a model or a person reads.
+# Vector candidates per requested hit, and their minimum; words add half as many. They contain 99.8 % of the true top ten.
 CANDIDATES, CANDIDATES_MIN = 4, 400
 
-SCORED = 100  # So many more candidates than hits are scored,
-TALKING = 30  # with the turns around the best of them.
-# The best hits lift the items that share names with them, up to a part of their own score.
+SCORED = 100  # This many more candidates are scored than hits were requested.
+TALKING = 30  # The surrounding turns of this many top candidates are scored too.
+# The best hits boost items that share names with them, by up to a multiple of their own score.
 LINKING, LINKED, LINKED_MOST = 5, 10.0, 1.5
-LINKED_IN_SESSION = 0.3  # The rare words of a message are less often names, so only the best hit links.
-NEAR = 1.4  # The thing that is closest to one that was asked about.
-RERANKED, RERANKER = 24, 4.0  # More hits take longer, and found no more.
+LINKED_IN_SESSION = 0.3  # The link weight for chat messages, whose rare words are less often names.
+NEAR = 1.4  # The boost for the entity closest to those that the query names.
+# The number of hits reranked, and the reranker's weight. Reranking more was slower and no better.
+RERANKED, RERANKER = 24, 4.0
+# Among this many top hits, those that match the same query words tie if their scores are within this share.
 TIES_AMONG, TIE = (
     10,
     0.03,
-)  # Of the best hits, those with the same words of the question tie within this share.
-TIE_LOG_ODDS = 3.0  # A reranker that is surer than this decides a tie.
-LOG_ODDS_MAX = 12.0  # The range of a reranker's scores, to both sides.
-CONTEXT_CHARS_MAX = 160  # Of the question before a hit, for the reranker.
-WHOLE = 3.0  # Sums are mapped to scores below 1; this one to 0.63.
-# Less is weak. On the tuning data that marks 1 to 13 % of the right hits, and 92 % of the best hits for unrelated questions.
-STRONG = 0.25
-STRONG_BY_PARTS = (
-    0.15  # For words alone, where a compound or an inflected form has only parts of the word asked for.
 )
+TIE_LOG_ODDS = 3.0  # A larger difference in the reranker's log-odds breaks a tie.
+LOG_ODDS_MAX = 12.0  # A reranker's scores are clipped to plus or minus this value.
+CONTEXT_CHARS_MAX = 160  # How much of the question before a hit the reranker sees.
+WHOLE = 3.0  # The scale that maps sums to scores below 1; a sum of this size scores 0.63.
+# A hit with less support is weak. On the tuning data, this marks 1 to 13 % of correct hits, and 92 % of the best hits for
+# unrelated queries.
+STRONG = 0.25
+STRONG_BY_PARTS = 0.15  # The threshold without vectors, where compounds and inflections match only partly.
 
 
 class Asked(NamedTuple):
-    """A question, as read for one memory."""
+    """A parsed query, matched against one memory's speakers, dates and words."""
 
     named: list[Named]
-    dated: Scores  # The closeness of each turn to its dates.
+    dated: Scores  # The closeness of each turn to the query's dates.
     match: Match
     vector: Embeddings | None
 
 
 class Scored(NamedTuple):
-    """Candidate turns, with a place for each in all columns."""
+    """The candidate turns of a search with their score components, as parallel arrays."""
 
     turns: Rows
-    around: Rows  # The rows of their neighbours, as in `Turns.around`.
+    around: Rows  # The rows of each turn's neighbours, as in `Turns.around`.
     shares: dict[str, Scores]
-    support: Scores  # Below STRONG, a hit is weak.
+    support: Scores  # A hit whose support is below `STRONG` is weak.
     path_to: Callable[[int], tuple[str, ...]]
 
 
 class MemorySearch:
-    """Finds items. Each has a row, a small number that is used again, for the columns and indexes to share."""
+    """The search index of a memory. Each item has a row: a small, reusable number shared by all columns and indexes."""
 
     def __init__(self, model: EmbeddingModel | None = None, reranker: Reranker | None = None) -> None:
         self._model, self._reranker = model, reranker
         is_static = isinstance(model, StaticModel)
         self._meaning = ranking.MEANING_STATIC if is_static else ranking.MEANING_TRANSFORMER
-        self._rows: dict[int, int] = {}  # Id -> row.
+        self._rows: dict[int, int] = {}  # Maps an item's id to its row.
         self._items: list[Item | None] = [None]  # The row NONE stays empty.
         self._free: list[int] = []
         self._ids, self._traits = np.zeros(0, np.int64), np.zeros(0, np.uint8)
         self._persons, self._speakers, self._turns = Postings(), Speakers(), Turns()
         self._words = Words(ranking.LENGTH_WEIGHT)
         self._vectors = Vectors(model.dimensions if model else 1)
-        self._without_vector: dict[int, None] = {}  # Ids, in their order.
+        self._without_vector: dict[int, None] = {}  # The ids of items not yet embedded, in insertion order.
         self._relations = Relations()
 
     def add(self, items: Sequence[Item]) -> None:
-        """Add items whose ids are not there. The vectors of many are left to `embed`."""
+        """Add items that are not in the index yet. If many lack vectors, embedding them is deferred to `embed`."""
         for item in items:
             row = self._free.pop() if self._free else len(self._items)
             if row == len(self._items):
@@ -118,17 +118,18 @@ class MemorySearch:
                 self.embed()
 
     def embed(self) -> int:
-        """Make the vectors of some items that have none, in some tens of milliseconds. Returns how many are left."""
+        """Embed one batch of the items without vectors, taking tens of milliseconds. Returns how many remain."""
         if self._model is not None and self._without_vector:
             ids = list(islice(reversed(self._without_vector), self._model.texts_at_once))
             rows = [self._rows[id] for id in ids]
             self._vectors.add(rows, self._model.embed([self._item(row).text for row in rows]))
             for _ in ids:
-                self._without_vector.popitem()  # Of the last ones: to look for the first would pass all that went before.
+                # Pop from the end: finding a dict's first key would scan all deleted slots.
+                self._without_vector.popitem()
         return len(self._without_vector)
 
     def remove(self, ids: Collection[int]) -> None:
-        """Remove the items that are there."""
+        """Remove the items with these ids, ignoring unknown ids."""
         gone = [(row, self._item(row)) for id in ids if (row := self._rows.pop(id, None)) is not None]
         for row, item in gone:
             self._items[row] = None
@@ -149,25 +150,25 @@ class MemorySearch:
         self._relations.add(relation)
 
     def unrelate(self, id: int) -> None:
-        """Remove a relation that is there."""
+        """Remove a relation if it exists."""
         self._relations.remove(id)
 
     def relations(
         self, subject: str = "", relation: str = "", object: str = "", to: str = "", limit: int = 100
     ) -> list[Relation]:
-        """Relations with these parts, the newest first; with `to`, those that lead there from the subject."""
+        """Return the relations that match these parts, newest first; with `to`, the path from the subject to that entity."""
         if to:
             return self._relations.path(subject or object, to)[:limit]
         return self._relations.find(subject, relation, object, limit)
 
     def graphml(self) -> str:
-        """All relations, for other tools."""
+        """Export all relations as GraphML."""
         return self._relations.graphml()
 
     # Search ---------------------------------------------------------------------------------------------------------
 
     def search(self, query: Query) -> list[Found]:
-        """The best hits, the best one first."""
+        """Return the best hits for a query, best first."""
         if query.limit < 1:
             raise InvalidPayload(f"limit {query.limit} is out of range", hint=f"ask for 1 to {HITS_MAX} hits")
         limit = min(query.limit, HITS_MAX)
@@ -190,9 +191,9 @@ class MemorySearch:
         return list(self._found(scored, hits[:limit]))
 
     def _lift_newer(self, scored: Scored, hits: npt.NDArray[np.intp]) -> bool:
-        """Put the newer of two hits that tie first, and return whether any tie.
+        """Boost the newer of any two tied hits so that it comes first. Returns whether there were ties.
 
-        The vectors of "I prefer tea" and "I prefer cola" differ by chance.
+        Near-equal scores count as ties, since the vectors of "I prefer tea" and "I prefer cola" differ only by chance.
         """
         hits = hits[np.argsort(self._turns.at_s[scored.turns[hits]], kind="stable")]
         at_s, words = self._turns.at_s[scored.turns[hits]], scored.shares["words"][hits]
@@ -216,9 +217,10 @@ class MemorySearch:
         if dates.periods:
             dated[:] = dates.closeness(at_s) * allowed
         text = query.text
-        if dates.words and dated.any():  # Otherwise the date is a word like any other.
-            told = self._words.match(dates.words, {}, count).exact ** 2  # "The rent is due on 3 June".
-            text, dated = dates.rest, np.maximum(dated, told.take(self._turns.rows))
+        if dates.words and dated.any():  # If no item is near the date, treat it as ordinary words.
+            # Also match texts that mention the date.
+            mentions = self._words.match(dates.words, {}, count).exact ** 2
+            text, dated = dates.rest, np.maximum(dated, mentions.take(self._turns.rows))
         named, topic = self._speakers.named(text)
         if not any(map(str.isalnum, topic)):
             topic = query.text
@@ -228,12 +230,12 @@ class MemorySearch:
         return Asked(named, dated, match, question_vector(self._model, topic))
 
     def _scored(self, query: Query, allowed: Flags, limit: int) -> Scored | None:
-        asked, row_of = self._read(query, allowed), self._turns.rows
-        # A model shortens the vector of a question that it cannot read, and then words count for more.
-        trust = 0.0 if asked.vector is None else float(np.linalg.norm(asked.vector))
+        parsed, row_of = self._read(query, allowed), self._turns.rows
+        # The vector of a query in an unsupported language is scaled down, which gives words more weight.
+        trust = 0.0 if parsed.vector is None else float(np.linalg.norm(parsed.vector))
         weight = 1 - np.float32(trust * self._meaning) * self._vectors.has(len(self._items))
-        words, meaning = weight * asked.match.exact, weight * asked.match.similar
-        best = self._candidates(asked, allowed, words, meaning, limit)
+        words, meaning = weight * parsed.match.exact, weight * parsed.match.similar
+        best = self._candidates(parsed, allowed, words, meaning, limit)
         own = words + meaning
         linking = best[:LINKING][(self._turns.sessions[best[:LINKING]] == 0) | (best[:LINKING] == best[:1])]
         relation, path_to = self._related(query, own, row_of[linking])
@@ -250,20 +252,20 @@ class MemorySearch:
         shares = {
             "words": words[rows] * alone,
             "meaning": meaning[rows] * alone,
-            "conversation": ranking.context(around, sessions, own, asked.match, self._traits),
+            "conversation": ranking.context(around, sessions, own, parsed.match, self._traits),
             "relation": relation[rows],
         }
         relevance, traits = ranking.BASE + np.sum(list(shares.values()), 0), self._traits[rows]
-        shares["speaker"] = relevance * ranking.speaker_lift(asked.named, around, self._words, traits)
-        by_time = ranking.time_lift(query.text, asked.dated[turns], traits)
+        shares["speaker"] = relevance * ranking.speaker_lift(parsed.named, around, self._words, traits)
+        by_time = ranking.time_lift(query.text, parsed.dated[turns], traits)
         shares["time"] = relevance * by_time + ranking.recency(self._turns.at_s[turns])
         support = own.take(around[REACH - 1 : REACH + 2]).max(0)
         if round(trust) == 0 and is_matched_by_parts(query.text):
             support *= STRONG / STRONG_BY_PARTS
-        return Scored(turns, around, shares, support + STRONG / 2 * asked.dated[turns], path_to)
+        return Scored(turns, around, shares, support + STRONG / 2 * parsed.dated[turns], path_to)
 
     def _candidates(self, asked: Asked, allowed: Flags, words: Scores, meaning: Scores, limit: int) -> Rows:
-        """The best turns without their context, in order. Adds the likeness of the compared vectors to `meaning`."""
+        """Return the best turns in order, ignoring their context. Also adds the vector similarities to `meaning` in place."""
         row_of, count = self._turns.rows, max(CANDIDATES_MIN, CANDIDATES * limit)
         by_name = np.zeros_like(words)
         for name, rows in asked.named:
@@ -285,19 +287,19 @@ class MemorySearch:
             rows = np.flatnonzero(compared).astype(np.int32)
             meaning[rows] += self._meaning * np.maximum(0, self._vectors.likeness(asked.vector, rows))
         turns = best(count := limit + SCORED)
-        # A text that was said many times counts once, and leaves room for others.
+        # Count a repeated text only once, so that it does not crowd out others.
         while len(firsts := _firsts(row_of[turns])) < limit + SCORED and len(turns) == count:
             turns = best(count := count * CANDIDATES)
         return turns[: firsts[limit + SCORED]] if len(firsts) > limit + SCORED else turns
 
     def _ranked(self, scored: Scored) -> npt.NDArray[np.intp]:
-        """The place of each item's best turn, the best item first."""
+        """Return the position of each item's best turn, best item first."""
         rows = scored.around[REACH]
         order = self._best(_score(np.sum(list(scored.shares.values()), 0)), scored.turns, len(rows))
         return order[_firsts(rows[order])]
 
     def _best(self, scores: Scores, turns: Rows | npt.NDArray[np.intp], limit: int) -> npt.NDArray[np.intp]:
-        """The places of the best scores in order; of equal ones the later turn comes first."""
+        """Return the positions of the best scores in descending order. On a tie, the later turn comes first."""
         least = np.partition(scores, -limit)[-limit] if limit < len(scores) else -np.inf
         among = np.flatnonzero(scores >= least)
         ids, at_s = self._ids[self._turns.rows[turns[among]]], self._turns.at_s[turns[among]]
@@ -322,12 +324,12 @@ class MemorySearch:
             )
 
     def _passage(self, around: Rows) -> str:
-        """A turn as the reranker reads it: with its speaker, after the question that it answers."""
+        """Format a turn for the reranker: with its speaker's name, and preceded by the question that it answers."""
         before, item = int(around[REACH - 1]), self._item(int(around[REACH]))
-        said = f"{name}: {item.text}" if (name := name_of(item)) else item.text
+        text = f"{name}: {item.text}" if (name := name_of(item)) else item.text
         if before != NONE and self._traits[before] & ranking.ASKS:
-            return f"{self._item(before).text[-CONTEXT_CHARS_MAX:]} {said}"
-        return said
+            return f"{self._item(before).text[-CONTEXT_CHARS_MAX:]} {text}"
+        return text
 
     def _flags(self, rows: Rows) -> Flags:
         flags = np.zeros(len(self._items), np.bool_)
@@ -337,7 +339,7 @@ class MemorySearch:
     def _related(
         self, query: Query, asked: Scores, best: Rows
     ) -> tuple[Scores, Callable[[int], tuple[str, ...]]]:
-        """The share of relations in each row, and the path that leads to a row."""
+        """Return each row's relation score, and a function that returns the graph path leading to a row."""
         lifted = np.zeros(len(asked), np.float32)
         if len(best):
             texts = [self._item(int(row)).text for row in best]
@@ -348,7 +350,7 @@ class MemorySearch:
         things = self._relations.near([query.near] if query.near else self._relations.named(query.text))
         led_by = np.full(len(asked) if things else 0, -1)
         for number, near in enumerate(things):
-            sources = [self._rows[one.source] for one in near.relations if one.source in self._rows]
+            sources = [self._rows[edge.source] for edge in near.relations if edge.source in self._rows]
             rows = np.union1d(self._words.having(near.thing), sources).astype(np.int32)
             rows = rows[lifted[rows] < NEAR * near.closeness]
             lifted[rows] = NEAR * near.closeness
@@ -357,10 +359,10 @@ class MemorySearch:
 
 
 def _score(total: Scores) -> Scores:
-    """A sum of shares as a score. Rounded, so that the order does not depend on how often the memory was changed."""
+    """Map summed components to scores below 1. Rounding keeps the order independent of the memory's edit history."""
     return np.asarray(np.round(-np.expm1(-total / WHOLE), 5), np.float32)
 
 
 def _firsts(rows: Rows) -> npt.NDArray[np.intp]:
-    """The places where each row occurs first, in order."""
+    """Return the position of each row's first occurrence, in order."""
     return np.sort(np.unique(rows, return_index=True)[1])

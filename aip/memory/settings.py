@@ -1,4 +1,4 @@
-"""The section `memory:` of aip.yaml: the model that finds texts by their meaning."""
+"""The `memory:` section of aip.yaml, which selects the embedding and reranker models."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """`Skills`: the agent that offers folders with a `SKILL.md` (agentskills.io) as one tool.
 
-The tool's schema has each skill's name and description, so these stay in the model's window; the rest is loaded on demand.
-`allowed-tools` is ignored, and scripts run only in a workspace, which gets the `contents` of the folder. Published skills
-break the specification's rules on names and lengths, so only one without a description is left out, with a warning.
+The tool's schema has each skill's name and description, so these stay in the model's context; the rest is loaded on demand.
+`allowed-tools` is ignored, and scripts run only in a workspace, which gets the `contents` of the folder. Published skills often
+break the specification's rules on names and lengths, so only a skill without a description is skipped, with a warning.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from ..models.input.model_tools import KEPT_CHARS_MAX, cut
 from ..storage.settings import Home
 
 MAIN = "SKILL.md"
-NAME_CHARS_MAX, DESCRIPTION_CHARS_MAX = 64, 1_024  # Of the specification.
-SKILLS_MAX = 200  # Each description is paid for at each step.
+NAME_CHARS_MAX, DESCRIPTION_CHARS_MAX = 64, 1_024  # These limits come from the specification.
+SKILLS_MAX = 200  # Every description costs tokens at every model step.
 FILES_NAMED_MAX = 200
 CONTENTS_BYTES_MAX, PART_BYTES = FILE_BYTES_MAX, 2**18
 _FRONT_MATTER = re.compile(r"---[ \t]*\n(.{0,16384}?)\n---[ \t]*(?:\n|\Z)", re.DOTALL)
@@ -40,11 +40,12 @@ class Skill(NamedTuple):
 
 
 def skill_of(text: str, folder: Path) -> Skill:
-    """The skill with this `SKILL.md`. Raises `InvalidPayload`."""
-    head = found[1] if (found := _FRONT_MATTER.match(text.lstrip())) else ""
+    """Parse a skill from the text of its `SKILL.md`. Raises `InvalidPayload`."""
+    head = header[1] if (header := _FRONT_MATTER.match(text.lstrip())) else ""
     try:
         fields = yaml.load(head, yaml.BaseLoader)  # noqa: S506  It makes only texts, lists and maps.
-    except (yaml.YAMLError, RecursionError):  # People write "description: Use when: …", which is no YAML.
+    # People write "description: Use when: …", which is invalid YAML.
+    except (yaml.YAMLError, RecursionError):
         fields = dict(re.findall(r"^(name|description): +(.+)", head, re.MULTILINE))
     match fields:
         case {"description": str(description)} if description.strip():
@@ -55,7 +56,7 @@ def skill_of(text: str, folder: Path) -> Skill:
 
 
 def skills_in(folder: Path) -> tuple[dict[str, Skill], list[str]]:
-    """The skills at any depth by their names, and a warning for each that is left out."""
+    """Find the skills under a folder at any depth. Returns them by name, with a warning for each skipped skill."""
     skills, warnings = dict[str, Skill](), []
     for name, path in files_in(folder).items():
         if path.name.lower() != MAIN.lower():
@@ -72,13 +73,14 @@ def skills_in(folder: Path) -> tuple[dict[str, Skill], list[str]]:
 
 
 def _folder_name(skill: str) -> str:
-    """A name that is not as the specification demands is escaped as in a URL."""
+    """Return a safe folder name for a skill, percent-encoding characters such as slashes and dots."""
     return quote(skill, safe="").replace(".", "%2E")[:255]
 
 
 def _text(path: Path) -> str:
     data = bytes_of(path, path.name)
-    is_template = mime_of(data, path.name) in (HTML, MAIL)  # A skill means their source.
+    # In a skill, these are templates: return the source.
+    is_template = mime_of(data, path.name) in (HTML, MAIL)
     return cut(decode(data)[0] if is_template else read(data, path.name).text, KEPT_CHARS_MAX)
 
 
@@ -97,7 +99,7 @@ class Skills(Agent):
     def describe(self) -> Mapping[str, Any]:
         described = super().describe()
         tool = described["capabilities"]["load_skill"]
-        listed = "\n".join(f"{one.name}: {one.description}" for one in self._skills.values())
+        listed = "\n".join(f"{skill.name}: {skill.description}" for skill in self._skills.values())
         name = {"type": "string", "enum": list(self._skills), "description": listed}
         tool["input"] = {**tool["input"], "properties": {**tool["input"]["properties"], "name": name}}
         return described if self._skills else {**described, "capabilities": {}}
@@ -128,8 +130,8 @@ class Skills(Agent):
         if name not in self._skills:
             raise NotFound(f"there is no skill {name[:80]!r}; there are: {', '.join(self._skills)}")
         files = files_in(self._skills[name].folder)
-        main = next((one for one in files if one.lower() == MAIN.lower()), MAIN)
-        others = ", ".join([one for one in files if one != main][:FILES_NAMED_MAX])
+        main = next((entry for entry in files if entry.lower() == MAIN.lower()), MAIN)
+        others = ", ".join([entry for entry in files if entry != main][:FILES_NAMED_MAX])
         if (path := files.get(file.removeprefix("./") or main)) is None:
             raise NotFound(f"{name} has no file {file[:200]!r}; it has: {others or 'none'}")
         place = f"a workspace has in /skills/{_folder_name(name)}"

@@ -1,4 +1,4 @@
-"""The speakers of a memory, and those that a question names.
+"""Indexes the speakers of a memory, and finds the speakers that a query names.
 
 An item's speaker is its `speaker`, or else its `person`. "Ada" names `Ada Lovelace`, `user:ada` and `ada.lovelace@example.org`.
 """
@@ -16,22 +16,22 @@ from .items import Item
 from .terms import STOP_WEIGHT, question_terms
 from .words import Postings, Rows
 
-NAMED_MAX = 8  # In one question.
-UNSPACED_CHARS_MAX = 6  # Of a name in a script that has no spaces, or that attaches particles.
+NAMED_MAX = 8  # The most speakers recognized in one query.
+UNSPACED_CHARS_MAX = 6  # The longest name in a script without spaces, or with attached particles.
 
 _WORD = regex.compile(r"([\p{L}\p{M}\p{N}]{2,})(?:['\u2019]s\b|@[\w.-]+)?")
 _UNSPACED = regex.compile(r"[\p{Han}\p{Hiragana}\p{Katakana}\p{Hangul}\p{Thai}]")
-_AROUND_NAME = re.compile(r"^\w+:|[@/].*")  # The kind of an id, a domain, the key of an agent.
+_AROUND_NAME = re.compile(r"^\w+:|[@/].*")  # Matches an id's prefix, a mail domain or an agent's key.
 _ACCENTS = re.compile("[\u0300-\u036f]")
 
 
 class Named(NamedTuple):
     name: str
-    rows: Rows  # Of the items that speakers of this name said.
+    rows: Rows  # The rows of the items said by speakers with this name.
 
 
 class Speakers:
-    """Rows by each part of their speaker's name."""
+    """Indexes item rows by each word of their speaker's name."""
 
     def __init__(self) -> None:
         self._postings = Postings()
@@ -44,37 +44,38 @@ class Speakers:
         self._postings.remove(_parts(items))
 
     def named(self, question: str) -> tuple[list[Named], str]:
-        """The speakers that a question names, and the question without their names."""
+        """Return the speakers that a question names, and the question with their names removed."""
         names: dict[str, None] = {}
 
         def without_name(match: regex.Match[str]) -> str:
-            whole, word = str(match[0]), match[1]
+            original, word = str(match[0]), match[1]
             if _UNSPACED.search(word):
                 names.update(dict.fromkeys(filter(self._postings.count, _pieces(_folded(word)))))
             elif self._postings.count(_folded(word)):
                 is_common = max(question_terms(word).values(), default=0) <= STOP_WEIGHT
-                if is_common and (word.islower() or not match.start()):  # "Will it rain?"
-                    return whole
+                # In "Will it rain?", Will is not a name.
+                if is_common and (word.islower() or not match.start()):
+                    return original
                 names[_folded(word)] = None
-                if not word.islower():  # "the bill" may not be about Bill.
+                if not word.islower():  # Keep a lower-case word, since "the bill" may not be about Bill.
                     return ""
-            return whole
+            return original
 
         rest = " ".join(_WORD.sub(without_name, question).split())
         return [Named(name, self._postings.rows(name).copy()) for name in list(names)[:NAMED_MAX]], rest
 
 
 def name_of(item: Item) -> str:
-    """The name of an item's speaker, as a question would have it."""
+    """Return the name of an item's speaker as a question would use it, without any id prefix or domain."""
     return _AROUND_NAME.sub("", item.speaker or item.person)
 
 
 def _parts(items: Iterable[tuple[int, Item]]) -> Iterator[tuple[str, int]]:
-    known: dict[str, set[str]] = {}
+    names: dict[str, set[str]] = {}
     for row, item in items:
-        if (speaker := item.speaker or item.person) not in known:
-            known[speaker] = set(_WORD.findall(_folded(name_of(item))))
-        for part in known[speaker]:
+        if (speaker := item.speaker or item.person) not in names:
+            names[speaker] = set(_WORD.findall(_folded(name_of(item))))
+        for part in names[speaker]:
             yield part, row
 
 

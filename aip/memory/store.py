@@ -1,16 +1,16 @@
-"""A memory on disk: its contents in a journal, and the index that finds them.
+"""Stores a memory on disk: its contents in a journal, with an in-memory search index.
 
     AIP_HOME/memory/PROJECT/KEY/     the journal of `memory/KEY`
 
-What it guarantees
+Guarantees
   - What was acknowledged is on disk, and survives kill -9 and a power cut.
   - The next `recall` finds what was remembered, and nothing that was forgotten or replaced.
-  - After `erase` and `forget` no byte of what they forgot is in the folder. What a full memory forgets by itself leaves it
-    when the memory leaves RAM, or with the next snapshot.
+  - After `erase` and `forget` no byte of what they forgot is in the folder. Items that a full memory evicts leave the disk
+    when the memory is passivated, or with the next snapshot.
   - A memory without contents has no folder.
 
-The index is made from the contents at every start, and never saved. Each call takes a lock: a call that was given up by its
-caller may still be at work in its thread.
+The index is rebuilt from the contents at every start, and never saved. Each call takes a lock, because a cancelled call may
+still be running in its thread.
 """
 
 from __future__ import annotations
@@ -50,13 +50,13 @@ from .contents import (
 from .contents import encode_record as encode
 from .items import Found, Item, Query, Relation
 
-SNAPSHOT_RECORDS = 10_000  # Replaying as many takes a fraction of a second.
-HELD_WAIT_S = 5.0  # The process that had this memory before may still be leaving.
+SNAPSHOT_RECORDS = 10_000  # Replaying this many records takes a fraction of a second.
+HELD_WAIT_S = 5.0  # How long to wait for the journal's lock, since its previous owner may still be exiting.
 HELD_AGAIN_S = 0.1
 
 
 class Index(Protocol):
-    """Finds items and relations; `search.MemorySearch`."""
+    """The interface of the search index, implemented by `search.MemorySearch`."""
 
     def add(self, items: Sequence[Item]) -> None: ...
     def remove(self, ids: Collection[int]) -> None: ...
@@ -71,23 +71,23 @@ class Index(Protocol):
 
 
 def folder_of(home: Home, address: str) -> Path:
-    """The folder of the memory at this address."""
+    """Return the folder of the memory at this address."""
     return memories(home, project_of(address)) / address.partition("/")[2]
 
 
 def memories(home: Home, project: str) -> Path:
-    """The folder with the memories of a project."""
+    """Return the folder that holds a project's memories."""
     return stores.MEMORY.at(home) / (project or "default")
 
 
 def folders(home: Home, project: str) -> list[Path]:
-    """The folders of a project's memories that have contents."""
+    """Return the folders of a project's non-empty memories."""
     place = memories(home, project)
     return list(place.iterdir()) if place.is_dir() else []
 
 
 def size_of(folder: Path) -> int:
-    """The bytes of all files below a folder. Files that go meanwhile do not count."""
+    """Return the total size of the files under a folder, ignoring files that are deleted meanwhile."""
     size_bytes = 0
     for path in folder.rglob("*"):
         with suppress(FileNotFoundError):
@@ -96,7 +96,7 @@ def size_of(folder: Path) -> int:
 
 
 class MemoryStore:
-    """The memory in `folder`. `index` makes an empty index."""
+    """A memory stored in `folder`. `index` is a factory for an empty search index."""
 
     def __init__(self, folder: Path, index: Callable[[], Index]) -> None:
         self._folder = folder
@@ -108,7 +108,7 @@ class MemoryStore:
             self._load()
 
     def _refuse_other_spelling(self) -> None:
-        """On a disk that ignores case, `memory/Ann` would read and erase the contents of `memory/ann`."""
+        """Raise `UsageError` on a case clash: on a case-insensitive disk, `memory/Ann` would read and erase `memory/ann`."""
         if other_spelling(self._folder):
             raise UsageError(
                 f"this disk cannot tell the memory {self._folder.name} from one whose name differs only in case",
@@ -119,7 +119,8 @@ class MemoryStore:
         self._refuse_other_spelling()
         self.contents = Contents()
         self.index = self._index()
-        self._snapshot_bytes = self._behind_bytes = 0  # Of the newest snapshot, and of the records behind it.
+        # The sizes of the newest snapshot and of later records.
+        self._snapshot_bytes = self._behind_bytes = 0
         if self._folder.is_dir():
             self._snapshot_bytes, self._behind_bytes = replay(self._open(), self.contents)
             self.index.add(list(self.contents.current()))
@@ -129,10 +130,10 @@ class MemoryStore:
     def _open(self) -> Journal:
         if self._journal is None:
             storage = self._storage()
-            # An instance that is dropped without its end must not hold the folder.
+            # Release the folder's lock even if this store is dropped without `close`.
             self._let_go = weakref.finalize(self, storage.close)
             try:
-                self._refuse_other_spelling()  # Again: another memory may have made the folder meanwhile.
+                self._refuse_other_spelling()  # Check again: another memory may have created the folder.
                 self._journal = open_journal(storage, name=self._folder.name, form=FORM)
             except BaseException:
                 self._let_go()
@@ -155,7 +156,7 @@ class MemoryStore:
     def remember(
         self, texts: Sequence[str], like: Item, replaces: Collection[int] = (), *, estimated: bool = False
     ) -> list[int]:
-        """Remember texts, with everything else as in `like`, or with an `estimated` importance. Returns their ids."""
+        """Store texts and return their ids. Other fields come from `like`; with `estimated`, importance is estimated instead."""
         with self._changing():
             ids, records = self.contents.decide_remember(texts, like, replaces, estimated=estimated)
             self._write(records)
@@ -169,11 +170,11 @@ class MemoryStore:
 
     def recall(self, query: Query) -> list[tuple[Item, Found]]:
         with self._lock:
-            hits = [(self.contents.items.get(found.id), found) for found in self.index.search(query)]
-            return [(item, found) for item, found in hits if item is not None]
+            hits = [(self.contents.items.get(hit.id), hit) for hit in self.index.search(query)]
+            return [(item, hit) for item, hit in hits if item is not None]
 
     def embed(self) -> int:
-        """Make the vectors of some items. Returns how many items lack one."""
+        """Embed one batch of items, and return how many still lack a vector."""
         with self._lock:
             return self.index.embed()
 
@@ -191,28 +192,28 @@ class MemoryStore:
             return self.index.relations(subject, relation, object, to, limit)
 
     def all_relations(self, after: int, limit: int) -> list[Relation]:
-        """The relations with larger ids than `after`, in their order."""
+        """Return up to `limit` relations with ids greater than `after`, in id order."""
         with self._lock:
-            found = (one for one in self.contents.relations.values() if one.id > after)
-            return list(islice(found, limit))
+            later = (edge for edge in self.contents.relations.values() if edge.id > after)
+            return list(islice(later, limit))
 
     def graphml(self) -> str:
         with self._lock:
             return self.index.graphml()
 
     def forget(self, ids: Collection[int]) -> int:
-        """Forget items and relations. Returns how many went, with what was made of them."""
+        """Delete items and relations, and everything derived from them. Returns the number deleted."""
         with self._changing():
             count = self._forget(self.contents.decide_forget(ids))
             if self._journal is not None and self.contents.has_forgotten:
-                with suppress(DiskFull):  # The items are forgotten, and `close` tries again.
+                with suppress(DiskFull):  # The items are already deleted, and `close` retries the compaction.
                     self._compact(self._journal)
             return count
 
     def erase(self, person: str, name: str = "", *, dry_run: bool = False) -> Erasure:
-        """Forget a person, and leave no byte of that on disk. A retry completes an erasure that failed.
+        """Erase a person's data, leaving no byte of it on disk. A retry completes a failed erasure.
 
-        `name` is that of this memory: the person's own goes with its folder.
+        `name` is this memory's name. If the memory belongs to the person, its entire folder is deleted.
         """
         with self._changing():
             erasure = self.contents.decide_erase(person, name)
@@ -222,13 +223,13 @@ class MemoryStore:
                 self._clear()
                 return erasure
             if erasure.gone:
-                self._write([ForgottenRecord([one.id for one in erasure.gone])])
+                self._write([ForgottenRecord([entry.id for entry in erasure.gone])])
             if self._journal is not None:
                 self._compact(self._journal)
             return erasure
 
     def read(self, choose: Callable[[Contents], list[Item]]) -> list[Item]:
-        """Items as `choose` finds them."""
+        """Call `choose` on the contents while holding the lock, and return the items that it selects."""
         with self._lock:
             return choose(self.contents)
 
@@ -241,7 +242,7 @@ class MemoryStore:
                 self._end()
 
     def reopen(self) -> None:
-        """Read the memory again, after its journal failed."""
+        """Reload the memory from disk after a journal failure."""
         with self._lock:
             self._end()
             self._load()
@@ -250,7 +251,7 @@ class MemoryStore:
 
     @contextmanager
     def _changing(self) -> Iterator[None]:
-        """Hold the lock for a change, then wait for the replicas: also after a repeat, which has written nothing."""
+        """Hold the lock during a change, then wait for the replicas, even after a repeated request that wrote nothing."""
         with self._lock:
             yield
         wait_for_majority()
@@ -271,8 +272,9 @@ class MemoryStore:
             self._apply(record)
         is_large = self._behind_bytes >= max(SNAPSHOT_BYTES, self._snapshot_bytes)
         if is_large or journal.last_index - journal.snapshot_index >= SNAPSHOT_RECORDS:
-            with suppress(DiskFull):  # The records are all there, and the next ones try again.
-                if self.contents.has_forgotten:  # An ordinary snapshot keeps an older one.
+            with suppress(DiskFull):  # The records are already stored, and the next write retries.
+                # An ordinary snapshot would leave deleted data in an older snapshot.
+                if self.contents.has_forgotten:
                     self._compact(journal)
                 else:
                     self._store(journal.snapshot)

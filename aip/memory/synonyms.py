@@ -1,6 +1,6 @@
-"""English words of similar meaning, by the static model's vectors: a question about a "dish" partly matches "meal".
+"""Finds English synonyms with the static model's vectors, so that a question about a "dish" partly matches "meal".
 
-The vector of a long text hides its single words, so this finds what neither its terms nor its vector would.
+A long text's vector blurs its individual words, so synonyms find texts that neither exact terms nor vectors would.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from .embedding import Embeddings, StaticModel, load
 from .settings import STATIC
 from .terms import keyword_stem
 
-WORDS_MAX = 4  # Of a question, the longest ones. Each takes half a millisecond at its first use.
+WORDS_MAX = 4  # Only a query's longest words are expanded, since each costs half a millisecond on first use.
 CACHED_MAX = 2_000
 SYNONYMS_MAX, LIKENESS_MIN = 12, 0.35
-DIMENSIONS = 128  # The model was trained so that its first dimensions can stand alone.
+DIMENSIONS = 128  # The model was trained so that its first dimensions work on their own.
 
-_WORD = re.compile(r"\b[a-z]{3,20}\b")  # Without capitals: Oslo is no synonym of Bergen.
+_WORD = re.compile(r"\b[a-z]{3,20}\b")  # Capitalized words are skipped: Oslo is not a synonym of Bergen.
 
 
 def synonyms(question: str) -> dict[str, Mapping[str, float]]:
-    """For terms of a question, similar terms with their likeness."""
+    """Map terms of a question to similar terms, each with its similarity."""
     words = sorted(filter(keyword_stem, dict.fromkeys(_WORD.findall(question))), key=len)
     return {keyword_stem(word): _similar(word) for word in words[-WORDS_MAX:]}
 
@@ -35,12 +35,12 @@ def _similar(word: str) -> Mapping[str, float]:
     likeness = _shortened(model.embed([word]))[0] @ vectors
     near = np.flatnonzero(likeness > LIKENESS_MIN)
     best = near[np.argsort(likeness[near])[-SYNONYMS_MAX:]]
-    return {term: float(likeness[one]) for one in best if (term := keyword_stem(words[one]))}
+    return {term: float(likeness[index]) for index in best if (term := keyword_stem(words[index]))}
 
 
 @cache
 def _vocabulary() -> tuple[StaticModel, list[str], Embeddings]:
-    """The words that are one token of the model, with their vectors as columns."""
+    """Return the static model, the words that are a single token in it, and their vectors as columns."""
     model = load(STATIC)
     assert isinstance(model, StaticModel)
     tokens = sorted(model.tokenizer.get_vocab())

@@ -1,4 +1,4 @@
-"""The terms by which a text is found, in any language and without a setting.
+"""Splits text into search terms, in any language and without configuration.
 
     English                          the Snowball stem of each word
     other languages with spaces      the stem, and the parts of the word: runs of four letters, so "Farbe" finds "Lieblingsfarbe"
@@ -6,8 +6,9 @@
     Chinese, Japanese, Korean        each character, and each pair
     Thai, Lao, Khmer, Burmese        each consonant with its vowel signs, and each pair of those
 
-Case, width, accents and optional vowel signs do not count. The script tells the language of a word. For Latin letters the stop
-words of the text do, which is a guess: so each such word also has its English stem, and finds itself whatever was guessed.
+Case, width, accents and optional vowel signs are ignored. A word's script determines its language. For Latin letters, the
+language is guessed from the text's stop words, so each such word also gets its English stem and matches itself whatever the
+guess.
 
 All functions are thread-safe, and a text always has the same terms.
 """
@@ -30,18 +31,19 @@ import Stemmer
 
 from .word_lists import ALSO_ENGLISH, IRREGULAR_ENGLISH, STOP_PATTERNS, STOP_WORDS
 
-WORDS_MAX = 50_000  # The size of each cache of words: more than most texts use, some 20 MB.
-WORD_CHARS_MAX = 40  # Longer ones are links or have no spaces, and hardly come again.
+WORDS_MAX = 50_000  # The size of each word cache: about 20 MB, and more words than most texts use.
+WORD_CHARS_MAX = 40  # Longer words, usually links or unspaced text, rarely repeat and are not analyzed.
 PART_CHARS, ARABIC_PART_CHARS = 4, 3
-# In a text without stop words, such as "Lieblingsfarbe: blau", words this long have parts.
+# In a text without stop words, such as "Lieblingsfarbe: blau", words this long are split into parts.
 COMPOUND_CHARS_MIN = 11
 
-# Weights in a question, where a word weighs 1.
-STOP_WEIGHT = 0.05  # Not 0, so that "The Who" is found.
-# All parts of a word together, and its stem has the rest: usually; for a keyword, which may be English; if no text has the stem.
+# The weights of query terms, relative to a weight of 1 for an ordinary word.
+STOP_WEIGHT = 0.05  # Stop words keep a small weight, so that "The Who" is found.
+# The combined weight of a word's parts; its stem gets the rest. The three values apply normally, to a keyword that may be
+# English, and when no text has the stem.
 PARTS_WEIGHT, KEYWORD_PARTS_WEIGHT, ONLY_PARTS_WEIGHT = 0.5, 0.2, 0.9
-CHARACTER_WEIGHT = 0.4  # Of Chinese, or a Korean syllable.
-SOUND_WEIGHT = 0.15  # A character of kana or Thai, which has no meaning alone.
+CHARACTER_WEIGHT = 0.4  # The weight of a Chinese character or a Korean syllable.
+SOUND_WEIGHT = 0.15  # The weight of a kana or Thai character, which has no meaning alone.
 PAIR_WEIGHT = 0.3
 
 _ENGLISH, _UNKNOWN, _UNLISTED = "english", "", "unlisted"
@@ -57,10 +59,11 @@ _LETTER = r"[\p{L}\p{M}\p{N}]"
 _BY_CHARACTER = r"[\p{Han}\p{Hiragana}\p{Katakana}ー\p{Hangul}\p{Line_Break=Complex_Context}]"
 _WORD = regex.compile(rf"(?V1)[{_LETTER}--{_BY_CHARACTER}]+|[{_LETTER}&&{_BY_CHARACTER}]+")
 _RUN = regex.compile(_BY_CHARACTER)
-_CHARACTER = regex.compile(r"[เ-ไເ-ໄ]?.[\p{M}ะาະາ]*")  # Thai and Lao also write vowels before and after.
+_CHARACTER = regex.compile(r"[เ-ไເ-ໄ]?.[\p{M}ะาະາ]*")  # Thai and Lao write vowels around a consonant.
 _MEANINGFUL = regex.compile(r"[\p{Han}\p{Hangul}]")
 _LATIN = regex.compile(r"[\p{Latin}\p{N}]")
-# Vowel signs of Arabic and Hebrew, tatweel, nukta, the dot that İ leaves, soft hyphens, joiners and variation selectors.
+# Matches ignorable marks: Arabic and Hebrew vowel signs, tatweel, nukta, the dot of a folded İ, soft hyphens, joiners and
+# variation selectors.
 _OPTIONAL = regex.compile(
     r"(?V1)[[\p{Mn}&&[\u0590-\u06ff]]\u0640\u093c\u0307[\p{Default_Ignorable_Code_Point}--\u200b]]"
 )
@@ -71,29 +74,29 @@ _ARABIC_AFFIXES = re.compile("^[وف]?(?:[بك]?ال|لل)(?=..)|(?<=..)(?:ات|
 _LONG_VOWELS = str.maketrans("", "", "اويءئؤة")
 _STOP_PATTERN = re.compile("|".join(unicodedata.normalize("NFKC", STOP_PATTERNS).split()))
 _BASE_FORMS = {form: forms.split("/")[0] for forms in IRREGULAR_ENGLISH.split() for form in forms.split("/")}
-_stemming = threading.Lock()  # A stemmer has state.
+_stemming = threading.Lock()  # Stemmers are stateful, and so not thread-safe.
 
 
 class _Word(NamedTuple):
-    terms: tuple[str, ...]  # The stem, and then the parts.
+    terms: tuple[str, ...]  # The word's stem, followed by its parts.
     stop: bool
 
 
 def terms(text: str) -> Sequence[str]:
-    """The distinct terms of a stored text."""
+    """Return the distinct search terms of a stored text."""
     words = _words(text)
     language = _language(words)
-    found: list[str] = []
+    collected: list[str] = []
     for word in dict.fromkeys(words):
         if word.isascii() or not _RUN.match(word):
-            found += _analyze(word, language).terms
+            collected += _analyze(word, language).terms
         else:
-            found += (*_run_terms(word), *_korean_start(word))
-    return tuple(dict.fromkeys(found))
+            collected += (*_run_terms(word), *_korean_start(word))
+    return tuple(dict.fromkeys(collected))
 
 
 def term_counts(text: str) -> Mapping[str, int]:
-    """The `terms` of a text, with how often it has each."""
+    """Return the `terms` of a text with the number of times that each occurs."""
     words = _words(text)
     language = _language(words)
     counts: dict[str, int] = {}
@@ -105,11 +108,11 @@ def term_counts(text: str) -> Mapping[str, int]:
 
 
 def keywords(text: str, question: str) -> list[str]:
-    """The stems of a text in their order, without the stop words of the question's language."""
+    """Return the stems of a text in order, without the stop words of the question's language."""
     return list(chain.from_iterable(map(_keywords_in(question), _words(text))))
 
 
-@lru_cache(8)  # A question is compared with many texts.
+@lru_cache(8)  # Cached because one question is compared with many texts.
 def _keywords_in(question: str) -> Callable[[str], Sequence[str]]:
     language = _language(_words(question)) or _ENGLISH
 
@@ -117,31 +120,31 @@ def _keywords_in(question: str) -> Callable[[str], Sequence[str]]:
     def stems(word: str) -> Sequence[str]:
         if not word.isascii() and _RUN.match(word):
             return list(_CHARACTER.findall(word))
-        found = _analyze(word, language)
-        return () if found.stop else found.terms[:1]
+        analysis = _analyze(word, language)
+        return () if analysis.stop else analysis.terms[:1]
 
     return stems
 
 
 def name_terms(name: str) -> Sequence[str]:
-    """The terms that each text with this name has, in whatever language."""
-    found = (
+    """Return the terms that any text containing this name has, regardless of the text's language."""
+    per_word = (
         _run_terms(word) if _RUN.match(word) else _analyze(word, _ENGLISH).terms[:1] for word in _words(name)
     )
-    return tuple(dict.fromkeys(chain.from_iterable(found)))
+    return tuple(dict.fromkeys(chain.from_iterable(per_word)))
 
 
 def keyword_stem(word: str) -> str:
-    """The stem of a word in small ASCII letters; "" for a stop word."""
+    """Return the stem of a lower-case ASCII word, or "" for a stop word."""
     is_stop = word in _STOP[_ENGLISH] or word in _NOT_ENGLISH
     return "" if is_stop else _analyze(word, _ENGLISH).terms[0]
 
 
 def question_terms(text: str, indexed: Callable[[str], object] = bool) -> Mapping[str, float]:
-    """The terms of a question with their weights.
+    """Return the search terms of a question with their weights.
 
-    `indexed` tells whether any stored text has a term. Parts and pairs that none has are left out: most are no words, and
-    would make each hit seem to lack much of what was asked.
+    `indexed` returns whether any stored text has a term. Word parts and character pairs that no text has are dropped: most are
+    not words, and they would make every hit look like a poor match.
     """
     words = _words(text)
     language = _language(words)
@@ -155,7 +158,7 @@ def question_terms(text: str, indexed: Callable[[str], object] = bool) -> Mappin
 
 
 def is_foreign(text: str) -> bool:
-    """Whether stop words or script show a language other than English. Names and keywords in Latin letters show none."""
+    """Return whether a text's stop words or script indicate a language other than English. Bare Latin keywords do not."""
     words = _words(text)
     if _language(words) not in (_ENGLISH, _UNKNOWN):
         return True
@@ -167,7 +170,7 @@ def is_foreign(text: str) -> bool:
 
 
 def is_matched_by_parts(question: str) -> bool:
-    """Whether a question is in a language with spaces other than English."""
+    """Return whether a question is in a non-English language with spaces, whose words are matched by their parts."""
     return is_foreign(question) and not _RUN.search(question)
 
 
@@ -175,8 +178,8 @@ def is_matched_by_parts(question: str) -> bool:
 
 
 def _words(text: str) -> list[str]:
-    """The words of a text in lower case. A run of characters without spaces is one word."""
-    # Most English documents leave ASCII only for these signs, and the other way is far slower.
+    """Split a text into lower-case words. In scripts without spaces, a run of characters is one word."""
+    # Most English text is ASCII apart from these characters, and the Unicode path is far slower.
     plain = text if text.isascii() else re.sub("[‘“”–—•…€£§]", " ", text.replace("’", "'"))
     if plain.isascii():
         return re.findall("[a-z0-9]+", plain.lower().replace("won't", "will"))
@@ -194,7 +197,7 @@ _NOT_ENGLISH = _LANGUAGES_OF.keys() - _STOP[_ENGLISH] - set(ALSO_ENGLISH.split()
 
 
 def _language(words: Sequence[str]) -> str:
-    """The language of the words in Latin letters: the one with most stop words among them."""
+    """Guess the language of Latin-script words, as the language with the most stop words among them."""
     stop = _LANGUAGES_OF.keys() & words
     if stop.isdisjoint(_NOT_ENGLISH) and len(stop - _STOP[_ENGLISH]) < 3:
         english = len(stop & _STOP[_ENGLISH])
@@ -202,7 +205,7 @@ def _language(words: Sequence[str]) -> str:
             english < 2
             and sum(not word.isascii() and bool(_LATIN.match(word)) for word in words) >= 2 + 2 * english
         ):
-            return _UNLISTED  # More accents than a name or two would explain.
+            return _UNLISTED  # There are more accents than a name or two would explain.
         return _ENGLISH if english else _UNKNOWN
     votes = Counter(chain.from_iterable(map(_LANGUAGES_OF.__getitem__, stop)))
     return max(_STOP, key=votes.__getitem__)
@@ -229,7 +232,7 @@ def _analyze_short(word: str, language: str) -> _Word:
     if stop or whole:
         return _Word((stem,), stop)
     if language == "arabic":
-        bare = _ARABIC_AFFIXES.sub("", word)  # Snowball cuts some forms of a noun differently, or not at all.
+        bare = _ARABIC_AFFIXES.sub("", word)  # Snowball stems some forms of a noun inconsistently.
         parts = [
             bare,
             *(f"={form.translate(_LONG_VOWELS)}" for form in (stem, bare)),
@@ -241,7 +244,7 @@ def _analyze_short(word: str, language: str) -> _Word:
 
 
 def _parts(word: str, length: int = PART_CHARS) -> list[str]:
-    """Each run of letters, marked so that it equals no stem. Both ends count as letters: "Tee" ends as "Grüntee" does."""
+    """Return a word's character n-grams, marked to differ from stems. Word boundaries count, so "Tee" ends like "Grüntee"."""
     word = f"<{word}>"
     return [sys.intern(f"#{word[start : start + length]}") for start in range(len(word) - length + 1)]
 
@@ -251,11 +254,11 @@ def _ask_word(word: str, language: str, indexed: Callable[[str], object]) -> Ite
     weight = PARTS_WEIGHT
     if language == _UNKNOWN and word.isascii() and len(word) <= WORD_CHARS_MAX and word.isalpha():
         parts, weight = _parts(word), KEYWORD_PARTS_WEIGHT  # A keyword may be part of a compound.
-    known = [part for part in parts if indexed(part)]
-    each = (weight if indexed(stem) else ONLY_PARTS_WEIGHT) / max(1, len(parts))
-    yield stem, STOP_WEIGHT if stop else 1 - each * len(known)
-    for part in known:
-        yield part, each
+    present = [part for part in parts if indexed(part)]
+    share = (weight if indexed(stem) else ONLY_PARTS_WEIGHT) / max(1, len(parts))
+    yield stem, STOP_WEIGHT if stop else 1 - share * len(present)
+    for part in present:
+        yield part, share
 
 
 def _unaccented(word: str) -> str:
@@ -269,7 +272,7 @@ def _stem(word: str, language: str) -> str:
 
 @cache
 def _stemmer(language: str) -> Callable[[str], str]:
-    """Snowball's stemmer. Without one, as for Polish in older releases, a word is its own stem."""
+    """Return a language's Snowball stemmer. If there is none, as for Polish in older releases, words stay unchanged."""
     return Stemmer.Stemmer(language, 0).stemWord if language in Stemmer.algorithms() else str
 
 
@@ -282,12 +285,12 @@ def _run_terms(run: str) -> list[str]:
 
 
 def _korean_start(run: str) -> tuple[str, ...]:
-    """The first syllable of a Korean word without its final consonant, which endings change: 삽니다 and 살아."""
+    """Return a Korean word's first syllable without its final consonant, which inflection changes: 삽니다 and 살아 match."""
     return (unicodedata.normalize("NFD", run[0])[:2],) if "가" <= run[0] <= "힣" else ()
 
 
 def _ask_run(run: str, indexed: Callable[[str], object]) -> Iterator[tuple[str, float]]:
-    """Characters and pairs. Stop words are not cut out, since their characters also occur within other words."""
+    """Yield weighted characters and character pairs. Stop words only get less weight, since other words contain them."""
     masked = _STOP_PATTERN.sub(lambda stop: " " * len(stop[0]), run)
     if masked[0] != " ":
         yield from ((start, SOUND_WEIGHT) for start in _korean_start(run) if indexed(start))

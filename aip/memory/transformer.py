@@ -1,7 +1,7 @@
 """A transformer with its tokenizer, from a folder or from huggingface.co (`OWNER/NAME` or `OWNER/NAME@REVISION`).
 
-Weights in ONNX form come first: onnxruntime (the extra `embed`) runs any architecture. A BERT also runs from its safetensors,
-without the extra. No code of a model is run. A model from the hub is downloaded once; later loads use no network.
+ONNX weights are preferred, since onnxruntime (the `embed` extra) runs any architecture. A BERT also runs from its safetensors,
+without the extra. A model's own code is never run. A model from the hub is downloaded once; later loads use no network.
 """
 
 from __future__ import annotations
@@ -21,8 +21,9 @@ from .bert import Bert, Floats, Tokens
 if TYPE_CHECKING:
     from tokenizers import Tokenizer
 
-TOKENS_MAX = 256  # MiniLM was trained on as many; the static vectors average away the sense of longer texts.
-ONE_LANGUAGE_TOKENS_MAX = 55_000  # BERT has 30,522 and RoBERTa 50,265; multilingual models over 100,000.
+TOKENS_MAX = 256  # MiniLM was trained on this length, and static vectors blur the meaning of longer texts.
+# The largest monolingual vocabulary: BERT has 30,522, RoBERTa 50,265, multilingual models over 100,000.
+ONE_LANGUAGE_TOKENS_MAX = 55_000
 ONNX_FILES = ("onnx/model_quantized.onnx", "onnx/model.onnx", "model.onnx")
 SAFETENSORS_FILE, TOKENIZER_FILE, CONFIG_FILE = "model.safetensors", "tokenizer.json", "config.json"
 POOLING_FILE, PROMPTS_FILE = "1_Pooling/config.json", "config_sentence_transformers.json"
@@ -34,7 +35,7 @@ _NEEDS = (
 
 
 class Transformer:
-    """The model of this name. Raises `Unavailable`."""
+    """A transformer model, loaded from a folder or from huggingface.co by name. Raises `Unavailable` if it cannot be loaded."""
 
     def __init__(self, name: str, tokens_max: int = TOKENS_MAX) -> None:
         try:
@@ -51,18 +52,18 @@ class Transformer:
             self.output_shape = self.run(["a"])[0].shape
         except Unavailable:
             raise
-        except Exception as error:  # The errors of tokenizers and onnxruntime have no narrower base.
+        except Exception as error:  # tokenizers and onnxruntime have no narrower base exception.
             raise Unavailable(f"the model {name} cannot be loaded: {error}", hint=_NEEDS) from error
 
     @cached_property
     def english_only(self) -> bool:
-        """Whether the vocabulary has uncommon English words whole, and no room for other languages."""
+        """Whether the model seems English-only: its vocabulary is small, yet has uncommon English words as single tokens."""
         words = ["yesterday", "neighborhood", "thoroughly"]
         tokens = self.tokenizer.encode(f" {' '.join(words)}", add_special_tokens=False)
         return len(tokens) == len(words) and self.tokenizer.get_vocab_size() <= ONE_LANGUAGE_TOKENS_MAX
 
     def config(self, file: str) -> Mapping[str, Any]:
-        """One of the model's JSON files; empty if it has no such file."""
+        """Read one of the model's JSON files, or return {} if it does not exist."""
         path = self._folder / file
         try:
             return dict(json.loads(path.read_bytes())) if path.is_file() else {}
@@ -70,13 +71,13 @@ class Transformer:
             raise Unavailable(f"{path} is no JSON object: {error}", hint="download the model again") from None
 
     def run(self, texts: Sequence[str] | Sequence[tuple[str, str]]) -> tuple[Floats, Tokens]:
-        """The output for one batch, and its mask, which is 0 for padding.
+        """Run the model on one batch. Returns the output and the attention mask, which is 0 for padding.
 
         An encoder gives a vector for each token. A cross-encoder takes pairs, and gives a row of logits for each.
         """
         encoded = self.tokenizer.encode_batch(list(texts))
         ids, mask, types = (
-            np.array([getattr(one, field) for one in encoded], np.int64)
+            np.array([getattr(item, field) for item in encoded], np.int64)
             for field in ("ids", "attention_mask", "type_ids")
         )
         return self._forward(ids, mask, types), mask
@@ -95,9 +96,9 @@ def _onnx(file: Path) -> Callable[[Tokens, Tokens, Tokens], Floats]:
     import onnxruntime
 
     options = onnxruntime.SessionOptions()
-    options.intra_op_num_threads = 1  # More would only compete with the agents of this machine.
+    options.intra_op_num_threads = 1  # More threads would only compete with this machine's agents.
     session = onnxruntime.InferenceSession(file, options, providers=["CPUExecutionProvider"])
-    names = [one.name for one in session.get_inputs()]
+    names = [item.name for item in session.get_inputs()]
 
     def forward(ids: Tokens, mask: Tokens, types: Tokens) -> Floats:
         inputs = {"input_ids": ids, "attention_mask": mask, "token_type_ids": types}
@@ -107,13 +108,13 @@ def _onnx(file: Path) -> Callable[[Tokens, Tokens, Tokens], Floats]:
 
 
 def _weights(exists: Callable[[str], bool]) -> str | None:
-    """The best file of weights that this installation can run; None also if the tokenizer is missing."""
+    """Return the best weights file that this installation can run, or None if there is none or the tokenizer is missing."""
     onnx = ONNX_FILES if importlib.util.find_spec("onnxruntime") else ()
     return next(filter(exists, (*onnx, SAFETENSORS_FILE)), None) if exists(TOKENIZER_FILE) else None
 
 
 def _download(name: str) -> Path:
-    """The model's folder in the hub's cache."""
+    """Download a model from huggingface.co unless it is cached, and return its folder in the hub's cache."""
     import huggingface_hub as hub
 
     repository, _, revision = name.partition("@")
@@ -127,9 +128,9 @@ def _download(name: str) -> Path:
             for file in (CONFIG_FILE, POOLING_FILE, PROMPTS_FILE, f"{weights}_data", weights):
                 if file in files:
                     hub.hf_hub_download(repository, file, revision=revision)
-            # The tokenizer comes last, so that an interrupted download does not pass for a whole one.
+            # Download the tokenizer last, so that an interrupted download does not look complete.
             return Path(hub.hf_hub_download(repository, TOKENIZER_FILE, revision=revision)).parent
-    except Exception as error:  # The hub passes on the errors of its HTTP client.
+    except Exception as error:  # The hub library lets its HTTP client's errors through.
         raise Unavailable(
             f"the model {name!r} is neither a folder nor to be had from huggingface.co: {error}",
             hint="under `memory:` in aip.yaml, name a folder, OWNER/NAME or OWNER/NAME@REVISION",

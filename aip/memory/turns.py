@@ -1,6 +1,8 @@
-"""The turns of a memory: each time that an item was said, and its neighbours in that session.
+"""The conversation turns of a memory.
 
-An item that was said again has several turns. The turns of a session are in the order of their times, then of their ids.
+A turn is one occasion on which an item was said, linked to its neighbours in the session.
+
+An item that was said again has several turns. The turns of a session are ordered by time, then by item id.
 """
 
 from __future__ import annotations
@@ -16,18 +18,18 @@ from .words import Rows, grown
 
 Flags = npt.NDArray[np.bool_]
 
-NONE = 0  # No turn, and no row: columns have an empty first place, so that looking it up needs no test.
+NONE = 0  # Means no turn or no row. Index 0 of each column is empty, so lookups need no check.
 
 
 class Turns:
-    """Columns by turn, a small number that is used again."""
+    """Stores conversation turns as parallel arrays, indexed by a small, reusable turn number."""
 
     def __init__(self) -> None:
         self.rows, self.at_s = np.zeros(1, np.int32), np.zeros(1)
-        self.sessions = np.zeros(1, np.int64)  # A number for each; 0 without a session.
+        self.sessions = np.zeros(1, np.int64)  # Each turn's session number; 0 without a session.
         self._ids = np.zeros(1, np.int64)
         self._before, self._after = np.zeros(1, np.int32), np.zeros(1, np.int32)
-        self._orders: dict[str, array[int]] = {}  # Session -> its turns.
+        self._orders: dict[str, array[int]] = {}  # The turns of each session, in order.
         self._free: list[int] = []
         self._last_turn = self._last_session = 0
 
@@ -58,7 +60,7 @@ class Turns:
             self._free.append(turn)
 
     def allowed(self, query: Query) -> Flags:
-        """The turns that are within both the session and the times of a query."""
+        """Return a mask of the turns that pass a query's session and time filters."""
         allowed: Flags = self.rows != NONE
         if query.session:
             order = self._orders.get(query.session)
@@ -70,7 +72,9 @@ class Turns:
         return allowed
 
     def around(self, turns: Rows, reach: int) -> Rows:
-        """A column for each turn: those before it, itself in line `reach`, and those after it."""
+        """Return a matrix with one column per turn: its preceding turns, the turn itself in row `reach`, and its following
+        turns.
+        """
         around = np.empty((2 * reach + 1, len(turns)), np.int32)
         around[reach] = turns
         for step in range(reach):

@@ -1,7 +1,8 @@
-"""Search by meaning: the vectors that are most alike to one, with faiss.
+"""Vector similarity search with faiss.
 
-Few vectors are compared one by one (`IndexFlatIP`). Of many, codes of one bit a dimension (`IndexRaBitQ`) find candidates several
-times as fast, and those are ranked again by their vectors. Both add, remove and filter by row.
+A small index is searched exhaustively (`IndexFlatIP`). A large index uses codes of one bit per dimension (`IndexRaBitQ`), which
+find candidates several times as fast; the candidates are then reranked by their full vectors. Both can add, remove and filter
+by row.
 """
 
 from __future__ import annotations
@@ -15,19 +16,20 @@ import numpy.typing as npt
 from .embedding import Embeddings
 from .words import Rows, Scores, grown
 
-# Searches are too short for several, which would wait for each other in a busy loop.
+# Searches are too short to benefit from several threads, which would busy-wait for each other.
 faiss.omp_set_num_threads(1)
 
-CODED_FROM = 10_000  # Vectors; to compare fewer one by one takes less than a millisecond.
+CODED_FROM = 10_000  # Up to this many vectors, an exhaustive search takes under a millisecond.
 
 
 class Vectors:
-    """Vectors of length 1 by their rows."""
+    """A searchable set of unit vectors, keyed by row number."""
 
     def __init__(self, dimensions: int) -> None:
-        # Half of the precision changes no order that matters.
+        # Half precision does not change the ranking in any way that matters.
         self._vectors = np.zeros((0, dimensions), np.float16)
-        self._halves = faiss.ScalarQuantizer(dimensions, faiss.ScalarQuantizer.QT_fp16)  # Faster than numpy.
+        # Decodes faster than numpy.
+        self._halves = faiss.ScalarQuantizer(dimensions, faiss.ScalarQuantizer.QT_fp16)
         self._has = np.zeros(0, np.bool_)
         self._index = faiss.IndexIDMap(faiss.IndexFlatIP(dimensions))
         self._is_coded = False
@@ -36,7 +38,7 @@ class Vectors:
         return int(self._index.ntotal)
 
     def add(self, rows: Sequence[int], vectors: Embeddings) -> None:
-        """Add vectors of rows that have none."""
+        """Add vectors for rows that have no vector yet."""
         if not rows:
             return
         self._vectors = grown(self._vectors, max(rows) + 1)
@@ -49,7 +51,7 @@ class Vectors:
             self._index.add_with_ids(vectors, np.array(rows, np.int64))
 
     def _code(self) -> None:
-        """Replace the index by one of codes, for which the vectors have to be around 0."""
+        """Switch to the quantized index, which is trained first because it needs vectors centred on 0."""
         rows = np.flatnonzero(self._has)
         index = faiss.IndexRaBitQ(self._vectors.shape[1], faiss.METRIC_INNER_PRODUCT)
         index.train(self._vectors[rows].astype(np.float32))
@@ -58,18 +60,18 @@ class Vectors:
         self._is_coded = True
 
     def remove(self, rows: Sequence[int]) -> None:
-        """Remove the vectors that these rows have. A call passes over the whole index, however few they are."""
+        """Remove the vectors of these rows. Each call scans the entire index, however few rows it removes."""
         if having := [row for row in rows if row < len(self._has) and self._has[row]]:
             self._index.remove_ids(np.array(having, np.int64))
             self._has[having] = False
             self._vectors[having] = 0
 
     def has(self, count: int) -> npt.NDArray[np.bool_]:
-        """Which of the first rows have a vector."""
+        """Return a mask of which of the first `count` rows have a vector."""
         return grown(self._has, count)[:count]
 
     def nearest(self, vector: Embeddings, count: int, allowed: npt.NDArray[np.bool_] | None = None) -> Rows:
-        """The rows whose vectors are most alike, in no order. By codes: ask for 40 times as many as you want."""
+        """Return the rows nearest to `vector`, unordered. With the quantized index, request 40 times as many as needed."""
         if not len(self):
             return np.empty(0, np.int32)
         parameters = None
@@ -80,8 +82,8 @@ class Vectors:
         return np.asarray(rows[0][rows[0] >= 0], np.int32)
 
     def likeness(self, vector: Embeddings, rows: Rows) -> Scores:
-        """How alike the vectors of these rows are: 1 for the same, about 0 for unrelated ones and rows without a vector."""
+        """Return each row's similarity to `vector`: 1 if identical, about 0 if unrelated, and 0 for a row without a vector."""
         likeness = np.zeros(len(rows), np.float32)
-        known = rows < len(self._vectors)
-        likeness[known] = self._halves.decode(self._vectors.take(rows[known], 0).view(np.uint8)) @ vector
+        stored = rows < len(self._vectors)
+        likeness[stored] = self._halves.decode(self._vectors.take(rows[stored], 0).view(np.uint8)) @ vector
         return likeness

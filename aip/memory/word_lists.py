@@ -1,8 +1,8 @@
-"""Word lists for `terms`, model-written. Languages have the names of their Snowball stemmers."""
+"""Model-written word lists for `terms.py`. Languages are named after their Snowball stemmers."""
 
 from __future__ import annotations
 
-# Stop words weigh little in a question, and tell the language of a text in Latin letters. Of equal languages the first is taken.
+# Stop words weigh little in a query, and identify the language of Latin-script text. On a tie, the first language wins.
 STOP_WORDS = {
     "english": """a about after all also am an and any are as at be been before being both but by can could d did do does
         doing for from had has have having he her here hers him his how i if in into is it its just ll m me might my of on or
@@ -51,13 +51,13 @@ STOP_WORDS = {
         हुआ हुई हूँ है हैं हो""",
 }
 
-# Stop words of other languages that English texts also have, as words, names or abbreviations.
+# Stop words of other languages that also occur in English texts as words, names or abbreviations.
 ALSO_ENGLISH = """ada ai al ale als apa att au aux av az ben bin c care ce chi co com come comment con cu da dan das de dei del
     della den der des di die din dos dove du e el ella elle em en er era es est et eu ha han hat hay ho hon hun il im ini ins io
     j jest kim l la las le les lo los ma mam man mana med meg met mi mia min mina mit mitt mon n na ne no non o od om op os par
     para pe per po pour sa se ses si son soy su sur till um un v van var vi volt von w war wat wen y yang yo z"""
 
-# Stop words, particles and endings of scripts that are searched by their characters, as patterns. Longer ones come first.
+# Patterns for the stop words, particles and endings of scripts that are searched by character. Longer patterns come first.
 STOP_PATTERNS = r"""
     什么时候 什麼時候 为什么 為什麼 怎么样 怎麼樣 什么 什麼 怎么 怎麼 哪里 哪裡 哪儿 多少 可以
     [我你他她它们們的了是在有吗嗎呢吧哪谁誰这這那个個和很也都把几幾]

@@ -6,5 +6,5 @@ agenda.py      the replicated state machine: questions and votes
 log.py         the durable state of a replica
 pbft.py        the protocol
 proofs.py      decisions and equivocations, which anybody can verify offline
-store.py       councils and their private keys in a home
+store.py       councils and their private keys in a data directory
 """

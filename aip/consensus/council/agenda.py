@@ -2,7 +2,7 @@
 
     ask     by the clerk    adds the question with the next number
     vote    by a member     counts once, until the question is decided or closed
-    close   by the clerk    the gate waits no more: it has the decision, has expired, or its run has ended
+    close   by the clerk    the gate stops waiting: it has the decision, has expired, or its run has ended
 
 A request changes the agenda once at most, so a repeated or replayed one is harmless.
 """
@@ -15,15 +15,16 @@ from ...errors import UsageError
 from .members import Council
 from .messages import Kind, Message, decode, encode
 
-OPEN_MAX = 16  # Questions of one project that are not closed: people answer them.
-CLOSED_KEPT_MAX = 256  # The agenda travels in one message. Older decisions are in the audit log.
+OPEN_MAX = 16  # The most unclosed questions per project. The limit is low because people answer them.
+# Limits the agenda so that it fits in one message. Older decisions are in the audit log.
+CLOSED_KEPT_MAX = 256
 
 
 class Question(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     project: str
     run: str
     task: str
-    generation: int  # Of the task: a gate that is retried asks anew.
+    generation: int  # The task's generation, so that a retried gate asks a new question.
     text: str
 
 
@@ -36,8 +37,8 @@ class Vote(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Item(msgspec.Struct):
     number: int
     question: Question
-    votes: dict[str, Vote] = {}  # By member.
-    decision: str = ""  # "approve" or "deny".
+    votes: dict[str, Vote] = {}  # The vote of each member.
+    decision: str = ""  # The decision is "approve" or "deny", and empty until it is made.
     is_closed: bool = False
 
     @property
@@ -59,7 +60,7 @@ class Agenda(msgspec.Struct):
     items: dict[int, Item] = {}
 
     def snapshot(self) -> bytes:
-        """The same bytes at all replicas that have executed the same requests."""
+        """Serialize the agenda. All replicas that have executed the same requests produce the same bytes."""
         return encode(self)
 
     def unclosed(self) -> list[Item]:

@@ -1,6 +1,6 @@
-"""The durable state of a replica, folded from its journal. It has all that the replica must not contradict after a restart.
+"""The durable state of a PBFT replica, rebuilt from its journal: everything that it must not contradict after a restart.
 
-Prepares, commits and checkpoints of its own are not stored: they follow from this state, and are signed again.
+The replica's own prepares, commits and checkpoints are not stored: they are derived from this state and signed again.
 """
 
 from __future__ import annotations
@@ -15,10 +15,11 @@ from .members import Council
 from .messages import Certificate, Message, NewView, Stable, decode, encode
 from .proofs import Equivocation
 
-FORM = FIRST  # The format of the journal, by version.
-# Requests; a question takes five to nine. A view change carries all since the last checkpoint.
+FORM = FIRST  # The version of the journal's format.
+# The number of requests between checkpoints; a question takes five to nine. A view change carries all requests since the last
+# checkpoint.
 CHECKPOINT_EVERY = 8
-WINDOW = 2 * CHECKPOINT_EVERY  # Between the low and the high water mark.
+WINDOW = 2 * CHECKPOINT_EVERY  # The distance between PBFT's low and high water marks.
 
 
 class Entry(IntEnum):
@@ -34,21 +35,21 @@ class Entry(IntEnum):
 
 
 class Log(msgspec.Struct):
-    """A `JournaledState`. Tables with numbers as keys go by sequence number, and begin at the stable checkpoint."""
+    """A replica's `JournaledState`. Dicts with integer keys are keyed by sequence number, from the stable checkpoint on."""
 
     council: Council
     view: int = 0
-    view_change: Message | None = None  # Its own, while it waits for the view to begin.
+    view_change: Message | None = None  # This replica's view-change message, until the new view begins.
     new_view: Message | None = None  # The message that began the view.
     pending: list[Message] = []  # Requests that would change the agenda, the oldest first.
     accepted: dict[int, Message] = {}  # Pre-prepares of this view.
-    prepared: dict[int, Certificate] = {}  # Of the latest view that has one.
+    prepared: dict[int, Certificate] = {}  # The certificate from the latest view that prepared each number.
     committed: dict[int, Certificate] = {}
-    executed: int = 0  # Below the stable checkpoint while the replica waits for its state.
+    executed: int = 0  # The last executed number; below the stable checkpoint during a state transfer.
     agenda: Agenda = msgspec.field(default_factory=Agenda)
     checkpoints: dict[int, bytes] = {}
     stable: Stable = Stable()
-    equivocations: dict[str, Equivocation] = {}  # By charge.
+    equivocations: dict[str, Equivocation] = {}  # The proofs, keyed by `Equivocation.charge`.
     reported: list[str] = []  # Charges that are in the audit log.
 
     @property
@@ -89,7 +90,9 @@ class Log(msgspec.Struct):
                 self.new_view = decode(data, Message)
                 self.view, self.view_change = self.new_view.view, None
                 proposals = decode(self.new_view.body, NewView).proposals
-                self.accepted = {one.sequence: one for one in proposals if self.is_in_window(one.sequence)}
+                self.accepted = {
+                    item.sequence: item for item in proposals if self.is_in_window(item.sequence)
+                }
             case Entry.EQUIVOCATION:
                 proof = decode(data, Equivocation)
                 self.equivocations[proof.charge] = proof
@@ -103,12 +106,12 @@ class Log(msgspec.Struct):
             self.executed += 1
             if self.executed % CHECKPOINT_EVERY == 0:
                 self.checkpoints[self.executed] = self.agenda.snapshot()
-        self.pending = [one for one in self.pending if self.agenda.is_changed_by(one)]
+        self.pending = [request for request in self.pending if self.agenda.is_changed_by(request)]
 
     def _stabilize(self, stable: Stable) -> None:
         low, self.stable = stable.sequence, Stable(stable.matching)
         for table in (self.accepted, self.prepared, self.committed):
-            for sequence in [one for one in table if one <= low]:
+            for sequence in [number for number in table if number <= low]:
                 del table[sequence]
         self.checkpoints = {at: state for at, state in self.checkpoints.items() if at >= low}
         if stable.state and self.executed < low:

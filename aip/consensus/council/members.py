@@ -10,9 +10,10 @@ import msgspec
 
 from ...base.formats.canonical_json import canonical
 
-SIZES = (4, 7)  # 3f + 1 members, of which f may lie.
-CLERK = "aip:clerk"  # The platform as the sender of questions. No project has such a name.
-VERIFIED_MAX = 4_096  # Remembered checks: certificates repeat signatures that came one by one.
+SIZES = (4, 7)  # A council has 3f + 1 members, of which f may be dishonest.
+CLERK = "aip:clerk"  # The sender name that the platform uses for questions. No project can have this name.
+# The size of the signature cache: certificates repeat signatures that were already verified.
+VERIFIED_MAX = 4_096
 
 Name = Annotated[str, msgspec.Meta(pattern=r"^[a-z][a-z0-9-]{0,23}\Z")]
 PublicKey = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
@@ -25,15 +26,15 @@ class Member(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 class Council(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True):
     name: Name
-    members: tuple[Member, ...]  # In the order in which they become the primary.
-    needed: int  # Votes that approve a question.
+    members: tuple[Member, ...]  # Members become the primary in this order.
+    needed: int  # The number of votes needed to approve a question.
     clerk_key: PublicKey
 
     def __post_init__(self) -> None:
         size = len(self.members)
         if size not in SIZES:
             raise ValueError(f"a council has 4 or 7 members, not {size}")
-        if len(set(self.projects)) < size or len({one.key for one in self.members}) < size:
+        if len(set(self.projects)) < size or len({member.key for member in self.members}) < size:
             raise ValueError("a member is named twice")
         if not self.faulty_max < self.needed <= size:
             raise ValueError(
@@ -46,20 +47,20 @@ class Council(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True
 
     @cached_property
     def projects(self) -> tuple[str, ...]:
-        return tuple(one.project for one in self.members)
+        return tuple(member.project for member in self.members)
 
     @cached_property
     def keys(self) -> dict[str, bytes]:
-        return {CLERK: self.clerk_key} | {one.project: one.key for one in self.members}
+        return {CLERK: self.clerk_key} | {member.project: member.key for member in self.members}
 
     @property
     def faulty_max(self) -> int:
-        """The paper's f."""
+        """The most faulty members that the council tolerates: f in the PBFT paper."""
         return (len(self.members) - 1) // 3
 
     @property
     def quorum(self) -> int:
-        """2f + 1: any two quorums share an honest replica."""
+        """The quorum size, 2f + 1, so that any two quorums share an honest replica."""
         return 2 * self.faulty_max + 1
 
     def primary(self, view: int) -> str:
@@ -71,7 +72,7 @@ class Council(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True
 
 @lru_cache(VERIFIED_MAX)
 def _verifies(key: bytes, data: bytes, signature: bytes) -> bool:
-    # Imported late: the orchestrator imports this module also on a platform without councils.
+    # The import is deferred because the orchestrator imports this module even on a platform without councils.
     from cryptography.exceptions import InvalidSignature
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 

@@ -2,7 +2,7 @@
 
     aip council 1 COUNCIL_ID KIND SENDER VIEW SEQUENCE DIGEST
 
-The digest is the SHA-256 of the body, so a message proves what its sender said also without its body.
+The digest is the SHA-256 of the body, so a message proves what its sender signed even without the body.
 
     kind           sequence                 body
     ask            number of the question   `agenda.Question`
@@ -65,9 +65,9 @@ class Kind(StrEnum):
 
 REQUESTS = (Kind.ASK, Kind.VOTE, Kind.CLOSE)
 PHASES = (Kind.PRE_PREPARE, Kind.PREPARE, Kind.COMMIT)
-# An honest member signs one digest at most for a view and a sequence number of these kinds.
+# For these kinds, an honest member signs at most one digest per view and sequence number.
 BINDING = (Kind.VOTE, *PHASES, Kind.CHECKPOINT, Kind.VIEW_CHANGE, Kind.NEW_VIEW)
-# Each limit has room for the largest messages that its kind encloses, so a liar cannot make an honest message too large.
+# Each limit fits the largest messages that its kind can enclose, so a dishonest member cannot make an honest message too large.
 BODY_BYTES_MAX = {
     Kind.ASK: 6 * 2**10,
     Kind.VOTE: 2**10,
@@ -114,7 +114,7 @@ class Certificate(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Stable(msgspec.Struct, frozen=True, array_like=True):
-    """A stable checkpoint: 2f + 1 matching checkpoint messages, or none at the start. A replica that is behind gets the state."""
+    """A stable checkpoint: 2f + 1 matching checkpoint messages (initially none), plus the state for a lagging replica."""
 
     matching: tuple[Message, ...] = ()
     state: bytes = b""
@@ -125,13 +125,13 @@ class Stable(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ViewChange(msgspec.Struct, frozen=True, array_like=True):
-    stable: Stable  # The paper's C,
-    prepared: tuple[Certificate, ...]  # and P.
+    stable: Stable  # The checkpoint proof: C in the PBFT paper.
+    prepared: tuple[Certificate, ...]  # The prepared certificates: P in the PBFT paper.
 
 
 class NewView(msgspec.Struct, frozen=True, array_like=True):
-    changes: tuple[Message, ...]  # The paper's V,
-    proposals: tuple[Message, ...]  # and O.
+    changes: tuple[Message, ...]  # The view-change messages: V in the PBFT paper.
+    proposals: tuple[Message, ...]  # The pre-prepares of the new view: O in the PBFT paper.
 
 
 class Status(msgspec.Struct, frozen=True, array_like=True):
@@ -141,7 +141,7 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
 
 @dataclass(frozen=True, slots=True)
 class Signer:
-    """A member or the clerk, with the `sign` of its private key."""
+    """Signs messages as a council member or as the clerk, using the `sign` function of a private key."""
 
     council: Council
     name: str
@@ -159,7 +159,7 @@ def digest_of(data: bytes) -> str:
 
 
 def decode(data: bytes, kind: type[T]) -> T:
-    """Raises `NotProven`."""
+    """Decode MessagePack data as `kind`. Raises `NotProven` if it is malformed."""
     try:
         return msgspec.msgpack.decode(data, type=kind)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:

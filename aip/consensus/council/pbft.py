@@ -16,8 +16,8 @@ A replica that has lost its journal may contradict itself, and counts as faulty.
 
 Source: Castro and Liskov, "Practical Byzantine Fault Tolerance" (OSDI 1999), section 4. Choices of this implementation:
   - Every message is signed, and a pre-prepare has one request.
-  - Messages may be lost. Each replica tells its status, and the others answer with what it lacks. Messages of another view or
-    outside the window are therefore dropped, which bounds the memory that a liar can fill.
+  - Messages may be lost. Each replica sends its status, and the others answer with what it lacks. Messages of another view or
+    outside the window are therefore dropped, which bounds the memory that a dishonest member can fill.
   - A certificate of commits counts in any view, so a replica that has left a view alone still follows the others.
   - The timer follows the oldest request, so a primary cannot hold back one member's vote by serving the others.
 """
@@ -50,19 +50,20 @@ from .messages import (
 )
 from .proofs import Equivocation, Outcome
 
-TIMEOUT_TICKS = 8  # Doubled with each view that executes no waiting request,
-DOUBLINGS_MAX = 5  # up to a limit, so that a council soon works again after a long outage.
-IDLE_STATUS_TICKS = 10  # A replica that waits for something tells its status at every tick.
+TIMEOUT_TICKS = 8  # The view-change timeout. It doubles with each view that executes no pending request.
+DOUBLINGS_MAX = 5  # Caps the timeout, so that a council recovers quickly after a long outage.
+# The status interval of an idle replica. A waiting replica broadcasts its status at every tick.
+IDLE_STATUS_TICKS = 10
 
 
 class Replica:
     def __init__(self, signer: Signer, log: Log, append: Callable[[tuple[int, bytes]], None]) -> None:
-        """`append` writes a record to the journal of `log`. If it raises, a later step or tick takes the work up again."""
+        """`append` writes a record to the journal of `log`. If it raises, a later step or tick resumes the work."""
         self.name, self.council, self.log = signer.name, signer.council, log
         self._sign = signer.message
         self._append = append
         self._outbox: list[tuple[str, Message]] = []
-        # The first message of each slot, also its own.
+        # The first message seen for each slot, including this replica's own messages.
         self._heard: dict[tuple[Kind, str, int, int], Message] = {}
         self._changes: dict[str, Message] = {}  # The latest valid view-change of each member.
         self._answered: set[str] = set()  # Members whose status was answered in this tick.
@@ -73,7 +74,7 @@ class Replica:
             self._remember(message)
 
     def step(self, message: Message) -> None:
-        """Take a message from anybody. Raises `NotProven` for one that no honest sender makes."""
+        """Handle a message from any sender. Raises `NotProven` if no honest sender could have produced it."""
         if message.kind in (Kind.PREPARE, Kind.COMMIT) and self._heard.get(message.slot) == message:
             return
         self._check(message, message.kind)
@@ -99,9 +100,9 @@ class Replica:
     def tick(self) -> None:
         log = self.log
         self._answered.clear()
-        self._heard = {slot: one for slot, one in self._heard.items() if self._is_current(one)}
-        # A replica that has left a view alone waits for the others, and does not run ahead through further views.
-        left = sum(one.view >= log.view for one in self._changes.values())
+        self._heard = {slot: message for slot, message in self._heard.items() if self._is_current(message)}
+        # If only this replica has left a view, it waits for the others instead of running ahead through further views.
+        left = sum(change.view >= log.view for change in self._changes.values())
         is_timed = bool(log.pending) if log.is_active else left >= self.council.quorum
         self._waited_ticks = self._waited_ticks + 1 if is_timed else 0
         if self._waited_ticks > TIMEOUT_TICKS << self._doublings:
@@ -121,8 +122,10 @@ class Replica:
         hint = f"see `aip council show {self.council.name}`"
         if item is None:
             raise NotFound(f"{self.council.name} has no question {number}", hint=hint)
-        waiting = (one for one in self.log.pending if one.slot == (Kind.VOTE, self.name, 0, number))
-        earlier = next((decode(one.body, Vote) for one in waiting), item.votes.get(self.name))
+        waiting = (
+            request for request in self.log.pending if request.slot == (Kind.VOTE, self.name, 0, number)
+        )
+        earlier = next((decode(request.body, Vote) for request in waiting), item.votes.get(self.name))
         if earlier is not None:
             if earlier.approve != vote.approve:
                 raise UsageError(
@@ -141,7 +144,7 @@ class Replica:
         return True
 
     def sign_decision(self, number: int) -> bytes:
-        """The replica's signature on the outcome of a question; empty if it knows of none."""
+        """Return this replica's signature on the outcome of a question, or empty bytes if it has no decision yet."""
         item = self.log.agenda.items.get(number)
         if item is None or not item.decision:
             return b""
@@ -154,7 +157,7 @@ class Replica:
         self._write(Entry.REPORTED, proof.charge)
 
     def take_outbox(self) -> list[tuple[str, Message]]:
-        """Messages with their recipients. They may leave when all records up to now are durable."""
+        """Drain the outbox of (recipient, message) pairs. Send them only after all records written so far are durable."""
         outbox, self._outbox = self._outbox, []
         return outbox
 
@@ -171,17 +174,28 @@ class Replica:
     # Checks
 
     def _check(self, message: Message, kind: Kind) -> None:
-        """Check a message that came alone or inside another one, and remember it."""
-        require(message.kind is kind, f"a {message.kind} in place of a {kind}")
-        require(message.has_its_body() and message.is_signed(self.council), f"a forged {kind}")
+        """Validate a received message, standalone or nested in another, and remember it."""
+        require(message.kind is kind, f"got a {message.kind} in place of a {kind}")
         require(
-            (message.sender == CLERK) == (kind in (Kind.ASK, Kind.CLOSE)), f"a {kind} of the wrong sender"
+            message.has_its_body() and message.is_signed(self.council),
+            f"a forged {kind}: its body or signature is invalid",
+        )
+        require(
+            (message.sender == CLERK) == (kind in (Kind.ASK, Kind.CLOSE)),
+            f"the {kind} message has the wrong sender",
         )
         is_primary = message.sender == self.council.primary(message.view)
-        require(is_primary or kind not in (Kind.PRE_PREPARE, Kind.NEW_VIEW), f"a {kind} of a backup")
-        require(not is_primary or kind is not Kind.PREPARE, "a prepare of the primary")
-        require(not message.view or kind not in (*REQUESTS, Kind.CHECKPOINT), f"a {kind} with a view")
-        require(not message.sequence or kind not in (Kind.VIEW_CHANGE, Kind.NEW_VIEW), f"a numbered {kind}")
+        require(
+            is_primary or kind not in (Kind.PRE_PREPARE, Kind.NEW_VIEW), f"a {kind} of a backup is invalid"
+        )
+        require(not is_primary or kind is not Kind.PREPARE, "a prepare of the primary is invalid")
+        require(
+            not message.view or kind not in (*REQUESTS, Kind.CHECKPOINT), f"the view of a {kind} must be 0"
+        )
+        require(
+            not message.sequence or kind not in (Kind.VIEW_CHANGE, Kind.NEW_VIEW),
+            f"a {kind} must be unnumbered",
+        )
         self._remember(message)
         if kind is Kind.ASK:
             decode(message.body, Question)
@@ -189,19 +203,19 @@ class Replica:
             decode(message.body, Vote)
         elif kind is Kind.PRE_PREPARE and message.body:
             request = decode(message.body, Message)
-            require(request.kind in REQUESTS, "a pre-prepare without a request")
+            require(request.kind in REQUESTS, "the pre-prepare contains no request")
             self._check(request, request.kind)
 
     def _check_quorum(self, messages: Sequence[Message], kind: Kind) -> None:
-        senders = {one.sender for one in messages}
+        senders = {message.sender for message in messages}
         require(len(messages) == len(senders) >= self._needed(kind), f"no quorum of {kind} messages")
-        for one in messages:
-            self._check(one, kind)
+        for message in messages:
+            self._check(message, kind)
 
     def _check_matching(self, messages: Sequence[Message], kind: Kind, like: Message) -> None:
         self._check_quorum(messages, kind)
-        said = {(one.view, one.sequence, one.digest) for one in (like, *messages)}
-        require(len(said) == 1, f"{kind} messages that do not match")
+        claims = {(message.view, message.sequence, message.digest) for message in (like, *messages)}
+        require(len(claims) == 1, f"the {kind} messages do not match")
 
     def _check_certificate(self, certificate: Certificate, kind: Kind) -> None:
         self._check(certificate.proposal, Kind.PRE_PREPARE)
@@ -211,7 +225,10 @@ class Replica:
         if stable.matching:
             first = stable.matching[0]
             self._check_matching(stable.matching, Kind.CHECKPOINT, first)
-            require(not stable.state or digest_of(stable.state) == first.digest, "a forged state")
+            require(
+                not stable.state or digest_of(stable.state) == first.digest,
+                "the state does not match its checkpoint",
+            )
 
     def _check_view_change(self, message: Message) -> None:
         change = decode(message.body, ViewChange)
@@ -219,11 +236,11 @@ class Replica:
         for certificate in change.prepared:
             proposal = certificate.proposal
             fits = proposal.view < message.view and 0 < proposal.sequence - change.stable.sequence <= WINDOW
-            require(fits, "a certificate outside the view-change's window")
+            require(fits, "a certificate is outside the view-change's window")
             self._check_certificate(certificate, Kind.PREPARE)
 
     def _needed(self, kind: Kind) -> int:
-        """The size of a quorum. The pre-prepare stands for the primary's prepare."""
+        """Return the quorum size for a message kind. The pre-prepare counts as the primary's prepare."""
         return self.council.quorum - (kind is Kind.PREPARE)
 
     def _is_current(self, message: Message) -> bool:
@@ -249,7 +266,7 @@ class Replica:
 
     def _on_request(self, request: Message) -> None:
         if self.log.agenda.is_changed_by(request) and all(
-            one.slot != request.slot for one in self.log.pending
+            pending.slot != request.slot for pending in self.log.pending
         ):
             self._write(Entry.REQUEST, request)
 
@@ -258,15 +275,15 @@ class Replica:
             self._write(Entry.ACCEPTED, proposal)
 
     def _advance(self) -> None:
-        """Do all that the log and the messages heard so far allow."""
+        """Take every protocol step that the log and the messages received so far allow."""
         log = self.log
         for proposal in list(log.accepted.values()):
             self._agree(proposal)
         for sequence, state in list(log.checkpoints.items()):
             if log.is_in_window(sequence):
-                own = self._heard.get((Kind.CHECKPOINT, self.name, 0, sequence))
-                own = own or self._say(Kind.CHECKPOINT, 0, sequence, digest_of(state))
-                if matching := self._quorum_for(Kind.CHECKPOINT, own):
+                checkpoint = self._heard.get((Kind.CHECKPOINT, self.name, 0, sequence))
+                checkpoint = checkpoint or self._say(Kind.CHECKPOINT, 0, sequence, digest_of(state))
+                if matching := self._quorum_for(Kind.CHECKPOINT, checkpoint):
                     self._adopt(Stable(matching))
         if self.council.primary(log.view) == self.name:
             if not log.is_active:
@@ -276,7 +293,7 @@ class Replica:
 
     def _propose(self) -> None:
         log = self.log
-        proposed = {one.body for one in log.accepted.values() if one.sequence > log.executed}
+        proposed = {item.body for item in log.accepted.values() if item.sequence > log.executed}
         for body in map(encode, log.pending):
             sequence = max([log.stable.sequence, *log.accepted]) + 1
             if body not in proposed and log.is_in_window(sequence):
@@ -288,8 +305,8 @@ class Replica:
         view, sequence = proposal.view, proposal.sequence
         if proposal.sender != self.name:
             self._say(Kind.PREPARE, view, sequence, proposal.digest)
-        known = self.log.prepared.get(sequence)
-        if known is None or known.proposal.view < view:
+        prepared = self.log.prepared.get(sequence)
+        if prepared is None or prepared.proposal.view < view:
             if not (prepares := self._quorum_for(Kind.PREPARE, proposal)):
                 return
             self._write(Entry.PREPARED, Certificate(proposal, prepares))
@@ -298,7 +315,7 @@ class Replica:
             self._write(Entry.COMMITTED, Certificate(proposal, commits))
 
     def _say(self, kind: Kind, view: int, sequence: int, digest: str) -> Message:
-        """Broadcast a message, unless that was done before."""
+        """Sign and broadcast a message, unless this replica has already sent it."""
         slot = (kind, self.name, view, sequence)
         if slot not in self._heard:
             self._heard[slot] = self._sign(kind, view, sequence, digest=digest)
@@ -306,11 +323,13 @@ class Replica:
         return self._heard[slot]
 
     def _quorum_for(self, kind: Kind, like: Message) -> tuple[Message, ...]:
-        """The messages of a kind that match this one; none if they are too few."""
+        """Return the received messages of `kind` that match `like`, or an empty tuple if they are not a quorum."""
         heard = (
             self._heard.get((kind, member, like.view, like.sequence)) for member in self.council.projects
         )
-        matching = tuple(one for one in heard if one is not None and one.digest == like.digest)
+        matching = tuple(
+            message for message in heard if message is not None and message.digest == like.digest
+        )
         return matching if len(matching) >= self._needed(kind) else ()
 
     def _adopt(self, stable: Stable) -> None:
@@ -329,20 +348,22 @@ class Replica:
         self._broadcast(message)
 
     def _on_view_change(self, message: Message) -> None:
-        known = self._changes.get(message.sender)
-        if known is None or known.view < message.view:
+        latest = self._changes.get(message.sender)
+        if latest is None or latest.view < message.view:
             self._check_view_change(message)
             self._changes[message.sender] = message
-        ahead = sorted((one.view for one in self._changes.values() if one.view > self.log.view), reverse=True)
-        if len(ahead) > self.council.faulty_max:  # One of them is honest.
+        ahead = sorted(
+            (change.view for change in self._changes.values() if change.view > self.log.view), reverse=True
+        )
+        if len(ahead) > self.council.faulty_max:  # At least one of these members is honest.
             self._change_view(ahead[self.council.faulty_max])
 
     def _begin_view(self) -> None:
         view = self.log.view
-        changes = tuple(one for one in self._changes.values() if one.view == view)
+        changes = tuple(change for change in self._changes.values() if change.view == view)
         if len(changes) >= self.council.quorum:
             stable, bodies = carried_over(changes)
-            proposals = tuple(self._sign(Kind.PRE_PREPARE, view, *one) for one in bodies)
+            proposals = tuple(self._sign(Kind.PRE_PREPARE, view, *pair) for pair in bodies)
             message = self._sign(Kind.NEW_VIEW, view, 0, encode(NewView(changes, proposals)))
             self._enter_view(message, stable)
             self._broadcast(message)
@@ -352,20 +373,22 @@ class Replica:
             return
         new = decode(message.body, NewView)
         require(
-            all(one.view == message.view for one in (*new.changes, *new.proposals)), "parts of another view"
+            all(part.view == message.view for part in (*new.changes, *new.proposals)),
+            "the new-view has parts of another view",
         )
         self._check_quorum(new.changes, Kind.VIEW_CHANGE)
         for change in new.changes:
             self._check_view_change(change)
         stable, bodies = carried_over(new.changes)
-        follows = [(one.sequence, one.body) for one in new.proposals] == bodies
-        require(follows, "a new-view that does not follow from its view-changes")
+        follows = [(item.sequence, item.body) for item in new.proposals] == bodies
+        require(follows, "the new-view does not follow from its view-changes")
         for proposal in new.proposals:
             self._check(proposal, Kind.PRE_PREPARE)
         self._enter_view(message, stable)
 
     def _enter_view(self, message: Message, stable: Stable) -> None:
-        self._adopt(stable)  # First: the new primary must not assign numbers below this checkpoint again.
+        # Adopt the checkpoint first, so that the new primary reuses no lower sequence number.
+        self._adopt(stable)
         self._write(Entry.NEW_VIEW, message)
         self._waited_ticks = 0
 
@@ -375,10 +398,10 @@ class Replica:
         if message.sender != self.name and message.sender not in self._answered:
             self._answered.add(message.sender)
             lacking = self._lacking(message.view, message.sequence, decode(message.body, Status))
-            self._outbox += [(message.sender, one) for one in lacking]
+            self._outbox += [(message.sender, missed) for missed in lacking]
 
     def _lacking(self, view: int, executed: int, status: Status) -> Iterator[Message]:
-        """The messages that a replica with this status may have missed."""
+        """Yield the messages that a replica with this status may have missed."""
         log, low = self.log, self.log.stable.sequence
         state = log.checkpoints.get(low, b"") if executed < low else b""
         if state or status.stable < low:
@@ -403,16 +426,16 @@ class Replica:
 
 
 def carried_over(messages: Sequence[Message]) -> tuple[Stable, list[tuple[int, bytes]]]:
-    """The latest checkpoint of these view-changes, and the requests behind it that a new view must propose, with their numbers.
+    """Return the latest checkpoint of these view-changes, and the later (number, request) pairs that the new view must propose.
 
     Each number gets the request that was prepared in the latest view, or the null request.
     """
-    changes = [decode(one.body, ViewChange) for one in messages]
-    stable = max((one.stable for one in changes), key=lambda one: one.sequence)
+    changes = [decode(message.body, ViewChange) for message in messages]
+    stable = max((item.stable for item in changes), key=lambda item: item.sequence)
     proposals = sorted(
-        (one.proposal for change in changes for one in change.prepared), key=lambda one: one.view
+        (item.proposal for change in changes for item in change.prepared), key=lambda item: item.view
     )
-    bodies = {one.sequence: one.body for one in proposals}
+    bodies = {proposal.sequence: proposal.body for proposal in proposals}
     return stable, [
         (at, bodies.get(at, b"")) for at in range(stable.sequence + 1, max(bodies, default=0) + 1)
     ]

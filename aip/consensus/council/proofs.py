@@ -1,4 +1,4 @@
-"""Documents in JSON that anybody can verify with the public keys of a council: a decision, and an equivocation."""
+"""JSON proofs that anybody can verify with the public keys of a council: decisions and equivocations."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .agenda import Item, Question, Vote
 from .members import Council, Name
 from .messages import BINDING, Kind, Message, NotProven, Number, Signature, digest_of, require
 
-DOCUMENT_BYTES_MAX = 2**17  # The longest question and votes, with every character escaped.
+DOCUMENT_BYTES_MAX = 2**17  # Large enough for the longest question and votes, with every character escaped.
 
 T = TypeVar("T")
 
@@ -42,14 +42,14 @@ class Outcome(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Decision(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="decision"):
-    """An outcome with the signatures of f + 1 replicas or more, of which one at least is honest."""
+    """An outcome signed by at least f + 1 replicas, so that at least one signer is honest."""
 
     council: Name
     outcome: Outcome
     signatures: dict[Name, Signature]
 
     def verify(self, council: Council) -> None:
-        """Raises `NotProven`."""
+        """Raise `NotProven` unless this decision has enough valid signatures of the council's members."""
         require(self.council == council.name, f"this is a decision of {self.council}, not of {council.name}")
         for member, signature in self.signatures.items():
             require(
@@ -68,37 +68,38 @@ class Equivocation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag=
 
     @classmethod
     def of(cls, council: Council, first: Message, second: Message) -> Equivocation:
-        # Their bodies may be too large for the audit log.
+        # Drop the bodies of these message kinds, which may be too large for the audit log.
         if first.kind in (Kind.VIEW_CHANGE, Kind.NEW_VIEW):
-            first, second = (msgspec.structs.replace(one, body=b"") for one in (first, second))
+            first, second = (msgspec.structs.replace(message, body=b"") for message in (first, second))
         return cls(council.name, first.sender, (first, second))
 
     @property
     def charge(self) -> str:
-        """The member and the kind of message. A replica keeps one proof for each, so that a liar fills no disk."""
+        """The member and the message kind. A replica keeps one proof per charge, so a dishonest member cannot fill the disk."""
         return f"{self.member} {self.messages[0].kind}"
 
     def verify(self, council: Council) -> None:
-        """Raises `NotProven`."""
+        """Raise `NotProven` unless the member signed both messages and they contradict each other."""
         first, second = self.messages
         require(self.council == council.name, f"this is about {self.council}, not about {council.name}")
-        for one in self.messages:
-            is_own = one.sender == self.member and one.is_signed(council)
+        for message in self.messages:
+            is_own = message.sender == self.member and message.is_signed(council)
             require(
-                is_own and (not one.body or one.has_its_body()), f"{self.member} has not signed both messages"
+                is_own and (not message.body or message.has_its_body()),
+                f"{self.member} has not signed both messages",
             )
         differ = first.kind in BINDING and first.slot == second.slot and first.digest != second.digest
         require(differ, "the two messages do not contradict each other")
 
 
 def read_proof(data: bytes) -> Decision | Equivocation:
-    """Raises `NotProven`."""
+    """Parse a decision or an equivocation from JSON. Raises `NotProven` if it is malformed."""
     decoder: msgspec.json.Decoder[Decision | Equivocation] = msgspec.json.Decoder(Decision | Equivocation)
     return _read(data, decoder, "decision", "aip council export NAME NUMBER")
 
 
 def read_council(data: bytes) -> Council:
-    """Raises `NotProven`."""
+    """Parse a council from JSON. Raises `NotProven` if it is malformed."""
     return _read(data, msgspec.json.Decoder(Council), "council", "aip council export NAME")
 
 

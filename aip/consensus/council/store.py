@@ -1,4 +1,4 @@
-"""The councils of a home.
+"""Stores the councils of a data directory.
 
 state/councils/NAME/council.json    members and public keys; the council exists once this file does
 state/councils/NAME/MEMBER/         the journal of a replica
@@ -24,11 +24,11 @@ from .messages import NotProven, Signer
 from .proofs import read_council
 
 FILE_NAME = "council.json"
-COUNCILS_MAX = 32  # Each one in use has four or seven processes.
+COUNCILS_MAX = 32  # Each council in use runs four or seven processes.
 
 
 class CouncilStore:
-    """A `tenant` finds only councils of which it is a member. The home's own project, "", finds all."""
+    """Reads and creates councils. A `tenant` sees only councils of which it is a member; the default project, "", sees all."""
 
     def __init__(self, home: Home) -> None:
         self._folder = stores.COUNCILS.at(home)
@@ -38,18 +38,20 @@ class CouncilStore:
         return sorted(path.parent.name for path in self._folder.glob(f"*/{FILE_NAME}"))
 
     def all(self, tenant: str = "") -> list[Council]:
-        return [one for one in map(self.council, self.names()) if not tenant or tenant in one.projects]
+        return [
+            council for council in map(self.council, self.names()) if not tenant or tenant in council.projects
+        ]
 
     def council(self, name: str, tenant: str = "") -> Council:
-        """Raises `NotFound`, `Corrupt`."""
+        """Load a council by name. Raises `NotFound` or `Corrupt`."""
         path = self._folder / name / FILE_NAME
         if PROJECT.match(name) and path.exists():
             try:
-                found = read_council(path.read_bytes())
+                council = read_council(path.read_bytes())
             except NotProven as error:
                 raise Corrupt(f"{path} is {error.message}", hint="restore it from a backup") from None
-            if not tenant or tenant in found.projects:
-                return found
+            if not tenant or tenant in council.projects:
+                return council
         whose = f" with the member {tenant}" if tenant else ""
         raise NotFound(f"there is no council {name[:80]!r}{whose}", hint="see `aip council list`")
 
@@ -62,15 +64,15 @@ class CouncilStore:
     def make(
         self, name: str, projects: Sequence[str], needed: int | None, record: Callable[[Council], None]
     ) -> Council:
-        """Make a council with new keys. It exists only if `record` returns. `needed` is 2f + 1 by default."""
+        """Create a council with new keys. It is stored only if the `record` callback succeeds. `needed` defaults to 2f + 1."""
         from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
         if not PROJECT.match(name):
             hint = "write up to 24 lower case letters, digits and hyphens, a letter first"
             raise UsageError(f"not a council's name: {name[:80]!r}", hint=hint)
-        keys = {one: Ed25519PrivateKey.generate() for one in (CLERK, *projects)}
-        public = {one: key.public_key().public_bytes_raw() for one, key in keys.items()}
-        members = tuple(Member(one, public[one]) for one in projects)
+        keys = {holder: Ed25519PrivateKey.generate() for holder in (CLERK, *projects)}
+        public = {holder: key.public_key().public_bytes_raw() for holder, key in keys.items()}
+        members = tuple(Member(project, public[project]) for project in projects)
         try:
             council = Council(
                 name, members, 2 * len(members) // 3 + 1 if needed is None else needed, public[CLERK]
@@ -78,7 +80,7 @@ class CouncilStore:
         except ValueError as error:
             raise UsageError(str(error), hint="see `aip council make --help`") from None
         try:
-            self._write(council, {one: key.private_bytes_raw() for one, key in keys.items()}, record)
+            self._write(council, {holder: key.private_bytes_raw() for holder, key in keys.items()}, record)
         except OSError as error:
             hint = "the data directory must be writable, and its disk have room"
             raise Unavailable(f"cannot write the council {name}: {error}", hint=hint) from None
@@ -95,7 +97,7 @@ class CouncilStore:
                 raise UsageError(f"limit of {COUNCILS_MAX} councils reached", hint="see `aip council list`")
             try:
                 for holder, key in keys.items():
-                    # As text: random bytes may begin like a sealed file.
+                    # Store the key as hex, since random bytes could begin like an encrypted file.
                     write_file(self._key_path(name, holder), key.hex().encode())
                 record(council)
                 path.parent.mkdir(mode=0o700, exist_ok=True)
@@ -107,7 +109,7 @@ class CouncilStore:
                     remove_file(self._key_path(name, holder))
 
     def signer(self, council: Council, holder: str) -> Signer:
-        """A member or the clerk with its private key. Raises `Corrupt`, `Denied`."""
+        """Return a signer with the private key of a member or of the clerk. Raises `Corrupt` or `Denied`."""
         from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
         path, hint = self._key_path(council.name, holder), "restore it from a backup"

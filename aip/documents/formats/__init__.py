@@ -1,9 +1,9 @@
-"""One module for each format. They run in the parser's process, and each is imported for its first file.
+"""The parsers, one module per format. They run in the parser process, and each is imported on first use.
 
 A format has `parse(data: bytes, mime: str) -> Document`, which raises `Refusal` with a cause. Any other error means `damaged`.
 
-Most formats are read here and not by a converter, since converters give what a cell or a run looks like and drop the rest
-without a sign. Whatever a module does not read, it names in `left_out`.
+Most formats are parsed here rather than by a converter, since converters return only the displayed form of a cell or text run
+and silently drop the rest. Each module lists the parts that it does not read in `left_out`.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def parse(data: bytes, mime: str) -> Document:
 
 
 def attempt(data: bytes, mime: str, unpacked_bytes_max: int) -> Document | str:
-    """The document, or the cause of a failure."""
+    """Parse a file. Returns the document, or the cause of the failure as a string."""
     try:
         if data.startswith(b"PK\x03\x04"):
             with zipfile.ZipFile(io.BytesIO(data)) as archive:

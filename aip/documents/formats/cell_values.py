@@ -1,7 +1,7 @@
-"""A spreadsheet's stored number as text.
+"""Converts the number stored in a spreadsheet cell to text.
 
-A number format may round, scale or hide a value, or show its sign as a colour. So the text is the stored value, and the format
-only says what it is: a date, a time, a percentage, an amount with its unit, or a code with leading zeros.
+A number format may round, scale or hide a value, or show its sign as a colour. So the text gives the stored value, and the
+format only determines its type: a date, a time, a percentage, an amount with a unit, or a code with leading zeros.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from decimal import Decimal
 from functools import cache
 from typing import NamedTuple
 
-# The formats that a file names by number alone (ECMA-376, 18.8.30), as far as they say what a value is.
+# The built-in number formats by id (ECMA-376, 18.8.30), simplified to what determines a value's type.
 BUILT_IN = {
     **dict.fromkeys((2, 4, 7, 8, 39, 40, 43, 44), "0.00"),
     **dict.fromkeys((9, 10, 67, 68), "0%"),
@@ -48,17 +48,16 @@ class _Section(NamedTuple):
     kind: str  # date, time, duration, percent, word or number
     unit: str
     decimals: int
-    mask: tuple[
-        str, ...
-    ]  # Of a code such as `000-0000`: None of its digits is scaled. A digit's place is "0" or "#".
+    # The pattern of an unscaled code such as `000-0000`; "0" and "#" are digit placeholders.
+    mask: tuple[str, ...]
     condition: tuple[str, float] | None
     is_scaled: bool = False
-    has_minus: bool = False  # Or the brackets that stand for it.
+    has_minus: bool = False  # True for a minus sign, or for parentheses that mark a negative.
     colour: str = ""
 
 
 def digits(value: float, decimals: int = 0, scale: int = 0) -> str:
-    """All digits of a number, with at least so many decimals. Only binary noise, as in 0.30000000000000004, is dropped."""
+    """Format a number in full, with at least `decimals` decimals. Only float noise, as in 0.30000000000000004, is dropped."""
     text = repr(value + 0.0)
     if len(text) > 16 and abs(value) < 1e12 and float(short := f"{value:.15g}") == float(f"{value:.12g}"):
         text = short
@@ -72,7 +71,7 @@ def digits(value: float, decimals: int = 0, scale: int = 0) -> str:
 
 
 def cell_text(value: float, code: str = "", is_1904: bool = False) -> str:
-    """The text of a number that has this format."""
+    """Return the text of a number whose cell has the number format `code`."""
     if not math.isfinite(value):
         return "#NUM!"
     section = _section_for(value, code)
@@ -89,7 +88,7 @@ def cell_text(value: float, code: str = "", is_1904: bool = False) -> str:
 
 
 def format_colour(value: float, code: str) -> str:
-    """The colour that a format gives to a number in place of its font's, or ""."""
+    """Return the colour that the number format applies instead of the font's colour, or ""."""
     return _section_for(value, code).colour if "[" in code else ""
 
 
@@ -98,14 +97,16 @@ def _section_for(value: float, code: str) -> _Section:
     if not sections[0].condition:
         return sections[1 if value < 0 and sections[1:] else 2 if value == 0 and sections[2:] else 0]
     fits = (
-        one for one in sections if not one.condition or COMPARE[one.condition[0]](value, one.condition[1])
+        item
+        for item in sections
+        if not item.condition or COMPARE[item.condition[0]](value, item.condition[1])
     )
     return next(fits, sections[-1])
 
 
 @cache
 def distortion(code: str) -> str:
-    """How a format makes a number look like another one, or "". A sheet's titles speak of the numbers that it shows."""
+    """Return how a format distorts numbers (`SCALED` or `REVERSED`), or "". A sheet's titles refer to the displayed numbers."""
     first, *others = _sections(code)
     if first.is_scaled and not first.condition and not first.mask:
         return SCALED
@@ -123,7 +124,7 @@ def duration(days: float) -> str:
 def _moment(days: float, kind: str, is_1904: bool) -> str:
     if kind == "duration" or (kind == "time" and days < 366) or (0 < days < 1 and not is_1904):
         return duration(days)
-    if days < 0 or (not is_1904 and int(days) in (0, 60)):  # Excel counts a 29 February 1900.
+    if days < 0 or (not is_1904 and int(days) in (0, 60)):  # Excel counts a nonexistent 29 February 1900.
         return digits(days)
     epoch = datetime(1904, 1, 1) if is_1904 else datetime(1899, 12, 31 if days < 60 else 30)
     moment = epoch + timedelta(milliseconds=round(days * _DAY_MS))
@@ -131,7 +132,7 @@ def _moment(days: float, kind: str, is_1904: bool) -> str:
 
 
 def _masked(number: str, mask: tuple[str, ...]) -> str:
-    parts, places = [], sum(one in ("0", "#") for one in mask)
+    parts, places = [], sum(piece in ("0", "#") for piece in mask)
     for piece in reversed(mask):
         if piece in ("0", "#"):
             places -= 1
@@ -149,18 +150,18 @@ def _sections(code: str) -> list[_Section]:
             sections.append([])
         else:
             sections[-1].append(piece)
-    return [_section(one) for at, one in enumerate(sections[:3]) if not at or "@" not in one]
+    return [_section(pieces) for at, pieces in enumerate(sections[:3]) if not at or "@" not in pieces]
 
 
 def _section(pieces: list[str]) -> _Section:
     codes, words, mask, condition = "", "", [], None
-    colour = next(("red" if one[1] else "other" for one in map(_COLOUR.fullmatch, pieces) if one), "")
+    colour = next(("red" if match[1] else "other" for match in map(_COLOUR.fullmatch, pieces) if match), "")
     for piece in pieces:
         literal = ""
         if piece.startswith("[$"):
             literal = piece[2:-1].partition("-")[0]
-        elif found := _CONDITION.fullmatch(piece):
-            condition = found[1], float(found[2])
+        elif match := _CONDITION.fullmatch(piece):
+            condition = match[1], float(match[2])
         elif re.fullmatch(r"(?i)\[(h+|m+|s+)\]", piece):
             codes += "["
         elif piece[0] in '"\\':
@@ -178,7 +179,7 @@ def _section(pieces: list[str]) -> _Section:
         kind = "duration" if "[" in codes else "time" if re.fullmatch("[^yde]*[hs][^yde]*", codes) else "date"
         return _Section(kind, "", 0, (), condition)
     kind = "percent" if "%" in codes else "number" if re.search("[0#?]", codes) else "word"
-    # The unit of a scaled number, such as the K of `0,"K"`, is not that of the stored one.
+    # The unit of a scaled number, such as the K in `0,"K"`, does not apply to the stored value.
     is_divided = re.search(r"[0#?],+(?![0#?,])", codes) or re.search(r"^[\s(-]*\.\s", words)
     is_scaled = is_divided or re.search(r"\d", words)
     unit = "".join(re.findall("[$€£¥₹₩₽]", words)) if is_scaled else " ".join(words.split()).strip(" -−+()")
@@ -186,9 +187,9 @@ def _section(pieces: list[str]) -> _Section:
     is_code = re.fullmatch(r"0{2,}|[^\W\d]+[-/_]0+|\(?[0#]+(?:\)?[- ]+[0#]+)+", shape) and not codes.strip(
         "0#"
     )
-    is_code = is_code and not re.fullmatch(r"[# ]+0", shape)  # Spaces between thousands.
+    is_code = is_code and not re.fullmatch(r"[# ]+0", shape)  # These spaces are only thousands separators.
     decimals = (
-        len(found[1]) if (found := re.search(r"\.(0+)", codes)) and not is_scaled and "^" not in codes else 0
+        len(match[1]) if (match := re.search(r"\.(0+)", codes)) and not is_scaled and "^" not in codes else 0
     )
     return _Section(
         kind,

@@ -1,4 +1,4 @@
-"""The compound files of Office before 2007 and of Outlook. Their outermost streams tell which they are."""
+"""Parses the OLE compound files of Outlook and of Office before 2007. The top-level streams identify the format."""
 
 from __future__ import annotations
 

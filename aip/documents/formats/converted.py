@@ -1,6 +1,6 @@
-"""Files that the converter anydoc reads: PowerPoint before 2007, and those that are too irregular for their own module.
+"""Reads files with the anydoc converter: PowerPoint before 2007, and files too irregular for their format's own parser.
 
-It drops parts without a sign, so its text always comes with a list of what may be wrong.
+The converter drops content silently, so its text always comes with a list of what may be wrong.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Word 97 to 2003. The names and numbers of its structures are those of [MS-DOC].
+"""Parses Word 97 to 2003 files. Structure names and numbers follow the [MS-DOC] specification.
 
-The text is a list of pieces of the stream `WordDocument`. Properties are lists of modifiers (sprms) by place in that stream.
+The text is a list of pieces of the `WordDocument` stream. Properties are lists of modifiers (sprms), indexed by stream offset.
 """
 
 from __future__ import annotations
@@ -18,14 +18,15 @@ from aip.documents.formats.word_story import DEPTH_MAX, Parts, Properties, Story
 
 Modifiers = dict[int, bytes]
 
-# Places in FibRgFcLcb97.
+# Indexes into the FibRgFcLcb97 structure of [MS-DOC].
 _STYLES, _MARGINS, _RUNS, _PARAGRAPHS, _FONTS, _PIECES, _LISTS, _LIST_USES = 1, 11, 12, 13, 15, 33, 73, 74
+# For each kind of note: its reference table, its text table, the size of a reference, and its story.
 _NOTES = {
     "footnote": (2, 3, 2, 1),
     "comment": (4, 5, 30, 4),
     "endnote": (46, 47, 2, 5),
-}  # Marks, texts, bytes, story.
-# Modifiers.
+}
+# The codes of property modifiers (sprms).
 _DELETED, _SHIFT, _FONT, _SYMBOL, _STYLE, _IS_FORM, _DATA_AT = (
     0x0800,
     0x2A48,
@@ -48,8 +49,9 @@ _IN_TABLE, _ROW_END, _DEPTH, _INNER_CELL, _INNER_ROW, _TABLE, _HUGE = (
     0x6646,
 )
 _INHERITED = b"\x80"
-_OWN_STYLE = 0  # No modifier has this number.
+_OWN_STYLE = 0  # A pseudo-modifier for the paragraph's style. No real modifier has this code.
 _PARAGRAPH = {_OWN_STYLE: "pStyle", 0x460B: "numPr/numId", 0x260A: "numPr/ilvl", 0x2640: "outlineLvl"}
+# Maps the short codes of the Prm0 structure to full modifier codes.
 _SHORT = {
     0x0C: 0x260A,
     0x18: _IN_TABLE,
@@ -60,7 +62,7 @@ _SHORT = {
     0x57: 0x0837,
     0x5C: 0x083C,
     0x68: _SHIFT,
-}  # Prm0.
+}
 _NUMERALS = {
     1: "upperRoman",
     2: "lowerRoman",
@@ -90,25 +92,25 @@ def _number(data: bytes, at: int = 0, size: int = 2) -> int:
 
 
 def _string(data: bytes, at: int) -> tuple[str, int]:
-    """A string with its length before it, and where it ends."""
+    """Read a length-prefixed UTF-16 string. Returns the string and its end offset."""
     end = at + 2 + 2 * _number(data, at)
     return data[at + 2 : end].decode("utf-16-le", "replace"), end
 
 
 def _places(data: bytes, item_bytes: int) -> tuple[int, ...]:
-    """The positions with which a PLC begins."""
+    """Return the positions at the start of a PLC, the [MS-DOC] array of positions followed by items."""
     return unpack_from(f"<{(len(data) - 4) // (4 + item_bytes) + 1}I", data) if data else ()
 
 
 def _modifiers(data: bytes) -> Modifiers:
-    found, at = {}, 0
+    modifiers, at = {}, 0
     while at + 2 < len(data):
         code, at = _number(data, at), at + 2
         size = (1, 1, 2, 4, 2, 2, 0, 3)[code >> 13]
         if not size:
             size, at = (_number(data, at) - 1, at + 2) if code == _TABLE else (data[at], at + 1)
-        found[code], at = data[at : at + size], at + max(size, 0)
-    return found
+        modifiers[code], at = data[at : at + size], at + max(size, 0)
+    return modifiers
 
 
 class _Doc:
@@ -142,41 +144,40 @@ class _Doc:
                 parts[f"{kind}s"].append(
                     self._story(starts[story] + start, starts[story] + end).element(kind, id=place)
                 )
-        margins = pairwise(
-            _places(self._structure(_MARGINS), 0)[6:-1]
-        )  # The first six separate notes from the text.
+        # The first six stories are footnote and endnote separators.
+        margins = pairwise(_places(self._structure(_MARGINS), 0)[6:-1])
         for at, (start, end) in enumerate(margins):
             kind = "footer" if at % 6 in (2, 3, 5) else "header"
             self._parts.add_margin(kind, self._story(starts[2] + start, min(starts[2] + end, starts[3])))
-        self._parts.add_margin("header", self._story(starts[7], starts[8]))  # The text boxes of headers.
+        self._parts.add_margin("header", self._story(starts[7], starts[8]))  # The text boxes in headers.
         return self._parts.document(mime, self._story(0, starts[1]), self._story(starts[6], starts[7]))
 
     def _pages(self, number: int) -> tuple[list[int], list[Modifiers]]:
-        """Where each run or paragraph ends in the stream, and its modifiers."""
-        index, found = self._structure(number), dict[int, Modifiers]()
+        """Return the stream offset at which each run or paragraph ends, and the modifiers of each."""
+        index, by_end = self._structure(number), dict[int, Modifiers]()
         count = (len(index) - 4) // 8
         for at in unpack_from(f"<{count}I", index, 4 * count + 4):
             page = self._main[(at := (at & 0x3FFFFF) * 512) : at + 512]
             for item, end in enumerate(unpack_from(f"<{page[511]}I", page, 4)):
                 if not (at := 2 * page[4 * page[511] + 4 + item * (1 if number == _RUNS else 13)]):
-                    found[end] = {}
+                    by_end[end] = {}
                 elif number == _RUNS:
-                    found[end] = _modifiers(page[at + 1 : at + 1 + page[at]])
+                    by_end[end] = _modifiers(page[at + 1 : at + 1 + page[at]])
                 else:
                     body = (
                         page[at + 1 : at + 2 * page[at]]
                         if page[at]
                         else page[at + 2 : at + 2 + 2 * page[at + 1]]
                     )
-                    found[end] = {_OWN_STYLE: body[:2], **_modifiers(body[2:])}
-                    if huge := found[end].get(_HUGE):
+                    by_end[end] = {_OWN_STYLE: body[:2], **_modifiers(body[2:])}
+                    if huge := by_end[end].get(_HUGE):
                         at = _number(huge, 0, 4)
-                        found[end] |= _modifiers(self._data[at + 2 : at + 2 + _number(self._data, at)])
-        ends = sorted(found)
-        return [*ends, 1 << 32], [*map(found.__getitem__, ends), {}]
+                        by_end[end] |= _modifiers(self._data[at + 2 : at + 2 + _number(self._data, at)])
+        ends = sorted(by_end)
+        return [*ends, 1 << 32], [*map(by_end.__getitem__, ends), {}]
 
     def _read_pieces(self) -> Iterator[tuple[int, int, int, int, Modifiers]]:
-        """Of each piece: its start and end, its place in the stream, the bytes of a character, its modifiers."""
+        """Yield each text piece as (start, end, stream offset, bytes per character, modifiers)."""
         data, shared = self._structure(_PIECES), []
         while data[0] == 1:
             shared.append(_modifiers(data[3 : 3 + _number(data, 1)]))
@@ -184,47 +185,47 @@ class _Doc:
         places = _places(data := data[5:], 8)
         for at, (start, end) in enumerate(pairwise(places)):
             place, change = unpack_from("<IH", data, 4 * len(places) + 8 * at + 2)
-            own = (
+            modifiers = (
                 shared[change >> 1]
                 if change & 1
                 else {_SHORT.get(change >> 1 & 0x7F, -1): bytes([change >> 8])}
             )
             yield (
-                (start, end, (place & 0x3FFFFFFF) // 2, 1, own)
+                (start, end, (place & 0x3FFFFFFF) // 2, 1, modifiers)
                 if place >> 30 & 1
-                else (start, end, place, 2, own)
+                else (start, end, place, 2, modifiers)
             )
 
     def _story(self, first: int, last: int) -> Story:
         story, field = Story(), Element("")
-        for start, end, place, size, own in self._pieces:
+        for start, end, place, size, overrides in self._pieces:
             at = max(start, first)
             while at < min(end, last):
                 offset = place + (at - start) * size
                 run = bisect_right(self._runs[0], offset)
                 count = max(min(min(end, last) - at, (self._runs[0][run] - offset) // size), 1)
-                raw, modifiers = self._main[offset : offset + count * size], self._runs[1][run] | own
+                raw, modifiers = self._main[offset : offset + count * size], self._runs[1][run] | overrides
                 text = (
                     raw.decode("cp1252", "replace")
                     if size == 1
                     else "".join(map(chr, unpack_from(f"<{count}H", raw)))
                 )
-                look = self._look(modifiers)
-                for found in re.finditer(r"[^\0-\x1f]+|.", text, re.DOTALL):
-                    sign, sign_end = found[0], offset + found.end() * size
-                    if (mark := self._marks.get(at + found.start())) is not None:
-                        story.add(mark, look)
+                style = self._look(modifiers)
+                for match in re.finditer(r"[^\0-\x1f]+|.", text, re.DOTALL):
+                    sign, sign_end = match[0], offset + match.end() * size
+                    if (mark := self._marks.get(at + match.start())) is not None:
+                        story.add(mark, style)
                     paragraph = bisect_right(self._paragraphs[0], sign_end - 1)
                     if sign in ("\r", "\x07") or (
                         sign == "\x0c" and self._paragraphs[0][paragraph] == sign_end
                     ):
-                        _end(story, sign, self._paragraphs[1][paragraph] | own, bool(look.get("del")))
+                        _end(story, sign, self._paragraphs[1][paragraph] | overrides, bool(style.get("del")))
                     elif sign in _FIELD_MARKS:
                         field = story.mark_field(_FIELD_MARKS[sign])
                     elif sign == "\x01" and _IS_FORM in modifiers:
                         field.extend(self._form(_number(modifiers.get(_DATA_AT, b""), 0, 4)))
                     else:
-                        self._write(story, sign, modifiers, look)
+                        self._write(story, sign, modifiers, style)
                 at += count
         return story
 
@@ -261,7 +262,7 @@ class _Doc:
         return look
 
     def _form(self, at: int) -> Iterator[Element]:
-        """The state of a check box or a list (FFData)."""
+        """Yield the state of a check box or drop-down form field, read from its FFData structure."""
         data = self._data[at + 0x44 : at + _number(self._data, at, 4)]
         if data.startswith(b"\xff" * 4) and (kind := data[4] & 3):
             at = _string(data, 10)[1] + 2
@@ -301,7 +302,7 @@ class _Doc:
             nonlocal at
             start, kind, flags = unpack_from("<iBB", table, at)
             text, at = _string(table, at + 28 + table[at + 24] + table[at + 25])
-            text = re.sub("[\0-\x08]", lambda found: f"%{ord(found[0]) + 1}", text)
+            text = re.sub("[\0-\x08]", lambda match: f"%{ord(match[0]) + 1}", text)
             properties = {"start": start, "numFmt": _NUMERALS.get(kind, "decimal"), "lvlText": text}
             return node("lvl", properties | ({"isLgl": 1} if flags & 4 else {}), ilvl=depth)
 
@@ -318,10 +319,12 @@ class _Doc:
             element, at = node("num", {"abstractNumId": _number(uses, start, 4)}, numId=id), at + 4
             for _ in range(uses[start + 12]):
                 (first, flags), at = unpack_from("<iB", table, at), at + 8
-                own = [level(flags & 0xF)] if flags & 0x20 else []
-                restart = {"startOverride": own[0][0].get("val") if own else first} if flags & 0x10 else {}
+                levels = [level(flags & 0xF)] if flags & 0x20 else []
+                restart = (
+                    {"startOverride": levels[0][0].get("val") if levels else first} if flags & 0x10 else {}
+                )
                 element.append(override := node("lvlOverride", restart, ilvl=flags & 0xF))
-                override.extend(own)
+                override.extend(levels)
             yield element
 
 
@@ -330,7 +333,7 @@ def _properties(modifiers: Modifiers) -> Properties:
 
 
 def _end(story: Story, sign: str, modifiers: Modifiers, is_deleted: bool) -> None:
-    """End a paragraph, and with it perhaps a cell. The end of a row is a paragraph of its own."""
+    """End a paragraph, and its table cell if the paragraph is the cell's last. A row's end is a separate paragraph."""
 
     def has(code: int) -> bool:
         return any(modifiers.get(code, b""))

@@ -1,4 +1,4 @@
-"""The drawings of Word, Excel and PowerPoint: shapes with text, their tables, charts, diagrams and formulas."""
+"""Extracts text from Word, Excel and PowerPoint drawings: shapes, tables, charts, diagrams and formulas."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _NUMERALS = {"alphaLc": "a", "alphaUc": "A", "romanLc": "i", "romanUc": "I"}
 
 
 class Drawing:
-    """Reads the shapes of one part."""
+    """Reads the shapes in one part of an Office package."""
 
     def __init__(self, package: Package, part: str, omissions: Omissions) -> None:
         self._package, self._part, self._omissions = package, part, omissions
@@ -43,12 +43,12 @@ class Drawing:
                     yield from self._chart(root)
                 else:
                     self._omissions.count("diagram", "read as words alone, without the links between them")
-                    yield from (text for one in root.iterfind(".//pt/t") for text in self.paragraphs(one))
+                    yield from (text for body in root.iterfind(".//pt/t") for text in self.paragraphs(body))
             case _:
                 if element.tag == "sp" and is_on(child(element, "*/cNvPr").get("hidden")):
                     yield "[hidden shape]"
-                for one in element:
-                    yield from self.blocks(one)
+                for node in element:
+                    yield from self.blocks(node)
 
     def picture(self, description: str) -> str:
         self._omissions.count("picture")
@@ -56,10 +56,10 @@ class Drawing:
 
     def paragraphs(self, body: Element) -> Iterator[str]:
         counts: dict[int, int] = {}
-        for one in body.iterfind("p"):
-            if not (text := joined(self._runs(one)).strip()):
+        for node in body.iterfind("p"):
+            if not (text := joined(self._runs(node)).strip()):
                 continue
-            level, numbered = min(integer(child(one, "pPr").get("lvl")), 8), one.find("pPr/buAutoNum")
+            level, numbered = min(integer(child(node, "pPr").get("lvl")), 8), node.find("pPr/buAutoNum")
             counts = {at: count for at, count in counts.items() if at < level + (numbered is not None)}
             if numbered is not None:
                 counts[level], kind = counts.get(level, 0) + 1, numbered.get("type", "")
@@ -68,35 +68,38 @@ class Drawing:
                 )
                 label = f"({number})" if "Both" in kind else f"{number})" if "Paren" in kind else f"{number}."
                 text = f"{label} {text}"
-            elif level or one.find("pPr/buChar") is not None:
+            elif level or node.find("pPr/buChar") is not None:
                 text = f"• {text}"
             yield "  " * level + paragraph(text)
 
     def _runs(self, element: Element) -> Iterator[Run]:
-        for one in element:
-            if one.tag in ("r", "fld"):
-                look, text = child(one, "rPr"), one.findtext("t", "")
-                raised = float(look.get("baseline", "0").rstrip("%") or 0)
-                font = child(look, "sym" if re.search("[\uf020-\uf0ff]", text) else "latin").get(
+        for node in element:
+            if node.tag in ("r", "fld"):
+                props, text = child(node, "rPr"), node.findtext("t", "")
+                raised = float(props.get("baseline", "0").rstrip("%") or 0)
+                font = child(props, "sym" if re.search("[\uf020-\uf0ff]", text) else "latin").get(
                     "typeface", ""
                 )
-                style = Style(font, (raised > 0) - (raised < 0), look.get("strike", "noStrike") != "noStrike")
-                if font and look.find("sym") is not None:  # That font draws only the signs of its own range.
-                    own = child(look, "latin").get("typeface", "")
+                style = Style(
+                    font, (raised > 0) - (raised < 0), props.get("strike", "noStrike") != "noStrike"
+                )
+                # The symbol font applies only to characters in its range.
+                if font and props.find("sym") is not None:
+                    latin = child(props, "latin").get("typeface", "")
                     text = "".join(
-                        joined([(sign, Style(font if sign >= "\uf020" else own))]) for sign in text
+                        joined([(sign, Style(font if sign >= "\uf020" else latin))]) for sign in text
                     )
                     style = style._replace(font="")
                 yield (
-                    linked(text, self._package.target(self._part, child(look, "hlinkClick").get("r:id"))),
+                    linked(text, self._package.target(self._part, child(props, "hlinkClick").get("r:id"))),
                     style,
                 )
-            elif one.tag == "br":
+            elif node.tag == "br":
                 yield "\n", PLAIN
-            elif one.tag == "oMath":
-                yield formula(one), PLAIN
+            elif node.tag == "oMath":
+                yield formula(node), PLAIN
             else:
-                yield from self._runs(one)
+                yield from self._runs(node)
 
     def _table(self, table: Element) -> list[str]:
         grid = Grid()
@@ -106,14 +109,14 @@ class Drawing:
                     size = integer(cell.get("rowSpan"), 1), integer(cell.get("gridSpan"), 1)
                     grid.put(row, column, texts := list(self.paragraphs(child(cell, "txBody"))), *size)
                     fills = cell.iterfind(".//r/rPr/solidFill/srgbClr")
-                    self._omissions.colours(texts, (one.get("val", "") for one in fills))
+                    self._omissions.colours(texts, (fill.get("val", "") for fill in fills))
         return grid.table()
 
     def _chart(self, root: Element) -> Iterator[str]:
-        """The titles of a chart, and the numbers that it has stored, with a row for each point."""
+        """Yield a chart's titles and a table of its stored values, with one row per data point."""
         titles = [
-            " ".join([*self.blocks(one), *_points(child(one, "tx"), root).values()])
-            for one in root.iter("title")
+            " ".join([*self.blocks(title), *_points(child(title, "tx"), root).values()])
+            for title in root.iter("title")
         ]
         grid, column = Grid(), 0
         last: dict[int, str] | None = None
@@ -147,7 +150,7 @@ def _points(source: Element, chart: Element) -> dict[int, str]:
 
 
 def formula(element: Element) -> str:
-    """A formula of Office in one line, such as `(a+b)/2`."""
+    """Render an Office formula as one line of text, such as `(a+b)/2`."""
 
     def part(name: str, before: str = "") -> str:
         text = formula(child(element, name))

@@ -1,10 +1,10 @@
-"""The cells of a table or a sheet, and their Markdown.
+"""Collects the cells of a table or sheet and renders them as Markdown.
 
 A label that is merged over several cells is repeated in each, so that every row and column has it. An amount is given once, so
 that no sum counts it twice. Hidden rows and columns are given with a mark.
 
-No format says reliably which row names the columns. The first one does, unless it has values like the rows below it: then the
-header is empty. A row that may or may not begin another table of a sheet is named among the omissions.
+No format marks the header row reliably. The first row is the header, unless its values resemble those below it; then the header
+is empty. A row that may or may not begin another table in a sheet is reported among the omissions.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from aip.documents.document import Refusal
 from aip.documents.formats.markup import Omissions, paragraph
 
 CELLS_MAX = (
-    12_000_000  # Of one grid, with the empty ones: a short file can repeat or merge a cell without end.
+    12_000_000  # The most cells per grid, empty ones included: a small file can repeat a cell endlessly.
 )
-LABEL_CHARS_MAX = 100  # A longer text is not repeated.
-SAMPLED_ROWS = 20  # That show what a column has.
-DOUBTS_MAX = 5  # That are named of a sheet.
+LABEL_CHARS_MAX = 100  # A longer text is not repeated across merged cells.
+SAMPLED_ROWS = 20  # The number of rows sampled to infer a column's type.
+DOUBTS_MAX = 5  # The most warnings about uncertain headers per sheet.
 
 _AMOUNT = re.compile(r"(?:[A-Z]{3}\b)?[^\w]*\d[\d\s.,']*[^\w]*(?:[^\W\d]{1,3}\W*)?")
 _YEAR = re.compile(r"(?:19|20)\d\d")
@@ -35,21 +35,21 @@ def _is_amount(text: str) -> bool:
 
 
 class Grid:
-    """Rows and columns count from 0. A merge is its first row and column, and its last ones."""
+    """The cells of a table or sheet. Rows and columns count from 0, and a merge is (top, left, bottom, right), inclusive."""
 
     def __init__(self) -> None:
         self.rows: defaultdict[int, dict[int, str]] = defaultdict(dict)
         self.merges: list[tuple[int, int, int, int]] = []
         self.hidden_rows: set[int] = set()
         self.hidden_columns: set[int] = set()
-        self.distortions: set[str] = set()  # Of its number formats.
-        self.reds: set[tuple[int, int]] = set()  # Cells of a sheet.
+        self.distortions: set[str] = set()  # How the sheet's number formats distort values.
+        self.reds: set[tuple[int, int]] = set()  # The cells of a sheet that are shown in red.
         self._contents: list[str] = []
         self._inner: list[str] = []
         self._doubts: list[str] = []
 
     def put(self, row: int, column: int, blocks: Iterable[str], height: int = 1, width: int = 1) -> None:
-        """Fill a cell of a document. Markdown has no table within a table, so an inner one follows the outer one."""
+        """Fill a table cell. Markdown cannot nest tables, so an inner table is placed after the outer table."""
         lines = []
         for block in filter(None, blocks):
             self._contents.append(block)
@@ -67,14 +67,14 @@ class Grid:
             self.rows[row][column] = f"{self.rows[row].get(column, '')} [comment: {text}]".lstrip()
 
     def table(self, is_layout: bool = False) -> list[str]:
-        """The blocks of a document's table. One that only frames or places its content gives that content."""
+        """Return a document table as Markdown blocks. A table used only for layout is replaced by its content."""
         columns = sorted({column for cells in self.rows.values() for column in cells})
         if is_layout or not self._contents or (len(columns) == 1 and len(self.rows) == 1):
             return self._contents
         return [*self._blocks(sorted(self.rows), columns, is_sheet=False), *self._inner]
 
     def sheet(self, name: str, is_hidden: bool, omissions: Omissions) -> list[str]:
-        """The blocks of a sheet, without its empty rows and columns. Titles above a table become paragraphs."""
+        """Return a sheet as Markdown blocks, without empty rows and columns. Titles above a table become paragraphs."""
         rows = sorted(row for row, cells in self.rows.items() if cells)
         columns = sorted({column for cells in self.rows.values() for column in cells})
         for row, column in sorted(self.reds):
@@ -103,7 +103,7 @@ class Grid:
             ):
                 yield paragraph(next(filter(None, self.rows[part[start]].values())))
                 start += 1
-            used = sorted({one for row in part[start:] for one in self.rows[row]}) if is_sheet else columns
+            used = sorted({col for row in part[start:] for col in self.rows[row]}) if is_sheet else columns
             yield self._pipes(part[start:], used, spans)
 
     def _is_title(
@@ -112,14 +112,14 @@ class Grid:
         if row not in lone or row in self.hidden_rows:
             return False
         column = min(column for column, text in self.rows[row].items() if text)
-        is_first = column <= min(self.rows[below], default=column)  # Otherwise it names a column.
+        is_first = column <= min(self.rows[below], default=column)  # Otherwise the cell is a column header.
         if not is_sheet:
-            return is_first and any(one[0] == one[2] == row for one in self.merges)
+            return is_first and any(merge[0] == merge[2] == row for merge in self.merges)
         is_apart = below > row + 1
         return not _is_amount(self.rows[row][column]) and (is_apart or (is_first and row not in spans))
 
     def _fill_merges(self, rows: list[int], columns: list[int], lone: set[int]) -> dict[int, set[int]]:
-        """Returns the columns that a merge joins, by row."""
+        """Fill the merged cells. Returns the columns that are merged horizontally, by row."""
         spans: dict[int, set[int]] = {}
         filled = 0
         for top, left, bottom, right in self.merges:
@@ -127,7 +127,7 @@ class Grid:
                 continue
             down = rows[bisect_left(rows, top) : bisect_right(rows, bottom)]
             across = columns[bisect_left(columns, left) : bisect_right(columns, right)]
-            if top in lone and left == columns[0]:  # A title, or the name of a group of rows.
+            if top in lone and left == columns[0]:  # The cell is a title or labels a group of rows.
                 across = [left]
             if (filled := filled + len(down) * len(across)) > CELLS_MAX:
                 raise Refusal("bomb")
@@ -143,15 +143,15 @@ class Grid:
         return spans
 
     def _is_year_among_amounts(self, down: list[int], column: int) -> bool:
-        """Whether a merged number such as 2000 is an amount. A year stands above the amounts, or beside them."""
+        """Return whether a merged number such as 2000 is an amount, not a year, judging by the adjacent cells in its column."""
         near = [down[0] - 1, down[-1] + 1] if down[1:] and down[0] - 1 in self.rows else [down[0] - 1]
         return any(_is_amount(self.rows.get(row, {}).get(column, "")) for row in near)
 
     def _parts(self, rows: list[int], lone: set[int], spans: dict[int, set[int]]) -> Iterator[list[int]]:
-        """The tables of a sheet. One begins with a row of names that is set off, or that is wider than all above it."""
+        """Split a sheet's rows into tables. A table begins at a header row that follows a gap or is wider than the rows above."""
         start, gap = 0, 0
         header: dict[int, str] = {}
-        used, of_amounts = set[int](), set[int]()  # Columns of the table so far.
+        used, of_amounts = set[int](), set[int]()  # The current table's columns, and those with amounts.
         for at, row in enumerate(rows[:-1]):
             if at and row > rows[at - 1] + 1 and not gap:
                 gap = at
@@ -160,10 +160,10 @@ class Grid:
             cells = self.rows[row]
             if header and not self._has_amount(row) and not any(map(_NO_VALUE.fullmatch, cells.values())):
                 below = self.rows[rows[at + 1]]
-                if row in spans and not self._has_amount(rows[at + 1]):  # A header of two rows.
+                if row in spans and not self._has_amount(rows[at + 1]):  # The header has two rows.
                     cells, below = cells | below, self.rows[rows[min(at + 2, len(rows) - 1)]]
-                is_whole = all(one in cells for one in sorted(below)[1:])
-                names = {cells.get(one) for one, text in below.items() if _is_amount(text)}
+                is_whole = all(col in cells for col in sorted(below)[1:])
+                names = {cells.get(col) for col, text in below.items() if _is_amount(text)}
                 is_wider = len(cells) > len(used) and sorted(cells)[: len(used)] == sorted(used)
                 is_other = not used.issuperset(cells) or len(of_amounts & cells.keys() & below.keys()) > 1
                 if is_whole and ((names or is_other) if gap else (names and is_wider and row not in spans)):
@@ -176,28 +176,26 @@ class Grid:
             header, gap = header or cells, 0
             used.update(self.rows[row])
             if at < start + SAMPLED_ROWS:
-                of_amounts.update(one for one, text in self.rows[row].items() if _is_amount(text))
+                of_amounts.update(col for col, text in self.rows[row].items() if _is_amount(text))
         yield rows[start:]
 
     def _is_data(self, row: int, body: list[int]) -> bool:
-        """Whether the first row of a table has values like the rows below it, and no names above them."""
-        cells = {one: text for one, text in self.rows[row].items() if text}
+        """Return whether a table's first row is data like the rows below it, rather than a header."""
+        cells = {col: text for col, text in self.rows[row].items() if text}
         if not body or not cells:
             return False
-        if all(
-            self.rows[one].get(min(cells), "").endswith(":") for one in (row, body[0])
-        ):  # Labels of a form.
+        if all(self.rows[index].get(min(cells), "").endswith(":") for index in (row, body[0])):
+            # The first column holds the labels of a form.
             return True
         numbers = [text for text in cells.values() if _is_amount(text)]
-        is_numbered = numbers[2:] and numbers == [
-            str(one + 1) for one in range(len(numbers))
-        ]  # Such as months.
+        # Headers may count 1, 2, 3, as months do.
+        is_numbered = numbers[2:] and numbers == [str(index + 1) for index in range(len(numbers))]
         if is_numbered or min(cells) > min(self.rows[body[0]], default=0):
             return False
         years = [text for text in cells.values() if _YEAR.fullmatch(text)]
         verdicts = []
         for column, text in cells.items():
-            below = [self.rows[one].get(column, "") for one in body[:SAMPLED_ROWS]]
+            below = [self.rows[index].get(column, "") for index in body[:SAMPLED_ROWS]]
             if any(map(_is_amount, below)) and not _NO_VALUE.fullmatch(text):
                 verdicts.append(
                     _is_amount(text) or (years == [text] and (bool(numbers) or int(text) % 50 == 0))
@@ -215,18 +213,17 @@ class Grid:
             header, body = {}, rows
         elif rows[0] in spans and body and not self._has_amount(body[0]) and any(map(self._has_amount, body)):
             below = self.rows[body[0]]
-            others = ((header.get(one), below.get(one)) for one in columns if one not in spans[rows[0]])
-            if all(
-                not upper or not lower or upper == lower for upper, lower in others
-            ):  # A header of two rows.
-                names = {one: dict.fromkeys((header.get(one), below.get(one))) for one in columns}
-                header, body = {one: " / ".join(filter(None, names[one])) for one in columns}, body[1:]
+            others = ((header.get(col), below.get(col)) for col in columns if col not in spans[rows[0]])
+            if all(not upper or not lower or upper == lower for upper, lower in others):
+                # The header has two rows.
+                names = {col: dict.fromkeys((header.get(col), below.get(col))) for col in columns}
+                header, body = {col: " / ".join(filter(None, names[col])) for col in columns}, body[1:]
         for column in self.hidden_columns.intersection(columns):
             header[column] = f"{header.get(column, '')} [hidden column]".lstrip()
         has_hidden = not self.hidden_rows.isdisjoint(rows)
 
         def line(row: int, cells: dict[int, str]) -> str:
-            texts = [cells.get(one, "").replace("|", "\\|") for one in columns]
+            texts = [cells.get(col, "").replace("|", "\\|") for col in columns]
             if has_hidden:
                 texts.append("[hidden row]" if row in self.hidden_rows else "")
             return f"| {' | '.join(texts)} |".replace("\r", "").replace("\n", "<br>")

@@ -1,4 +1,4 @@
-"""Mail in the form of RFC 5322, with its attachments. A web page that is saved as one file (MHTML) has the same form."""
+"""Parses RFC 5322 mail with its attachments. MHTML, a web page saved as one file, has the same format."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from aip.documents.formats.embedded import embedded, within
 from aip.documents.formats.markup import Omissions, paragraph
 
 _HEADERS = ("From", "Reply-To", "To", "Cc", "Bcc", "Date", "Subject")
-_NEXT_MAIL = re.compile(rb"\n(?=From \S+ +\w{3} \w{3} .*\n[\w-]+:)")  # In a mailbox file.
+_NEXT_MAIL = re.compile(rb"\n(?=From \S+ +\w{3} \w{3} .*\n[\w-]+:)")  # Splits an mbox file into mails.
 _SIGNATURES = ("application/pkcs7-signature", "application/x-pkcs7-signature", "application/pgp-signature")
 
 
@@ -26,9 +26,9 @@ def parse(data: bytes, mime: str) -> Document:
         data = decode(data)[0].encode()
     data = data.removeprefix(b"\xef\xbb\xbf").lstrip()
     mails = _NEXT_MAIL.split(data) if data.startswith(b"From ") else [data]
-    documents = [_document(email.message_from_bytes(one), mime) for one in mails]
-    left_out = dict.fromkeys(one for document in documents for one in document.left_out)
-    return Document(mime, ("\n\n".join(one.pages[0] for one in documents),), tuple(left_out))
+    documents = [_document(email.message_from_bytes(mail), mime) for mail in mails]
+    left_out = dict.fromkeys(item for document in documents for item in document.left_out)
+    return Document(mime, ("\n\n".join(document.pages[0] for document in documents),), tuple(left_out))
 
 
 def attachment(name: str, text: str) -> list[str]:
@@ -47,7 +47,7 @@ def _document(message: Message, mime: str) -> Document:
 
 
 def _header(raw: str, omissions: Omissions) -> str:
-    """A header without its encoded words. Some programs write it in bytes of their own code page."""
+    """Decode a header, including encoded words. Some mail programs write raw bytes in their own code page."""
     text, is_known, doubt = decode(raw.encode("utf-8", "surrogateescape"))
     omissions.say(doubt)
     plain = str(email.policy.default.header_factory("subject", " ".join(text.split())))
@@ -59,9 +59,8 @@ def _header(raw: str, omissions: Omissions) -> str:
 
 
 def _name(part: Message) -> str:
-    copy = (
-        email.message.EmailMessage()
-    )  # Only the newer policy decodes a name in every form that programs write.
+    # Only the newer `EmailMessage` policy decodes all file name encodings in use.
+    copy = email.message.EmailMessage()
     for key, text in part.raw_items():
         if key.lower() in ("content-type", "content-disposition"):
             copy.set_raw(key, decode(text.encode("utf-8", "surrogateescape"))[0])
@@ -72,7 +71,7 @@ def _blocks(part: Message, mime: str, omissions: Omissions) -> Iterator[str]:
     kind, name = part.get_content_type(), _name(part)
     if kind == "multipart/encrypted" or part.get_param("smime-type") == "enveloped-data":
         raise Refusal("encrypted")
-    if any(isinstance(one, CloseBoundaryNotFoundDefect) for one in part.defects):
+    if any(isinstance(defect, CloseBoundaryNotFoundDefect) for defect in part.defects):
         omissions.say("The mail is cut short, so its end is missing.")
     if part.is_multipart():
         parts = cast(list[Message], part.get_payload())
@@ -80,15 +79,15 @@ def _blocks(part: Message, mime: str, omissions: Omissions) -> Iterator[str]:
             yield from _alternative(parts, mime, omissions)
         elif kind in ("message/rfc822", "message/global"):
             yield from _forwarded(part, name or "forwarded mail", mime, omissions)
-        elif kind.startswith("message/"):  # Such as the report of a failed delivery.
-            yield from (one.as_string().strip() for one in parts)
+        elif kind.startswith("message/"):  # For example, a delivery failure report.
+            yield from (child.as_string().strip() for child in parts)
         else:
-            for one in parts:
-                yield from _blocks(one, mime, omissions)
+            for child in parts:
+                yield from _blocks(child, mime, omissions)
         return
     data = cast(bytes, part.get_payload(decode=True))
     is_body = part.get_content_disposition() != "attachment" and not name
-    if any(isinstance(one, InvalidBase64LengthDefect) for one in part.defects):
+    if any(isinstance(defect, InvalidBase64LengthDefect) for defect in part.defects):
         omissions.say(f"Cannot read {name or 'a part of the mail'}: it is damaged.")
     elif kind in _SIGNATURES:
         omissions.say("The digital signature is not checked.")
@@ -112,23 +111,26 @@ def _blocks(part: Message, mime: str, omissions: Omissions) -> Iterator[str]:
 
 
 def _alternative(parts: list[Message], mime: str, omissions: Omissions) -> Iterator[str]:
-    """The form that people see, which is the last with text, and any invitation beside it."""
+    """Yield the alternative that a mail client shows (the last with text), plus other parts such as calendar invitations."""
     texts = [
-        one for one in parts if one.get_content_type() in ("text/plain", "text/html") or one.is_multipart()
+        part
+        for part in parts
+        if part.get_content_type() in ("text/plain", "text/html") or part.is_multipart()
     ]
-    for one in reversed(texts):
-        if any(blocks := list(_blocks(one, mime, omissions))):
+    for part in reversed(texts):
+        if any(blocks := list(_blocks(part, mime, omissions))):
             yield from blocks
             break
-    for one in parts:
-        if one not in texts:
-            yield from _blocks(one, mime, omissions)
+    for part in parts:
+        if part not in texts:
+            yield from _blocks(part, mime, omissions)
 
 
 def _forwarded(part: Message, name: str, mime: str, omissions: Omissions) -> list[str]:
     (inner,) = cast(list[Message], part.get_payload())
     if (encoding := str(part["Content-Transfer-Encoding"]).lower()) == "base64" and not inner.keys():
-        inner["Content-Transfer-Encoding"] = encoding  # The standard forbids this, and programs do it.
+        # The standard forbids base64 here, but programs use it.
+        inner["Content-Transfer-Encoding"] = encoding
         inner = email.message_from_bytes(cast(bytes, inner.get_payload(decode=True)))
     try:
         return attachment(name, within(_document(inner, mime), name, omissions))

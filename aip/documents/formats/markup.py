@@ -1,4 +1,4 @@
-"""Writes Markdown for all formats: runs of text, numbers of lists, and the list of omissions."""
+"""Markdown helpers shared by all formats: styled text runs, list numbering, and the list of omissions."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from typing import NamedTuple
 
 from aip.documents.document import Document, LeftOut
 
-PLACES_MAX = 10  # That one sentence of the list names.
-RED_MAX = 40  # Numbers in one sentence.
+PLACES_MAX = 10  # The most locations named in one sentence about omissions.
+RED_MAX = 40  # The most red numbers listed in one sentence.
 CHECKED, UNCHECKED = "☒", "☐"
 UNKNOWN = "\ufffd"
 DELETED = "tracked deletion", "left out: the text is read with all changes accepted"
 INSERTED = "tracked insertion", "read as if accepted"
 UNSIGNED = re.compile(r"(?:[$€£¥]|[A-Z]{3}\b)?\s?\d[\d.,'’ \xa0]*(?:[%$€£¥]|[A-Z]{3})?")
 
-# These fonts draw other signs than their characters stand for: the `m` of Symbol is the µ of 50 µg.
+# Symbol fonts draw different glyphs than their characters suggest: `m` in the Symbol font is the µ of 50 µg.
 _SYMBOL = " !∀#∃%&∋()∗+,-./0123456789:;<=>?≅ΑΒΧΔΕΦΓΗΙϑΚΛΜΝΟΠΘΡΣΤΥςΩΞΨΖ[∴]⊥_‾αβχδεφγηιϕκλµνοπθρστυϖωξψζ{|}∼"
 _SYMBOL_HIGH = (
     "€ϒ′≤⁄∞ƒ♣♦♥♠↔←↑→↓°±″≥×∝∂•÷≠≡≈…⏐⎯↵ℵℑℜ℘⊗⊕∅∩∪⊃⊇⊄⊂⊆∈∉∠∇®©™∏√⋅¬∧∨⇔⇐⇑⇒⇓◊⟨®©™∑⎛⎜⎝⎡⎢⎣⎧⎨⎩⎪\ufffd⟩∫⌠⎮⌡⎞⎟⎠⎤⎥⎦⎫⎬⎭"
@@ -32,7 +32,7 @@ _FONTS: dict[str, Mapping[int, str | int]] = {
     "webdings": str.maketrans(" acr", " ✓☐✗"),
 }
 _FONTS["symbolmt"] = _FONTS["symbol mt"] = _FONTS["symbol"]
-_PRIVATE = re.compile("[\uf020-\uf0ff]")  # Where Windows keeps the signs of such fonts.
+_PRIVATE = re.compile("[\uf020-\uf0ff]")  # Windows maps the glyphs of symbol fonts to this private-use range.
 _SHIFTABLE = "0123456789+-−–=() "
 _SHIFTED = {
     1: str.maketrans(_SHIFTABLE, "⁰¹²³⁴⁵⁶⁷⁸⁹⁺⁻⁻⁻⁼⁽⁾ "),
@@ -64,28 +64,28 @@ def is_symbolic(font: str) -> bool:
 
 @lru_cache(maxsize=1024)
 def is_red(colour: str) -> bool:
-    """A colour is `red`, hexadecimal, or `rgb(…)` without spaces."""
+    """Return whether a colour is a shade of red. Accepts `red`, hexadecimal, or `rgb(…)` without spaces."""
     if _RED.fullmatch(colour):
         return True
     if not re.fullmatch("#?[0-9a-fA-F]{6}", colour):
         return False
-    # The reds of themes are softer, such as C0504D.
-    hue, light, saturation = rgb_to_hls(*(one / 255 for one in bytes.fromhex(colour[-6:])))
+    # Office themes use softer reds, such as C0504D.
+    hue, light, saturation = rgb_to_hls(*(byte / 255 for byte in bytes.fromhex(colour[-6:])))
     return min(hue, 1 - hue) < 12 / 360 and 0.28 < light < 0.66 and saturation > 0.44
 
 
 def joined(runs: Iterable[Run]) -> str:
-    """Runs as one text. Neighbours of one style count as one, since editors split runs anywhere."""
+    """Join styled runs into Markdown. Adjacent runs of the same style are merged, since editors split runs arbitrarily."""
     parts = []
     for (shift, is_struck, is_hidden), group in groupby(
-        (one for one in runs if one[0]), lambda one: one[1][1:]
+        (run for run in runs if run[0]), lambda run: run[1][1:]
     ):
-        whole = "".join(_signs(text, style.font) for text, style in group)
-        if core := whole.strip():
+        part = "".join(_signs(text, style.font) for text, style in group)
+        if core := part.strip():
             text = shifted(core, shift) if shift else core
             text = f"~~{text}~~" if is_struck else text
-            whole = whole.replace(core, f"[hidden: {text}]" if is_hidden else text, 1)
-        parts.append(whole)
+            part = part.replace(core, f"[hidden: {text}]" if is_hidden else text, 1)
+        parts.append(part)
     return "".join(parts)
 
 
@@ -94,34 +94,34 @@ def _signs(text: str, font: str) -> str:
         return (
             text if text.isascii() else _PRIVATE.sub(UNKNOWN, text).replace("\u2011", "-").replace("\xad", "")
         )
-    codes = (ord(one) - 0xF000 if _PRIVATE.match(one) else ord(one) for one in text)
-    found = (signs.get(code, UNKNOWN) if 0x20 <= code <= 0xFF else code for code in codes)
-    return "".join(one if isinstance(one, str) else chr(one) for one in found)
+    codes = (ord(char) - 0xF000 if _PRIVATE.match(char) else ord(char) for char in text)
+    glyphs = (signs.get(code, UNKNOWN) if 0x20 <= code <= 0xFF else code for code in codes)
+    return "".join(glyph if isinstance(glyph, str) else chr(glyph) for glyph in glyphs)
 
 
 def shifted(text: str, shift: int) -> str:
-    """A superscript or subscript, so that 10³ does not become 103."""
+    """Render text as a superscript or subscript, so that 10³ does not become 103."""
     if not text.strip(_SHIFTABLE):
         return text.translate(_SHIFTED[shift])
     return text if _ORNAMENT.fullmatch(text) else f"{'^' if shift > 0 else '_'}({text})"
 
 
 def paragraph(text: str, level: int = 0) -> str:
-    """A heading of this level, or a paragraph that cannot be mistaken for a heading or a table."""
+    """Render a heading of `level` or, for level 0, a paragraph escaped so that it cannot look like a heading or table."""
     if level and text.strip():
         return f"{'#' * min(level, 6)} {' '.join(text.split())}"
     return re.sub(r"(?m)^(?=#+ |\||```)", r"\\", text.strip())
 
 
 def linked(text: str, address: str) -> str:
-    is_news = (
+    adds_link = (
         address.startswith(("http:", "https:", "mailto:")) and address.removeprefix("mailto:") not in text
     )
-    return f"[{text}]({address})" if is_news and text.strip() else text
+    return f"[{text}]({address})" if adds_link and text.strip() else text
 
 
 def numeral(number: int, kind: str) -> str:
-    """The number of an item in the kind `a`, `A`, `i`, `I` or `01`. Any other kind is decimal."""
+    """Format a list item's number in the style `a`, `A`, `i`, `I` or `01`. Any other style is decimal."""
     if kind in ("a", "A") and 0 < number < 1000:
         return chr(ord(kind) + (number - 1) % 26) * ((number + 25) // 26)
     if kind in ("i", "I") and 0 < number < 4000:
@@ -133,7 +133,7 @@ def numeral(number: int, kind: str) -> str:
 
 
 class Omissions:
-    """Collects what a file's text lacks. `place` is where the parser is, such as `slide 3`."""
+    """Collects what is missing from a file's extracted text. `place` is the parser's current location, such as `slide 3`."""
 
     def __init__(self) -> None:
         self.place = ""
@@ -145,7 +145,7 @@ class Omissions:
         self._places.setdefault((thing, fate), []).append(self.place)
 
     def colours(self, blocks: list[str], colours: Iterable[str]) -> None:
-        """Note a cell that has only a red number. A table from Excel may show a loss so."""
+        """Record a cell that contains only a red number, since tables from Excel may show a loss that way."""
         if len(blocks) == 1 and UNSIGNED.fullmatch(blocks[0]) and any(map(is_red, colours)):
             self._red.append(blocks[0])
 

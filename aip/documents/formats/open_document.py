@@ -1,4 +1,4 @@
-"""OpenDocument texts, spreadsheets and presentations, under the same rules as Word, Excel and PowerPoint."""
+"""Parses OpenDocument texts, spreadsheets and presentations, by the same rules as Word, Excel and PowerPoint."""
 
 from __future__ import annotations
 
@@ -56,21 +56,20 @@ class _OpenDocument:
         self._floating: list[str] = []
         self._notes: list[str] = []
         self._cells = 0
-        self._names: dict[str, str] = {}  # Of styles, by the names that people see.
-        self._mapped: dict[
-            str, list[Area]
-        ] = {}  # The cells of a sheet by their styles, if these have conditions.
-        self._counts: dict[str, list[int]] = {}  # By list, the number at each depth.
-        self._last_lists: dict[str, str] = {}  # By style.
+        self._names: dict[str, str] = {}  # Maps a style's display name to its internal name.
+        # For each conditional style, the cells of the current sheet that use it.
+        self._mapped: dict[str, list[Area]] = {}
+        self._counts: dict[str, list[int]] = {}  # For each list, the current item number at each depth.
+        self._last_lists: dict[str, str] = {}  # The id of the latest list with each style.
 
     def _learn(self, root: Element) -> None:
-        for one in root.iter():
-            if one.tag.endswith("style") or one.tag == "font-face":
+        for node in root.iter():
+            if node.tag.endswith("style") or node.tag == "font-face":
                 self._styles[
-                    one.get("family") or one.tag.replace("outline-", "outline "), one.get("name", "")
-                ] = one
-                self._styles["data", one.get("name", "")] = one
-                self._names[one.get("display-name", "")] = one.get("name", "")
+                    node.get("family") or node.tag.replace("outline-", "outline "), node.get("name", "")
+                ] = node
+                self._styles["data", node.get("name", "")] = node
+                self._names[node.get("display-name", "")] = node.get("name", "")
 
     def document(self, mime: str) -> Document:
         shared = self._package.xml("styles.xml" if "styles.xml" in self._package else "")
@@ -81,34 +80,37 @@ class _OpenDocument:
             return workbook(mime, [*self._sheets(), ["", *headers, *footers]], self._omissions)
         root = self._package.xml("content.xml")
         self._learn(root)
-        self._controls = {one.get("id", ""): one for one in root.iterfind(".//form/*")}
+        self._controls = {control.get("id", ""): control for control in root.iterfind(".//form/*")}
         body = list(self._blocks(child(root, "body")))
         return self._omissions.document(mime, [*headers, *body, *self._notes, *footers])
 
     def _margins(self, shared: Element, kind: str, mime: str) -> list[str]:
-        found = (
-            one
-            for one in shared.iterfind(".//master-page/*")
-            if one.tag.startswith(kind) and one.get("display") != "false"
+        margins = (
+            margin
+            for margin in shared.iterfind(".//master-page/*")
+            if margin.tag.startswith(kind) and margin.get("display") != "false"
         )
-        texts = ["\n\n".join(filter(None, self._blocks(one))) for one in found]
-        if mime.endswith(
-            "spreadsheet"
-        ):  # Each new one has pages with only the sheet's name, the date and the page's number.
-            own = "|".join(["Page", *(re.escape(one.text or "?") for one in shared.iter("sheet-name"))])
-            texts = [" ".join(one.split()) for one in texts if re.search(r"[^\W\d]", re.sub(own, "", one))]
+        texts = ["\n\n".join(filter(None, self._blocks(margin))) for margin in margins]
+        if mime.endswith("spreadsheet"):
+            # Skip the default margins of a new sheet: its name, the date and the page number.
+            defaults = "|".join(
+                ["Page", *(re.escape(name.text or "?") for name in shared.iter("sheet-name"))]
+            )
+            texts = [
+                " ".join(text.split()) for text in texts if re.search(r"[^\W\d]", re.sub(defaults, "", text))
+            ]
         lines = (
-            f"[page {kind}]\n\n{one}\n\n[end of page {kind}]" if "\n" in one else f"[page {kind}: {one}]"
-            for one in texts
-            if one
+            f"[page {kind}]\n\n{text}\n\n[end of page {kind}]" if "\n" in text else f"[page {kind}: {text}]"
+            for text in texts
+            if text
         )
         return list(dict.fromkeys(lines))
 
     def _property(self, family: str, name: str | None, path: str, attribute: str) -> str | None:
         seen = set()
         while name not in seen and (style := self._styles.get((family, name or ""))) is not None:
-            if (found := child(style, path).get(attribute)) is not None:
-                return found
+            if (value := child(style, path).get(attribute)) is not None:
+                return value
             seen.add(name)
             name = style.get("parent-style-name")
         return None
@@ -117,8 +119,8 @@ class _OpenDocument:
         if not name:
             return outer
         font, position, line, display = (
-            self._property(family, name, "text-properties", one)
-            for one in ("font-name", "text-position", "text-line-through-style", "display")
+            self._property(family, name, "text-properties", attribute)
+            for attribute in ("font-name", "text-position", "text-line-through-style", "display")
         )
         raised = (position or "0").split()[0].rstrip("%")
         return Style(
@@ -138,32 +140,32 @@ class _OpenDocument:
 
     def _blocks(self, element: Element, style: Style = PLAIN) -> Iterator[str]:
         slides = 0
-        for one in element:
-            if one.tag == "page":
+        for node in element:
+            if node.tag == "page":
                 slides += 1
                 self._omissions.place = f"slide {slides}"
-                titles = [frame for frame in one if frame.get("class") == "title"]
-                one[:] = [
-                    frame for frame in one if frame not in titles and frame.get("class") != "page-number"
+                titles = [frame for frame in node if frame.get("class") == "title"]
+                node[:] = [
+                    frame for frame in node if frame not in titles and frame.get("class") != "page-number"
                 ]
                 title = " ".join(text for frame in titles for text in self._blocks(frame))
                 is_hidden = (
                     self._property(
-                        "drawing-page", one.get("style-name"), "drawing-page-properties", "visibility"
+                        "drawing-page", node.get("style-name"), "drawing-page-properties", "visibility"
                     )
                     == "hidden"
                 )
                 yield paragraph(
                     f"Slide {slides}{f': {title}' if title else ''}{' [hidden slide]' * is_hidden}", 2
                 )
-            yield from self._block(one, style)
+            yield from self._block(node, style)
 
     def _block(self, element: Element, style: Style = PLAIN, label: str = "") -> Iterator[str]:
         match element.tag:
             case "p" | "h":
                 outer, self._floating = self._floating, []
-                look = self._style("paragraph", element.get("style-name"), style)
-                text = joined(self._runs(element, look)).strip()
+                own_style = self._style("paragraph", element.get("style-name"), style)
+                text = joined(self._runs(element, own_style)).strip()
                 level = integer(element.get("outline-level"), 1) if element.tag == "h" else 0
                 if level and not label and text and element.get("is-list-header") != "true":
                     listed = self._property("paragraph", element.get("style-name"), ".", "list-style-name")
@@ -181,7 +183,7 @@ class _OpenDocument:
                 for line in _rows(element):
                     row = self._row(line, row, grid, None)
                 yield from grid.table()
-            case "frame" if len(element):  # Its later children are the same content in other forms.
+            case "frame" if len(element):  # Later children repeat the content in other forms.
                 if element[0].tag == "image" and (
                     description := element.findtext("desc") or element.findtext("title")
                 ):
@@ -219,7 +221,7 @@ class _OpenDocument:
                 control.get("current-state") == "checked" or control.get("current-selected") == "true"
             )
             return f"{CHECKED if is_checked else UNCHECKED} {control.get('label', '')}".strip()
-        chosen = [one.get("label", "") for one in control if one.get("current-selected") == "true"]
+        chosen = [option.get("label", "") for option in control if option.get("current-selected") == "true"]
         return ", ".join(chosen) or control.get("current-value", "") or control.get("label", "")
 
     def _runs(self, element: Element, style: Style) -> Iterator[Run]:
@@ -230,33 +232,33 @@ class _OpenDocument:
                 yield re.sub(r"[ \t\r\n]+", " ", raw), style
 
         yield from text(element.text)
-        for one in element:
-            match one.tag:
+        for node in element:
+            match node.tag:
                 case "s" | "tab" | "line-break":
-                    yield {"s": " ", "tab": "\t"}.get(one.tag, "\n"), style
-                case "a" if one.find("frame") is None:
-                    yield linked(joined(self._runs(one, style)), one.get("href", "")), PLAIN
+                    yield {"s": " ", "tab": "\t"}.get(node.tag, "\n"), style
+                case "a" if node.find("frame") is None:
+                    yield linked(joined(self._runs(node, style)), node.get("href", "")), PLAIN
                 case "note":
                     mark = f"[^{len(self._notes) + 1}]"
-                    self._notes.append(f"{mark}: " + "\n\n".join(self._blocks(child(one, "note-body"))))
+                    self._notes.append(f"{mark}: " + "\n\n".join(self._blocks(child(node, "note-body"))))
                     yield mark, PLAIN
                 case "annotation" | "control":
-                    yield f" {' '.join(self._block(one))} ", PLAIN
-                case "fieldmark" if one.get("type", "").endswith("FORMCHECKBOX"):
-                    yield CHECKED if any(param.get("value") == "true" for param in one) else UNCHECKED, PLAIN
-                case "fieldmark" if one.get("type", "").endswith("FORMDROPDOWN"):
+                    yield f" {' '.join(self._block(node))} ", PLAIN
+                case "fieldmark" if node.get("type", "").endswith("FORMCHECKBOX"):
+                    yield CHECKED if any(param.get("value") == "true" for param in node) else UNCHECKED, PLAIN
+                case "fieldmark" if node.get("type", "").endswith("FORMDROPDOWN"):
                     entries = [
-                        param.get("value", "") for param in one if param.get("name") == "Dropdown_ListEntry"
+                        param.get("value", "") for param in node if param.get("name") == "Dropdown_ListEntry"
                     ]
-                    chosen = integer(child(one, "*[@name='Dropdown_Selected']").get("value"))
+                    chosen = integer(child(node, "*[@name='Dropdown_Selected']").get("value"))
                     yield "".join(entries[chosen : chosen + 1]), PLAIN
-                case tag if one.get("anchor-type") or tag in ("frame", "g", "custom-shape"):
-                    self._floating += list(self._block(one))
-                case tag if tag not in ("number", "ruby-text", "script") and (one.text or "") != "<number>":
+                case tag if node.get("anchor-type") or tag in ("frame", "g", "custom-shape"):
+                    self._floating += list(self._block(node))
+                case tag if tag not in ("number", "ruby-text", "script") and (node.text or "") != "<number>":
                     yield from self._runs(
-                        one, self._style("text", one.get("style-name") if tag == "span" else None, style)
+                        node, self._style("text", node.get("style-name") if tag == "span" else None, style)
                     )
-            yield from text(one.tail)
+            yield from text(node.tail)
 
     def _list(
         self, element: Element, style: Style, definition: Element, id: str, depth: int
@@ -269,17 +271,17 @@ class _OpenDocument:
             self._counts[id] = self._counts.get(element.get("continue-list") or earlier or "", [])
             self._last_lists[name] = id
         for item in element:
-            for at, one in enumerate(item):
-                if one.tag == "list":
-                    yield from self._list(one, style, definition, id, depth + 1)
+            for at, node in enumerate(item):
+                if node.tag == "list":
+                    yield from self._list(node, style, definition, id, depth + 1)
                 else:
                     has_label = not at and item.tag == "list-item"
                     yield from self._block(
-                        one, style, self._label(definition, id, depth, item) if has_label else ""
+                        node, style, self._label(definition, id, depth, item) if has_label else ""
                     )
 
     def _label(self, definition: Element, id: str, depth: int, item: Element) -> str:
-        levels = {integer(one.get("level")) - 1: one for one in definition}
+        levels = {integer(node.get("level")) - 1: node for node in definition}
         level, counts = levels.get(depth, NOTHING), self._counts.setdefault(id, [])
         is_next = len(counts) > depth
         counts[:] = [
@@ -292,50 +294,50 @@ class _OpenDocument:
         numbers = [
             numeral(count, levels.get(at, NOTHING).get("num-format", "")) for at, count in enumerate(counts)
         ]
-        shown = ".".join(numbers[-integer(level.get("display-levels"), 1) :])
-        return f"{level.get('num-prefix', '')}{shown}{level.get('num-suffix', '')}".strip()
+        number = ".".join(numbers[-integer(level.get("display-levels"), 1) :])
+        return f"{level.get('num-prefix', '')}{number}{level.get('num-suffix', '')}".strip()
 
     # Tables and sheets -----------------------------------------------------------------------------------------------------
 
     def _sheets(self) -> Iterator[list[str]]:
         grid, row, columns, shapes = Grid(), 0, list[str](), list[str]()
         rules: list[Rule] = []
-        for one in self._package.elements("content.xml"):
-            match one.tag:
+        for node in self._package.elements("content.xml"):
+            match node.tag:
                 case "font-face-decls" | "automatic-styles":
-                    self._learn(one)
+                    self._learn(node)
                 case "table-column":
-                    count = min(integer(one.get("number-columns-repeated"), 1), COLUMNS_MAX - len(columns))
-                    if one.get("visibility", "visible") != "visible":
+                    count = min(integer(node.get("number-columns-repeated"), 1), COLUMNS_MAX - len(columns))
+                    if node.get("visibility", "visible") != "visible":
                         grid.hidden_columns.update(range(len(columns), len(columns) + count))
-                    columns += [one.get("default-cell-style-name", "")] * count
+                    columns += [node.get("default-cell-style-name", "")] * count
                 case "table-row":
-                    row = self._row(one, row, grid, columns)
-                    one.clear()
+                    row = self._row(node, row, grid, columns)
+                    node.clear()
                 case "shapes" | "tracked-changes":
-                    shapes += self._block(one)
+                    shapes += self._block(node)
                 case "conditional-format":
-                    addresses = re.sub(r"(?:'[^']*'|[^\s:.']*)\.", "", one.get("target-range-address", ""))
-                    rules += self._rules(one.iterfind("condition"), areas_of(addresses))
+                    addresses = re.sub(r"(?:'[^']*'|[^\s:.']*)\.", "", node.get("target-range-address", ""))
+                    rules += self._rules(node.iterfind("condition"), areas_of(addresses))
                 case "table":
                     # LibreOffice writes its conditional formats into the styles too.
                     for name, areas in () if rules else self._mapped.items():
                         rules += self._rules(self._styles["table-cell", name].iterfind("map"), areas)
-                    apply_rules(rules, grid, one.get("name", ""), self._omissions)
+                    apply_rules(rules, grid, node.get("name", ""), self._omissions)
                     rules, self._mapped = [], {}
                     is_hidden = (
-                        self._property("table", one.get("style-name"), "table-properties", "display")
+                        self._property("table", node.get("style-name"), "table-properties", "display")
                         == "false"
                     )
                     yield [
-                        *grid.sheet(one.get("name", ""), is_hidden, self._omissions),
+                        *grid.sheet(node.get("name", ""), is_hidden, self._omissions),
                         *shapes,
                         *self._floating,
                     ]
                     grid, row, columns, shapes, self._floating = Grid(), 0, [], [], []
 
     def _row(self, line: Element, row: int, grid: Grid, column_styles: list[str] | None) -> int:
-        """Add a row and its repetitions, and return the next row's number. Only a sheet has `column_styles`."""
+        """Add a row and its repetitions, and return the next row's number. `column_styles` is None except in a sheet."""
         column, repeats = 0, integer(line.get("number-rows-repeated"), 1)
         for cell in line:
             count = integer(cell.get("number-columns-repeated"), 1)
@@ -353,8 +355,8 @@ class _OpenDocument:
             if column_styles is None:
                 self._omissions.colours(list(filter(None, blocks)), colours)
             elif any(blocks):
-                own = self._format_colour(cell, name)
-                if any(map(is_red, [own] if own else colours)):
+                override = self._format_colour(cell, name)
+                if any(map(is_red, [override] if override else colours)):
                     grid.reds.add((row, column))
                 if self._styles.get(("table-cell", name), NOTHING).find("map") is not None:
                     self._mapped.setdefault(name, []).append(
@@ -377,26 +379,26 @@ class _OpenDocument:
         return row + repeats
 
     def _rules(self, conditions: Iterable[Element], areas: list[Area]) -> Iterator[Rule]:
-        for one in conditions:
-            name = one.get("apply-style-name", "")
+        for node in conditions:
+            name = node.get("apply-style-name", "")
             if colour := self._colour("table-cell", name) or self._colour(
                 "table-cell", self._names.get(name)
             ):
-                text = one.get("value") or re.sub(
-                    r"^(?:of:)?cell-content(?:\(\)|-is-)", "", one.get("condition", "")
+                text = node.get("value") or re.sub(
+                    r"^(?:of:)?cell-content(?:\(\)|-is-)", "", node.get("condition", "")
                 )
                 yield Rule(areas, colour, condition(text))
 
     def _format_colour(self, cell: Element, name: str) -> str:
-        """The colour that a number's format gives to it in place of its font's, or ""."""
+        """Return the colour that a cell's number format applies instead of the font's colour, or ""."""
         if not (raw := cell.get("value")):
             return ""
         code = self._styles.get(
             ("data", self._property("table-cell", name, ".", "data-style-name") or ""), NOTHING
         )
-        for one in code.iterfind("map"):
-            if (test := condition(one.get("condition", "").removeprefix("value()"))) and test(float(raw)):
-                code = self._styles.get(("data", one.get("apply-style-name", "")), NOTHING)
+        for mapping in code.iterfind("map"):
+            if (test := condition(mapping.get("condition", "").removeprefix("value()"))) and test(float(raw)):
+                code = self._styles.get(("data", mapping.get("apply-style-name", "")), NOTHING)
                 break
         return child(code, "text-properties").get("color", "")
 
@@ -404,27 +406,27 @@ class _OpenDocument:
         return self._property(family, name, "text-properties", "color") or ""
 
     def _colours(self, element: Element, outer: str) -> Iterator[str]:
-        """The colour of each text within an element."""
+        """Yield the colour of each piece of text within an element."""
         family = {"p": "paragraph", "h": "paragraph", "span": "text"}.get(element.tag)
-        own = (family and self._colour(family, element.get("style-name"))) or outer
-        if any(text and text.strip() for text in (element.text, *(one.tail for one in element))):
-            yield own
-        for one in element:
-            yield from self._colours(one, own)
+        colour = (family and self._colour(family, element.get("style-name"))) or outer
+        if any(text and text.strip() for text in (element.text, *(node.tail for node in element))):
+            yield colour
+        for node in element:
+            yield from self._colours(node, colour)
 
     def _cell(self, cell: Element, name: str, grid: Grid) -> str:
         style = self._style("table-cell", name, PLAIN)._replace(shift=0)
-        shown = "\n".join(joined(self._runs(one, style)) for one in cell.iterfind("p")).strip()
+        shown = "\n".join(joined(self._runs(node, style)) for node in cell.iterfind("p")).strip()
         stored = self._stored(cell, shown, name, grid)
         text = joined([(stored, style._replace(font=""))]) if stored else shown
         if not text and cell.get("formula") and cell.find("p") is None and not cell.get("value-type"):
             self._omissions.count("formula", "without a value until the file is opened and saved")
             text = f"[not calculated: ={cell.get('formula', '').partition('=')[2]}]"
-        for one in cell:
-            if one.tag == "annotation":
-                text = f"{text} {' '.join(self._block(one))}".strip()
-            elif one.tag != "p":
-                self._floating += list(self._block(one))
+        for node in cell:
+            if node.tag == "annotation":
+                text = f"{text} {' '.join(self._block(node))}".strip()
+            elif node.tag != "p":
+                self._floating += list(self._block(node))
         return paragraph(text)
 
     def _stored(self, cell: Element, shown: str, name: str, grid: Grid) -> str:
@@ -439,19 +441,18 @@ class _OpenDocument:
             code = self._styles.get(
                 ("data", self._property("table-cell", name, ".", "data-style-name") or ""), NOTHING
             )
-            if (
-                code.find("number") is None
-            ):  # A format of several sections names the one for positive values first.
+            if code.find("number") is None:
+                # A format with several sections lists the section for positive values first.
                 code = self._styles.get(("data", child(code, "map").get("apply-style-name", "")), code)
             number = child(code, "number")
             if number.get("display-factor", "1") != "1":
                 grid.distortions.add(SCALED)
-            if shown.isdigit() and Decimal(shown) == Decimal(raw):  # With its leading zeros.
+            if shown.isdigit() and Decimal(shown) == Decimal(raw):  # Keep the leading zeros.
                 return shown
             words = (
                 ""
                 if number.get("display-factor")
-                else " ".join(one.text or "" for one in code.iterfind("text"))
+                else " ".join(node.text or "" for node in code.iterfind("text"))
             )
             unit = (
                 cell.get("currency")
@@ -462,17 +463,17 @@ class _OpenDocument:
             return f"{digits(float(raw), decimals)} {unit}".rstrip()
         if kind == "date":
             return cell.get("date-value", "").replace("T", " ").removesuffix(" 00:00:00")
-        if kind == "time" and (found := _DURATION.fullmatch(cell.get("time-value", ""))):
+        if kind == "time" and (match := _DURATION.fullmatch(cell.get("time-value", ""))):
             days = sum(
                 float(part or 0) / per_day
-                for part, per_day in zip(found.groups()[1:], (1, 24, 1440, 86_400), strict=True)
+                for part, per_day in zip(match.groups()[1:], (1, 24, 1440, 86_400), strict=True)
             )
-            return duration(-days if found[1] else days)
+            return duration(-days if match[1] else days)
         if kind == "boolean":
             return cell.get("boolean-value", "").upper()
         return cell.get("string-value", "") if not shown else ""
 
 
 def _rows(table: Element) -> Iterator[Element]:
-    for one in table:
-        yield from [one] if one.tag == "table-row" else _rows(one)
+    for node in table:
+        yield from [node] if node.tag == "table-row" else _rows(node)

@@ -1,4 +1,4 @@
-"""Outlook's message file: a compound file with a stream for each property ([MS-OXMSG]; the numbers are of [MS-OXPROPS])."""
+"""Parses Outlook message files, which are compound files with one stream per property (see [MS-OXMSG] and [MS-OXPROPS])."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _INNER_MESSAGE = "__substg1.0_3701000D"
 
 
 class _Properties:
-    """Those of a message, a recipient or an attachment, whose table of fixed values begins after `header_bytes`."""
+    """The properties of a message, recipient or attachment. The table of fixed-size values begins after `header_bytes`."""
 
     def __init__(
         self, file: Any, folder: str, header_bytes: int, omissions: Omissions, charset: str = ""
@@ -49,7 +49,7 @@ class _Properties:
         return self._stream(f"__substg1.0_{id:04X}0102")
 
     def text(self, *ids: int) -> str:
-        """The first of these properties that has a value."""
+        """Return the text of the first of these properties that has a value."""
         for id in ids:
             text = self._stream(f"__substg1.0_{id:04X}001F").decode("utf-16-le", "replace")
             if not text:
@@ -64,15 +64,15 @@ class _Properties:
         return ""
 
     def person(self, name: int, *addresses: int) -> str:
-        shown, address = self.text(name), self.text(*addresses)
-        return f"{shown} <{address}>".strip() if "@" in address and address != shown else shown
+        display, address = self.text(name), self.text(*addresses)
+        return f"{display} <{address}>".strip() if "@" in address and address != display else display
 
     def folders(self, prefix: str) -> list[str]:
-        paths = ("/".join(one) for one in self._file.listdir(streams=False, storages=True))
+        paths = ("/".join(parts) for parts in self._file.listdir(streams=False, storages=True))
         return [
-            f"{one}/"
-            for one in paths
-            if one.startswith(self._folder + prefix) and "/" not in one[len(self._folder) :]
+            f"{path}/"
+            for path in paths
+            if path.startswith(self._folder + prefix) and "/" not in path[len(self._folder) :]
         ]
 
 
@@ -84,9 +84,12 @@ def parse(file: Any, mime: str, folder: str = "") -> Document:
     message = _Properties(file, folder, 24 if folder else 32, omissions)
     headers = [("From", message.person(0x0C1A, 0x5D01, 0x0C1F))]
     for path in message.folders("__recip"):
-        one = _Properties(file, path, 8, omissions, message.charset)
+        item = _Properties(file, path, 8, omissions, message.charset)
         headers.append(
-            ({2: "Cc", 3: "Bcc"}.get(one.fixed.get(0x0C15, 1) & 3, "To"), one.person(0x3001, 0x39FE, 0x3003))
+            (
+                {2: "Cc", 3: "Bcc"}.get(item.fixed.get(0x0C15, 1) & 3, "To"),
+                item.person(0x3001, 0x39FE, 0x3003),
+            )
         )
     for name, id in (("Date", 0x0039), ("Start", 0x0060), ("End", 0x0061)):
         if 0 < (ticks := message.fixed.get(id, 0)) < 1 << 61:
@@ -102,11 +105,11 @@ def parse(file: Any, mime: str, folder: str = "") -> Document:
     if not message.text(0x001A).lower().startswith("ipm.note"):
         omissions.say("This item of Outlook is no mail, and its own fields are not read.")
     for path in message.folders("__attach"):
-        one = _Properties(file, path, 8, omissions, message.charset)
-        name = one.text(0x3707, 0x3704, 0x3001) or "attachment"
+        item = _Properties(file, path, 8, omissions, message.charset)
+        name = item.text(0x3707, 0x3704, 0x3001) or "attachment"
         if file.exists(f"{path}{_INNER_MESSAGE}/__properties_version1.0"):
             text = within(parse(file, mime, f"{path}{_INNER_MESSAGE}/"), name, omissions)
-        elif data := one.binary(0x3701):
+        elif data := item.binary(0x3701):
             text = embedded(data, name, omissions)
         else:
             text = ""

@@ -1,4 +1,4 @@
-"""The zip archives of XML in which Office and OpenDocument files are kept."""
+"""Reads the zip archives of XML parts that Office and OpenDocument files consist of."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ NOTHING = Element("")
 
 class Relation(NamedTuple):
     kind: str
-    target: str  # A part, or an address outside of the file.
+    target: str  # The path of a part in the archive, or an external address.
 
 
 @cache
 def _local(name: str) -> str:
-    """A name without its namespace, which differs between versions of a format. Links to other parts keep an `r:`."""
+    """Strip the namespace from a name, since it differs between format versions. Relationship attributes keep an `r:` prefix."""
     space, _, local = name.rpartition("}")
     return f"r:{local}" if space.endswith("/relationships") and local.islower() else local
 
 
 def child(element: Element, path: str) -> Element:
-    """The first such element below, or an empty one."""
-    found = element.find(path)
-    return NOTHING if found is None else found
+    """Return the first element that matches `path`, or an empty element."""
+    match = element.find(path)
+    return NOTHING if match is None else match
 
 
 def is_on(value: str | None) -> bool:
@@ -56,8 +56,8 @@ class Package:
         return self._archive.open(self._names[part.lower()])
 
     def elements(self, part: str) -> Iterator[Element]:
-        """Each element of a part as it ends, with plain names. Of content in several forms, only the first stays."""
-        # Expat limits the expansion of entities, and loads none from outside.
+        """Yield each element of a part at its end tag, without namespaces. `AlternateContent` keeps only its first form."""
+        # This is safe: Expat limits entity expansion and loads no external entities.
         for _, element in iterparse(self.open(part)):  # noqa: S314
             element.tag = _local(element.tag)
             if element.keys() and "}" in "".join(element.keys()):
@@ -67,7 +67,7 @@ class Package:
             yield element
 
     def xml(self, part: str) -> Element:
-        """The root of a part. No part has an empty one."""
+        """Return the root element of a part, or an empty element if `part` is ""."""
         root = NOTHING
         for root in self.elements(part) if part else ():  # noqa: B007
             pass
@@ -76,16 +76,16 @@ class Package:
     def relations(self, part: str) -> dict[str, Relation]:
         if part not in self._relations:
             folder, name = posixpath.split(part)
-            listed, found = posixpath.join(folder, "_rels", f"{name}.rels"), {}
-            for one in self.xml(listed) if listed in self else ():
-                target = one.get("Target", "")
-                if one.get("TargetMode") != "External":
+            listed, by_id = posixpath.join(folder, "_rels", f"{name}.rels"), {}
+            for node in self.xml(listed) if listed in self else ():
+                target = node.get("Target", "")
+                if node.get("TargetMode") != "External":
                     target = posixpath.normpath(
                         posixpath.join("/", folder, target.replace("\\", "/"))
                     ).lstrip("/")
                     target = target if target in self else unquote(target)
-                found[one.get("Id", "")] = Relation(one.get("Type", "").rpartition("/")[2], target)
-            self._relations[part] = found
+                by_id[node.get("Id", "")] = Relation(node.get("Type", "").rpartition("/")[2], target)
+            self._relations[part] = by_id
         return self._relations[part]
 
     def target(self, part: str, id: str | None) -> str:
@@ -93,7 +93,7 @@ class Package:
 
     def related(self, part: str, kind: str) -> list[str]:
         return [
-            one.target for one in self.relations(part).values() if one.kind == kind and one.target in self
+            link.target for link in self.relations(part).values() if link.kind == kind and link.target in self
         ]
 
     def first(self, part: str, kind: str, usual: str = "") -> str:

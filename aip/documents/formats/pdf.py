@@ -1,6 +1,6 @@
-"""PDF, by PDFium: the words of each page with their places, its lines, fields and pictures. `pdf_layout.py` arranges them.
+"""Reads a PDF with PDFium: each page's words with positions, its lines, fields and pictures. `pdf_layout.py` arranges them.
 
-Places are in points, with the page turned so that most of its text is upright, and `y` grows downwards.
+Positions are in points, with the page rotated so that most of its text is upright, and `y` grows downwards.
 """
 
 from __future__ import annotations
@@ -26,25 +26,26 @@ from aip.documents.formats.pdf_lines import RIGHT_TO_LEFT, Rules, Word
 from aip.documents.formats.pdf_tables import pipe_table
 
 ARRANGED_CHARS_MAX = (
-    4_000_000  # Some 1,500 pages. Later ones are plain text, so that the parser ends in time.
+    4_000_000  # About 1,500 pages. Later pages skip layout analysis, so that parsing ends in time.
 )
-PATH_POINTS_MAX = 50_000  # Of a page. More are a map or a chart.
-DRAWING_POINTS_MIN = 600  # Of curves: a chart, or text that was turned into outlines.
+PATH_POINTS_MAX = 50_000  # The most path points read per page. A page with more is a map or a chart.
+DRAWING_POINTS_MIN = 600  # This many curve points indicate a chart, or text converted to outlines.
 NESTING_MAX = 8
-PICTURE_SHARE_MIN = 0.005  # Of a page. Smaller pictures are icons.
-SCAN_CHARS_MAX = 300  # A scanner's stamp or a header, on a page that is mostly a picture.
+PICTURE_SHARE_MIN = 0.005  # A picture that covers a smaller share of the page counts as an icon.
+SCAN_CHARS_MAX = 300  # A scanned page may still have this much text, such as a scanner's stamp or a header.
 RULE_WIDTH_MAX = 3.0
-NAMED_MAX = 40  # Words in one note.
+NAMED_MAX = 40  # The most words quoted in one warning.
 
 Box = tuple[float, float, float, float]  # Left, bottom, right and top, as in the file.
 Matrix = tuple[float, float, float, float, float, float]
 
-_ASKEW = 4  # Beside the four quarter turns.
+_ASKEW = 4  # Marks slanted text; the values 0 to 3 are quarter turns.
 _WORD = re.compile(r"[^\s\0]+")
 _UNSIGNED = re.compile(r"[$€£¥]?\d[\d.,'’]*[%$€£]?")
 _BOLD = re.compile(rb"(?i)bold|black|heavy|demi|cmbx|-medi$")
 _UNKNOWN = re.compile("[\x01-\x08\x0e-\x1f\x7f-\x9f\ue000-\uf8ff\ufffd\uffff]")
-# PDFium marks a hyphen at the end of a line. Word writes the signs of the fonts Symbol and Wingdings as private characters.
+# PDFium uses a special character for a hyphen at a line's end. Word writes Symbol and Wingdings glyphs as private-use
+# characters.
 _CHARACTERS = str.maketrans(
     "\ufffe\xad\uf02d\uf02b\uf0b1\uf0a3\uf0b3\uf0b0\uf0b4\uf0b7\uf0a7\uf0d8\uf0fc\uf020", "--−+±≤≥°×•••✓ "
 )
@@ -57,7 +58,7 @@ _MARKUP = {
 
 
 def _by_address(function: Any, result: Any, pointers: int) -> Callable[..., Any]:
-    """A function of a handle and an index that takes plain addresses. For each character, that is four times as fast."""
+    """Wrap a PDFium function of a handle and an index to take raw addresses, making per-character calls four times as fast."""
     kind = ctypes.PYFUNCTYPE(result, ctypes.c_void_p, ctypes.c_int, *[ctypes.c_void_p] * pointers)
     return ctypes.cast(function, kind)
 
@@ -69,7 +70,7 @@ _char_is_unknown = _by_address(raw.FPDFText_HasUnicodeMapError, ctypes.c_int, 0)
 
 
 def opened(data: bytes) -> Any:
-    """The document, with its form. Raises `Refusal`."""
+    """Open a PDF and initialize its forms. Raises `Refusal` if it is encrypted or damaged."""
     try:
         pdf = pypdfium2.PdfDocument(data)
     except pypdfium2.PdfiumError as error:
@@ -101,7 +102,7 @@ def parse(data: bytes, mime: str) -> Document:
                 page = _Page(source, text, pdf.formenv)
                 pages.append(page.blocks(layout if chars <= ARRANGED_CHARS_MAX else None))
                 left_out += [LeftOut(what, number) for what in page.left_out(logos)]
-                doubts = dict.fromkeys(one for block in pages[-1] for one in block.doubts)
+                doubts = dict.fromkeys(doubt for block in pages[-1] for doubt in block.doubts)
                 left_out += [LeftOut(what, number) for what in doubts]
             if chars <= ARRANGED_CHARS_MAX < chars + len(page.text) and number < len(pdf):
                 left_out.append(
@@ -112,13 +113,13 @@ def parse(data: bytes, mime: str) -> Document:
 
 
 def _turned(box: Box, turn: int) -> tuple[float, float, float, float]:
-    """Left, top, right and bottom for a reader of text that is turned by so many quarters anticlockwise."""
+    """Return a box as (left, top, right, bottom), as seen when reading text rotated by `turn` quarter turns anticlockwise."""
     x0, y0, x1, y1 = box
     return ((x0, -y1, x1, -y0), (y0, x0, y1, x1), (-x1, y0, -x0, y1), (-y1, -x1, -y0, -x0))[turn % _ASKEW]
 
 
 def _struck(words: list[Word], strokes: Iterable[tuple[float, float, float, float]]) -> Iterator[Word]:
-    """The words through whose middle a level line runs."""
+    """Yield the words that a horizontal line strikes through."""
     lines = sorted(
         ((top + bottom) / 2, left, right)
         for left, top, right, bottom in strokes
@@ -132,8 +133,8 @@ def _struck(words: list[Word], strokes: Iterable[tuple[float, float, float, floa
 
 
 def _clean(text: str) -> str:
-    whole = text.encode("utf-16-le", "surrogatepass").decode("utf-16-le", "replace")
-    return _UNKNOWN.sub("\ufffd", whole)
+    paired = text.encode("utf-16-le", "surrogatepass").decode("utf-16-le", "replace")
+    return _UNKNOWN.sub("\ufffd", paired)
 
 
 def _string(function: Any, *arguments: Any) -> str:
@@ -147,7 +148,7 @@ class _Page:
         self._page, self._text, self._form = page, text, form
         self._handle, count = ctypes.cast(text.raw, ctypes.c_void_p).value, max(0, text.count_chars())
         self.text: str = text.get_text_range() if count else ""
-        if len(self.text) != count:  # Each character needs its index.
+        if len(self.text) != count:  # String indexes must match PDFium's character indexes.
             codes = map(_char_code, repeat(self._handle), range(count))
             self.text = "".join(chr(code) if 0 < code < 0x110000 else "\ufffd" for code in codes)
             self.text = self.text.replace("\x02", "-")
@@ -166,26 +167,29 @@ class _Page:
         words = self._words() if layout else {}
         turn = max(
             range(_ASKEW),
-            key=lambda one: (len(words.get(one, ())), one == -self._page.get_rotation() // 90 % 4),
+            key=lambda quarters: (
+                len(words.get(quarters, ())),
+                quarters == -self._page.get_rotation() // 90 % 4,
+            ),
         )
-        found = words.pop(turn, [])
-        self._note_words("These numbers are red, which may mean a loss", filter(self._is_red_number, found))
+        upright = words.pop(turn, [])
+        self._note_words("These numbers are red, which may mean a loss", filter(self._is_red_number, upright))
         self._note_words(
-            "A line strikes through", _struck(found, (_turned(box, turn) for box in self._strokes))
+            "A line strikes through", _struck(upright, (_turned(box, turn) for box in self._strokes))
         )
-        if layout is None or _is_vertical_writing(found):
+        if layout is None or _is_vertical_writing(upright):
             lines = _clean(self.text.replace("\r\n", "\n")).strip()
             blocks = [Block(text) for text in (lines, *(text for text, _ in self._typed)) if text]
         else:
-            size = Counter(word.size for word in found).most_common(1)[0][0] if found else 10.0
+            size = Counter(word.size for word in upright).most_common(1)[0][0] if upright else 10.0
             for text, box in self._typed:
                 left, top, right, bottom = _turned(box, turn)
                 middle = min((top + bottom) / 2, top + size)
                 end = min(right, left + len(text) * size / 2)
-                found.append(Word(left + 1, end, middle + size / 3, size, text, False, len(self.text)))
+                upright.append(Word(left + 1, end, middle + size / 3, size, text, False, len(self.text)))
             rules = Rules(_turned(box, turn) for box in self._strokes)
-            rest = [_placed(its, other, turn, rules, found) for other, its in words.items()]
-            blocks = layout.blocks(found, rules) + [one for one in rest if one.text]
+            rest = [_placed(rotated, other, turn, rules, upright) for other, rotated in words.items()]
+            blocks = layout.blocks(upright, rules) + [block for block in rest if block.text]
         if self._fields:
             blocks.append(Block(pipe_table([["Form field", "Value"], *self._fields])))
         return blocks + [Block(f"[comment: {text}]") for text in self._comments]
@@ -203,7 +207,7 @@ class _Page:
             self._notes.append(f"{note}: {' '.join(texts[:NAMED_MAX])}{more}. The text does not show that.")
 
     def left_out(self, logos: set[tuple[int, ...]]) -> list[str]:
-        """`logos` has the places of earlier pages' small pictures: one that each page repeats is named once."""
+        """Return the page's omissions. `logos` has the boxes of earlier small pictures, so a repeated logo is reported once."""
         width, height = self._page.get_size()
         shares = {
             box: (box[2] - box[0]) * (box[3] - box[1]) / max(1, width * height) for box in self._pictures
@@ -228,21 +232,21 @@ class _Page:
         return notes
 
     def _words(self) -> dict[int, list[Word]]:
-        """The words by their turn, each placed for a reader of that turn."""
+        """Return the page's words grouped by rotation, with coordinates in each rotation's reading direction."""
         text, count, handle = self.text, len(self.text), self._handle
         xs, ys, box = array("d", bytes(8 * count)), array("d", bytes(8 * count)), array("f", bytes(16))
-        at_x, at_y, at_box = (one.buffer_info()[0] for one in (xs, ys, box))
+        at_x, at_y, at_box = (buffer.buffer_info()[0] for buffer in (xs, ys, box))
         sum(map(_char_origin, repeat(handle), range(count), steps(at_x, 8), steps(at_y, 8)))
-        found: dict[int, list[Word]] = {}
-        known, turn, size, is_bold = None, 0, 1.0, False
+        words: dict[int, list[Word]] = {}
+        last_look, turn, size, is_bold = None, 0, 1.0, False
         for match in _WORD.finditer(text):
             start, stop = match.span()
             while start < stop:
                 _char_box(handle, stop - 1, at_box)
                 left, top, right, bottom = box
                 x, y, word = xs[start], ys[start], text[start:stop]
-                if (look := (y, round(top - bottom, 1))) != known:
-                    known, (turn, size, is_bold) = look, self._style(start)
+                if (look := (y, round(top - bottom, 1))) != last_look:
+                    last_look, (turn, size, is_bold) = look, self._style(start)
                     self._unknown += not word[0].isalnum() and _char_is_unknown(handle, start) > 0
                 is_even = ys[start:stop].count(y) == len(word) and 0 <= left - x <= 0.65 * size * (
                     len(word) - 0.9
@@ -253,20 +257,21 @@ class _Page:
                     and xs[max(start, stop - 2)] <= xs[stop - 1]
                     and word.isascii()
                     and word.isprintable()
-                ):  # As most words are.
+                ):
+                    # This is the fast path, which most words take.
                     end, x0, x1, base = stop, x, right, -y
                 else:
                     end, x0, x1, base = self._piece(start, stop, turn, size, xs, ys)
                     word = _clean(text[start:end])
                 if math.isfinite(x0 + x1 + base):
-                    found.setdefault(turn, []).append(Word(x0, x1, base, size, word, is_bold, start))
+                    words.setdefault(turn, []).append(Word(x0, x1, base, size, word, is_bold, start))
                 start = end
-        return found
+        return words
 
     def _piece(
         self, start: int, stop: int, turn: int, size: float, xs: array[float], ys: array[float]
     ) -> tuple[int, float, float, float]:
-        """The end of the characters that follow each other on one baseline, their left and right, and that baseline."""
+        """Find the run of adjacent characters on one baseline from `start`. Returns its end, left, right and baseline."""
         box = array("f", bytes(16))
 
         def place(index: int) -> tuple[float, float, float]:
@@ -279,15 +284,15 @@ class _Page:
             turn == _ASKEW or RIGHT_TO_LEFT.search(self.text, start, stop),
         )
         for end in range(start + 1, stop):
-            left, right, own = place(end)
+            left, right, baseline = place(end)
             back = size / 3 if self.text[end] in ".," else size  # Accents and ligatures overlap.
-            if not is_whole and not (abs(own - base) < size / 10 and -back < left - x1 < size / 3):
+            if not is_whole and not (abs(baseline - base) < size / 10 and -back < left - x1 < size / 3):
                 return end, x0, x1, base
             x0, x1 = min(x0, left), max(x1, right)
         return stop, x0, x1, base
 
     def _style(self, index: int) -> tuple[int, float, bool]:
-        """The turn and size of a character, and whether it is bold."""
+        """Return a character's rotation, its font size, and whether it is bold."""
         matrix, name, text = raw.FS_MATRIX(), ctypes.create_string_buffer(128), self._text.raw
         raw.FPDFText_GetMatrix(text, index, matrix)
         raw.FPDFText_GetFontInfo(text, index, name, len(name), None)
@@ -297,23 +302,25 @@ class _Page:
             math.hypot(matrix.a, matrix.b) or 1
         )
         turn = round(quarters) % 4 if abs(quarters - round(quarters)) < 0.06 else _ASKEW
-        if size < 1:  # A font of Type 3 has a scale of its own.
+        if size < 1:  # A Type 3 font has its own scale.
             box = self._text.get_charbox(index, loose=True)
             size = max(1, box[2] - box[0] if turn % 2 else box[3] - box[1])
         return turn, round(size, 1), bool(_BOLD.search(name.value))
 
     def _read_annotations(self) -> None:
         for index in range(raw.FPDFPage_GetAnnotCount(self._page.raw)):
-            one, rect = raw.FPDFPage_GetAnnot(self._page.raw, index), raw.FS_RECTF()
-            kind = raw.FPDFAnnot_GetSubtype(one)
+            annot, rect = raw.FPDFPage_GetAnnot(self._page.raw, index), raw.FS_RECTF()
+            kind = raw.FPDFAnnot_GetSubtype(annot)
             if kind not in (raw.FPDF_ANNOT_LINK, raw.FPDF_ANNOT_POPUP) and not (
-                raw.FPDFAnnot_GetFlags(one) & raw.FPDF_ANNOT_FLAG_HIDDEN
+                raw.FPDFAnnot_GetFlags(annot) & raw.FPDF_ANNOT_FLAG_HIDDEN
             ):
-                raw.FPDFAnnot_GetRect(one, rect)
+                raw.FPDFAnnot_GetRect(annot, rect)
                 (x0, x1), (y0, y1) = sorted((rect.left, rect.right)), sorted((rect.bottom, rect.top))
                 is_field = kind == raw.FPDF_ANNOT_WIDGET
                 text = (
-                    self._field(one) if is_field else _string(raw.FPDFAnnot_GetStringValue, one, b"Contents")
+                    self._field(annot)
+                    if is_field
+                    else _string(raw.FPDFAnnot_GetStringValue, annot, b"Contents")
                 )
                 if text and (is_field or kind == raw.FPDF_ANNOT_FREETEXT):
                     self._typed.append((text, (x0, y0, x1, y1)))
@@ -321,53 +328,57 @@ class _Page:
                     self._comments.append(text)
                 if kind in _MARKUP:
                     self._notes.append(_MARKUP[kind])
-            raw.FPDFPage_CloseAnnot(one)
+            raw.FPDFPage_CloseAnnot(annot)
 
     def _field(self, widget: Any) -> str:
-        """The value that a field shows. One that is filled in is also listed by its name."""
+        """Return the value that a form field displays. A filled-in field is also recorded with its name."""
         kind = raw.FPDFAnnot_GetFormFieldType(self._form.raw, widget) if self._form else -1
-        if kind < 0:  # Programs that join files lose the form, and keep its fields.
+        if kind < 0:  # Tools that merge PDFs drop the form but keep its fields.
             name, value = (_string(raw.FPDFAnnot_GetStringValue, widget, key) for key in (b"T", b"V"))
         else:
             names = raw.FPDFAnnot_GetFormFieldAlternateName, raw.FPDFAnnot_GetFormFieldName
             name = next(filter(None, (_string(read, self._form.raw, widget) for read in names)), "")
             value = _string(raw.FPDFAnnot_GetFormFieldValue, self._form.raw, widget)
-        shown = value
+        display = value
         if kind in (raw.FPDF_FORMFIELD_CHECKBOX, raw.FPDF_FORMFIELD_RADIOBUTTON):
             is_checked = raw.FPDFAnnot_IsChecked(self._form.raw, widget)
-            shown, value = ("[x]", f"[x] {value}") if is_checked else ("[ ]", "")
+            display, value = ("[x]", f"[x] {value}") if is_checked else ("[ ]", "")
         elif kind in (raw.FPDF_FORMFIELD_COMBOBOX, raw.FPDF_FORMFIELD_LISTBOX):
             options = range(raw.FPDFAnnot_GetOptionCount(self._form.raw, widget))
-            chosen = (one for one in options if raw.FPDFAnnot_IsOptionSelected(self._form.raw, widget, one))
-            labels = (_string(raw.FPDFAnnot_GetOptionLabel, self._form.raw, widget, one) for one in chosen)
-            shown = value = ", ".join(labels) or value
+            chosen = (
+                index for index in options if raw.FPDFAnnot_IsOptionSelected(self._form.raw, widget, index)
+            )
+            labels = (
+                _string(raw.FPDFAnnot_GetOptionLabel, self._form.raw, widget, index) for index in chosen
+            )
+            display = value = ", ".join(labels) or value
         elif kind == raw.FPDF_FORMFIELD_SIGNATURE:
             self._notes.append("A field for a signature is not read.")
         if value:
             self._fields.append([name, value])
-        return shown
+        return display
 
     def _read_objects(self, parent: Any, count: Any, get: Any, outer: Matrix, depth: int) -> None:
-        for one in map(get, repeat(parent), range(count(parent))):
-            if (kind := raw.FPDFPageObj_GetType(one)) == raw.FPDF_PAGEOBJ_TEXT:
+        for item in map(get, repeat(parent), range(count(parent))):
+            if (kind := raw.FPDFPageObj_GetType(item)) == raw.FPDF_PAGEOBJ_TEXT:
                 continue
-            raw.FPDFPageObj_GetMatrix(one, own := raw.FS_MATRIX())
+            raw.FPDFPageObj_GetMatrix(item, inner := raw.FS_MATRIX())
             a, b, c, d, e, f = outer
             matrix = (
-                *(own.a * a + own.b * c, own.a * b + own.b * d),
-                *(own.c * a + own.d * c, own.c * b + own.d * d),
-                *(own.e * a + own.f * c + e, own.e * b + own.f * d + f),
+                *(inner.a * a + inner.b * c, inner.a * b + inner.b * d),
+                *(inner.c * a + inner.d * c, inner.c * b + inner.d * d),
+                *(inner.e * a + inner.f * c + e, inner.e * b + inner.f * d + f),
             )
             if not math.isfinite(sum(matrix)):
                 continue
             if kind == raw.FPDF_PAGEOBJ_FORM and depth < NESTING_MAX:
                 self._read_objects(
-                    one, raw.FPDFFormObj_CountObjects, raw.FPDFFormObj_GetObject, matrix, depth + 1
+                    item, raw.FPDFFormObj_CountObjects, raw.FPDFFormObj_GetObject, matrix, depth + 1
                 )
             elif kind == raw.FPDF_PAGEOBJ_IMAGE:
                 self._pictures.append(_around([_moved(matrix, x, y) for x in (0, 1) for y in (0, 1)]))
             elif kind == raw.FPDF_PAGEOBJ_PATH:
-                self._read_path(one, matrix)
+                self._read_path(item, matrix)
 
     def _read_path(self, path: Any, matrix: Matrix) -> None:
         self._points += (count := raw.FPDFPath_CountSegments(path))
@@ -383,11 +394,13 @@ class _Page:
                 if is_stroked.value and not curved
                 else [box]
             )
-            self._strokes += [one for one in sides if min(one[2] - one[0], one[3] - one[1]) <= RULE_WIDTH_MAX]
+            self._strokes += [
+                side for side in sides if min(side[2] - side[0], side[3] - side[1]) <= RULE_WIDTH_MAX
+            ]
 
 
 def _subpaths(path: Any, count: int, matrix: Matrix) -> Iterator[tuple[list[tuple[float, float]], int]]:
-    """The points of each part of a path, and how many of them belong to curves."""
+    """Yield the points of each subpath, with the number of points that belong to curves."""
     points, curved, x, y = list[tuple[float, float]](), 0, ctypes.c_float(), ctypes.c_float()
     for segment in map(raw.FPDFPath_GetPathSegment, repeat(path), range(count)):
         if (kind := raw.FPDFPathSegment_GetType(segment)) == raw.FPDF_SEGMENT_MOVETO and points:
@@ -410,16 +423,16 @@ def _around(points: list[tuple[float, float]]) -> Box:
 
 
 def _is_vertical_writing(words: list[Word]) -> bool:
-    """Whether upright characters follow each other downwards, as in Japanese books."""
+    """Return whether upright characters run downwards, as in Japanese books."""
     stacked = sum(
-        one.text >= "\u3000" and len(one.text) == 1 and abs(one.x0 - after.x0) < 1 and after.y > one.y
-        for one, after in pairwise(words)
+        word.text >= "\u3000" and len(word.text) == 1 and abs(word.x0 - after.x0) < 1 and after.y > word.y
+        for word, after in pairwise(words)
     )
     return 2 * stacked > len(words)
 
 
 def _placed(words: list[Word], own: int, turn: int, rules: Rules, upright: list[Word]) -> Block:
-    """Add the turned words within ruled cells, such as narrow headers, to `upright`. Returns the text of the others."""
+    """Add rotated words in ruled cells, such as narrow headers, to `upright`. Returns the other words as a block."""
     if own == _ASKEW:
         return Block(" ".join(word.text for word in words))
     phrases: list[Word] = []
@@ -429,16 +442,17 @@ def _placed(words: list[Word], own: int, turn: int, rules: Rules, upright: list[
         else:
             phrases.append(word)
     rest = []
-    for one in phrases:
-        # Turning by no quarter flips `y`, which makes a box of the reader's one of the file's again.
-        box = _turned((one.x0, one.y - 0.7 * one.size, one.x1, one.y), 0)
+    for phrase in phrases:
+        # A rotation of 0 only flips `y`, which converts the box back to file coordinates.
+        box = _turned((phrase.x0, phrase.y - 0.7 * phrase.size, phrase.x1, phrase.y), 0)
         left, top, right, bottom = _turned(box, (turn - own) % 4)
         crossing = rules.crossing((top + bottom) / 2)
         if len(crossing) > 2 and crossing[0] < left < crossing[-1]:
-            upright.append(Word(left, right, bottom, one.size, one.text, one.is_bold, one.order))
+            upright.append(Word(left, right, bottom, phrase.size, phrase.text, phrase.is_bold, phrase.order))
         else:
-            rest.append(one)
+            rest.append(phrase)
     blocks = Layout().blocks(rest, Rules(()))
     return Block(
-        "\n".join(one.text for one in blocks), doubts=tuple(one for block in blocks for one in block.doubts)
+        "\n".join(item.text for item in blocks),
+        doubts=tuple(item for block in blocks for item in block.doubts),
     )

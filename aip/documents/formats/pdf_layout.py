@@ -1,7 +1,7 @@
-"""The words of a PDF as Markdown: columns of text in their order, then tables, headings and paragraphs. Pure.
+"""Arranges the words of a PDF as Markdown: text columns in reading order, then tables, headings and paragraphs. No I/O.
 
-A PDF has only the places of its characters, so all of this is inference. In doubt, text that stands side by side becomes a table:
-that keeps each line together, while a table that is read as columns of text would part amounts from their rows.
+A PDF stores only character positions, so all structure is inferred. When in doubt, side-by-side text becomes a table. That
+keeps each line together, whereas reading a table as text columns would separate amounts from their rows.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from aip.documents.formats.pdf_seams import (
 )
 from aip.documents.formats.pdf_tables import HEADER_LINES_MAX, Table, is_value, pipe_table, table_of
 
-SPLITS_MAX = 6  # Of a page into columns, within each other.
-GUTTERS_MAX = 8  # That are tried.
-PROSE_WIDTH_MIN = 9  # In sizes of the font, as the next two.
+SPLITS_MAX = 6  # The deepest recursion when splitting a page into columns.
+GUTTERS_MAX = 8  # The most candidate gaps between columns that are tried.
+PROSE_WIDTH_MIN = 9  # This width and the next two pitches are multiples of the font size.
 PARAGRAPH_PITCH = 1.6
 TABLE_PITCH = 2.6
-LOOSE_LINES_MAX = 6  # Lines of one cell between the rows of a table.
+LOOSE_LINES_MAX = 6  # The most single-cell lines allowed between two rows of a table.
 HEADING_CHARS_MAX = 150
 HEADING_LEVELS_MAX = 4
 
@@ -37,16 +37,16 @@ _BROKEN_WORD = re.compile(r"(?<=[^\W\d_]{2})-\n(?=([^\W\d_]))")
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """A paragraph with the size of its font, or without one a text that is finished."""
+    """A paragraph with its font size or, if `size` is 0, finished Markdown such as a table."""
 
     text: str
     size: float = 0.0
     is_bold: bool = False
-    doubts: tuple[str, ...] = ()  # Of a table: what its layout leaves open.
+    doubts: tuple[str, ...] = ()  # Warnings about ambiguities in a table's layout.
 
 
 def markdown(pages: list[list[Block]]) -> tuple[str, ...]:
-    """A short paragraph is a heading if it is larger than most text of the document, or bold where that is not."""
+    """Render each page as Markdown. A short paragraph becomes a heading if it is larger or bolder than the body text."""
     styles = Counter[tuple[float, bool]]()
     for block in (block for page in pages for block in page if block.size):
         styles[block.size, block.is_bold] += len(block.text)
@@ -68,9 +68,9 @@ def markdown(pages: list[list[Block]]) -> tuple[str, ...]:
     ranks = sorted({rank(block) for page in pages for block in page}, reverse=True)
 
     def written(block: Block) -> str:
-        if own := rank(block):
+        if level := rank(block):
             return (
-                f"{'#' * min(ranks.index(own) + 1, HEADING_LEVELS_MAX)} {' '.join(block.text.splitlines())}"
+                f"{'#' * min(ranks.index(level) + 1, HEADING_LEVELS_MAX)} {' '.join(block.text.splitlines())}"
             )
         return block.text
 
@@ -78,7 +78,7 @@ def markdown(pages: list[list[Block]]) -> tuple[str, ...]:
 
 
 class Layout:
-    """Arranges the pages of one document in their order: a table may continue that of the page before."""
+    """Lays out the pages of one document in order, since a table may continue from the previous page."""
 
     def __init__(self) -> None:
         self._table: Table | None = None
@@ -104,9 +104,8 @@ class Layout:
                     ]
                     text, above = [], (table, lines[-1])
                     if any(table.header):
-                        self._table = replace(
-                            table, doubts=tuple(dict.fromkeys(doubts))
-                        )  # Its continuation has them too.
+                        # The table's continuation inherits its warnings.
+                        self._table = replace(table, doubts=tuple(dict.fromkeys(doubts)))
                 else:
                     text += lines
             blocks += _paragraphs(text)
@@ -119,13 +118,16 @@ class Layout:
 
 
 def _columns(lines: list[Line], rules: Rules, splits: int) -> Iterator[list[Line]]:
-    """The parts of a page in the order of reading."""
+    """Split a page into columns, and yield the lines of each in reading order."""
     starts = Counter(round(cell.x0) for line in lines for cell in line.cells if _is_prose(cell))
     left = min((line.cells[0].x0 for line in lines), default=0)
     gutters = sorted(x - 2 for x, count in starts.most_common(GUTTERS_MAX) if count > 1 and x > left + 50)
     for x in gutters if splits else ():
         start = 0
-        for is_open, group in groupby(lines, lambda line: not any(one.x0 < x < one.x1 for one in line.cells)):  # noqa: B023
+        for is_open, group in groupby(
+            lines,
+            lambda line: not any(cell.x0 < x < cell.x1 for cell in line.cells),  # noqa: B023
+        ):
             run = list(group)
             first, last = _side_by_side(run, x) if is_open else (0, 0)
             if last:
@@ -151,50 +153,52 @@ def _is_prose(cell: Cell) -> bool:
 
 
 def _flowing(cells: list[Cell]) -> int:
-    """The lines that fill their column, and whose sentence goes on in the next."""
+    """Count the lines that fill their column and whose sentence continues on the next line."""
     prose = [cell for cell in cells if _is_prose(cell)]
     width = median(cell.x1 - cell.x0 for cell in prose) if prose else 0
     return sum(
-        one.x1 - one.x0 > 0.85 * width
-        and _is_prose(one)
-        and after.words[0].y - one.words[0].y < 2.2 * one.words[0].size
+        cell.x1 - cell.x0 > 0.85 * width
+        and _is_prose(cell)
+        and after.words[0].y - cell.words[0].y < 2.2 * cell.words[0].size
         and (after.text[0].islower() or (after.text[0].isalpha() and not after.text[0].isupper()))
-        for one, after in pairwise(cells)
+        for cell, after in pairwise(cells)
     )
 
 
 def _side_by_side(lines: list[Line], x: float) -> tuple[int, int]:
-    """The range of these lines that has a column of text on each side of `x`; it is empty for a table."""
+    """Return the range of lines that have a text column on each side of `x`. The range is empty for a table."""
     prose = [at for at, line in enumerate(lines) if not line.is_ruled and any(map(_is_prose, line.cells))]
     if len(prose) < 3:
         return 0, 0
     first, last = 0, len(lines)
-    for at in range(1, len(lines)):  # Headers and footers stand apart.
+    for at in range(1, len(lines)):  # Exclude page headers and footers, which follow or precede a wide gap.
         if lines[at].y - lines[at - 1].y > TABLE_PITCH * lines[at].size:
             first = at if at <= max(1, prose[0]) else first
             last = min(last, at) if at >= min(len(lines) - 1, prose[-1] + 1) else last
     lines = lines[first:last]
-    lefts = [found for line in lines if (found := [cell for cell in line.cells if cell.x0 < x])]
-    rights = [found for line in lines if (found := [cell for cell in line.cells if cell.x0 > x])]
+    lefts = [cells for line in lines if (cells := [cell for cell in line.cells if cell.x0 < x])]
+    rights = [cells for line in lines if (cells := [cell for cell in line.cells if cell.x0 > x])]
     if (
         len(lefts) < 2
         or len(rights) < 2
         or 2 * sum(line.is_ruled and len(line.rules) > 3 for line in lines) > len(lines)
     ):
         return 0, 0
-    for side in (lefts, rights):  # Text with amounts or dates beside it is in the rows of a table.
+    for side in (lefts, rights):  # Text with amounts or dates beside it belongs to a table.
         rows = [cells for cells in side if any(map(_is_prose, cells))]
         if 4 * sum(
-            any(not _is_prose(one) and any(map(str.isdigit, one.text)) for one in cells) for cells in rows
+            any(not _is_prose(cell) and any(map(str.isdigit, cell.text)) for cell in cells) for cells in rows
         ) > len(rows):
             return 0, 0
     left, right = [cells[-1] for cells in lefts if len(cells) == 1], [cells[0] for cells in rights]
     in_file = sorted((cell.words[0].order, cell.x0 > x) for cells in lefts + rights for cell in cells)
-    is_written_apart = sum(one[1] != after[1] for one, after in pairwise(in_file)) <= 1 + len(lines) // 10
+    is_written_apart = (
+        sum(before[1] != after[1] for before, after in pairwise(in_file)) <= 1 + len(lines) // 10
+    )
     flowing = _flowing(left), _flowing(right)
     if is_written_apart:
         is_text = min(flowing) >= 1 or (
-            max(flowing) >= 4 and min(sum(map(_is_prose, one)) for one in (left, right)) >= 2
+            max(flowing) >= 4 and min(sum(map(_is_prose, side)) for side in (left, right)) >= 2
         )
     else:
         is_text = all(
@@ -207,7 +211,7 @@ def _side_by_side(lines: list[Line], x: float) -> tuple[int, int]:
 
 
 def _runs(lines: list[Line]) -> Iterator[list[Line]]:
-    """All lines, in groups that may each be a table."""
+    """Split the lines into groups, each of which may be a table."""
     start = 0
     while start < len(lines):
         end = start + 1
@@ -220,9 +224,9 @@ def _runs(lines: list[Line]) -> Iterator[list[Line]]:
 
 
 def _is_above_a_name(line: Line, below: Line) -> bool:
-    """Whether a lone text lines up with one inner name of a header. At the ends of a table it is a title or a unit."""
+    """Return whether a lone text aligns with one inner column header. Above an outer column, it would be a title or unit."""
     cell = line.cells[0]
-    under = [one for one in below.cells if one.x0 < cell.x1 and cell.x0 < one.x1]
+    under = [name for name in below.cells if name.x0 < cell.x1 and cell.x0 < name.x1]
     if len(under) != 1 or under[0] not in below.cells[1:-1] or not cell.text[0].isalnum():
         return False
     if _has_facts(line) or _has_facts(below):
@@ -247,9 +251,9 @@ def _end_of_table(lines: list[Line], start: int) -> int:
         is_far = rise > (
             max(TABLE_PITCH * line.size, 1.5 * pitch) if pitch else 1.5 * TABLE_PITCH * line.size
         )
-        if is_far or line.is_ruled or last.is_ruled:  # A header may stand apart, or be ruled unlike its body.
+        if is_far or line.is_ruled or last.is_ruled:  # A header may be spaced or ruled unlike its body.
             is_header = len(last.cells) > 2 and not any(
-                is_value(cell.text) for one in lines[start:end] for cell in one.cells
+                is_value(cell.text) for row in lines[start:end] for cell in row.cells
             )
             is_body = len(line.cells) > len(last.cells) / 2 and any(
                 is_value(cell.text) for cell in line.cells
@@ -267,7 +271,7 @@ def _end_of_table(lines: list[Line], start: int) -> int:
             end, pitch = at + 1, max(pitch, rise)
             continue
         cell = line.cells[0]
-        covered = [one for one in last.cells if one.x0 < cell.x1 and cell.x0 < one.x1]
+        covered = [upper for upper in last.cells if upper.x0 < cell.x1 and cell.x0 < upper.x1]
         is_larger = line.size > HEADING_SIZE_MIN * last.size
         if at - end >= LOOSE_LINES_MAX or is_larger or (len(covered) > 1 and cell.x1 > last.cells[-1].x0):
             break
@@ -288,17 +292,19 @@ def _has_facts(line: Line) -> bool:
 
 
 def _is_new_header(lines: list[Line], start: int, at: int) -> bool:
-    """Whether a line of names follows the rows of another table, such as the address and the number of an invoice."""
+    """Return whether a line is a new header that follows another table's rows, such as an invoice's address block."""
     line, earlier = lines[at], lines[start:at]
     if _has_facts(line) or not any(map(_has_facts, lines[at + 1 : at + 3])):
         return False
     is_set_off = line.y - earlier[-1].y > 1.2 * (lines[at + 1].y - line.y)
     if not (is_set_off or len(line.cells) > len(earlier[-1].cells)):
         return False
-    if len(line.cells) > max(len(one.cells) for one in earlier):
+    if len(line.cells) > max(len(row.cells) for row in earlier):
         return any(map(_has_facts, earlier)) or line.y - earlier[-1].y > 1.5 * (lines[at + 1].y - line.y)
-    values = [cell for one in earlier[-3:] for cell in one.cells[1:] if is_value(cell.text)]
-    return is_set_off and any(cell.x0 < one.x1 and one.x0 < cell.x1 for cell in line.cells for one in values)
+    values = [cell for row in earlier[-3:] for cell in row.cells[1:] if is_value(cell.text)]
+    return is_set_off and any(
+        cell.x0 < value.x1 and value.x0 < cell.x1 for cell in line.cells for value in values
+    )
 
 
 def _paragraphs(lines: list[Line]) -> Iterator[Block]:
@@ -306,18 +312,18 @@ def _paragraphs(lines: list[Line]) -> Iterator[Block]:
     usual = median(pitches) if len(pitches) > 4 else 0
     texts, style, y = list[str](), (0.0, False), 0.0
     for line in lines:
-        own = line.size, all(word.is_bold for cell in line.cells for word in cell.words)
+        line_style = line.size, all(word.is_bold for cell in line.cells for word in cell.words)
         if texts and (
-            own != style
+            line_style != style
             or line.y - y > max(PARAGRAPH_PITCH * line.size, min(1.2 * usual, TABLE_PITCH * line.size))
         ):
             yield _paragraph(texts, style)
             texts = []
         texts.append(line.text)
-        style, y = own, line.y
+        style, y = line_style, line.y
     if texts:
         yield _paragraph(texts, style)
 
 
 def _paragraph(texts: list[str], style: tuple[float, bool]) -> Block:
-    return Block(_BROKEN_WORD.sub(lambda found: "" if found[1].islower() else "-", "\n".join(texts)), *style)
+    return Block(_BROKEN_WORD.sub(lambda match: "" if match[1].islower() else "-", "\n".join(texts)), *style)

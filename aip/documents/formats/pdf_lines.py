@@ -1,4 +1,4 @@
-"""The words of a PDF's page, joined into lines and cells. Pure. Distances are multiples of the size of the font."""
+"""Groups the words of a PDF page into lines and cells. No I/O. Distances are multiples of the font size."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from dataclasses import dataclass
 from itertools import groupby, pairwise
 from operator import attrgetter
 
-SPACE = 0.1  # A smaller gap is within a word.
-CELL_GAP = 0.7  # A space of a typewriter's font has 0.6.
-NUMBER_GAP = 0.4  # Between two numbers. A space between thousands has up to 0.3.
+SPACE = 0.1  # A smaller gap does not separate words.
+CELL_GAP = 0.7  # A wider gap separates cells; a space in a monospaced font is 0.6.
+NUMBER_GAP = 0.4  # A wider gap separates numbers; a space between thousands is at most 0.3.
 SAME_LINE = 0.4
-SNAP_POINTS = 2.5  # Rules that are so close are one.
+SNAP_POINTS = 2.5  # Ruling lines this close together are merged.
 
 RIGHT_TO_LEFT = re.compile("[\u0590-\u065f\u066e-\u06ef\u06fa-\u08ff\ufb1d-\ufdff\ufe70-\ufefc]")
 _CURRENCY = r"(?:[A-Z]{0,2}[$¢£¥\u20a0-\u20c0]|[A-Z]{3}(?![-\w]*[A-Z])|Rs\.?|kr\.?|zł|Kč|Ft|円|元)"
@@ -33,7 +33,7 @@ _left = attrgetter("x0")
 
 @dataclass(slots=True, eq=False)
 class Word:
-    """`y` is its baseline, and `order` its place in the file."""
+    """A word on a page. `y` is its baseline, and `order` is its position in the file."""
 
     x0: float
     x1: float
@@ -45,7 +45,7 @@ class Word:
 
 
 class Cell:
-    """Words of a line that no wide gap or rule parts."""
+    """Adjacent words of a line, with no wide gap or ruling line between them."""
 
     __slots__ = ("text", "words", "x0", "x1")
 
@@ -53,7 +53,7 @@ class Cell:
         self.words, self.x0, self.x1 = words, words[0].x0, words[-1].x1
         parts = [words[0].text]
         for before, word in pairwise(words):
-            # The box of a letter like f reaches over a space. Some writers put spaces of no width within numbers.
+            # The box of a letter like f can overlap a space. Some PDF writers put zero-width spaces inside numbers.
             if not -0.4 * word.size < word.x0 - before.x1 <= SPACE * word.size or (
                 word.order == before.order + len(before.text) + 1
                 and (word.text[0].isalpha() or before.text[-1].isalpha())
@@ -65,7 +65,7 @@ class Cell:
         if not self.text.isascii() and RIGHT_TO_LEFT.search(self.text):
             runs = [
                 (is_rtl, list(run))
-                for is_rtl, run in groupby(parts, lambda one: bool(RIGHT_TO_LEFT.search(one)))
+                for is_rtl, run in groupby(parts, lambda part: bool(RIGHT_TO_LEFT.search(part)))
             ]
             is_rtl_line = 2 * len(RIGHT_TO_LEFT.findall(self.text)) > sum(map(str.isalpha, self.text))
             self.text = " ".join(
@@ -76,7 +76,7 @@ class Cell:
 
 @dataclass(slots=True, eq=False)
 class Line:
-    """`rules` are the places of the vertical rules that cross it."""
+    """A line of cells. `rules` holds the x positions of the vertical ruling lines that cross it."""
 
     y: float
     size: float
@@ -89,12 +89,12 @@ class Line:
 
     @property
     def is_ruled(self) -> bool:
-        """Whether it lies in a grid, which is more than a frame."""
+        """Whether the line lies in a ruled grid, as opposed to a simple frame."""
         return len(self.rules) > 2 and self.rules[0] < self.cells[0].x1 and self.cells[-1].x0 < self.rules[-1]
 
 
 class Rules:
-    """The straight lines of a page, from thin boxes of left, top, right and bottom."""
+    """The ruling lines of a page, built from thin (left, top, right, bottom) boxes."""
 
     def __init__(self, boxes: Iterable[tuple[float, float, float, float]]) -> None:
         across, down = [], []
@@ -109,19 +109,19 @@ class Rules:
         return [x for x, top, bottom in self._down if top <= y <= bottom]
 
     def extent(self, y: float) -> tuple[float, float]:
-        """The top and bottom of the vertical rules that cross a height."""
+        """Return the top and bottom of the vertical ruling lines that cross the height `y`."""
         ends = [end for _, top, bottom in self._down if top <= y <= bottom for end in (top, bottom)]
         return min(ends, default=y), max(ends, default=y)
 
     def between(self, top: float, bottom: float) -> list[tuple[float, float]]:
-        """The ends of the horizontal rules between two heights."""
+        """Return the left and right ends of each horizontal ruling line between two heights."""
         return [
-            one[1:] for one in self._across[bisect(self._across, (top,)) : bisect(self._across, (bottom,))]
+            rule[1:] for rule in self._across[bisect(self._across, (top,)) : bisect(self._across, (bottom,))]
         ]
 
 
 def _joined(pieces: list[tuple[float, float, float]]) -> list[tuple[float, float, float]]:
-    """Rules as place, start and end, from their pieces."""
+    """Merge line segments into ruling lines, each as (position, start, end)."""
     snapped, place = [], float("-inf")
     for at, start, end in sorted(pieces):
         place = at if at - place > SNAP_POINTS else place
@@ -132,16 +132,16 @@ def _joined(pieces: list[tuple[float, float, float]]) -> list[tuple[float, float
             rules[-1] = (at, rules[-1][1], max(end, rules[-1][2]))
         else:
             rules.append((at, start, end))
-    return [one for one in rules if one[2] - one[1] > 3 * SNAP_POINTS]
+    return [rule for rule in rules if rule[2] - rule[1] > 3 * SNAP_POINTS]
 
 
 def is_amount(text: str) -> bool:
-    """Whether a cell has a number with its sign and unit, or a mark for none."""
+    """Return whether a cell holds a number, with optional sign and unit, or a placeholder such as "n/a"."""
     return len(text) < 40 and _AMOUNT.fullmatch(text) is not None
 
 
 def with_scripts(words: list[Word]) -> list[Word]:
-    """Put raised and lowered words on the baseline of their neighbour, and mark them: 10⁶ is not 106."""
+    """Move superscripts and subscripts to their neighbour's baseline and mark them, so that 10⁶ does not become 106."""
     levels = _levels(words, 0.1)
     for place, level in enumerate(levels):
         for other in levels[max(0, place - 3) : place] + levels[place + 1 : place + 4]:
@@ -151,7 +151,7 @@ def with_scripts(words: list[Word]) -> list[Word]:
 
 
 def _attach(level: list[Word], bases: list[Word]) -> None:
-    if abs(level[0].y - bases[0].y) > 0.65 * max(one.size for one in bases):
+    if abs(level[0].y - bases[0].y) > 0.65 * max(base.size for base in bases):
         return
     last = None
     for word in level:
@@ -175,7 +175,7 @@ def _attach(level: list[Word], bases: list[Word]) -> None:
 
 
 def _raised(text: str) -> str:
-    if all(one in _RAISED for one in text):
+    if all(char in _RAISED for char in text):
         return "".join(map(_RAISED.__getitem__, text))
     is_plain = text in ("st", "nd", "rd", "th", "er", "e", "TM") or not any(map(str.isalnum, text))
     return text if is_plain else f"^{text}" if len(text) == 1 or text[0] == "(" else f"^({text})"
@@ -204,23 +204,23 @@ def lines_of(words: list[Word], rules: Rules) -> list[Line]:
 
 
 def _without_leaders(words: list[Word]) -> list[Word]:
-    """Dots that lead the eye to a number are a gap."""
+    """Remove dot leaders, such as those before a page number, so that they count as a gap."""
     text = "".join([word.text for word in words])
     if not _LEADER.search(text):
         return words
-    kept, start = [], 0
-    leaders = {at for found in _LEADER.finditer(text) for at in range(*found.span())}
+    pieces, start = [], 0
+    leaders = {at for match in _LEADER.finditer(text) for at in range(*match.span())}
     for word in words:
         width, places = (word.x1 - word.x0) / len(word.text), range(len(word.text))
         for is_leader, run in groupby(places, [start + at in leaders for at in places].__getitem__):
             first, *_, last = [*run] * 2
             if not is_leader:
                 x0, x1 = word.x0 + first * width, word.x0 + (last + 1) * width
-                kept.append(
+                pieces.append(
                     Word(x0, x1, word.y, word.size, word.text[first : last + 1], word.is_bold, word.order)
                 )
         start += len(word.text)
-    return kept or words
+    return pieces or words
 
 
 def _cells(words: list[Word], rules: list[float]) -> list[Cell]:
@@ -229,13 +229,12 @@ def _cells(words: list[Word], rules: list[float]) -> list[Cell]:
         before, word = groups[-1][-1], words[place]
         gap = (word.x0 - before.x1) / word.size
         if (min(word.x1, before.x1) - word.x0) > 0.8 * min(word.x1 - word.x0, before.x1 - before.x0):
-            shorter, longer = sorted((word, before), key=lambda one: len(one.text))
-            if shorter.text in longer.text:  # It is drawn twice, as to look bold.
+            shorter, longer = sorted((word, before), key=lambda item: len(item.text))
+            if shorter.text in longer.text:  # The word is drawn twice to simulate bold.
                 groups[-1][-1] = longer
                 continue
-            if (
-                word.text in ".," and before.text.isdigit() and before.x0 < word.x0
-            ):  # Drawn later, into its gap.
+            if word.text in ".," and before.text.isdigit() and before.x0 < word.x0:
+                # The separator was drawn after the digits, in the gap left for it.
                 at = round(len(before.text) * ((word.x0 + word.x1) / 2 - before.x0) / (before.x1 - before.x0))
                 before.text = before.text[:at] + word.text + before.text[at:]
                 continue
@@ -249,14 +248,14 @@ def _cells(words: list[Word], rules: list[float]) -> list[Cell]:
             groups[-1].append(word)
     cells = [Cell(group) for group in groups]
     if len(cells) == 2 and not rules and _MARKER.fullmatch(cells[0].text) and not is_amount(cells[1].text):
-        return [Cell(groups[0] + groups[1])]  # An item of a list, or a numbered heading.
+        return [Cell(groups[0] + groups[1])]  # The line is a list item or a numbered heading.
     return cells
 
 
 def _is_apart(words: list[Word], place: int, gap: float) -> bool:
     before, word = words[place - 1], words[place]
     if _BEFORE_NUMBER.fullmatch(before.text) and is_amount(word.text):
-        # A currency may stand at the far left of its cell, or just after another number.
+        # A currency symbol may be at the far left of its cell, or directly after another number.
         earlier = words[max(0, place - 2)]
         return is_amount(earlier.text) and before.x0 - earlier.x1 < CELL_GAP * word.size < word.x0 - before.x1
     if gap < 2 and _AFTER_NUMBER.fullmatch(word.text) and is_amount(before.text):
@@ -271,9 +270,9 @@ def _is_apart(words: list[Word], place: int, gap: float) -> bool:
         and before.text[:-1].isalpha()
         and word.text.istitle()
     ):
-        return False  # Two spaces after a sentence.
-    if CELL_GAP < gap < 2:  # The spaces of a justified line are wide, and all alike.
+        return False  # This is a double space after a sentence.
+    if CELL_GAP < gap < 2:  # In a justified line, the spaces are wide but all equal.
         near = words[max(0, place - 3) : place + 3]
-        alike = sum(abs((after.x0 - one.x1) / word.size - gap) < 0.04 for one, after in pairwise(near))
-        return alike < 3 or not any(one.text.islower() for one in near)
+        alike = sum(abs((after.x0 - left.x1) / word.size - gap) < 0.04 for left, after in pairwise(near))
+        return alike < 3 or not any(item.text.islower() for item in near)
     return gap > CELL_GAP

@@ -1,9 +1,11 @@
-"""Where lines of a PDF that look like one table are two. Pure.
+"""Detects PDF lines that look like one table but are two. No I/O.
 
-Tables that follow each other are split where two signs agree: a line of names is set off, and it looks like a header. One sign
-gives a doubt. So does a split, unless a caption or a grid confirms it: a bold row within one table has both signs too.
+Stacked tables are split where two signs agree: a line of column names is set off by space, and it is styled like a header. A
+single sign only produces a warning (a "doubt"). A split produces a warning too, unless a caption or a grid confirms it, since a
+bold row within one table also shows both signs.
 
-Tables side by side are never split, since a wrong split would part values from their rows: any sign gives a doubt.
+Side-by-side tables are never split, since a wrong split would separate values from their rows. Any sign of them produces a
+warning.
 """
 
 from __future__ import annotations
@@ -18,13 +20,13 @@ from typing import NamedTuple
 from aip.documents.formats.pdf_lines import SNAP_POINTS, Cell, Line, Rules, is_amount
 from aip.documents.formats.pdf_tables import NAME_CHARS_MAX, Table, amount_columns, fits, is_value
 
-WIDE_GAP_MIN = 1.5  # Times the other gaps between rows or columns.
-TOTALS_MAX = 3  # Rows at the end of a table that have only its last columns.
-LABEL_LINES_MAX = 2  # Of the label of a group of rows. A longer text parts two tables.
-HEADING_SIZE_MIN = 1.15  # Times that of the body.
-FULL_HEADER_LINES_MAX = 3  # In which every column has a name. More such lines are rows.
+WIDE_GAP_MIN = 1.5  # A gap is wide if it is this many times the other gaps between rows or columns.
+TOTALS_MAX = 3  # The most trailing rows, such as totals, that fill only the last columns.
+LABEL_LINES_MAX = 2  # The most lines in a row group's label. Longer text separates two tables.
+HEADING_SIZE_MIN = 1.15  # A heading's font is at least this many times the body's size.
+FULL_HEADER_LINES_MAX = 3  # The most header lines that fill every column. Further such lines are rows.
 ALIGNED_POINTS = 2
-DOUBTS_MAX = 5  # Rows of one table that are named.
+DOUBTS_MAX = 5  # The most rows of one table that warnings name.
 MAY_BE_HEADER = 'The row "{}" may be the header of another table, so the values below it may have the wrong names of columns.'
 MAY_BE_ROW = 'The header "{}" may be a row that continues the table of the page before.'
 MAY_BE_SPLIT = (
@@ -42,8 +44,8 @@ _DATE_OR_BULLET = re.compile(r"\d{1,4}([-./])\d\d?\1\d|[•▪–-](?: |$)")
 _CAPTION = re.compile(r"(?i)(?:tab(?:le|elle|leau|la|el|ella|ela|\.)|exhibit|schedule) [A-Z]?\d")
 
 
-class _Signs(NamedTuple):
-    """Of a line of names at `at`. Its caption, if it has one, begins at `top`."""
+class _HeaderSigns(NamedTuple):
+    """The evidence that line `at` is a table header. Its caption, if any, begins at line `top`."""
 
     top: int
     at: int
@@ -52,7 +54,7 @@ class _Signs(NamedTuple):
 
 
 def tables_in(lines: list[Line], rules: Rules) -> Iterator[list[Line]]:
-    """The lines of each table, and of each caption between them."""
+    """Split lines into tables, yielding the lines of each table and of each caption between them."""
     start = 0
     for top, at, is_set_off, is_marked in _headers(lines, rules):
         if is_set_off and is_marked and top > start + 1:
@@ -62,7 +64,7 @@ def tables_in(lines: list[Line], rules: Rules) -> Iterator[list[Line]]:
 
 
 def doubts_of(table: Table, lines: list[Line], rules: Rules, above: Line | None) -> Iterator[str]:
-    """`above` is the line of text before the table."""
+    """Yield warnings that a table may really be several. `above` is the text line before the table."""
     if any(table.header):
         places = sorted({*(signs.at for signs in _headers(lines, rules)), *_plain_headers(lines)})
         names = [_name(_texts(lines[at])) for at in places if _texts(lines[at]) != _texts(lines[0])]
@@ -76,7 +78,7 @@ def doubts_of(table: Table, lines: list[Line], rules: Rules, above: Line | None)
 
 
 def doubts_of_first(table: Table, lines: list[Line], rules: Rules, before: Table) -> Iterator[str]:
-    """Of the first table of a page. Only its look tells a header from a row of text."""
+    """Yield a warning if the header of a page's first table may be a row continued from the previous page."""
     is_new = (
         any(table.header)
         and _texts(lines[0]) != list(filter(None, before.header))
@@ -97,11 +99,14 @@ def doubts_of_next(
     last: Line,
     is_cut: bool,
 ) -> Iterator[str]:
-    """Of a table below the table `before`, which ends with the line `last`. It `is_cut` if `tables_in` has split them."""
+    """Yield warnings about whether a table continues the table `before`, which ends with the line `last`.
+
+    `is_cut` is true if `tables_in` split the two tables.
+    """
     is_apart = len(between) > LABEL_LINES_MAX or any(
         _CAPTION.match(line.text) or line.size > HEADING_SIZE_MIN * lines[0].size for line in between
     )
-    if table.header is before.header:  # It has none of its own.
+    if table.header is before.header:  # The table has no header of its own.
         if is_apart:
             yield MAY_BE_JOINED.format(_name(_texts(lines[0])))
     elif (
@@ -111,7 +116,7 @@ def doubts_of_next(
         has_caption = any(_CAPTION.match(line.text) for line in between)
         if (is_cut and not has_caption) or (is_alike and not is_apart):
             yield MAY_BE_SPLIT.format(
-                _name(_texts(lines[0])), ", ".join(one[:NAME_CHARS_MAX] for one in before.header)
+                _name(_texts(lines[0])), ", ".join(name[:NAME_CHARS_MAX] for name in before.header)
             )
 
 
@@ -124,16 +129,16 @@ def _name(texts: list[str]) -> str:
 
 
 def _font(cells: list[Cell]) -> tuple[bool, int]:
-    """Whether all words are bold, and their usual size."""
+    """Return whether all words in the cells are bold, and their median size."""
     words = [word for cell in cells for word in cell.words]
     return all(word.is_bold for word in words), round(median(word.size for word in words))
 
 
-# One below the other ----------------------------------------------------------------------------------------------------
+# Stacked tables ----- ----------------------------------------------------------------------------------------------------
 
 
-def _headers(lines: list[Line], rules: Rules) -> Iterator[_Signs]:
-    """The lines of names within a table that show a sign of heading another one."""
+def _headers(lines: list[Line], rules: Rules) -> Iterator[_HeaderSigns]:
+    """Yield the lines inside a table that show a sign of being another table's header."""
     full = [at for at, line in enumerate(lines) if len(line.cells) > 1]
     names = [
         place
@@ -144,19 +149,19 @@ def _headers(lines: list[Line], rules: Rules) -> Iterator[_Signs]:
         return
     fonts = [_font(lines[at].cells) for at in full]
     counts = Counter(fonts)
-    body = min(counts, key=lambda one: (-counts[one], one))
+    body = min(counts, key=lambda font: (-counts[font], font))
     first_row = fonts.index(body, 1) if body in fonts[1:] else len(fonts)
     underlined = [_is_underlined(lines, at, rules) for at in full]
     is_header_marked = fonts[0] > body or underlined[0]
     rises = [0.0, *(line.y - above.y for above, line in pairwise(lines))]
     start = 0
-    for place in (one for one in names if one > first_row):
+    for place in (index for index in names if index > first_row):
         at, top = full[place], full[place - 1] + 1
         pitch = max(rises[start + 1 : top], default=0.0)
         while (
             top < at and rises[top] <= WIDE_GAP_MIN * pitch and not _is_caption(lines[top], lines[at], body)
         ):
-            top += 1  # The last line of a wrapped cell.
+            top += 1  # Skip the last line of a wrapped cell.
         is_set_off = top < at or rises[at] > WIDE_GAP_MIN * max(pitch, rises[at + 1])
         is_marked = (
             (
@@ -170,12 +175,12 @@ def _headers(lines: list[Line], rules: Rules) -> Iterator[_Signs]:
         if _begins_grid(lines, at, rules) or any(_CAPTION.match(line.text) for line in lines[top:at]):
             is_set_off = is_marked = True
         if is_marked or (is_set_off and (not is_header_marked or _is_terse(lines[at]))):
-            yield _Signs(top, at, is_set_off, is_marked)
+            yield _HeaderSigns(top, at, is_set_off, is_marked)
             start = at
 
 
 def _plain_headers(lines: list[Line]) -> Iterator[int]:
-    """The lines of names that have words above a column of numbers, or with which a column moves."""
+    """Yield unstyled lines that may be headers: they have words above a column of numbers, or shift a column's position."""
     full = [at for at, line in enumerate(lines) if len(line.cells) > 1]
     rows = [lines[at] for at in full]
     first_value = next(
@@ -187,7 +192,7 @@ def _plain_headers(lines: list[Line]) -> Iterator[int]:
             continue
         is_in_body = place > first_value or (
             place > FULL_HEADER_LINES_MAX
-            and all(len(one.cells) == len(rows[0].cells) for one in rows[:place])
+            and all(len(row.cells) == len(rows[0].cells) for row in rows[:place])
         )
         has_moved = len(below) > 1 and not line.is_ruled and _has_moved(line, rows[:place], below)
         if (is_in_body and _names_values(line, below[0])) or (
@@ -197,22 +202,22 @@ def _plain_headers(lines: list[Line]) -> Iterator[int]:
 
 
 def _is_terse(line: Line) -> bool:
-    """Whether a line has no long text, no date and no bullet."""
+    """Return whether a line has no long text, no date and no bullet."""
     return all(len(text) <= NAME_CHARS_MAX and not _DATE_OR_BULLET.match(text) for text in _texts(line))
 
 
 def _has_moved(line: Line, above: list[Line], below: list[Line]) -> bool:
-    """Whether a cell lines up with the rows below it, and in that way with no row above it."""
+    """Return whether a cell of the line aligns with the rows below it in a way that it aligns with no row above."""
     for cell in line.cells[1:]:
-        ways = set.intersection(*(_alignments(cell, one) for one in below))
-        if ways and not any(ways & _alignments(cell, one) for one in above):
+        ways = set.intersection(*(_alignments(cell, row) for row in below))
+        if ways and not any(ways & _alignments(cell, row) for row in above):
             return True
     return False
 
 
 def _alignments(cell: Cell, line: Line) -> set[str]:
-    """The ways in which a cell lines up with any cell of a line."""
-    shifts = ((one.x0 - cell.x0, one.x1 - cell.x1) for one in line.cells)
+    """Return the ways (left, right, centre) in which a cell aligns with any cell of a line."""
+    shifts = ((other.x0 - cell.x0, other.x1 - cell.x1) for other in line.cells)
     return {
         way
         for left, right in shifts
@@ -222,7 +227,7 @@ def _alignments(cell: Cell, line: Line) -> set[str]:
 
 
 def _names_values(line: Line, below: Line) -> bool:
-    """Whether most values of a row have a word above them. A name may be aligned unlike its values."""
+    """Return whether most values in the row `below` have a word above them in `line`, whatever its alignment."""
     words = [cell for cell in line.cells if not _NO_VALUE.fullmatch(cell.text)]
     named = [
         any(left.x1 < word.x0 < cell.x1 for word in words)
@@ -233,15 +238,17 @@ def _names_values(line: Line, below: Line) -> bool:
 
 
 def _has_names(line: Line) -> bool:
-    """Whether a line has no value, no label of a form and no bullet."""
+    """Return whether a line could hold column names: it has no value, form label or bullet."""
     texts = _texts(line)
-    return any(map(str.isalnum, texts[0])) and not any(is_value(one) or _NO_NAME.search(one) for one in texts)
+    return any(map(str.isalnum, texts[0])) and not any(
+        is_value(text) or _NO_NAME.search(text) for text in texts
+    )
 
 
 def _covers(line: Line, below: Line) -> bool:
-    """Whether a line has a name for each cell below it but the label, or begins a bold header of several lines."""
+    """Return whether a line names each cell below it, except the row label, or begins a bold multi-line header."""
     has_no_label = line.cells[0].x0 > below.cells[0].x1
-    is_upper = _has_names(below) and all(_font(one.cells)[0] for one in (line, below))
+    is_upper = _has_names(below) and all(_font(row.cells)[0] for row in (line, below))
     return is_upper or len(line.cells) + has_no_label >= len(below.cells)
 
 
@@ -251,7 +258,7 @@ def _is_caption(line: Line, below: Line, body: tuple[bool, int]) -> bool:
 
 
 def _is_underlined(lines: list[Line], at: int, rules: Rules) -> bool:
-    """Whether a rule runs under a line, and none between the next two: in a grid it says nothing."""
+    """Return whether a ruling line runs under this line but not under the next. In a full grid, ruling proves nothing."""
 
     def has_rule(place: int) -> bool:
         line, below = lines[place : place + 2]
@@ -266,7 +273,7 @@ def _is_underlined(lines: list[Line], at: int, rules: Rules) -> bool:
 
 
 def _begins_grid(lines: list[Line], at: int, rules: Rules) -> bool:
-    """Whether a grid of several rows ends above a line that lies in another."""
+    """Return whether line `at` begins a new ruled grid, directly below another grid of several rows."""
     above, line = lines[at - 1], lines[at]
     if not (above.is_ruled and line.is_ruled):
         return False
@@ -279,12 +286,12 @@ def _begins_grid(lines: list[Line], at: int, rules: Rules) -> bool:
 
 
 def _seam(table: Table, lines: list[Line], rules: Rules, above: Line | None) -> int:
-    """The column with which a second table seems to begin, or 0."""
+    """Return the index of the column where a second table seems to begin, or 0 if there is none."""
     columns, rows, header = table.columns, table.rows, table.header
     if len(columns) < 4 or len(rows) < 2:
         return 0
     amounts = amount_columns(rows)
-    gaps = [after[0] - one[1] for one, after in pairwise(columns)]
+    gaps = [after[0] - before[1] for before, after in pairwise(columns)]
     across = rules.between(lines[0].y - 1.5 * lines[0].size, lines[-1].y + lines[-1].size)
     middles = [(x0 + x1) / 2 for x0, x1 in columns]
     reaches = {tuple(at for at, x in enumerate(middles) if x0 < x < x1) for x0, x1 in across}
@@ -296,7 +303,7 @@ def _seam(table: Table, lines: list[Line], rules: Rules, above: Line | None) -> 
         left = [[cell for cell in line.cells if cell.x0 + cell.x1 < 2 * x] for line in lines]
         right = [[cell for cell in line.cells if cell.x0 + cell.x1 >= 2 * x] for line in lines]
         is_text = sum(not is_amount(text) for text in labels) > max(1, len(labels) / 2)
-        is_open = not any(at - 1 in one and at in one for one in reaches)
+        is_open = not any(at - 1 in reach and at in reach for reach in reaches)
         sides = tuple(range(at)) in reaches, tuple(range(at, len(columns))) in reaches
         if (
             (header[0] and header[at] == header[0])
@@ -311,7 +318,7 @@ def _seam(table: Table, lines: list[Line], rules: Rules, above: Line | None) -> 
             or (is_text and (_has_captions(lines, above, table, at) or _has_other_font(left, right)))
         ):
             return at
-        # Labels after amounts are usual in one table too, as in Item, Quantity, Unit, Price.
+        # Labels after amounts are also common within one table, as in Item, Quantity, Unit, Price.
         if is_text and at - 1 in amounts and max(amounts) > at and not amounts.issuperset(range(at)):
             is_wide = gaps[at - 1] > WIDE_GAP_MIN * max(gaps[: at - 1] + gaps[at:])
             totals = [text.partition(" ")[0] for text in (rows[-1][0], rows[-1][at])]
@@ -321,23 +328,24 @@ def _seam(table: Table, lines: list[Line], rules: Rules, above: Line | None) -> 
 
 
 def _is_written_apart(left: list[list[Cell]], right: list[list[Cell]]) -> bool:
-    """Whether the file has one side after the other, and each of them row by row."""
-    one, other = (
+    """Return whether the file stores one side entirely before the other, each row by row."""
+    first, other = (
         [[cell.words[0].order for cell in row] for row in side if row[1:]] for side in (left, right)
     )
-    if len(one) < 3 or len(other) < 3:
+    if len(first) < 3 or len(other) < 3:
         return False
-    is_by_rows = all(max(row) < min(after) for side in (one, other) for row, after in pairwise(side))
-    return is_by_rows and (max(one[-1]) < min(other[0]) or max(other[-1]) < min(one[0]))
+    is_by_rows = all(max(row) < min(after) for side in (first, other) for row, after in pairwise(side))
+    return is_by_rows and (max(first[-1]) < min(other[0]) or max(other[-1]) < min(first[0]))
 
 
 def _has_captions(lines: list[Line], above: Line | None, table: Table, at: int) -> bool:
-    """Whether a line at the top has one text for each side, which is no part of a wrapped name."""
+    """Return whether a line at the top has a separate caption for each side, rather than parts of wrapped column names."""
     for line, below in pairwise([above, *lines[:2]] if above else lines[:2]):
         if len(line.cells) == 2 and len(below.cells) > 3 and below.y - line.y < 4 * line.size:
             first, second = line.cells
             is_flush = all(
-                abs(cell.x0 - table.columns[one][0]) < line.size for cell, one in ((first, 0), (second, at))
+                abs(cell.x0 - table.columns[column][0]) < line.size
+                for cell, column in ((first, 0), (second, at))
             )
             is_own = _font(line.cells) != _font(below.cells) or below.y - line.y > WIDE_GAP_MIN * line.size
             if (is_flush and (is_own or 2 * at == len(table.columns))) or _CAPTION.match(second.text):
@@ -346,17 +354,17 @@ def _has_captions(lines: list[Line], above: Line | None, table: Table, at: int) 
 
 
 def _has_other_font(left: list[list[Cell]], right: list[list[Cell]]) -> bool:
-    """Whether each side has one size of its own. In one table, single columns are smaller."""
-    one, other = ({_font([cell])[1] for row in side[1:] for cell in row} for side in (left, right))
-    return len(one) == len(other) == 1 and one != other
+    """Return whether each side uses one font size that differs from the other's. A single smaller column does not count."""
+    first, other = ({_font([cell])[1] for row in side[1:] for cell in row} for side in (left, right))
+    return len(first) == len(other) == 1 and first != other
 
 
 def _has_other_rows(left: list[list[Cell]], right: list[list[Cell]]) -> bool:
-    """Whether the rows of the sides alternate, or those of one side go on after the other has ended."""
+    """Return whether the rows of the two sides alternate, or one side continues after the other has ended."""
     kinds = "".join(
-        "b" if one and other else "l" if one else "r"
-        for one, other in zip(left, right, strict=True)
-        if one[1:] or other[1:]
+        "b" if first and other else "l" if first else "r"
+        for first, other in zip(left, right, strict=True)
+        if first[1:] or other[1:]
     )
     is_alternating = kinds.count("lr") > 1 or kinds.count("rl") > 1
     return is_alternating or bool(re.fullmatch(f"b+(?:ll+|r{{{TOTALS_MAX + 1},}})", kinds))

@@ -1,10 +1,11 @@
-"""Lines of a PDF as a table. Pure.
+"""Builds a table from the lines of a PDF. No I/O.
 
-Cells that overlap horizontally form a column, and a cell between vertical rules is as wide as they allow. So ruled and unruled
-tables take the same way. Two values never share a cell unless they are the lines of one wrapped text.
+Cells that overlap horizontally form a column, and a cell between vertical ruling lines extends to those lines. So ruled and
+unruled tables share one algorithm. Two values never share a cell unless they are lines of one wrapped text.
 
-A name above several columns is often narrower than they are. Its reach is shown by the rules around it or under it, or by the
-names below it, which repeat. Where nothing shows it, or where the cells do not line up, the table has a `doubt`.
+A header that spans several columns is often narrower than they are. Its span is inferred from the ruling lines around or under
+it, or from repeating names below it. If nothing shows the span, or the cells do not line up, the table gets a warning in
+`doubts`.
 """
 
 from __future__ import annotations
@@ -18,18 +19,17 @@ from itertools import pairwise
 from aip.documents.formats.pdf_lines import Cell, Line, Rules, is_amount
 
 HEADER_LINES_MAX = 8
-NAME_CHARS_MAX = 40  # Of a name in a doubt.
-WRAPPED_PITCH_MAX = 1.5  # Between the lines of one name, in sizes of the font.
-ASTRIDE_SHARE_MAX = 0.2  # Of the cells of a table, that reach into several columns.
+NAME_CHARS_MAX = 40  # The most characters of a column name quoted in a warning.
+WRAPPED_PITCH_MAX = 1.5  # The most distance between the lines of a wrapped name, in font sizes.
+ASTRIDE_SHARE_MAX = 0.2  # A table is irregular if a larger share of its cells spans several columns.
 UNCLEAR_REACH = 'It is a guess which columns of a table the header "{}" stands above.'
 IRREGULAR = "A table or form is irregular, so a value may be in the wrong row or column."
 _YEAR = re.compile(r"(?:19|20)\d\d[⁰¹²³⁴-⁹⁽⁾*]*")
 _DECIMAL = re.compile(r"\W*\d+[.,]\d+(?![\d.])")
 _DATE = re.compile(r"\d{1,4}[-./]\d{1,2}[-./]\d{1,4}")
 _GOES_ON = re.compile(r"(?:[-&,/]|\b(?:and|of|per)|\([^)]*)$")
-_GROUPED = re.compile(
-    r"\W*\d{1,3}(?: \d{3})+(?:[.,]\d+)?\D{0,5}"
-)  # One number, with spaces between its thousands.
+# Matches one number with spaces as thousands separators.
+_GROUPED = re.compile(r"\W*\d{1,3}(?: \d{3})+(?:[.,]\d+)?\D{0,5}")
 
 Span = tuple[float, float]
 Row = list[str]
@@ -49,12 +49,12 @@ def pipe_table(rows: Sequence[Row]) -> str:
 
 
 def is_value(text: str) -> bool:
-    """An amount that is no year: years head columns."""
+    """Return whether text is an amount other than a year, since years are usually column headers."""
     return is_amount(text) and not _YEAR.fullmatch(text)
 
 
 def table_of(lines: list[Line], rules: Rules, before: Table | None) -> Table | None:
-    """None if the cells do not line up. Lines without a header that fit the table `before` continue it."""
+    """Build a table, or return None if the cells do not line up. Headerless lines that fit `before` continue that table."""
     if before and any(before.header) and (continued := _continued(lines, rules, before)):
         return continued
     full = sum(len(line.cells) > 1 for line in lines)
@@ -68,11 +68,11 @@ def table_of(lines: list[Line], rules: Rules, before: Table | None) -> Table | N
     if len(columns) < 2 or (sum(count > 1 for count in filled) < 2 and not _has_values(lines[-1])):
         return None
     count = _header_lines(lines, rows, rules, columns)
-    if count > 1:  # A name that stands between the columns that it spans has founded one of its own.
+    if count > 1:  # Drop columns that exist only because a spanning header sits between two real ones.
         named = [row for row in rows[: count - 1] if 2 * sum(map(bool, row)) > len(columns)] + rows[
             count - 1 :
         ]
-        columns = [one for at, one in enumerate(columns) if any(row[at] for row in named)]
+        columns = [span for at, span in enumerate(columns) if any(row[at] for row in named)]
         rows = [_row(line, columns) for line in lines]
     heads = [_row(line, columns, repeats=place < count - 1) for place, line in enumerate(lines[:count])]
     doubts = [
@@ -87,30 +87,33 @@ def table_of(lines: list[Line], rules: Rules, before: Table | None) -> Table | N
 
 
 def _widen(line: Line, after: Line, heads: list[Row], rules: Rules, columns: list[Span]) -> list[str]:
-    """Give each name of a line, which is `heads[0]`, to all columns of its group. Returns those whose group is unclear."""
+    """Extend each header in `line` (`heads[0]`) over the columns that it spans. Returns the headers whose span is unclear."""
     row, below = heads[0], _merged(heads[1:])
-    first = 1 if len(columns) > 2 else 0  # The column of the labels belongs to no group.
+    first = 1 if len(columns) > 2 else 0  # The label column belongs to no group.
     reaches = {
         cell: [at for at, text in enumerate(_row(replace(line, cells=[cell]), columns, repeats=True)) if text]
         for cell, span in zip(line.cells, _spans(line), strict=True)
-        if span == (cell.x0, cell.x1)  # Otherwise it has rules on both sides.
+        if span == (cell.x0, cell.x1)  # Otherwise, ruling lines on both sides fix its span.
     }
     taken = [at for reach in reaches.values() for at in reach]
     underlines = rules.between(line.y, after.y - after.size / 2)
     repeated, unclear = _repeated(below), []
     names = [{row[at] for at in group} - {""} for group in repeated]
-    if any(len(one) != 1 for one in names) or len(set[str]().union(*names)) < len(names):
-        repeated = []  # Each group needs one name of its own. Units repeat too, under wrapped names.
+    if any(len(group) != 1 for group in names) or len(set[str]().union(*names)) < len(names):
+        # Each group needs exactly one distinct name. Mere units under wrapped names also repeat.
+        repeated = []
     for cell, reach in reaches.items():
         under = [
             [at for at, (left, right) in enumerate(columns) if x0 < (left + right) / 2 < x1]
             for x0, x1 in underlines
             if x0 < cell.x0 + 1 and cell.x1 - 1 < x1 and x1 - x0 > cell.x1 - cell.x0 + line.size
             if abs(x0 + x1 - cell.x0 - cell.x1) < (x1 - x0) / 4
-            or cell.x0 - x0 < line.size  # Centred, or at its left.
+            or cell.x0 - x0 < line.size  # The name is centred on the underline, or at its left.
         ]
         middle, is_plain = (cell.x0 + cell.x1) / 2, len(heads) == 2 and len(line.cells) == len(repeated)
-        alike = [one for one in repeated if is_plain or columns[one[0]][1] < middle < columns[one[-1]][0]]
+        alike = [
+            group for group in repeated if is_plain or columns[group[0]][1] < middle < columns[group[-1]][0]
+        ]
         groups = (
             group
             for group in [*under, *alike]
@@ -140,7 +143,7 @@ def _widen(line: Line, after: Line, heads: list[Row], rules: Rules, columns: lis
 
 
 def _repeated(names: Row) -> list[list[int]]:
-    """The groups of neighbouring columns that have the same names, such as 2025 and 2026 under each region."""
+    """Return the groups of adjacent columns whose names repeat, such as 2025 and 2026 under each region."""
     for size in range(2, len(names) // 2 + 1):
         for start in range(len(names) - 2 * size + 1):
             group = names[start : start + size]
@@ -151,10 +154,10 @@ def _repeated(names: Row) -> list[list[int]]:
 
 
 def _is_tier(line: Line, after: Line, named: list[int], columns: range) -> bool:
-    """Whether a line of a header has its own font, stands apart, or divides the columns into equal groups."""
+    """Return whether a header line is a separate tier: it has its own font, is spaced apart, or groups the columns evenly."""
     fonts = [
-        {(word.is_bold, round(word.size)) for cell in one.cells for word in cell.words}
-        for one in (line, after)
+        {(word.is_bold, round(word.size)) for cell in row.cells for word in cell.words}
+        for row in (line, after)
     ]
     size = len(columns) // len(named) if named[1:] else 0
     is_even = size > 1 and size * len(named) == len(columns) and named == [*columns[::size]]
@@ -164,32 +167,36 @@ def _is_tier(line: Line, after: Line, named: list[int], columns: range) -> bool:
 def _may_reach_further(
     cell: Cell, after: Line, reach: list[int], free: set[int], below: Row, is_apart: bool
 ) -> bool:
-    """Whether a name has a column without one beside it, and is more than the first line of a wrapped name."""
+    """Return whether a header may also span an unnamed adjacent column, rather than just begin a wrapped name."""
     beside = [at for at in (reach[0] - 1, reach[-1] + 1) if at in free]
-    own = below[reach[0]]
-    if not beside or not own or _GOES_ON.search(cell.text):
+    name_below = below[reach[0]]
+    if not beside or not name_below or _GOES_ON.search(cell.text):
         return False
-    if reach[1:] or below.count(own) > 1 or all(re.search(r"\d", below[at]) for at in (reach[0], beside[-1])):
+    if (
+        reach[1:]
+        or below.count(name_below) > 1
+        or all(re.search(r"\d", below[at]) for at in (reach[0], beside[-1]))
+    ):
         return True
-    if not own[0].isupper():
+    if not name_below[0].isupper():
         return False
-    is_flush = any(abs(one.x0 - cell.x0) < 2 or abs(one.x1 - cell.x1) < 2 for one in after.cells)
-    is_centred = any(abs(one.x0 + one.x1 - cell.x0 - cell.x1) < 4 for one in after.cells)
+    is_flush = any(abs(lower.x0 - cell.x0) < 2 or abs(lower.x1 - cell.x1) < 2 for lower in after.cells)
+    is_centred = any(abs(lower.x0 + lower.x1 - cell.x0 - cell.x1) < 4 for lower in after.cells)
     return is_apart or bool(_YEAR.search(cell.text)) or not (is_flush or (is_centred and len(beside) < 2))
 
 
 def _is_irregular(lines: list[Line], columns: list[Span]) -> bool:
-    """Whether values share a column or lie across two, or many cells do."""
+    """Return whether two values share a column, a value spans two columns, or too many cells span several."""
     cells = astride = 0
-    for line in (one for one in lines if len(one.cells) > 1):
+    for line in (row for row in lines if len(row.cells) > 1):
         hits = [_overlapped((cell.x0, cell.x1), columns) for cell in line.cells]
         of_values = [
-            one for cell, one in zip(line.cells, hits, strict=True) if is_value(cell.text) and cell.text[1:]
+            hit for cell, hit in zip(line.cells, hits, strict=True) if is_value(cell.text) and cell.text[1:]
         ]
-        places = [at for one in of_values for at in one]
+        places = [at for hit in of_values for at in hit]
         if len(places) > len(of_values) or len(set(places)) < len(places):
             return True
-        cells, astride = cells + len(hits), astride + sum(len(one) > 1 for one in hits)
+        cells, astride = cells + len(hits), astride + sum(len(hit) > 1 for hit in hits)
     return astride > max(2, ASTRIDE_SHARE_MAX * cells)
 
 
@@ -208,21 +215,21 @@ def _continued(lines: list[Line], rules: Rules, before: Table) -> Table | None:
     last = before.rows[-3:]
     if any(row[at] and not is_amount(row[at]) for at in amount_columns(rows) for row in last):
         return None
-    doubts = tuple(one for one in before.doubts if one != IRREGULAR)
+    doubts = tuple(doubt for doubt in before.doubts if doubt != IRREGULAR)
     return Table(columns, before.header, _rows(lines, rows, rules, columns), doubts)
 
 
 def fits(lines: list[Line], columns: list[Span]) -> bool:
-    """Whether each cell of the rows lies in a column of its own."""
-    for line in (one for one in lines if len(one.cells) > 1):
+    """Return whether each cell of the lines falls into exactly one column, with no two cells in the same column."""
+    for line in (row for row in lines if len(row.cells) > 1):
         hits = [_overlapped(span, columns) for span in _spans(line)]
-        if any(len(one) != 1 for one in hits) or len({one[0] for one in hits}) < len(hits):
+        if any(len(hit) != 1 for hit in hits) or len({hit[0] for hit in hits}) < len(hits):
             return False
     return True
 
 
 def _spans(line: Line) -> list[Span]:
-    """The extent of each cell: from rule to rule where it is alone between them."""
+    """Return each cell's horizontal extent. A cell that is alone between two ruling lines extends to both."""
     spans = [(cell.x0, cell.x1) for cell in line.cells]
     if len(line.rules) < 3:
         return spans
@@ -240,9 +247,9 @@ def _overlapped(span: Span, columns: list[Span]) -> list[int]:
 
 
 def _columns(lines: list[Line]) -> list[Span]:
-    """Narrow cells found the columns, and wider ones widen them unless they span several."""
+    """Infer the columns. Narrow cells create columns, and wider cells widen them unless they span several."""
     spans = {span for line in lines if len(line.cells) > 1 or line.is_ruled for span in _spans(line)}
-    gaps = {(one[1], after[0]) for line in lines for one, after in pairwise(_spans(line))}
+    gaps = {(before[1], after[0]) for line in lines for before, after in pairwise(_spans(line))}
     amounts = {
         span
         for line in lines
@@ -250,15 +257,16 @@ def _columns(lines: list[Line]) -> list[Span]:
         if is_value(cell.text)
     }
     columns: list[Span] = []
-    for span in sorted(spans, key=lambda one: (one[1] - one[0], one)):
+    for span in sorted(spans, key=lambda span: (span[1] - span[0], span)):
         if not (hits := _overlapped(span, columns)):
             columns.insert(bisect(columns, span), span)
             continue
         met = columns[hits[0] : hits[-1] + 1]
         left, right = min(met[0][0], span[0]), max(met[-1][1], span[1])
         if len(met) > 1:
-            # No row has both debit and credit, and yet they are two. Nor does a long text join the amounts beside it.
-            with_amounts = [one for one in met if any(one[0] <= x0 and x1 <= one[1] for x0, x1 in amounts)]
+            # Keep debit and credit columns apart, although no row fills both. A long text must not merge with the amounts
+            # beside it either.
+            with_amounts = [col for col in met if any(col[0] <= x0 and x1 <= col[1] for x0, x1 in amounts)]
             if any(left < x0 and x1 < right for x0, x1 in gaps) or len(with_amounts) > (span in amounts):
                 continue
         columns[hits[0] : hits[-1] + 1] = [(left, right)]
@@ -266,7 +274,7 @@ def _columns(lines: list[Line]) -> list[Span]:
 
 
 def _parted(cell: Cell, line: Line, columns: list[Span]) -> list[Cell]:
-    """Part a cell that spans columns before an amount that ends where its column does, or whose words all fit."""
+    """Split a cell that spans columns, before a word that aligns with a column's left edge or an amount that fits a column."""
     if len(cell.words) < 2 or len(line.cells) < 2 or len(_overlapped((cell.x0, cell.x1), columns)) < 2:
         return [cell]
     if _GROUPED.fullmatch(cell.text):
@@ -282,7 +290,7 @@ def _parted(cell: Cell, line: Line, columns: list[Span]) -> list[Cell]:
 
 
 def _row(line: Line, columns: list[Span], repeats: bool = False) -> Row:
-    """With `repeats`, a cell above several columns names each of them."""
+    """Assign a line's cells to columns. With `repeats`, a cell that spans several columns is copied into each."""
     row = [""] * len(columns)
     for cell, span in zip(line.cells, _spans(line), strict=True):
         hits = _overlapped(span, columns)
@@ -296,7 +304,7 @@ def _row(line: Line, columns: list[Span], repeats: bool = False) -> Row:
         elif len(hits) > 1 and not repeats and is_value(cell.text):
             hits = [max(hits, key=lambda at: min(cell.x1, columns[at][1]) - max(cell.x0, columns[at][0]))]
         elif len(hits) > 2 and hits[0] == 0 and cell.x0 > columns[0][0] + line.size and repeats:
-            del hits[0]  # The column of the labels.
+            del hits[0]  # Skip the label column.
         for at in hits if repeats else hits[:1]:
             row[at] = f"{row[at]} {cell.text}".lstrip()
     return row
@@ -319,11 +327,11 @@ def _header_lines(lines: list[Line], rows: list[Row], rules: Rules, columns: lis
     named = [place for place, row in enumerate(rows[:first]) if any(row[at] for at in amounts)]
     if named and named[-1] < HEADER_LINES_MAX:
         if len(columns) == 2 and len(named) > 1 and all(rows[place][0] for place in named):
-            return 0  # Labels with their values.
+            return 0  # The rows are label and value pairs.
         count = named[-1] + 1
-    else:  # No amounts show where the body begins.
+    else:  # There are no amounts to show where the body begins.
         is_bold = (all(word.is_bold for cell in line.cells for word in cell.words) for line in lines[:first])
-        bold = next((place for place, one in enumerate(is_bold) if not one), 0)
+        bold = next((place for place, flag in enumerate(is_bold) if not flag), 0)
         count = min(2, first) if len(lines[0].cells) == 1 and not rows[0][0] and not lines[0].is_ruled else 1
         if count < bold <= HEADER_LINES_MAX and len(lines[bold - 1].cells) > 1:
             count = bold
@@ -338,7 +346,7 @@ def _header_lines(lines: list[Line], rows: list[Row], rules: Rules, columns: lis
 
 
 def _is_ruled_off(lines: list[Line], place: int, rules: Rules, columns: list[Span]) -> bool:
-    """Whether a rule parts this line from the one before. An underline does not."""
+    """Return whether a ruling line separates this line from the previous line. A short underline does not count."""
     above, line = lines[place - 1], lines[place]
     width = sum(x1 - x0 for x0, x1 in rules.between(above.y - above.size / 4, line.y - line.size / 4))
     return width > (columns[-1][1] - columns[0][0]) / 3
@@ -349,10 +357,10 @@ def _merged(rows: Sequence[Row]) -> Row:
 
 
 def _rows(lines: list[Line], rows: list[Row], rules: Rules, columns: list[Span]) -> list[Row]:
-    """Join the lines of wrapped cells."""
+    """Return the table's rows, with the lines of wrapped cells joined."""
     starts = [place for place in range(1, len(lines)) if _is_ruled_off(lines, place, rules, columns)]
     joined: list[Row] = []
-    tops: list[int] = []  # The first line of each.
+    tops: list[int] = []  # The index of each row's first line.
     for start, end in pairwise([0, *starts, len(lines)]):
         band = rows[start:end]
         counts = [(sum(map(bool, column)), sum(map(is_amount, column))) for column in zip(*band, strict=True)]
@@ -380,7 +388,7 @@ def _rows(lines: list[Line], rows: list[Row], rules: Rules, columns: list[Span])
 
 
 def _fill_tall_cells(rows: list[Row], borders: list[list[Span]], columns: list[Span]) -> None:
-    """Repeat the text of a ruled cell in each row that it spans. An amount stays single: it would be summed twice."""
+    """Repeat a ruled cell's text in each row that it spans. Amounts are not repeated, so they cannot be summed twice."""
     for at, (left, right) in enumerate(columns):
         ends = [
             place
@@ -408,7 +416,7 @@ def _is_wrapped(lines: list[Line], place: int, row: Row, above: Row) -> bool:
     ):
         return False
     is_closer = rise < fall - line.size / 10 and sum(map(bool, row)) < sum(map(bool, above))
-    goes_on = all(cell.text[0].islower() for cell in line.cells) and any(is_value(one) for one in above)
+    goes_on = all(cell.text[0].islower() for cell in line.cells) and any(is_value(text) for text in above)
     is_inner = not row[0] and len(line.cells) == 1
     return rise < 1.5 * line.size and (
         is_closer or (rise < fall + 0.5 and (is_inner or (goes_on and len(line.cells) > 1)))
@@ -416,7 +424,7 @@ def _is_wrapped(lines: list[Line], place: int, row: Row, above: Row) -> bool:
 
 
 def _paired(table: Table, lines: list[Line]) -> Table:
-    """Join a column that has only a name with its neighbour that has only values: they are aligned differently."""
+    """Merge a header-only column with an adjacent values-only column: they are one column, aligned differently."""
     columns, rows = list(table.columns), [table.header, *table.rows]
 
     def kind(at: int) -> str:
@@ -433,6 +441,6 @@ def _paired(table: Table, lines: list[Line]) -> Table:
                 if not is_labels and not is_ruled:
                     columns[at : at + 2] = [(columns[at][0], columns[at + 1][1])]
                     rows = [[*row[:at], row[at] + row[at + 1], *row[at + 2 :]] for row in rows]
-    kept = [at for at in range(len(columns)) if kind(at)]
-    header, *body = ([row[at] for at in kept] for row in rows)
-    return Table([columns[at] for at in kept], header, body)
+    used = [at for at in range(len(columns)) if kind(at)]
+    header, *body = ([row[at] for at in used] for row in rows)
+    return Table([columns[at] for at in used], header, body)

@@ -1,7 +1,7 @@
-"""A picture, or a page of a PDF, in the form that models take: upright, scaled, and as JPEG or PNG.
+"""Converts a picture or a PDF page to a form that models accept: upright, scaled, and encoded as JPEG or PNG.
 
-The limits are the lowest of the vendors'. Anthropic takes 2,000 pixels a side in a request with more than 20 pictures, and
-Bedrock 3.75 MB for each.
+The limits are the lowest among the vendors. Anthropic accepts 2,000 pixels per side in a request with more than 20 pictures,
+and Bedrock accepts 3.75 MB per picture.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ from aip.documents.mime import HEIC, PDF, TAKEN_PICTURES
 
 SIDE_PIXELS_MAX = 2_000
 PICTURE_BYTES_MAX = 3_750_000
-LOSSLESS_BYTES_MAX = 750_000  # So that the 20 pictures of a message fit into one request.
-PIXELS_MAX = 256_000_000  # Phones have up to 200 million.
-TALL = 3  # A picture of more widths than that, such as a screenshot of a whole page, is cut into pages.
+LOSSLESS_BYTES_MAX = 750_000  # Larger PNGs become JPEGs, so that a message's 20 pictures fit in one request.
+PIXELS_MAX = 256_000_000  # Phone cameras produce up to 200 million pixels.
+TALL = 3  # A picture with a greater height-to-width ratio, such as a full-page screenshot, is cut into pages.
 _FORMATS = ("JPEG", "PNG", "GIF", "WEBP", "AVIF", "TIFF", "BMP")
 
-Image.MAX_IMAGE_PIXELS = None  # `PIXELS_MAX` takes its place.
+Image.MAX_IMAGE_PIXELS = None  # Disable Pillow's limit; `PIXELS_MAX` is checked instead.
 
 
 def parse(data: bytes, mime: str) -> Document:
-    """`mime` ends in `;page=N`. That page is the picture in base64, and the others are empty."""
+    """Render page N, where `mime` ends in `;page=N`. That page of the result is the picture in base64; the others are empty."""
     mime, _, number = mime.partition(";page=")
     picture, count = _of_pdf(data, int(number)) if mime == PDF else _of_picture(data, mime, int(number))
     encoded = base64.b64encode(picture).decode()
-    return Document(mime, tuple(encoded if one == int(number) else "" for one in range(1, count + 1)))
+    return Document(mime, tuple(encoded if page == int(number) else "" for page in range(1, count + 1)))
 
 
 def _of_pdf(data: bytes, number: int) -> tuple[bytes, int]:
@@ -45,7 +45,7 @@ def _of_pdf(data: bytes, number: int) -> tuple[bytes, int]:
 
 def _of_picture(data: bytes, mime: str, number: int) -> tuple[bytes, int]:
     image: Any = Image.open(io.BytesIO(data), formats=[_heif()] if mime == HEIC else _FORMATS)
-    count = image.n_frames if image.format == "TIFF" else 1  # As a fax has them.
+    count = image.n_frames if image.format == "TIFF" else 1  # A TIFF, such as a fax, may have several pages.
     if count > 1:
         image.seek(number - 1)
     if image.width * image.height > PIXELS_MAX:
@@ -55,19 +55,19 @@ def _of_picture(data: bytes, mime: str, number: int) -> tuple[bytes, int]:
     is_plain = is_upright and image.mode != "CMYK" and not getattr(image, "is_animated", False)
     if mime in TAKEN_PICTURES and is_plain and longest <= SIDE_PIXELS_MAX and len(data) <= PICTURE_BYTES_MAX:
         return data, 1
-    if longest <= TALL * min(image.size):  # A JPEG is decoded at a fraction of its size.
+    if longest <= TALL * min(image.size):  # `draft` makes a JPEG decode at a fraction of its size.
         image.draft("RGB", tuple(max(1, side * SIDE_PIXELS_MAX // longest) for side in image.size))
     ImageOps.exif_transpose(image, in_place=True)
     if count == 1 and image.height > max(TALL * image.width, SIDE_PIXELS_MAX):
         height = max(SIDE_PIXELS_MAX, image.width * 3 // 2)
-        step = height * 19 // 20  # No line is cut on both pages.
+        step = height * 19 // 20  # Pages overlap, so each text line is complete on at least one.
         count, top = 1 - (height - image.height) // step, (number - 1) * step
         image = image.crop((0, top, image.width, min(top + height, image.height)))
     return _encoded(image, is_photo), count
 
 
 def _heif() -> str:
-    """Load a decoder for HEIC. AIP depends on none: the maintained one comes with code under the GPL."""
+    """Load the HEIC decoder if it is installed. AIP does not depend on it, because it bundles GPL code."""
     with suppress(ModuleNotFoundError):
         import_module("pillow_heif").register_heif_opener()
         return "HEIF"

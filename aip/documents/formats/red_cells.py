@@ -1,7 +1,7 @@
-"""The numbers of a sheet that conditional formatting or the style of a table shows in red.
+"""Finds the numbers in a sheet that conditional formatting or a table style shows in red.
 
-A rule that compares a cell with constants is evaluated. Any other rule is named with its range, if its font is red and the range
-has numbers without a sign. A negative number needs no note, since the text has its sign.
+A rule that compares a cell with constants is evaluated. Any other rule is reported with its range, if its font is red and the
+range has unsigned numbers. A negative number needs no warning, since the text shows its sign.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from aip.documents.formats.cell_values import COMPARE
 from aip.documents.formats.grid import Grid
 from aip.documents.formats.markup import PLACES_MAX, Omissions, is_red
 
-CHECKS_MAX = 2_000_000  # Of cells against the rules of one sheet. Later rules are named and not evaluated.
+CHECKS_MAX = 2_000_000  # The most cell checks per sheet. Later rules are reported but not evaluated.
 CONDITIONAL, TABLE_STYLE = "Conditional formatting", "The style of a table"
 MAY_BE_RED = "Sheet {}: {} may show numbers of {} in red, which may mean a loss. The text does not show that."
-# In the order of their numbers in [MS-XLS] 2.4.42.
+# The order matches the operator numbers in [MS-XLS] 2.4.42.
 OPERATORS = {
     "between": "between",
     "notBetween": "not-between",
@@ -35,12 +35,12 @@ OPERATORS = {
 _NUMBER = re.compile(r"(\d+(?:\.\d+)?)(%?)(?: \D.*)?")
 _COMPARISON = re.compile(r"\s*(<=|>=|<>|!=|<|>|=)(.+)|((?:not-)?between)\((.+)[,;](.+)\)")
 
-Area = tuple[int, int, int, int]  # The first row and column, and the last ones.
+Area = tuple[int, int, int, int]  # A cell range: top row, left column, bottom row, right column.
 Test = Callable[[float], bool]
 
 
 class Rule(NamedTuple):
-    """A font's colour for the cells of `areas` that pass the `test`. A rule without one cannot be evaluated."""
+    """A font colour for the cells in `areas` that pass `test`. If `test` is None, the rule cannot be evaluated."""
 
     areas: list[Area]
     colour: str
@@ -54,10 +54,10 @@ def column_of(letters: str) -> int:
 
 
 def areas_of(references: str) -> list[Area]:
-    """The areas of a list such as `B2:B9 D:D F4`."""
+    """Parse a list of cell ranges such as `B2:B9 D:D F4`."""
     areas = []
-    for one in references.replace("$", "").split():
-        ends = [re.fullmatch(r"([A-Za-z]{0,3})(\d{0,9})", end) for end in one.split(":")]
+    for reference in references.replace("$", "").split():
+        ends = [re.fullmatch(r"([A-Za-z]{0,3})(\d{0,9})", end) for end in reference.split(":")]
         if (first := ends[0]) and (last := ends[-1]):
             start = int(first[2] or 1) - 1, column_of(first[1] or "A")
             areas.append((*start, int(last[2] or 1 << 20) - 1, column_of(last[1] or "XFD")))
@@ -72,11 +72,11 @@ def cell_name(row: int, column: int) -> str:
 
 
 def comparison(operator: str, operands: Sequence[str]) -> Test | None:
-    """None unless the operands are constants."""
+    """Return a predicate that compares a value with the operands, or None unless they are constants."""
     if operator == "=" and operands and operands[0].startswith('"'):
-        return lambda _: False  # No number equals a text.
+        return lambda _: False  # A number never equals a string.
     try:
-        bounds = [float(one.removesuffix("%")) / (100 if one.endswith("%") else 1) for one in operands]
+        bounds = [float(text.removesuffix("%")) / (100 if text.endswith("%") else 1) for text in operands]
     except ValueError:
         return None
     if operator.endswith("between") and len(bounds) == 2:
@@ -85,15 +85,15 @@ def comparison(operator: str, operands: Sequence[str]) -> Test | None:
 
 
 def condition(text: str) -> Test | None:
-    """The test of a text such as `>=5` or `between(1,9)`."""
-    if not (found := _COMPARISON.fullmatch(text)):
+    """Parse a condition such as `>=5` or `between(1,9)` into a predicate; None if it cannot be evaluated."""
+    if not (match := _COMPARISON.fullmatch(text)):
         return None
-    operator, *operands = filter(None, found.groups())
+    operator, *operands = filter(None, match.groups())
     return comparison(operator.replace("!=", "<>"), operands)
 
 
 def apply_rules(rules: Sequence[Rule], grid: Grid, sheet: str, omissions: Omissions) -> None:
-    """Update `grid.reds`. The first rule that a cell passes gives it its colour."""
+    """Update `grid.reds` from the rules. The first rule that matches a cell sets its colour."""
     if not grid.reds and not any(is_red(rule.colour) for rule in rules):
         return
     columns = _numbers(grid) if rules else {}
@@ -102,7 +102,7 @@ def apply_rules(rules: Sequence[Rule], grid: Grid, sheet: str, omissions: Omissi
     for rule in rules:
         for area in rule.areas:
             top, left, bottom, right = area
-            for column in (one for one in columns if left <= one <= right):
+            for column in (col for col in columns if left <= col <= right):
                 numbers = columns[column]
                 places = range(bisect_left(numbers, (top,)), bisect_left(numbers, (bottom + 1,)))
                 if rule.test is None or (checks := checks + len(places)) > CHECKS_MAX:
@@ -118,18 +118,18 @@ def apply_rules(rules: Sequence[Rule], grid: Grid, sheet: str, omissions: Omissi
 
 
 def _numbers(grid: Grid) -> dict[int, list[tuple[int, float]]]:
-    """The rows and values of the positive numbers, by column."""
+    """Return the (row, value) pairs of the positive numbers in each column."""
     columns = defaultdict(list)
     for row in sorted(grid.rows):
         for column, text in grid.rows[row].items():
-            if (found := _NUMBER.fullmatch(text)) and (value := float(found[1] + "e-2" * len(found[2]))):
+            if (match := _NUMBER.fullmatch(text)) and (value := float(match[1] + "e-2" * len(match[2]))):
                 columns[column].append((row, value))
     return columns
 
 
 def _in_words(areas: Iterable[Area]) -> str:
-    """Many areas are named by the one that encloses them."""
+    """Format cell ranges in A1 notation. More than `PLACES_MAX` ranges are replaced by their bounding range."""
     if len(listed := list(areas)) > PLACES_MAX:
         tops, lefts, bottoms, rights = zip(*listed, strict=True)
         listed = [(min(tops), min(lefts), max(bottoms), max(rights))]
-    return ", ".join(":".join(dict.fromkeys((cell_name(*one[:2]), cell_name(*one[2:])))) for one in listed)
+    return ", ".join(":".join(dict.fromkeys((cell_name(*area[:2]), cell_name(*area[2:])))) for area in listed)

@@ -1,4 +1,4 @@
-"""Rich Text Format 1.9. Groups in braces inherit their state, and a group's first word may send its text elsewhere."""
+"""Parses Rich Text Format 1.9. Groups in braces inherit their parent's state, and a group's first word may redirect its text."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ _CHARACTERS = {
 }
 _CHARACTERS |= {"~": "\xa0", "emspace": " ", "enspace": " ", "qmspace": " "}
 _SWITCHES = {"strike": "strike", "striked": "dstrike", "v": "vanish", "deleted": "del", "revised": "ins"}
-_SWITCHES |= {"mvf": "del", "mvt": "ins"}  # Moved from here, and to here.
+_SWITCHES |= {"mvf": "del", "mvt": "ins"}  # Treat moved text as a deletion and an insertion.
 _PRIMARIES = ("red", "green", "blue")
 _SHIFTS = {"super": "superscript", "sub": "subscript", "nosupersub": "baseline"}
 _MERGES = {"clvmgf": ("vMerge", "restart"), "clvmrg": ("vMerge", "continue"), "clmrg": ("hMerge", "continue")}
@@ -60,7 +60,7 @@ _SKIPPED = (
     "listtable",
     "listoverridetable",
 )
-# Of the groups that a reader may skip, which begin with `\*`.
+# The optional groups (those that begin with `\*`) that this parser reads; it skips all others.
 _READ = (
     "fldinst",
     "formfield",
@@ -86,9 +86,9 @@ class _Group:
     paragraph: Properties = field(default_factory=dict)
     depth: int = 0
     font: int = 0
-    fallback_chars: int = 1  # They follow each Unicode character, for old readers.
-    collected: list[str] | None = None  # Its text, if that is no part of a story.
-    table: str = ""  # Of fonts, styles or colours.
+    fallback_chars: int = 1  # The number of fallback characters after each Unicode character.
+    collected: list[str] | None = None  # Collects text that is not part of a story.
+    table: str = ""  # Set inside the font, style or colour table.
     is_skipped: bool = False
     on_end: Callable[[], object] | None = None
 
@@ -108,9 +108,9 @@ class _Rtf:
 
     def document(self, data: bytes, mime: str) -> Document:
         at, is_optional = 0, False
-        while found := _PIECE.match(data, at):
-            at, group = found.end(), self._groups[-1]
-            word, number, escaped, symbol, brace, text = found.groups()
+        while match := _PIECE.match(data, at):
+            at, group = match.end(), self._groups[-1]
+            word, number, escaped, symbol, brace, text = match.groups()
             if word == b"bin":
                 at += max(int(number or 0), 0)
             elif brace:
@@ -291,4 +291,4 @@ class _Rtf:
         if kind := self._form.get("fftype"):
             result = self._form.get("ffres", 25)
             result = self._form.get("ffdefres", 0) if result == 25 else result
-            self._field.append(form_field(kind == 1, result, ["".join(one) for one in self._entries]))
+            self._field.append(form_field(kind == 1, result, ["".join(entry) for entry in self._entries]))

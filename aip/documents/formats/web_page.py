@@ -1,4 +1,4 @@
-"""HTML, as a browser shows it without its scripts."""
+"""Extracts the text of an HTML page as a browser would show it without running scripts."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ from aip.documents.formats.markup import (
 )
 from aip.documents.formats.package import integer
 
-DEPTH_MAX = 150  # Of elements. Deeper ones, which are mostly tags without an end, count as their neighbours.
-SPAN_MAX = 1000  # As in browsers.
-COLUMNS_MAX = 1 << 32  # Beyond all visible ones.
+DEPTH_MAX = 150  # The deepest nesting. Deeper elements, mostly from unclosed tags, become siblings.
+SPAN_MAX = 1000  # The largest `colspan`, as in browsers.
+COLUMNS_MAX = 1 << 32  # The column index for hidden cells, beyond all visible columns.
 
 
 def _tags(names: str) -> frozenset[str]:
@@ -42,7 +42,7 @@ _BLOCKS = _HEADINGS | _tags(
 )
 _CELLS, _GROUPS = _tags("td th"), _tags("thead tbody tfoot")
 _TABLE = _CELLS | _GROUPS | _tags("tr table caption")
-# A start tag ends an open one of the first set, unless one of the second lies between.
+# A start tag implicitly closes an open tag from the first set, unless a tag from the second set lies between them.
 _IMPLIED_ENDS = {
     **dict.fromkeys(_BLOCKS, (_tags("p"), _TABLE)),
     **dict.fromkeys(_CELLS, (_CELLS | {"caption"}, _tags("table"))),
@@ -73,22 +73,22 @@ def parse(data: bytes, mime: str) -> Document:
     if not is_known:
         raise Refusal("encoding")
     omissions = Omissions()
-    if not (found := blocks(text, omissions)):  # Only its source can be meant.
-        found, omissions = [text], Omissions()
+    if not (parts := blocks(text, omissions)):  # With no visible text, return the HTML source.
+        parts, omissions = [text], Omissions()
     omissions.say(doubt)
-    return omissions.document(mime, found)
+    return omissions.document(mime, parts)
 
 
 def charset_of(data: bytes) -> str:
-    found = re.search(rb"""(?i)<meta\s[^<>]*charset\s*=\s*["']?([\w:-]+)""", data[: 1 << 16])
-    return found[1].decode() if found else ""
+    match = re.search(rb"""(?i)<meta\s[^<>]*charset\s*=\s*["']?([\w:-]+)""", data[: 1 << 16])
+    return match[1].decode() if match else ""
 
 
 def blocks(text: str, omissions: Omissions) -> list[str]:
     tree = _Tree()
-    tree.feed(re.sub(r"<!\[(?!CDATA)[^<>]*>|&#\d{9,}", "", text))  # The parser raises at these.
+    tree.feed(re.sub(r"<!\[(?!CDATA)[^<>]*>|&#\d{9,}", "", text))  # `HTMLParser` raises on these constructs.
     tree.close()
-    sheets = " ".join(one.text or "" for one in tree.root.iter("style"))
+    sheets = " ".join(sheet.text or "" for sheet in tree.root.iter("style"))
     sheets = re.sub(r"@media[^{}]*\{(?:[^{}]*\{[^{}]*\})*", "}", sheets)
     classes = dict(re.findall(r"(?:^|[}/>-])\s*(?:span)?\.([\w-]+)\s*\{([^{}]*)(?=\})", sheets))
     return _Flow(classes, omissions).of(tree.root, PLAIN)
@@ -132,7 +132,7 @@ class _Tree(HTMLParser):
 
 
 class _Flow:
-    """The blocks of a page or a cell."""
+    """Collects the Markdown blocks of a page or table cell."""
 
     def __init__(self, classes: dict[str, str], omissions: Omissions) -> None:
         self._classes, self._omissions = classes, omissions
@@ -142,7 +142,7 @@ class _Flow:
         self._lists: list[tuple[int, int, str]] = []  # The next number, the step and the kind.
 
     def of(self, element: Element, style: Style) -> list[str]:
-        """The blocks within an element, apart from this flow's."""
+        """Return the blocks within an element, without adding them to this flow."""
         flow = _Flow(self._classes, self._omissions)
         flow._content(element, style)
         flow._flush()
@@ -157,7 +157,7 @@ class _Flow:
 
     def _css(self, element: Element) -> str:
         rules = [
-            *(self._classes.get(one, "") for one in element.get("class", "").split()),
+            *(self._classes.get(name, "") for name in element.get("class", "").split()),
             element.get("style", ""),
         ]
         return ";".join(rules).lower().replace(" ", "")
@@ -169,8 +169,8 @@ class _Flow:
             tag in ("span", "font") and "position:relative" in css and bool(re.search(r"(?:^|;)top:-", css))
         )
         font = (
-            found[1]
-            if (found := re.search(r"""font-family:["']?(\w+)""", css))
+            match[1]
+            if (match := re.search(r"""font-family:["']?(\w+)""", css))
             else element.get("face", outer.font)
         )
         return Style(
@@ -190,12 +190,13 @@ class _Flow:
 
     def _content(self, element: Element, style: Style) -> None:
         self._text(element.text, style)
-        # Boxes side by side have no space between them in the source. A linked style sheet shows only in the classes.
+        # Side-by-side boxes have no space between them in the source. Linked style sheets are not loaded, so class names serve
+        # as a hint.
         is_row = len(element) > 1 and _ROW.search(f"{self._css(element)} {element.get('class', '')} ")
-        for one in element:
-            self._text(gap := " " if is_row and one.tag not in ("sup", "sub") else "", style)
-            self._element(one, self._style(one, style))
-            self._text(gap + (one.tail or ""), style)
+        for node in element:
+            self._text(gap := " " if is_row and node.tag not in ("sup", "sub") else "", style)
+            self._element(node, self._style(node, style))
+            self._text(gap + (node.tail or ""), style)
 
     def _element(self, element: Element, style: Style) -> None:
         tag = element.tag
@@ -217,9 +218,9 @@ class _Flow:
         elif tag in ("input", "select"):
             self._text(f" {_field(element)} ", style)
         elif tag in _MATH:
-            parts = (" ".join(self.of(one, style)) for one in element)
+            parts = (" ".join(self.of(node, style)) for node in element)
             self._text(f"{_MATH[tag][0]}({_MATH[tag][1].join(parts)})", style)
-        elif tag == "a" and not any(one.tag in _BLOCKS for one in element.iter()):
+        elif tag == "a" and not any(node.tag in _BLOCKS for node in element.iter()):
             start = len(self._runs)
             self._content(element, style)
             text = joined(self._runs[start:])
@@ -241,8 +242,8 @@ class _Flow:
         if tag == "table":
             self._blocks += self._table(element, style)
         elif tag == "pre":
-            for one in element.iter("br"):
-                one.text = "\n"
+            for br in element.iter("br"):
+                br.text = "\n"
             text = "".join(element.itertext()).strip("\n")
             self._blocks += [f"```\n{text}\n```"] if text.strip() else []
         elif tag in ("ol", "ul"):
@@ -269,34 +270,34 @@ class _Flow:
         self._label = "" if tag == "li" else self._label
 
     def _colours(self, row: Element, cell: Element) -> Iterator[str]:
-        for one in (row, *cell.iter()):
-            yield from (one.get("color", ""), *_COLOUR.findall(self._css(one)))
+        for node in (row, *cell.iter()):
+            yield from (node.get("color", ""), *_COLOUR.findall(self._css(node)))
 
     def _table(self, table: Element, style: Style) -> list[str]:
         grid, before = Grid(), list[str]()
         rows: list[tuple[Element, Style]] = []
 
         def collect(parent: Element, outer: Style, tag: str, found: list[tuple[Element, Style]]) -> None:
-            """Browsers show what a table has outside of its cells above it."""
+            """Collect the rows or cells of `parent`. Content outside the cells goes before the table, as in browsers."""
             loose = Element("")
             loose.text = parent.text
-            for one in sorted(parent, key=lambda one: one.tag == "tfoot"):
-                if one.tag == tag or (tag == "td" and one.tag == "th"):
-                    found.append((one, self._style(one, outer)))
+            for node in sorted(parent, key=lambda node: node.tag == "tfoot"):
+                if node.tag == tag or (tag == "td" and node.tag == "th"):
+                    found.append((node, self._style(node, outer)))
                 elif (
-                    one.tag != "table"
-                    and any(inner.tag in _CELLS for inner in one.iter())
-                    and one.tag not in _CELLS
+                    node.tag != "table"
+                    and any(inner.tag in _CELLS for inner in node.iter())
+                    and node.tag not in _CELLS
                 ):
-                    collect(one, self._style(one, outer), tag, found)
+                    collect(node, self._style(node, outer), tag, found)
                 else:
-                    loose.append(one)
+                    loose.append(node)
                     continue
-                SubElement(loose, "br").tail = one.tail
+                SubElement(loose, "br").tail = node.tail
             before.extend(self.of(loose, outer))
 
         collect(table, style, "tr", rows)
-        taken: dict[int, int] = {}  # By column, the first row that no merge covers.
+        taken: dict[int, int] = {}  # For each column, the first row that no `rowspan` covers.
         width = 0
         for row, (line, look) in enumerate(rows):
             cells: list[tuple[Element, Style]] = []
@@ -307,7 +308,7 @@ class _Flow:
             for at, (cell, look) in enumerate(cells):
                 content = self.of(cell, look)
                 if "hidden" in cell.attrib or "display:none" in self._css(cell):
-                    if content:  # It takes no column in a browser, so it follows the others.
+                    if content:  # A hidden cell takes no column in a browser, so put it after the others.
                         grid.put(row, COLUMNS_MAX + at, content)
                     continue
                 self._omissions.colours(content, self._colours(line, cell))
@@ -323,13 +324,13 @@ class _Flow:
 
 
 def _field(element: Element) -> str:
-    """The value of a form's field."""
+    """Return the value of a form field."""
     if element.tag == "select":
         options = list(element.iter("option"))
-        chosen = [one for one in options if "selected" in one.attrib] or options[
+        chosen = [option for option in options if "selected" in option.attrib] or options[
             : "multiple" not in element.attrib
         ]
-        return ", ".join("".join(one.itertext()).strip() for one in chosen)
+        return ", ".join("".join(option.itertext()).strip() for option in chosen)
     if (kind := element.get("type", "").lower()) in ("checkbox", "radio"):
         return CHECKED if "checked" in element.attrib else UNCHECKED
     return "" if kind in ("hidden", "password") else element.get("value", "")

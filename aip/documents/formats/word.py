@@ -1,4 +1,4 @@
-"""Word since 2007, as it prints with all tracked changes accepted. Headers come first; notes, comments and footers last."""
+"""Parses Word 2007 and later, with all tracked changes accepted. Headers come first; notes, comments and footers come last."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def document(package: Package, main: str, mime: str) -> Document:
 
 @dataclass(slots=True)
 class _Field:
-    """A field has an instruction, and then the result that is shown. Both may have fields, and span paragraphs."""
+    """A Word field: an instruction followed by its displayed result. Both may contain fields and span paragraphs."""
 
     instruction: str = ""
     is_result: bool = False
@@ -59,7 +59,7 @@ class _Word:
         )
         self._fields: list[_Field] = []
         self._notes: dict[str, dict[str, str]] = {kind: {} for kind in _NOTES}
-        self._floating: list[str] = []  # The blocks of text boxes and charts, which follow their paragraph.
+        self._floating: list[str] = []  # Text boxes and charts, emitted after their paragraph.
 
     def document(self, mime: str) -> Document:
         root = self._package.xml(self._main)
@@ -70,35 +70,35 @@ class _Word:
 
     def _story(self, part: str, root: Element) -> list[str]:
         self._part, self._fields = part, []
-        blocks = [one for one in self._blocks(root) if one]
-        if not all(one.is_result for one in self._fields):
-            raise ValueError("a field without an end has taken the rest of the text")
+        blocks = [block for block in self._blocks(root) if block]
+        if not all(field.is_result for field in self._fields):
+            raise ValueError("an unterminated field has taken the rest of the text")
         return blocks
 
     def _margins(self, root: Element, kind: str) -> list[str]:
-        """Each header or footer once. Word keeps those for first and even pages also while it does not show them."""
+        """Return each distinct header or footer. Those for first and even pages are marked hidden if Word does not show them."""
         settings = self._package.xml(self._package.first(self._main, "settings"))
         sections = list(root.iter("sectPr"))
-        switches = {"first": [one for section in sections for one in section.iterfind("titlePg")]}
+        switches = {"first": [node for section in sections for node in section.iterfind("titlePg")]}
         switches["even"] = settings.findall("evenAndOddHeaders")
-        found: dict[tuple[str, ...], str] = {}
+        labels: dict[tuple[str, ...], str] = {}
         for reference in root.iter(f"{kind}Reference"):
             pages, part = reference.get("type", ""), self._package.target(self._main, reference.get("r:id"))
-            is_shown = pages not in switches or any(is_on(one.get("val", "1")) for one in switches[pages])
+            is_shown = pages not in switches or any(is_on(node.get("val", "1")) for node in switches[pages])
             if part not in self._package:
                 self._omissions.count(f"page {kind}", "missing from the file")
             elif blocks := tuple(self._story(part, self._package.xml(part))):
-                found[blocks] = f"page {kind}" if is_shown else found.get(blocks, f"hidden page {kind}")
+                labels[blocks] = f"page {kind}" if is_shown else labels.get(blocks, f"hidden page {kind}")
         result = []
-        for blocks, label in found.items():
+        for blocks, label in labels.items():
             is_line = len(blocks) == 1 and not blocks[0].startswith("|")
             result += [f"[{label}: {blocks[0]}]"] if is_line else [f"[{label}]", *blocks, f"[end of {label}]"]
         return result
 
     def _notes_of(self, kind: str) -> Iterator[str]:
         part = self._package.first(self._main, f"{kind}s")
-        notes = {one.get("id", ""): one for one in self._package.xml(part)}
-        for id in notes if kind == "comment" else ():  # A reply has no mark in the text.
+        notes = {note.get("id", ""): note for note in self._package.xml(part)}
+        for id in notes if kind == "comment" else ():  # A reply to a comment has no marker in the text.
             self._mark(kind, id)
         for id, mark in list(self._notes[kind].items()):
             if id not in notes:
@@ -116,40 +116,40 @@ class _Word:
         return self._notes[kind].setdefault(id, f"[^{_NOTES[kind]}{len(self._notes[kind]) + 1}]")
 
     def _children(self, element: Element, *tags: str) -> Iterator[Element]:
-        """The elements of these kinds, also within content controls and insertions."""
-        for one in element:
-            if one.tag in tags:
-                yield one
-            elif one.tag in ("del", "moveFrom"):
+        """Yield the elements with these tags, including those inside content controls and tracked insertions."""
+        for node in element:
+            if node.tag in tags:
+                yield node
+            elif node.tag in ("del", "moveFrom"):
                 self._omissions.count(*DELETED)
-            elif not one.tag.endswith("Pr"):
-                if one.tag == "ins":
+            elif not node.tag.endswith("Pr"):
+                if node.tag == "ins":
                     self._omissions.count(*INSERTED)
-                yield from self._children(one, *tags)
+                yield from self._children(node, *tags)
 
     def _blocks(self, element: Element) -> Iterator[str]:
-        kept: list[Run] = []  # Of paragraphs whose end is deleted.
-        for one in self._children(element, "p", "tbl", "altChunk", "sdt"):
-            if one.tag == "p":
-                kept += self._runs(one, value(one, "pPr/pStyle"))
-                if one.find("pPr/rPr/del") is None and one.find("pPr/rPr/moveFrom") is None:
-                    yield self._paragraph(one, joined(kept))
-                    kept = []
+        runs: list[Run] = []  # Runs carried over from paragraphs whose end mark is deleted.
+        for node in self._children(element, "p", "tbl", "altChunk", "sdt"):
+            if node.tag == "p":
+                runs += self._runs(node, value(node, "pPr/pStyle"))
+                if node.find("pPr/rPr/del") is None and node.find("pPr/rPr/moveFrom") is None:
+                    yield self._paragraph(node, joined(runs))
+                    runs = []
                 floating, self._floating = self._floating, []
                 yield from floating
                 continue
-            yield paragraph(joined(kept))
-            kept = []
-            if one.tag == "tbl":
-                yield from self._table(one)
-            elif one.tag == "sdt":
-                blocks = list(self._blocks(child(one, "sdtContent")))
-                yield from [_unfilled(" ".join(blocks))] if _is_unfilled(one) else blocks
-            elif (part := self._package.target(self._part, one.get("r:id"))) in self._package:
+            yield paragraph(joined(runs))
+            runs = []
+            if node.tag == "tbl":
+                yield from self._table(node)
+            elif node.tag == "sdt":
+                blocks = list(self._blocks(child(node, "sdtContent")))
+                yield from [_unfilled(" ".join(blocks))] if _is_unfilled(node) else blocks
+            elif (part := self._package.target(self._part, node.get("r:id"))) in self._package:
                 yield embedded(self._package.open(part).read(), part.rpartition("/")[2], self._omissions)
             else:
                 self._omissions.count("embedded document", "missing from the file")
-        yield paragraph(joined(kept))
+        yield paragraph(joined(runs))
 
     def _paragraph(self, element: Element, text: str) -> str:
         looks = self._styles.of_paragraph(element)
@@ -161,9 +161,8 @@ class _Word:
 
     def _table(self, table: Element) -> list[str]:
         grid, row = Grid(), 0
-        cells: list[
-            tuple[int, int, list[str], list[int]]
-        ] = []  # With the height and width, which merges raise.
+        # Each cell's row, column, blocks and [height, width]; merges increase the size.
+        cells: list[tuple[int, int, list[str], list[int]]] = []
         above: dict[int, tuple[list[str], list[int]]] = {}
         for line in self._children(table, "tr"):
             if line.find("trPr/del") is not None:
@@ -191,55 +190,57 @@ class _Word:
         return grid.table()
 
     def _runs(self, element: Element, style: str) -> Iterator[Run]:
-        for one in self._children(element, "r", "oMath", "hyperlink", "sdt", "subDoc"):
-            if one.tag == "r":
-                yield from self._run(one, style)
-            elif one.tag == "oMath":
-                yield formula(one), PLAIN
-            elif one.tag == "subDoc":
+        for node in self._children(element, "r", "oMath", "hyperlink", "sdt", "subDoc"):
+            if node.tag == "r":
+                yield from self._run(node, style)
+            elif node.tag == "oMath":
+                yield formula(node), PLAIN
+            elif node.tag == "subDoc":
                 self._omissions.count("linked document")
-            elif one.tag == "hyperlink":
+            elif node.tag == "hyperlink":
                 yield (
-                    linked(joined(self._runs(one, style)), self._package.target(self._part, one.get("r:id"))),
+                    linked(
+                        joined(self._runs(node, style)), self._package.target(self._part, node.get("r:id"))
+                    ),
                     PLAIN,
                 )
-            elif (box := one.find("sdtPr/checkbox")) is not None:
+            elif (box := node.find("sdtPr/checkbox")) is not None:
                 yield CHECKED if is_on(value(box, "checked")) else UNCHECKED, PLAIN
-            elif _is_unfilled(one):
-                yield _unfilled(joined(self._runs(one, style))), PLAIN
+            elif _is_unfilled(node):
+                yield _unfilled(joined(self._runs(node, style))), PLAIN
             else:
-                yield from self._runs(one, style)
+                yield from self._runs(node, style)
 
     def _run(self, run: Element, paragraph_style: str) -> Iterator[Run]:
         style = self._styles.of_run(run, paragraph_style)
-        found = list(self._contents(run, style))
+        runs = list(self._contents(run, style))
         if not style.is_hidden:
-            yield from found
-        elif any(text.strip() for text, _ in found):
+            yield from runs
+        elif any(text.strip() for text, _ in runs):
             self._omissions.say("Text that is formatted as hidden is not read.")
 
     def _contents(self, run: Element, style: Style) -> Iterator[Run]:
-        for one in run:
-            if one.tag == "fldChar":
-                yield from self._field(one, style)
+        for node in run:
+            if node.tag == "fldChar":
+                yield from self._field(node, style)
             elif self._fields and not all(field.is_result for field in self._fields):
-                self._fields[-1].instruction += one.text or ""
-            elif one.tag == "t":
-                if self._fields and one.text:
+                self._fields[-1].instruction += node.text or ""
+            elif node.tag == "t":
+                if self._fields and node.text:
                     self._fields[-1].has_result = True
-                yield one.text or "", style
-            elif one.tag in _SIGNS:
-                yield _SIGNS[one.tag], style._replace(font="")
-            elif one.tag in ("sym", "symEx"):
-                yield _symbol(int(one.get("char") or "FFFD", 16), one.get("font", ""), style)
-            elif (kind := one.tag.removesuffix("Reference")) in _NOTES:
-                yield self._mark(kind, one.get("id", "")), PLAIN
-            elif one.tag == "ruby":
-                yield from self._runs(child(one, "rubyBase"), "")
-            elif one.tag == "AlternateContent":
-                yield from self._contents(one, style)
-            elif one.tag in ("drawing", "pict", "object", "contentPart"):
-                self._floating += list(self._shapes(one))
+                yield node.text or "", style
+            elif node.tag in _SIGNS:
+                yield _SIGNS[node.tag], style._replace(font="")
+            elif node.tag in ("sym", "symEx"):
+                yield _symbol(int(node.get("char") or "FFFD", 16), node.get("font", ""), style)
+            elif (kind := node.tag.removesuffix("Reference")) in _NOTES:
+                yield self._mark(kind, node.get("id", "")), PLAIN
+            elif node.tag == "ruby":
+                yield from self._runs(child(node, "rubyBase"), "")
+            elif node.tag == "AlternateContent":
+                yield from self._contents(node, style)
+            elif node.tag in ("drawing", "pict", "object", "contentPart"):
+                self._floating += list(self._shapes(node))
 
     def _field(self, mark: Element, style: Style) -> Iterator[Run]:
         kind = mark.get("fldCharType")
@@ -256,16 +257,16 @@ class _Word:
         elif kind == "end" and self._fields:
             field = self._fields.pop()
             name, _, rest = field.instruction.strip().partition(" ")
-            if not all(one.is_result for one in self._fields):
+            if not all(outer.is_result for outer in self._fields):
                 return
-            if name == "HYPERLINK" and (found := re.match(r'\s*"(https?:[^"]+)"', rest)):
-                yield f" <{found[1]}>", PLAIN
+            if name == "HYPERLINK" and (match := re.match(r'\s*"(https?:[^"]+)"', rest)):
+                yield f" <{match[1]}>", PLAIN
             elif field.has_result or (field.is_result and name != "SYMBOL"):
                 return
             elif name == "SYMBOL" and (
-                found := re.match(r'\s*(0x[0-9a-fA-F]{1,4}|\d{1,5})(?:.*\\f\s*"([^"]*)")?', rest)
+                match := re.match(r'\s*(0x[0-9a-fA-F]{1,4}|\d{1,5})(?:.*\\f\s*"([^"]*)")?', rest)
             ):
-                yield _symbol(int(found[1], 16 if "x" in found[1] else 10), found[2] or style.font, style)
+                yield _symbol(int(match[1], 16 if "x" in match[1] else 10), match[2] or style.font, style)
             elif name == "MACROBUTTON":
                 yield rest.strip().partition(" ")[2], style
             elif (
@@ -297,25 +298,25 @@ class _Word:
                 yield drawing.picture(child(element, "docPr").get("descr", ""))
             case "object":
                 self._omissions.count("embedded object")
-            case "floating":  # Of a `.doc`, which keeps the text of its boxes apart.
+            case "floating":  # This tag comes from `.doc` files, which store the text of boxes separately.
                 self._omissions.count("floating object", "not read, apart from the text in boxes")
             case "imagedata":
                 self._omissions.count("picture")
-            case "textpath" if element.get("string"):  # Such as a watermark.
+            case "textpath" if element.get("string"):  # For example, a watermark.
                 yield paragraph(element.get("string", ""))
             case "pic" | "chart" | "relIds" | "txBody" | "contentPart" | "blipFill" | "control":
                 yield from drawing.blocks(element)
             case _:
-                for one in element:
-                    yield from self._shapes(one)
+                for node in element:
+                    yield from self._shapes(node)
 
 
 def _continues(cell: Element, merge: str) -> bool:
-    return any(one.get("val") != "restart" for one in cell.iterfind(f"tcPr/{merge}"))
+    return any(node.get("val") != "restart" for node in cell.iterfind(f"tcPr/{merge}"))
 
 
 def _is_unfilled(control: Element) -> bool:
-    return any(is_on(one.get("val", "1")) for one in control.iterfind("sdtPr/showingPlcHdr"))
+    return any(is_on(node.get("val", "1")) for node in control.iterfind("sdtPr/showingPlcHdr"))
 
 
 def _unfilled(prompt: str) -> str:

@@ -1,4 +1,4 @@
-"""Builds the XML of a Word file from a flow of characters, as `.doc` and RTF keep it, so that one module reads all three."""
+"""Builds Word XML from the character streams of `.doc` and RTF files, so that one parser handles all three formats."""
 
 from __future__ import annotations
 
@@ -11,37 +11,38 @@ from aip.documents.document import Document
 from aip.documents.formats import word
 from aip.documents.formats.package import NOTHING, Package, Relation
 
-DEPTH_MAX = 20  # Of tables within tables.
-_EDGE_TWIPS = 40  # Borders of cells that lie closer are one.
+DEPTH_MAX = 20  # The deepest nesting of tables.
+_EDGE_TWIPS = 40  # Cell borders closer than this count as the same border.
 
-Properties = Mapping[str, object]  # By path, such as `numPr/ilvl`.
+Properties = Mapping[str, object]  # Property values keyed by XML path, such as `numPr/ilvl`.
 
 
 def node(tag: str, properties: Properties | None = None, **attributes: object) -> Element:
-    """An element with a `val` at each of these paths."""
+    """Build an element with one descendant per property path, holding the property's value in its `val` attribute."""
     element = Element(tag, {name: str(value) for name, value in attributes.items()})
     for path, value in (properties or {}).items():
         parent = element
         for name in path.split("/"):
-            found = parent.find(name)
-            parent = SubElement(parent, name) if found is None else found
+            existing = parent.find(name)
+            parent = SubElement(parent, name) if existing is None else existing
         parent.set("ascii" if parent.tag == "rFonts" else "val", str(value))
     return element
 
 
 class Story:
-    """The body, a header, a note or a text box. The depth of a paragraph is 0 outside of tables."""
+    """Builds one text flow: the body, a header, a note or a text box. A paragraph's depth is 0 outside tables."""
 
     def __init__(self) -> None:
         self._paragraph = Element("p")
         self._last: tuple[Properties, list[str]] | None = None
-        self._blocks: defaultdict[int, list[Element]] = defaultdict(list)  # Of the open cell at each depth.
+        # The open cell's blocks at each depth.
+        self._blocks: defaultdict[int, list[Element]] = defaultdict(list)
         self._cells: defaultdict[int, list[Element]] = defaultdict(list)
         self._edges: dict[Element, list[int]] = {}
         self._texts: list[tuple[Element, list[str]]] = []
 
     def add(self, content: Element, look: Properties) -> None:
-        """Add to the open paragraph. `look` has the properties of the run, and `del` or `ins` if it is a tracked change."""
+        """Add a run to the open paragraph. `look` holds the run's properties, including `del` or `ins` for a tracked change."""
         parent = self._paragraph
         if change := next(filter(look.get, ("del", "ins")), None):
             parent = parent[-1] if len(parent) and parent[-1].tag == change else SubElement(parent, change)
@@ -70,7 +71,7 @@ class Story:
         cell.extend(self._blocks.pop(depth, ()))
 
     def end_row(self, depth: int, edges: list[int], merges: list[Properties]) -> None:
-        """`edges` are the left border of the row, and the right one of each cell."""
+        """End a table row. `edges` holds the row's left border, followed by the right border of each cell."""
         blocks = self._blocks[depth - 1]
         if not blocks or blocks[-1].tag != "tbl":
             blocks.append(Element("tbl"))
@@ -84,7 +85,7 @@ class Story:
         self.end_paragraph({}, 0)
         root = node(tag, None, **attributes)
         root.extend(self._blocks.pop(0))
-        for depth in sorted({*self._blocks, *self._cells}):  # What a table without an end holds.
+        for depth in sorted({*self._blocks, *self._cells}):  # Keep the content of unterminated tables.
             root.extend([*self._cells[depth], *self._blocks[depth]])
         for element, parts in self._texts:
             element.text = "".join(parts).encode("utf-16-le", "surrogatepass").decode("utf-16-le", "replace")
@@ -96,7 +97,7 @@ class Story:
         return root
 
     def _span(self, table: Element) -> None:
-        """These formats have no columns: a cell's borders tell which it spans."""
+        """Derive each cell's column span from its borders, since these formats have no column grid."""
         grid: list[int] = []
         for edge in sorted({edge for row in table for edge in self._edges[row][1:]}):
             if not grid or edge > grid[-1] + _EDGE_TWIPS:
@@ -110,12 +111,12 @@ class Story:
 
 def form_field(is_check_box: bool, result: int, entries: list[str]) -> Element:
     data = node("ffData", {"checkBox/checked" if is_check_box else "ddList/result": result})
-    data[0].extend(node("listEntry", val=one) for one in entries)
+    data[0].extend(node("listEntry", val=entry) for entry in entries)
     return data
 
 
 class Parts(Package):
-    """A Word file in memory. Each part is named after its kind."""
+    """An in-memory Word package. Each part is named after its kind."""
 
     def __init__(self) -> None:
         kinds = ("document", "styles", "numbering", "footnotes", "endnotes", "comments")
@@ -136,5 +137,5 @@ class Parts(Package):
         SubElement(self.parts["document"], f"{kind}Reference", {"r:id": name})
 
     def document(self, mime: str, *stories: Story) -> Document:
-        self.parts["document"].extend(one.element("body") for one in stories)
+        self.parts["document"].extend(story.element("body") for story in stories)
         return word.document(self, "document", mime)

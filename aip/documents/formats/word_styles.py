@@ -1,4 +1,4 @@
-"""Word's styles and numbered lists. A file stores neither the look of a run nor the number of a clause: both are derived."""
+"""Resolves Word's styles and numbered lists. A file stores neither a run's final formatting nor a clause's number."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _NUMERALS = {
     "upperRoman": "I",
     "decimalZero": "01",
 }
-_RAISED_HALF_POINTS_MIN = 5  # Smaller shifts only adjust a line.
+_RAISED_HALF_POINTS_MIN = 5  # Smaller shifts are layout adjustments, not superscripts.
 
 
 def value(element: Element, path: str) -> str:
@@ -24,16 +24,16 @@ def value(element: Element, path: str) -> str:
 
 
 def _first(looks: list[Element], path: str) -> str:
-    return next((one.get("val", "") for look in looks for one in look.iterfind(path)), "")
+    return next((node.get("val", "") for look in looks for node in look.iterfind(path)), "")
 
 
 class Styles:
     def __init__(self, root: Element) -> None:
-        self._styles = {one.get("styleId", ""): one for one in root.iterfind("style")}
+        self._styles = {style.get("styleId", ""): style for style in root.iterfind("style")}
         self._chains: dict[str, list[Element]] = {}
 
     def chain(self, id: str) -> list[Element]:
-        """A style, and those on which it is based."""
+        """Return a style followed by the styles that it is based on."""
         if id not in self._chains:
             chain = self._chains[id] = []
             base = id
@@ -43,7 +43,7 @@ class Styles:
         return self._chains[id]
 
     def of_paragraph(self, paragraph: Element) -> list[Element]:
-        """What may have its properties, the nearest first."""
+        """Return the elements that can supply a paragraph's properties: the paragraph itself, then its style chain."""
         return [paragraph, *self.chain(value(paragraph, "pPr/pStyle"))]
 
     def heading_level(self, paragraph: Element) -> int:
@@ -51,13 +51,13 @@ class Styles:
             name = value(look, "name") or ("" if look is not paragraph else value(look, "pPr/pStyle"))
             if level := value(look, "pPr/outlineLvl"):
                 return (integer(level, 9) + 1) % 10
-            if found := re.fullmatch(r"(?i)heading ?([1-9])|title", name):
-                return int(found[1] or 1)
+            if match := re.fullmatch(r"(?i)heading ?([1-9])|title", name):
+                return int(match[1] or 1)
         return 0
 
     def colours(self, cell: Element) -> Iterator[str]:
-        """The colour of each run that has text and is not deleted."""
-        deleted = {run for one in cell.iter("del") for run in one}
+        """Yield the colour of each run that has text and is not deleted."""
+        deleted = {run for node in cell.iter("del") for run in node}
         for paragraph in cell.iter("p"):
             for run in paragraph.iter("r"):
                 if run.findtext("t", "").strip() and run not in deleted:
@@ -68,20 +68,22 @@ class Styles:
                     yield _first([run, *styles], "rPr/color")
 
     def of_run(self, run: Element, paragraph_style: str) -> Style:
-        own = child(run, "rPr")
-        looks = [*self.chain(value(own, "rStyle")), *self.chain(paragraph_style)]
-        found = {
-            one.tag: one for look in [*(child(one, "rPr") for one in reversed(looks)), own] for one in look
+        direct = child(run, "rPr")
+        looks = [*self.chain(value(direct, "rStyle")), *self.chain(paragraph_style)]
+        props = {
+            node.tag: node
+            for look in [*(child(node, "rPr") for node in reversed(looks)), direct]
+            for node in look
         }
 
         def has(name: str) -> bool:
-            return name in found and is_on(found[name].get("val", "1"))
+            return name in props and is_on(props[name].get("val", "1"))
 
-        shift = {"superscript": 1, "subscript": -1}.get(found.get("vertAlign", NOTHING).get("val", ""), 0)
-        raised = integer(value(own, "position"))
+        shift = {"superscript": 1, "subscript": -1}.get(props.get("vertAlign", NOTHING).get("val", ""), 0)
+        raised = integer(value(direct, "position"))
         if not shift and abs(raised) >= _RAISED_HALF_POINTS_MIN and len(run.findtext("t", "")) <= 3:
             shift = 1 if raised > 0 else -1
-        fonts = found.get("rFonts", NOTHING)
+        fonts = props.get("rFonts", NOTHING)
         return Style(
             fonts.get("ascii", fonts.get("hAnsi", "")),
             shift,
@@ -91,12 +93,12 @@ class Styles:
 
 
 class Numbering:
-    """Counts the paragraphs of lists. Lists with one abstract definition count on together (ECMA-376, 17.9)."""
+    """Numbers the paragraphs of lists. Lists that share an abstract definition share their counters (ECMA-376, 17.9)."""
 
     def __init__(self, root: Element, styles: Styles) -> None:
         self._styles = styles
-        self._abstracts = {one.get("abstractNumId", ""): one for one in root.iterfind("abstractNum")}
-        self._lists = {one.get("numId", ""): one for one in root.iterfind("num")}
+        self._abstracts = {node.get("abstractNumId", ""): node for node in root.iterfind("abstractNum")}
+        self._lists = {node.get("numId", ""): node for node in root.iterfind("num")}
         self._counts: dict[Element, dict[int, int]] = {}
         self._restarted: set[tuple[str, int]] = set()
 
@@ -104,18 +106,18 @@ class Numbering:
         return self._abstracts.get(value(self._lists.get(id, NOTHING), "abstractNumId"), NOTHING)
 
     def next(self, looks: list[Element]) -> tuple[str, int]:
-        """The label and depth of the next paragraph, which has these properties."""
+        """Advance the numbering, and return the label and depth of the paragraph whose properties come from `looks`."""
         id = _first(looks, "pPr/numPr/numId")
         if id == "0" or id not in self._lists:
             return "", 0
         abstract = self._abstract(id)
         if link := value(abstract, "numStyleLink"):
             abstract = self._abstract(_first(self._styles.chain(link), "pPr/numPr/numId"))
-        overrides = {integer(one.get("ilvl")): one for one in self._lists[id].iterfind("lvlOverride")}
-        levels = {integer(one.get("ilvl")): one for one in abstract.iterfind("lvl")}
-        by_style = {value(one, "pStyle"): at for at, one in levels.items()}
-        levels |= {at: level for at, one in overrides.items() for level in one.iterfind("lvl")}
-        styled = next((by_style[name] for one in looks if (name := one.get("styleId")) in by_style), 0)
+        overrides = {integer(node.get("ilvl")): node for node in self._lists[id].iterfind("lvlOverride")}
+        levels = {integer(node.get("ilvl")): node for node in abstract.iterfind("lvl")}
+        by_style = {value(node, "pStyle"): at for at, node in levels.items()}
+        levels |= {at: level for at, node in overrides.items() for level in node.iterfind("lvl")}
+        styled = next((by_style[name] for look in looks if (name := look.get("styleId")) in by_style), 0)
         depth = integer(_first(looks, "pPr/numPr/ilvl"), styled)
         if (level := levels.get(depth)) is None or not 0 <= depth < 9:
             return "", 0

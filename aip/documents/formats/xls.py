@@ -1,4 +1,4 @@
-"""Excel before 2007, by xlrd."""
+"""Parses Excel workbooks from before 2007, using xlrd."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from aip.documents.formats.markup import Omissions, Style, is_red, joined
 from aip.documents.formats.red_cells import OPERATORS, Area, Rule, apply_rules, comparison
 from aip.documents.formats.sheets import REVISION_LOG, margin, workbook
 
-# Records and kinds of objects, as in [MS-XLS] 2.3 and 2.5.143.
+# Record types and object kinds, from [MS-XLS] 2.3 and 2.5.143.
 _MARGINS, _OBJECT = {0x14: "header", 0x15: "footer"}, 0x5D
 _SHEET, _AREAS, _RULE = 0x85, 0x1B0, 0x1B1
-_FONT_BYTES = 118  # Within a rule.
+_FONT_BYTES = 118  # The size of the font block in a conditional formatting rule.
 _THINGS = (
     {5: "chart", 6: "text frame", 8: "picture"}
     | dict.fromkeys((11, 12, 18), "form control")
@@ -29,7 +29,7 @@ _THINGS = (
 
 
 def parse(stream: bytes, mime: str, has_revisions: bool) -> Document:
-    """Read the stream `Workbook` of a compound file."""
+    """Parse the `Workbook` stream of a compound file."""
     try:
         book = xlrd.open_workbook(
             file_contents=stream, formatting_info=True, ragged_rows=True, logfile=io.StringIO()
@@ -40,9 +40,9 @@ def parse(stream: bytes, mime: str, has_revisions: bool) -> Document:
         raise
     omissions = Omissions()
     sheets, rules = [], _rules(stream, book) if book.biff_version >= 80 else {}
-    for at, one in enumerate(book.sheets()):
-        apply_rules(rules.get(at, []), grid := _grid(book, one), one.name, omissions)
-        sheets.append(grid.sheet(one.name, bool(one.visibility), omissions))
+    for at, sheet in enumerate(book.sheets()):
+        apply_rules(rules.get(at, []), grid := _grid(book, sheet), sheet.name, omissions)
+        sheets.append(grid.sheet(sheet.name, bool(sheet.visibility), omissions))
     if has_revisions:
         omissions.say(REVISION_LOG)
     margins = list(dict.fromkeys(_beside_cells(stream, omissions) if book.biff_version >= 80 else ()))
@@ -57,10 +57,10 @@ def _grid(book: Any, sheet: Any) -> Grid:
     def style(font: int) -> Style:
         if font >= len(book.font_list):
             return Style()
-        found = book.font_list[font]
-        return Style(found.name, {1: 1, 2: -1}.get(found.escapement, 0), bool(found.struck_out))
+        entry = book.font_list[font]
+        return Style(entry.name, {1: 1, 2: -1}.get(entry.escapement, 0), bool(entry.struck_out))
 
-    grid, colours = Grid(), dict(enumerate(_colour(book, one.colour_index) for one in book.font_list))
+    grid, colours = Grid(), dict(enumerate(_colour(book, font.colour_index) for font in book.font_list))
     for row in range(sheet.nrows):
         for column, cell in enumerate(sheet.row(row)):
             if cell.ctype in (xlrd.XL_CELL_EMPTY, xlrd.XL_CELL_BLANK):
@@ -77,20 +77,21 @@ def _grid(book: Any, sheet: Any) -> Grid:
             elif cell.ctype == xlrd.XL_CELL_ERROR:
                 text = ERRORS.get(cell.value, "#N/A")
             changes = sheet.rich_text_runlist_map.get((row, column), ())
-            own = style(look.font_index)
+            base = style(look.font_index)
             starts = [
-                (0, own if changes else own._replace(shift=0)),
+                (0, base if changes else base._replace(shift=0)),
                 *((at, style(font)) for at, font in changes),
             ]
             runs = (
-                (text[start:end], one) for (start, one), (end, _) in pairwise([*starts, (len(text), own)])
+                (text[start:end], run_style)
+                for (start, run_style), (end, _) in pairwise([*starts, (len(text), base)])
             )
-            if shown := joined(runs).strip():
-                grid.rows[row][column] = shown
+            if display := joined(runs).strip():
+                grid.rows[row][column] = display
                 if is_red(colour):
                     grid.reds.add((row, column))
-    grid.hidden_rows = {row for row, one in sheet.rowinfo_map.items() if one.hidden}
-    grid.hidden_columns = {column for column, one in sheet.colinfo_map.items() if one.hidden}
+    grid.hidden_rows = {row for row, info in sheet.rowinfo_map.items() if info.hidden}
+    grid.hidden_columns = {column for column, info in sheet.colinfo_map.items() if info.hidden}
     grid.merges = [(top, left, bottom - 1, right - 1) for top, bottom, left, right in sheet.merged_cells]
     for (row, column), note in sheet.cell_note_map.items():
         grid.comment(row, column, note.text)
@@ -98,7 +99,7 @@ def _grid(book: Any, sheet: Any) -> Grid:
 
 
 def _records(stream: bytes) -> Iterator[tuple[int, int, bytes]]:
-    """The offset, kind and content of each."""
+    """Yield the offset, type and content of each record in the stream."""
     at = 0
     while at + 4 <= len(stream):
         kind, size = unpack_from("<HH", stream, at)
@@ -107,7 +108,7 @@ def _records(stream: bytes) -> Iterator[tuple[int, int, bytes]]:
 
 
 def _rules(stream: bytes, book: Any) -> dict[int, list[Rule]]:
-    """The conditional formatting by sheet, which xlrd passes over. See [MS-XLS] 2.4.42, 2.4.56 and 2.5.95."""
+    """Return each sheet's conditional formatting rules, which xlrd ignores. See [MS-XLS] 2.4.42, 2.4.56 and 2.5.95."""
     starts, rules, sheet, areas = dict[int, int](), dict[int, list[Rule]](), 0, list[Area]()
     for at, kind, record in _records(stream):
         sheet = starts.get(at, sheet)
@@ -123,14 +124,14 @@ def _rules(stream: bytes, book: Any) -> dict[int, list[Rule]]:
                 colour := _colour(book, int.from_bytes(record[font + 80 : font + 84], "little"))
             ):
                 formulas = record[len(record) - first - second :]
-                operands = [_constant(one) for one in (formulas[:first], formulas[first:]) if one]
+                operands = [_constant(formula) for formula in (formulas[:first], formulas[first:]) if formula]
                 name = dict(enumerate(OPERATORS.values(), 1)).get(operator, "") if how == 1 else ""
                 rules.setdefault(sheet, []).append(Rule(areas, colour, comparison(name, operands)))
     return rules
 
 
 def _constant(formula: bytes) -> str:
-    """A formula that is one number, with or without a minus. A text gives a quote, and any other formula ""."""
+    """Return the text of a formula that is a single, possibly negated number; a quote for a string; otherwise ""."""
     kind, size = {0x1E: ("<H", 3), 0x1F: ("<d", 9)}.get(formula[0], ("", 0))
     if kind and len(formula) >= size and formula[size:] in (b"", b"\x13"):
         return "-" * len(formula[size:]) + str(unpack_from(kind, formula, 1)[0])
@@ -138,7 +139,7 @@ def _constant(formula: bytes) -> str:
 
 
 def _beside_cells(stream: bytes, omissions: Omissions) -> Iterator[str]:
-    """Give the headers and footers and count the drawings, which xlrd passes over."""
+    """Yield the page headers and footers, and count the drawings as omissions. xlrd ignores both."""
     for _, kind, record in _records(stream):
         if kind in _MARGINS and len(record) > 3:
             yield margin(
@@ -146,5 +147,6 @@ def _beside_cells(stream: bytes, omissions: Omissions) -> Iterator[str]:
             )
         elif kind == _OBJECT and len(record) > 5 and (thing := _THINGS.get(record[4])):
             omissions.count(thing)
-        elif kind == _SHEET and len(record) > 5 and record[5] in (1, 2):  # A sheet without a grid of values.
+        # Macro and chart sheets have no cell values.
+        elif kind == _SHEET and len(record) > 5 and record[5] in (1, 2):
             omissions.count("macro sheet" if record[5] == 1 else "chart sheet")

@@ -1,4 +1,4 @@
-"""Excel's binary workbook, whose parts are records in place of XML. The numbers of the records are those of [MS-XLSB] 2.3."""
+"""Parses Excel's binary workbook (.xlsb), whose parts are records instead of XML. Record numbers follow [MS-XLSB] 2.3."""
 
 from __future__ import annotations
 
@@ -22,12 +22,13 @@ _ROW, _SHORT_NUMBER, _SHARED_STRING, _STRING_ITEM, _FORMAT, _LOOK, _COLUMNS, _RI
     60,
     62,
 )
+# Each pair holds the record types for a constant and for a formula's result.
 _ERROR, _BOOLEAN, _NUMBER, _STRING = (
     (3, 11),
     (4, 10),
     (5, 9),
     (6, 8),
-)  # As a constant, and as a formula's result.
+)
 _PROPERTIES, _SHEET, _MERGE, _CELL_LOOKS, _COMMENT, _COMMENT_TEXT = 153, 156, 176, 617, 635, 637
 
 
@@ -35,7 +36,7 @@ def _records(package: Package, part: str) -> Iterator[tuple[int, bytes]]:
     data, at = package.open(part).read() if part else b"", 0
     while at < len(data):
         head = []
-        for _ in ("kind", "size"):  # Each has seven bits in a byte.
+        for _ in ("kind", "size"):  # Both are varints with seven bits per byte.
             value = shift = 0
             while data[at] & 0x80:
                 value, shift, at = value | (data[at] & 0x7F) << shift, shift + 7, at + 1
@@ -123,7 +124,7 @@ def _grid(package: Package, part: str, strings: list[str], looks: list[str], is_
             top, bottom, left, right = unpack_from("<4I", record)
             grid.merges.append((top, left, bottom, right))
         elif 12 <= kind <= 18:
-            raise ValueError("cells without a column, which the format does not document")
+            raise ValueError("the sheet has cells without a column, which the format does not document")
         if text := text.strip():
             grid.rows[row][unpack_from("<I", record)[0]] = text
     for kind, record in _records(package, package.first(part, "comments")):

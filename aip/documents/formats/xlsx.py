@@ -1,4 +1,4 @@
-"""Excel since 2007. Sheets are read row by row, so that a large one fits into the parser's memory."""
+"""Parses Excel 2007 and later. Sheets are streamed row by row, so that a large sheet fits in the parser's memory."""
 
 from __future__ import annotations
 
@@ -35,19 +35,19 @@ def _place(reference: str) -> tuple[int, int]:
 def _style(font: Element) -> Style:
     name = child(font, "rFont").get("val", "") or child(font, "name").get("val", "")
     shift = {"superscript": 1, "subscript": -1}.get(child(font, "vertAlign").get("val", ""), 0)
-    is_struck = any(is_on(one.get("val", "1")) for one in font.iterfind("strike"))
+    is_struck = any(is_on(node.get("val", "1")) for node in font.iterfind("strike"))
     return Style(name if is_symbolic(name) else "", shift, is_struck)
 
 
 def _unescaped(text: str) -> str:
-    return _ESCAPE.sub(lambda found: chr(int(found[1], 16)), text) if "_x" in text else text
+    return _ESCAPE.sub(lambda match: chr(int(match[1], 16)), text) if "_x" in text else text
 
 
 def _string(item: Element) -> str:
     runs = (
-        (one.text or "", PLAIN) if one.tag == "t" else (one.findtext("t", ""), _style(child(one, "rPr")))
-        for one in item
-        if one.tag in ("t", "r")  # Not the phonetic guides of Japanese.
+        (node.text or "", PLAIN) if node.tag == "t" else (node.findtext("t", ""), _style(child(node, "rPr")))
+        for node in item
+        if node.tag in ("t", "r")  # Skip Japanese phonetic guides.
     )
     if len(item) == 1 and item[0].tag == "t":
         return _unescaped(item[0].text or "")
@@ -63,37 +63,37 @@ class _Workbook:
         self._is_uncalculated = is_on(child(self._root, "calcPr").get("fullCalcOnLoad"))
         styles = package.xml(package.first(main, "styles", "xl/styles.xml"))
         codes = BUILT_IN | {
-            integer(one.get("numFmtId")): one.get("formatCode", "") for one in styles.iterfind("numFmts/*")
+            integer(node.get("numFmtId")): node.get("formatCode", "") for node in styles.iterfind("numFmts/*")
         }
-        fonts = dict(enumerate(_style(one)._replace(shift=0) for one in child(styles, "fonts")))
+        fonts = dict(enumerate(_style(font)._replace(shift=0) for font in child(styles, "fonts")))
         self._looks = {
             str(at): (
-                codes.get(integer(one.get("numFmtId")), ""),
-                fonts.get(integer(one.get("fontId")), PLAIN),
+                codes.get(integer(xf.get("numFmtId")), ""),
+                fonts.get(integer(xf.get("fontId")), PLAIN),
             )
-            for at, one in enumerate(child(styles, "cellXfs").iter("xf"))
+            for at, xf in enumerate(child(styles, "cellXfs").iter("xf"))
         }
         self._colours = Colours(package, main, styles)
-        reds = {at for at, one in enumerate(child(styles, "fonts")) if is_red(self._colours.of_font(one))}
+        reds = {at for at, font in enumerate(child(styles, "fonts")) if is_red(self._colours.of_font(font))}
         self._red_looks = {
             str(at)
-            for at, one in enumerate(child(styles, "cellXfs").iter("xf"))
-            if integer(one.get("fontId")) in reds
+            for at, xf in enumerate(child(styles, "cellXfs").iter("xf"))
+            if integer(xf.get("fontId")) in reds
         }
         self._strings = []
         part = package.first(main, "sharedStrings", "xl/sharedStrings.xml")
-        for one in package.elements(part) if part else ():
-            if one.tag == "si":
-                self._strings.append(_string(one))
-                one.clear()
+        for node in package.elements(part) if part else ():
+            if node.tag == "si":
+                self._strings.append(_string(node))
+                node.clear()
 
     def document(self, mime: str) -> Document:
         sheets = []
-        for one in self._root.iterfind("sheets/sheet"):
-            name = _unescaped(one.get("name", ""))
+        for sheet in self._root.iterfind("sheets/sheet"):
+            name = _unescaped(sheet.get("name", ""))
             self._omissions.place = f"sheet {name}"
-            if (part := self._package.target(self._main, one.get("r:id"))) in self._package:
-                sheets.append(self._sheet(part, name, one.get("state", "visible") != "visible"))
+            if (part := self._package.target(self._main, sheet.get("r:id"))) in self._package:
+                sheets.append(self._sheet(part, name, sheet.get("state", "visible") != "visible"))
             else:
                 self._omissions.count("sheet", "missing from the file")
         if self._package.related(self._main, "revisionHeaders"):
@@ -117,7 +117,7 @@ class _Workbook:
                     start, _, end = element.get("ref", "").partition(":")
                     grid.merges.append((*_place(start), *_place(end)))
                 case "headerFooter":
-                    margins = [margin(one.tag[-6:].lower(), one.text or "") for one in element]
+                    margins = [margin(node.tag[-6:].lower(), node.text or "") for node in element]
                 case "conditionalFormatting":
                     formattings.append(element)
         apply_rules(list(self._colours.rules(part, formattings)), grid, name, self._omissions)
@@ -171,9 +171,8 @@ class _Workbook:
         if kind == "e" and cell.get("vm"):
             self._omissions.count("cell", "a picture or linked data, and not read")
             return "[not read]"
-        if kind == "n" and not (
-            len(stored) > 15 and stored.lstrip("-").isdigit()
-        ):  # A float would change a long one.
+        # Keep a long integer as text, since it would lose digits as a float.
+        if kind == "n" and not (len(stored) > 15 and stored.lstrip("-").isdigit()):
             try:
                 return cell_text(float(stored), code, self._is_1904)
             except ValueError:
@@ -181,14 +180,13 @@ class _Workbook:
         return _unescaped(stored)
 
     def _comments(self, sheet: str, grid: Grid) -> None:
-        package, found = self._package, dict[str, list[str]]()
+        package, by_cell = self._package, dict[str, list[str]]()
         for part in package.related(sheet, "threadedComment"):
-            for one in package.xml(part):
-                found.setdefault(one.get("ref", ""), []).append(one.findtext("text", ""))
-        for part in package.related(
-            sheet, "comments"
-        ):  # These repeat the threads, for older versions of Excel.
-            for one in package.xml(part).iter("comment"):
-                found.setdefault(one.get("ref", ""), [_string(child(one, "text"))])
-        for reference, texts in found.items():
+            for comment in package.xml(part):
+                by_cell.setdefault(comment.get("ref", ""), []).append(comment.findtext("text", ""))
+        # Legacy comments repeat the threaded comments for older versions of Excel.
+        for part in package.related(sheet, "comments"):
+            for comment in package.xml(part).iter("comment"):
+                by_cell.setdefault(comment.get("ref", ""), [_string(child(comment, "text"))])
+        for reference, texts in by_cell.items():
             grid.comment(*_place(reference.partition(":")[0]), " / ".join(texts))

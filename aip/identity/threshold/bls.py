@@ -1,8 +1,8 @@
 """BLS12-381 by py-ecc, and threshold signatures (Boldyreva, 2003) in Ethereum's suite: keys in G1, signatures in G2.
 
-A key has exactly one signature over a message, whichever shares made it. So a signature that is kept secret can be a key.
+A key has exactly one signature over a message, whichever shares made it. So a signature that is kept secret can serve as a key.
 
-Limits: py-ecc is not audited, and its time depends on secrets. A verification takes tenths of a second.
+Limits: py-ecc is not audited and is not constant-time. A verification takes tenths of a second.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ finally:
     sys.setrecursionlimit(_recursion_limit)
 
 POINT_BYTES, SIGNATURE_BYTES = 48, 96
-POINTS_MAX = 256  # Remembered as checked: those of one dealing.
+POINTS_MAX = 256  # The size of the cache of validated points, enough for one dealing.
 
-# Their annotations want types of another package in place of bytes.
+# Typed as `Any`, because py-ecc's annotations require another package's types instead of bytes.
 _suite: Any = ciphersuites.G2ProofOfPossession
 _codec: Any = g2_primitives
 
@@ -57,7 +57,9 @@ class BlsG1:
         return bytes(_codec.G1_to_pubkey(curve.multiply(curve.G1, int.from_bytes(scalar))))
 
     def combine(self, terms: Iterable[tuple[bytes, int]]) -> bytes:
-        products = (curve.multiply(_codec.pubkey_to_G1(one), factor % self.order) for one, factor in terms)
+        products = (
+            curve.multiply(_codec.pubkey_to_G1(point), factor % self.order) for point, factor in terms
+        )
         return bytes(_codec.G1_to_pubkey(reduce(curve.add, products)))
 
 
@@ -70,12 +72,12 @@ def _is_key(data: bytes) -> bool:
 
 
 def sign(secret: bytes, message: bytes) -> bytes:
-    """The signature of a key, or the part of a share in it."""
+    """Sign a message with a secret key. Signing with a share yields a partial signature."""
     return bytes(_suite.Sign(int.from_bytes(secret), message))
 
 
 def is_signature(data: bytes) -> bool:
-    """Whether this is the one encoding of a point of G2."""
+    """Return whether the bytes are the canonical encoding of a point in G2."""
     try:
         return len(data) == SIGNATURE_BYTES and bool(_codec.subgroup_check(_codec.signature_to_G2(data)))
     except ValueError:
@@ -87,7 +89,7 @@ def verifies(public: bytes, message: bytes, signature: bytes) -> bool:
 
 
 def aggregate(parts: Mapping[int, bytes]) -> bytes:
-    """The signature of the whole key. The parts are by the index of their share, and have passed `is_signature`."""
+    """Combine partial signatures, keyed by share index, into the full signature. Each must have passed `is_signature`."""
     products = (
         curve.multiply(_codec.signature_to_G2(part), lagrange(G1, index, parts))
         for index, part in parts.items()

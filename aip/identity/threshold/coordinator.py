@@ -1,4 +1,4 @@
-"""Carries the messages of dealings and signatures between holders, verifies each, and goes on without faulty holders.
+"""Relays and verifies the messages between share holders during dealings and signatures, and continues without faulty holders.
 
 The coordinator has no share and stores nothing. A dealing changes nothing until its caller has stored the record that `deal`
 returns, and shown it to the holders with `find`. So any process may be killed at any step, and the stored record is valid.
@@ -27,7 +27,8 @@ from .sharing import public_share
 
 SESSION_BYTES = 16
 REASON_CHARS_MAX = 300
-CONFLICTS_MAX = 4  # An abandoned request may reach a holder late, and change the size that it knows.
+# Limits retries on log size conflicts, which an abandoned request can cause by arriving late.
+CONFLICTS_MAX = 4
 DISPUTE = "has seen another history of the audit log"
 WRONG_PART = Fault("signed with a share of another epoch or key, or with none")
 _AFTER_DISPUTE = (
@@ -35,7 +36,7 @@ _AFTER_DISPUTE = (
 )
 
 T = TypeVar("T")
-# To a node. Raises an `AIPError`, also after a timeout.
+# Sends a request to a node. Raises an `AIPError` on failure, including a timeout.
 Transport = Callable[[str, Request], Awaitable[bytes]]
 
 
@@ -51,11 +52,11 @@ class Log(Protocol):
     def tree(self) -> Tree: ...
 
     async def prove(self, entry: Entry) -> LogProof:
-        """Make an entry durable, and prove it by a checkpoint."""
+        """Append an entry durably, and return the proof that a checkpoint includes it."""
 
 
 class Coordinator:
-    """Runs one dealing or signature at a time. `report` gets each fault of a holder."""
+    """Runs one dealing or signature at a time. `report` is called for each fault of a holder."""
 
     def __init__(
         self,
@@ -68,19 +69,20 @@ class Coordinator:
         self._entropy = entropy
         self._report = report
         self._log = log
-        self._sizes: dict[bytes, int] = {}  # By holder, of the last checkpoint that it saw.
+        self._sizes: dict[bytes, int] = {}  # The size of the last checkpoint that each holder saw.
         self._own: Callable[[Request], Signed] | None = None
-        self._identity = Identity(entropy(signed_note.KEY_BYTES))  # As the dealer of a whole key.
-        self._faults: Faults = {}  # Of the present act.
-        self._stalling: set[bytes] = set()  # Holders that owe the second round of a signature.
-        self.nodes: dict[bytes, str] = {}  # By holder that answered the last `find`.
-        self.absent: dict[str, str] = {}  # By node that did not, why.
+        # Used when the coordinator deals a complete key.
+        self._identity = Identity(entropy(signed_note.KEY_BYTES))
+        self._faults: Faults = {}  # The faults found in the current operation.
+        self._stalling: set[bytes] = set()  # Holders that failed to complete a signature's second round.
+        self.nodes: dict[bytes, str] = {}  # The node of each holder that answered the last `find`.
+        self.absent: dict[str, str] = {}  # The error of each node that did not answer.
         self._presences: dict[bytes, Presence] = {}
 
     # Holders
 
     async def find(self, nodes: Sequence[str], records: Iterable[KeyRecord]) -> None:
-        """Learn the holder of each node, and show it the records in force. Nodes with one folder count once."""
+        """Discover each node's holder, and send it the current key records. Nodes that share a folder count as one holder."""
         hello, absent = requests.Hello(self._entropy(SESSION_BYTES), tuple(records)), {}
 
         async def greet(node: str) -> Signed | None:
@@ -99,19 +101,22 @@ class Coordinator:
                 self.nodes[answer.author], self._presences[answer.author] = node, presence
 
     def ready(self, committee: Committee) -> list[bytes]:
-        """The holders that were found with their share."""
+        """Return the committee's holders that answered the last `find` and have their share."""
         return [
-            one
-            for one in committee.holders
-            if one in self.nodes and committee.id in self._presences[one].held
+            holder
+            for holder in committee.holders
+            if holder in self.nodes and committee.id in self._presences[holder].held
         ]
 
     def newest(self, record: KeyRecord) -> KeyRecord:
         """Return a newer record if at least f+1 holders report it, otherwise `record`. A restored backup needs this."""
         old = record.committee
-        reports = [self._presences[one].later for one in old.holders if one in self.nodes]
-        for later in (one for report in reports for one in report if one.committee.id == old.id):
-            if later.committee.epoch > old.epoch and sum(later in one for one in reports) > old.faulty_max:
+        reports = [self._presences[holder].later for holder in old.holders if holder in self.nodes]
+        for later in (item for report in reports for item in report if item.committee.id == old.id):
+            if (
+                later.committee.epoch > old.epoch
+                and sum(later in report for report in reports) > old.faulty_max
+            ):
                 return later
         return record
 
@@ -120,7 +125,7 @@ class Coordinator:
     async def spread(
         self, committee: Committee, secret: bytes, made_at_s: int, spares: Sequence[bytes] = ()
     ) -> KeyRecord:
-        """Deal a whole Ed25519 key. Raises as `deal` does."""
+        """Split a complete Ed25519 key into shares for a committee. Raises like `deal`."""
         participants: dict[bytes, Participant] = {}
 
         def own(request: Request) -> Signed:
@@ -147,15 +152,15 @@ class Coordinator:
     async def deal(
         self, committee: Committee, source: SharedKey | None, spares: Sequence[bytes] = ()
     ) -> KeyRecord:
-        """Deal the source, or a new key, to a committee. Raises `TooFewHolders`.
+        """Deal shares of `source`, or of a new key if it is None, to a committee. Raises `TooFewHolders`.
 
-        Spares take the places of faulty holders. Without a spare, a liar that has confirmed its share stays.
+        Spares replace faulty holders. Without a spare, a dishonest holder that has confirmed its share stays in the committee.
         """
         self._faults, size = {}, len(committee.holders)
         while True:
             record = await self._deal_once(committee, source)
             holders = tuple(
-                one for one in dict.fromkeys((*committee.holders, *spares)) if not self._is_out(one)
+                holder for holder in dict.fromkeys((*committee.holders, *spares)) if not self._is_out(holder)
             )
             if len(holders) >= size and holders[:size] != committee.holders:
                 committee = replace(committee, holders=holders[:size])
@@ -166,15 +171,15 @@ class Coordinator:
                 raise self._too_few(f"a dealing takes {need} to deal and all {size} new holders")
 
     def _is_out(self, holder: bytes) -> bool:
-        """Whether a holder has failed. One that only lost its share can take a new one."""
+        """Return whether a holder has failed. A holder that only lost its share has not, and can receive a new one."""
         return holder in self._faults and self._faults[holder] is not NO_SHARE
 
     async def _deal_once(self, committee: Committee, source: SharedKey | None) -> KeyRecord | None:
         session, holders = self._entropy(SESSION_BYTES), set(committee.holders)
         everyone = dict.fromkeys((*committee.holders, *(source.committee.holders if source else ())))
-        invited = [one for one in everyone if not self._is_out(one)]
+        invited = [holder for holder in everyone if not self._is_out(holder)]
         offers = await self._step("offer", session, invited, requests.Offer(session))
-        for holder in [one for one, offer in offers.items() if not is_box_key(offer.body)]:
+        for holder in [sender for sender, offer in offers.items() if not is_box_key(offer.body)]:
             self._blame(holder, Fault("offered an invalid key"))
             del offers[holder]
         if not holders <= offers.keys():
@@ -186,7 +191,7 @@ class Coordinator:
         checks = await self._step("check", context, deals, requests.CheckDeals(session, (*deals.values(),)))
         complaints = requests.AnswerComplaints(session, (*checks.values(),))
         answers = await self._step("answer", context, checks, complaints)
-        # In a thread: it takes seconds with BLS.
+        # Use a thread, since this takes seconds with BLS.
         verdict = await asyncio.to_thread(judge, terms, deals.values(), checks.values(), answers.values())
         for holder, fault in verdict.faults.items():
             self._blame(holder, fault)
@@ -199,18 +204,18 @@ class Coordinator:
     async def _step(
         self, step: str, context: bytes, holders: Collection[bytes], request: Request
     ) -> dict[bytes, Signed]:
-        found = {}
+        messages = {}
         for holder, message in (await self._ask_all(holders, request, Signed)).items():
             if message.author == holder and message.holds(step, context):
-                found[holder] = message
+                messages[holder] = message
             else:
                 self._blame(holder, Fault(f"sent a message that is not its `{step}` in this dealing"))
-        return found
+        return messages
 
     # Signing
 
     async def sign(self, key: SharedKey, document: Signable) -> bytes:
-        """Enter a document in the log, and have it signed. Raises `TooFewHolders`."""
+        """Record a document in the audit log, and have the holders sign it. Raises `TooFewHolders`."""
         assert self._log is not None
         proof = await self._log.prove(requests.signing_entry(document))
         return await self._sign(key, document, document.message, proof)
@@ -223,7 +228,7 @@ class Coordinator:
 
     async def _sign(self, key: SharedKey, subject: Signable | int, message: bytes, proof: LogProof) -> bytes:
         committee, self._faults = key.committee, {}
-        for _ in committee.holders:  # Each attempt that fails finds a faulty holder.
+        for _ in committee.holders:  # Each failed attempt exposes a faulty holder, which bounds the loop.
             first = requests.Commit(
                 self._entropy(SESSION_BYTES), committee.id, committee.epoch, subject, proof
             )
@@ -245,29 +250,31 @@ class Coordinator:
         raise self._too_few(f"a signature takes {committee.need} of {len(committee.holders)} holders")
 
     async def _commitments(self, committee: Committee, request: requests.Commit) -> dict[bytes, frost.Pair]:
-        """Round one with the holders that answer first, so that a silent one delays nothing. Stalling ones come last."""
+        """Run FROST's round one with the holders that answer first, so silent holders cause no delay. Stallers are used last."""
 
         async def ask(holder: bytes) -> tuple[bytes, frost.Pair | None]:
             return holder, await self._ask(holder, request, tuple[bytes, bytes])
 
-        tasks = [asyncio.ensure_future(ask(one)) for one in committee.holders if one not in self._faults]
-        found = {}
+        tasks = [
+            asyncio.ensure_future(ask(holder)) for holder in committee.holders if holder not in self._faults
+        ]
+        pairs = {}
         try:
             for answered in asyncio.as_completed(tasks):
                 holder, pair = await answered
                 if pair is not None and frost.is_commitment(pair):
-                    found[holder] = pair
+                    pairs[holder] = pair
                 elif pair is not None:
                     self._blame(holder, Fault("committed to a point outside the group"))
-                if len(found.keys() - self._stalling) == committee.need:
+                if len(pairs.keys() - self._stalling) == committee.need:
                     break
         finally:
             for task in tasks:
                 task.cancel()
-        return dict(sorted(found.items(), key=lambda one: one[0] in self._stalling)[: committee.need])
+        return dict(sorted(pairs.items(), key=lambda item: item[0] in self._stalling)[: committee.need])
 
     async def unseal(self, key: SharedKey) -> bytes:
-        """The secret that a BLS key stands for: the same in every epoch. Raises `TooFewHolders`."""
+        """Recover the secret that a BLS key protects, which is the same in every epoch. Raises `TooFewHolders`."""
         from . import bls
 
         committee, self._faults, private = key.committee, {}, self._entropy(sealed_box.KEY_BYTES)
@@ -275,8 +282,8 @@ class Coordinator:
         parts: dict[int, bytes] = {}
         left = list(committee.holders)
         while left:
-            asked, left = left[: committee.need - len(parts)], left[committee.need - len(parts) :]
-            for holder, box in (await self._ask_all(asked, request, bytes)).items():
+            batch, left = left[: committee.need - len(parts)], left[committee.need - len(parts) :]
+            for holder, box in (await self._ask_all(batch, request, bytes)).items():
                 if (part := sealed_box.unseal(private, box)) is not None and bls.is_signature(part):
                     parts[committee.index(holder)] = part
                 else:
@@ -300,9 +307,9 @@ class Coordinator:
         return {holder: answer for holder, answer in zip(holders, answers, strict=True) if answer is not None}
 
     async def _ask(self, holder: bytes, request: Request, kind: type[T]) -> T | None:
-        """The answer of a holder, or None after noting its fault."""
+        """Send a request to a holder and return its decoded response. On failure, record the fault and return None."""
         if isinstance(request, requests.Sign):
-            self._stalling.add(holder)  # Beforehand: the caller may give up first.
+            self._stalling.add(holder)  # Mark it before sending, since the caller may cancel the wait.
         try:
             answer = decoded(await self._send(holder, request), kind)
         except AIPError as error:
@@ -324,15 +331,15 @@ class Coordinator:
             return await self._transport(node, request)
         assert self._log is not None
         size = signed_note.parse(request.proof.note).size
-        known, self._sizes[holder] = min(size, self._sizes.get(holder, 0)), size
+        old_size, self._sizes[holder] = min(size, self._sizes.get(holder, 0)), size
         for _ in range(CONFLICTS_MAX):
-            path = consistency_proof(self._log.tree, known, size) if 0 < known < size else []
-            proof = replace(request.proof, old_size=known, consistency=tuple(path))
+            path = consistency_proof(self._log.tree, old_size, size) if 0 < old_size < size else []
+            proof = replace(request.proof, old_size=old_size, consistency=tuple(path))
             try:
                 return await self._transport(node, replace(request, proof=proof))
             except Conflict as conflict:
-                known = conflict.details.get("size", -1)
-                if not isinstance(known, int) or not 0 <= known <= size:
+                old_size = conflict.details.get("size", -1)
+                if not isinstance(old_size, int) or not 0 <= old_size <= size:
                     raise Inconsistent(DISPUTE) from None
         raise PlatformUnavailable("names another size of the audit log each time")
 

@@ -1,13 +1,14 @@
-"""A dealing: dealers share a secret each, and every new holder sums what it got into its share of one key.
+"""A dealing (distributed key generation): each dealer shares a secret, and each new holder sums what it receives into its key
+share.
 
     purpose                       dealers                      each deals        weights of the sum
     a new key                     the new holders              a random secret   1
     refresh, other holders        the holders of the source    its share         Lagrange's, so the public key stays
-    spreading a whole key         a committee of one           that key          the same
+    splitting a complete key       a committee of one           that key          the same
 
     step      a participant signs
     offer     a public key for this dealing alone; the offers are part of the terms, and all later messages are bound to those
-    deal      Feldman's commitments, a proof that it knows the secret, and a sealed share for each holder
+    deal      Feldman's commitments, a proof that it knows the secret, and an encrypted share for each holder
     check     a receipt of each deal that it saw, and complaints about shares that do not fit their commitments
     answer    for each complaint the share and the randomness of its box, so that all can see which of the two lied
     sum       the resulting key, once its own share is on disk
@@ -15,8 +16,8 @@
 Guarantees
   - A dealer is left out if its deal is malformed, deals another secret than its share, exists in two versions, or has a complaint
     that it does not refute. `judge` calls a participant a liar only by messages that it has signed.
-  - The carrier of the messages learns no share of an honest holder: only a holder's own complaint opens its box.
-  - A key counts once *all* its holders have signed the same result. If n - t were enough, t liars among them could drop their
+  - The coordinator learns no share of an honest holder: only a holder's own complaint opens its box.
+  - A key is valid once *all* its holders have signed the same result. If n - t were enough, t liars among them could drop their
     shares after the old ones are erased, and the key would be lost.
   - A participant lives in memory. After a crash its offer is gone, so it cannot sign a second deal under the same terms.
 
@@ -54,7 +55,7 @@ from .sharing import is_share, lagrange, polynomial, public_share, share_at, wei
 
 class Terms(msgspec.Struct, frozen=True):
     committee: Committee
-    source: SharedKey | None  # None for a new key.
+    source: SharedKey | None  # The key to reshare, or None for a new key.
     session: bytes
     offers: tuple[Signed, ...]
 
@@ -67,21 +68,21 @@ class Terms(msgspec.Struct, frozen=True):
         return self.committee if self.source is None else self.source.committee
 
     def offered(self, holder: bytes) -> bytes:
-        return next(one.body for one in self.offers if one.author == holder)
+        return next(offer.body for offer in self.offers if offer.author == holder)
 
 
 class Deal(msgspec.Struct, frozen=True):
     commitments: tuple[bytes, ...]
-    proof: tuple[bytes, bytes]  # Schnorr's, of the secret behind the first commitment.
-    boxes: tuple[bytes, ...]  # In the order of the holders.
+    proof: tuple[bytes, bytes]  # A Schnorr proof of knowledge of the first commitment's secret.
+    boxes: tuple[bytes, ...]  # The encrypted shares, in the order of the holders.
 
 
 class Check(msgspec.Struct, frozen=True):
     receipts: tuple[Receipt, ...]
-    complaints: tuple[bytes, ...]  # Dealers.
+    complaints: tuple[bytes, ...]  # The dealers whose shares were invalid.
 
 
-Openings = dict[bytes, tuple[bytes, bytes]]  # By holder: its share, and the ephemeral key of its box.
+Openings = dict[bytes, tuple[bytes, bytes]]  # Each holder's share, with the ephemeral key that encrypted it.
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,13 +97,13 @@ NO_SHARE = Fault("has no share to deal", is_lie=False)
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    key: SharedKey | None  # None with too few good deals.
-    weights: Mapping[bytes, int]  # By dealer that counts.
+    key: SharedKey | None  # None if there were too few valid deals.
+    weights: Mapping[bytes, int]  # The weight of each accepted dealer in the sum.
     faults: Faults
 
 
 class Participant:
-    """One dealer or holder in one dealing. Each step can be taken once, in order; all else raises `HolderRefused`."""
+    """A dealer or holder in one dealing. Each step must be taken once and in order; otherwise it raises `HolderRefused`."""
 
     def __init__(self, identity: Identity, session: bytes, entropy: Entropy) -> None:
         self._identity = identity
@@ -110,13 +111,13 @@ class Participant:
         self._private = entropy(sealed_box.KEY_BYTES)
         self._steps = ["deal", "check", "answer", "sum"]
         self._dealt: Openings = {}
-        self._received: dict[bytes, bytes] = {}  # By dealer.
+        self._received: dict[bytes, bytes] = {}  # The share received from each dealer.
         self.session = session
-        self.committee: Committee | None = None  # Once it has accepted the terms.
+        self.committee: Committee | None = None  # Set once the terms are accepted.
         self.offer = identity.sign("offer", session, sealed_box.public_of(self._private))
 
     def deal(self, terms: Terms, share: bytes | None) -> Signed:
-        """`share` is that of the source. The body is empty if this is no dealer."""
+        """Return this participant's signed deal. `share` is its share of the source key; a non-dealer's deal is empty."""
         if self.offer not in terms.offers or not _are_sound(terms):
             raise HolderRefused("the terms of the dealing are malformed, or lack this holder's offer")
         self._enter("deal")
@@ -129,7 +130,9 @@ class Participant:
         commitments = tuple(map(group.public, coefficients))
         for index, holder in enumerate(committee.holders, 1):
             self._dealt[holder] = share_at(group, coefficients, index), self._entropy(sealed_box.KEY_BYTES)
-        boxes = tuple(sealed_box.seal(terms.offered(one), *opening) for one, opening in self._dealt.items())
+        boxes = tuple(
+            sealed_box.seal(terms.offered(holder), *opening) for holder, opening in self._dealt.items()
+        )
         nonce = group.random(self._entropy)
         point = group.public(nonce)
         challenge = _challenge(terms, self._identity.public, commitments, point)
@@ -151,7 +154,7 @@ class Participant:
                     self._received[dealer] = share
                 else:
                     complaints.append(dealer)
-        receipts = tuple(one.receipt for one in self._deals.values())
+        receipts = tuple(signed.receipt for signed in self._deals.values())
         return self._signed("check", encode(Check(receipts, tuple(complaints))))
 
     def answer(self, checks: Sequence[Signed]) -> Signed:
@@ -165,13 +168,15 @@ class Participant:
         return self._signed("answer", encode(openings))
 
     def sum(self, answers: Sequence[Signed]) -> tuple[SharedKey, bytes, Signed]:
-        """The key, this holder's share, and the confirmation to send once both are on disk."""
+        """Return the key, this holder's share, and the confirmation to send once both are on disk."""
         self._enter("sum")
         terms = self._terms
         verdict = judge(terms, self._deals.values(), self._checks, answers)
         if verdict.key is None or not verdict.weights.keys() <= self._received.keys():
             raise HolderRefused("this holder has too few good shares of the dealing")
-        share = weighted_sum(terms.group, ((self._received[one], by) for one, by in verdict.weights.items()))
+        share = weighted_sum(
+            terms.group, ((self._received[dealer], by) for dealer, by in verdict.weights.items())
+        )
         box = sealed_box.seal(terms.committee.recovery.public, share, self._entropy(sealed_box.KEY_BYTES))
         return verdict.key, share, self._identity.sign("sum", digest_of(verdict.key), box)
 
@@ -187,7 +192,7 @@ class Participant:
 def judge(
     terms: Terms, deals: Iterable[Signed], checks: Iterable[Signed], answers: Iterable[Signed]
 ) -> Verdict:
-    """The result of a dealing, from its public messages."""
+    """Compute the result of a dealing from its public messages."""
     faults: Faults = {}
     good: dict[bytes, Deal] = {}
     messages = _by_author(terms, "deal", deals, terms.dealers)
@@ -220,26 +225,33 @@ def judge(
 def _compare(
     terms: Terms, deals: Mapping[bytes, Signed], checks: Iterable[Signed], faults: Faults
 ) -> list[tuple[bytes, bytes]]:
-    """Compare the deals that all holders saw, and add to `faults`. Returns holder and dealer of each complaint."""
-    context, known = digest_of(terms), {dealer: one.receipt for dealer, one in deals.items()}
+    """Compare the deals that the holders saw, adding to `faults`. Returns the (holder, dealer) pair of each complaint."""
+    context, receipts = digest_of(terms), {dealer: signed.receipt for dealer, signed in deals.items()}
     complaints = []
     for holder, check in _checks(terms, checks).items():
-        others = [one for one in check.receipts if one != known.get(one.author)] if check else []
-        if check is None or not all(one.holds("deal", context) for one in others):
+        others = [item for item in check.receipts if item != receipts.get(item.author)] if check else []
+        if check is None or not all(item.holds("deal", context) for item in others):
             faults[holder] = Fault("sent a malformed check, or a forged receipt")
             continue
         for receipt in others:
-            if receipt.author in known and receipt.digest != known[receipt.author].digest:
+            if receipt.author in receipts and receipt.digest != receipts[receipt.author].digest:
                 faults[receipt.author] = Fault("signed two versions of its deal")
-        complaints += [(holder, dealer) for dealer in known if dealer in check.complaints]
+        complaints += [(holder, dealer) for dealer in receipts if dealer in check.complaints]
     return complaints
 
 
 def _sum(terms: Terms, deals: Mapping[bytes, Deal], faults: Faults) -> Verdict:
     if len(deals) < terms.dealers.need:
         return Verdict(None, {}, faults)
-    group, source, indices = terms.group, terms.source, {one: terms.dealers.index(one) for one in deals}
-    weights = {one: 1 if source is None else lagrange(group, indices[one], indices.values()) for one in deals}
+    group, source, indices = (
+        terms.group,
+        terms.source,
+        {dealer: terms.dealers.index(dealer) for dealer in deals},
+    )
+    weights = {
+        dealer: 1 if source is None else lagrange(group, indices[dealer], indices.values())
+        for dealer in deals
+    }
     commitments = tuple(
         group.combine((deal.commitments[power], weights[dealer]) for dealer, deal in deals.items())
         for power in range(terms.committee.need)
@@ -259,7 +271,9 @@ def is_box_key(public: bytes) -> bool:
 def _are_sound(terms: Terms) -> bool:
     new, old, source = terms.committee, terms.dealers, terms.source
     authors = {
-        one.author for one in terms.offers if one.holds("offer", terms.session) and is_box_key(one.body)
+        offer.author
+        for offer in terms.offers
+        if offer.holds("offer", terms.session) and is_box_key(offer.body)
     }
     return (
         len(authors) == len(terms.offers)
@@ -273,13 +287,13 @@ def _are_sound(terms: Terms) -> bool:
 
 def _by_author(terms: Terms, step: str, messages: Iterable[Signed], among: Committee) -> dict[bytes, Signed]:
     context = digest_of(terms)
-    found = {one.author: one for one in messages if one.holds(step, context)}
-    return {author: found[author] for author in among.holders if author in found}
+    valid = {message.author: message for message in messages if message.holds(step, context)}
+    return {author: valid[author] for author in among.holders if author in valid}
 
 
 def _checks(terms: Terms, messages: Iterable[Signed]) -> dict[bytes, Check | None]:
-    found = _by_author(terms, "check", messages, terms.committee)
-    return {holder: decoded(message.body, Check) for holder, message in found.items()}
+    signed = _by_author(terms, "check", messages, terms.committee)
+    return {holder: decoded(message.body, Check) for holder, message in signed.items()}
 
 
 def _well_formed(terms: Terms, message: Signed) -> Deal | None:
@@ -303,8 +317,8 @@ def _flaw_of_secret(terms: Terms, dealer: bytes, deal: Deal) -> str:
 
 
 def _challenge(terms: Terms, dealer: bytes, commitments: Sequence[bytes], point: bytes) -> int:
-    said = encode(("aip/threshold/1", "possession", digest_of(terms), dealer, commitments, point))
-    return int.from_bytes(hashlib.sha512(said).digest())
+    statement = encode(("aip/threshold/1", "possession", digest_of(terms), dealer, commitments, point))
+    return int.from_bytes(hashlib.sha512(statement).digest())
 
 
 def _refutes(terms: Terms, deal: Deal, holder: bytes, share: bytes, ephemeral: bytes) -> bool:

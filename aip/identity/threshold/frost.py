@@ -1,6 +1,6 @@
 """FROST(Ed25519, SHA-512), RFC 9591: signers with shares make an ordinary Ed25519 signature in two rounds.
 
-Each signer commits to two nonces, then signs over the commitments of all. Nonces that sign more than once give away the share.
+Each signer commits to two nonces, then signs over the commitments of all signers. Reusing nonces reveals the signer's share.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from .sharing import lagrange, weighted_sum
 
 CONTEXT = b"FROST-ED25519-SHA512-v1"
 
-Pair = tuple[bytes, bytes]  # Hiding and binding: two nonces, or the commitments to them.
+Pair = tuple[bytes, bytes]  # The hiding and binding nonces, or the commitments to them.
 
 
 def commit(share: bytes, entropy: Entropy) -> tuple[Pair, Pair]:
-    """Round one (5.1): secret nonces, and their commitment."""
+    """Run round one (RFC 9591, 5.1): return two secret nonces and their public commitments."""
     hiding, binding = (ED25519.reduced(_hash(CONTEXT, b"nonce", entropy(32), share)) for _ in range(2))
     return (hiding, binding), (ED25519.public(hiding), ED25519.public(binding))
 
@@ -31,7 +31,10 @@ def is_commitment(pair: Pair) -> bool:
 
 
 class Signing:
-    """Round two (4.3 to 4.6, 5.2, 5.3). The commitments are by the index of their signer, and have passed `is_commitment`."""
+    """Round two of FROST (RFC 9591, 4.3 to 4.6, 5.2, 5.3).
+
+    The commitments are keyed by signer index, and must have passed `is_commitment`.
+    """
 
     def __init__(self, public: bytes, message: bytes, commitments: Mapping[int, Pair]) -> None:
         listed = (ED25519.scalar(index) + b"".join(pair) for index, pair in sorted(commitments.items()))
@@ -51,7 +54,7 @@ class Signing:
         return weighted_sum(ED25519, zip((*nonces, share), factors, strict=True))
 
     def is_part(self, index: int, public_share: bytes, part: bytes) -> bool:
-        """Whether this is the right signature share of a signer."""
+        """Return whether `part` is the valid signature share of the signer with this index."""
         expected = ED25519.combine([*self._terms[index], (public_share, self._weight(index))])
         return ED25519.is_scalar(part) and ED25519.public(part) == expected
 
@@ -63,7 +66,7 @@ class Signing:
 
 
 def sign_alone(secret: bytes, message: bytes, entropy: Entropy) -> bytes:
-    """Sign as a group of one. A recovered key is a scalar, without the seed that other libraries sign with."""
+    """Sign with a complete secret scalar. A recovered key lacks the seed that other Ed25519 libraries need to sign."""
     nonces, commitment = commit(secret, entropy)
     signing = Signing(ED25519.public(secret), message, {1: commitment})
     return signing.aggregate([signing.sign(1, secret, nonces)])

@@ -10,12 +10,12 @@ from typing import Literal, Protocol
 from nacl import bindings as sodium
 
 GroupName = Literal["ed25519", "bls12-381"]
-Entropy = Callable[[int], bytes]  # `os.urandom` outside of tests.
+Entropy = Callable[[int], bytes]  # Returns random bytes; this is `os.urandom` outside tests.
 SCALAR_BYTES = 32
 
 
 class Group(Protocol):
-    """Operands from outside must have passed `is_scalar` or `is_point`."""
+    """A prime-order group. Untrusted operands must first pass `is_scalar` or `is_point`."""
 
     order: int
 
@@ -30,13 +30,13 @@ class Group(Protocol):
     def multiply(self, scalar: bytes, factor: int) -> bytes: ...
 
     def is_point(self, data: bytes) -> bool:
-        """Whether this is the one encoding of a point of the group, other than the identity."""
+        """Return whether the bytes are the canonical encoding of a group element other than the identity."""
 
     def public(self, scalar: bytes) -> bytes:
-        """The generator times a scalar."""
+        """Multiply the group's generator by a scalar."""
 
     def combine(self, terms: Iterable[tuple[bytes, int]]) -> bytes:
-        """The sum of points, each times its factor."""
+        """Return the sum of the points, each multiplied by its factor."""
 
 
 class Ed25519:
@@ -55,7 +55,7 @@ class Ed25519:
         return self.reduced(entropy(64))
 
     def of_seed(self, seed: bytes) -> bytes:
-        """The scalar of an ordinary private key (RFC 8032, 5.1.5)."""
+        """Derive the secret scalar from an ordinary Ed25519 private key (RFC 8032, 5.1.5)."""
         half = hashlib.sha512(seed).digest()[:SCALAR_BYTES]
         return self.reduced(bytes([half[0] & 248, *half[1:31], half[31] & 127 | 64]))
 
@@ -71,7 +71,7 @@ class Ed25519:
     def is_point(self, data: bytes) -> bool:
         return len(data) == len(self.identity) and sodium.crypto_core_ed25519_is_valid_point(data)
 
-    # libsodium refuses the identity as an operand and as a product. A liar can bring about both.
+    # libsodium rejects the identity as an operand and as a product, but a dishonest holder can cause both.
 
     def public(self, scalar: bytes) -> bytes:
         if sodium.sodium_memcmp(scalar, bytes(SCALAR_BYTES)):

@@ -1,18 +1,18 @@
-"""A holder: keeps one node's shares, and uses them only for what it has checked.
+"""A share holder: stores one node's key shares, and uses them only for requests that it has verified.
 
     request                   condition
     cosign a checkpoint       it continues the last one that this holder saw, and the stated time is now
     sign a document           such a checkpoint has the entry that this holder derives from the document
     deal                      such a checkpoint has the entry that this holder derives from the terms
-    go on to a later epoch    all its holders have confirmed it; this one took part, or more of the present ones than may lie
+    advance to a later epoch   all its holders have confirmed it; this holder took part, or more than t current holders did
 
 Guarantees
   - A new share is on disk before it is confirmed, and the old one is erased only for a confirmed record. One file has both.
   - Nonces are in memory only, bound to one message, and removed before they are used. So neither a crash nor a folder from a
     backup can bring one back.
 
-Limits: a holder pins the name and the history of the log, not its key, which a restored home may have lost. The key of a home has
-no log, since it is needed before the log opens.
+Limits: a holder pins the audit log's name and history but not its key, which a restored data directory may have lost. Use of
+the data directory's encryption key is not logged, since that key is needed before the log opens.
 """
 
 from __future__ import annotations
@@ -52,8 +52,9 @@ from .records import (
 )
 from .requests import Entry, LogProof, Presence, Request
 
-NONCES_MAX = 16  # Signatures are made one at a time. Older nonces are of those that did not need this holder.
-# A home has two. Each interrupted first dealing, and each earlier home at its path, may leave one.
+# Signatures are made one at a time, so older nonces belong to signatures that did not need this holder.
+NONCES_MAX = 16
+# A data directory has two keys. Each interrupted first dealing, and each earlier directory at the same path, may leave another.
 KEYS_MAX = 100
 _DAMAGED = "remove this node's folder `shares`, and run `aip keys refresh`"
 
@@ -65,19 +66,20 @@ class Holding(msgspec.Struct, frozen=True):
 
     record: KeyRecord | None = None
     share: bytes | None = None
-    pending: tuple[SharedKey, bytes] | None = None  # Confirmed by this holder, and not known to be in force.
+    # A key and share confirmed here, but not yet known to be in force.
+    pending: tuple[SharedKey, bytes] | None = None
     format: Literal[1] = 1
 
 
 class HolderStore(Protocol):
-    seed: bytes  # Of the holder's identity.
+    seed: bytes  # The seed of the holder's identity key.
 
     def ids(self) -> list[str]: ...
 
     def read(self, id: str) -> Holding: ...
 
     def write(self, id: str, holding: Holding) -> None:
-        """Atomic, and durable when it returns."""
+        """Store a key's state atomically and durably."""
 
     def remove(self, id: str) -> None: ...
 
@@ -85,7 +87,7 @@ class HolderStore(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class _Promise:
+class _PendingSignature:
     request: requests.Commit
     message: bytes
     nonces: frost.Pair
@@ -93,7 +95,7 @@ class _Promise:
 
 
 class Holder:
-    """Answers one request at a time. `unseals` is set only while a platform starts."""
+    """Holds one node's key shares, and handles one request at a time. `unseals` is set only while a platform starts."""
 
     def __init__(
         self, store: HolderStore, clock: Callable[[], float], entropy: Entropy, *, unseals: bool = False
@@ -105,10 +107,10 @@ class Holder:
         self.identity = Identity(store.seed)
         self._witness_key = Signer(f"aip/holder/{name_of(self.identity.public)}", store.seed, COSIGNATURE)
         self._participant: Participant | None = None
-        self._promises: dict[bytes, _Promise] = {}
+        self._promises: dict[bytes, _PendingSignature] = {}
 
     def answer(self, payload: bytes) -> bytes:
-        """Raises `HolderRefused`, or the error of a proof that does not hold."""
+        """Handle an encoded request and return the response. Raises `HolderRefused`, or the error of an invalid proof."""
         try:
             request = _requests.decode(payload)
         except ValueError as error:
@@ -152,7 +154,7 @@ class Holder:
         return Presence(tuple(held), tuple(later))
 
     def _settle(self, record: KeyRecord) -> Holding:
-        """Go on to the epoch of this record, if it may be believed."""
+        """Advance to the record's epoch if the record can be trusted, and return the resulting state."""
         new, holding = record.committee, self._store.read(record.committee.id)
         old, pending = holding.record.committee if holding.record else None, holding.pending
         if old is not None and new.epoch <= old.epoch:
@@ -167,17 +169,17 @@ class Holder:
         )
         self._store.write(new.id, holding)
         if has_dealt:
-            self._participant = None  # The shares that it dealt add up to the old one.
+            self._participant = None  # Discard the dealt shares, which could rebuild the old share.
         if share is not None:
             self._remove_other_sharings(record.key)
         return holding
 
     def _remove_other_sharings(self, key: SharedKey) -> None:
-        """Erase shares of this key from an interrupted spreading, or from before a recovery. No refresh would reach them."""
+        """Erase leftover shares of this key from an interrupted dealing or from before a recovery, which no refresh reaches."""
         for id in set(self._store.ids()) - {key.committee.id}:
             other = self._store.read(id)
-            known = other.record.key if other.record else other.pending[0] if other.pending else None
-            if known is not None and known.public == key.public:
+            shared = other.record.key if other.record else other.pending[0] if other.pending else None
+            if shared is not None and shared.public == key.public:
                 self._store.remove(id)
 
     # Dealing
@@ -217,7 +219,7 @@ class Holder:
         else:
             message = signed_note.cosigned(self._verify(key.committee, request.proof, None).text, subject)
         nonces, commitment = frost.commit(share, self._entropy)
-        self._promises[request.session] = _Promise(request, message, nonces, commitment)
+        self._promises[request.session] = _PendingSignature(request, message, nonces, commitment)
         if len(self._promises) > NONCES_MAX:
             del self._promises[next(iter(self._promises))]
         return commitment
@@ -231,8 +233,8 @@ class Holder:
         if (
             commitments.get(index) != promise.commitment
             or len(commitments) < key.committee.need
-            or not all(1 <= one <= len(key.committee.holders) for one in commitments)
-            or not all(frost.is_commitment(pair) for one, pair in commitments.items() if one != index)
+            or not all(1 <= signer <= len(key.committee.holders) for signer in commitments)
+            or not all(frost.is_commitment(pair) for signer, pair in commitments.items() if signer != index)
         ):
             raise HolderRefused("the commitments are too few, outside the group, or lack this holder's")
         return frost.Signing(key.public, promise.message, commitments).sign(index, share, promise.nonces)
@@ -250,20 +252,20 @@ class Holder:
         holding = self._store.read(id)
         if holding.record is None or holding.share is None or holding.record.committee.group != group:
             raise HolderRefused("this holder has no share of that key")
-        if (own := holding.record.committee.epoch) != epoch:
-            raise HolderRefused(f"this holder has a share of epoch {own}, not of epoch {epoch}")
+        if (held := holding.record.committee.epoch) != epoch:
+            raise HolderRefused(f"this holder has a share of epoch {held}, not of epoch {epoch}")
         return holding.record.key, holding.share
 
     def _verify(self, committee: Committee, proof: LogProof | None, entry: Entry | None) -> Checkpoint:
-        """Check a checkpoint and its entry, and store it as the last one seen."""
+        """Verify a checkpoint and the entry's inclusion in it, and store it as the last checkpoint seen."""
         if proof is None or (checkpoint := signed_note.parse(proof.note)).origin != committee.log:
             raise HolderRefused(f"the request has no checkpoint of the audit log {committee.log}")
         if entry is not None:
             verify_inclusion(
                 leaf_hash(proof.line), proof.index, checkpoint.size, proof.inclusion, checkpoint.root
             )
-            found = read_document(proof.line)
-            if any(found.get(name) != value for name, value in msgspec.structs.asdict(entry).items()):
+            logged = read_document(proof.line)
+            if any(logged.get(name) != value for name, value in msgspec.structs.asdict(entry).items()):
                 raise HolderRefused("the entry in the audit log is about something else")
         witness = Witness(self._witness_key, self._store.checkpoints(committee.id))
         log = Verifier.parse(proof.log_key)
@@ -272,7 +274,7 @@ class Holder:
 
 
 class HolderFolder:
-    """A holder's store as files: `holder.key`, and for each key `ID/share.json` beside the last checkpoint."""
+    """A file-based `HolderStore`: `holder.key`, plus `ID/share.json` and the last checkpoint for each key."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -285,7 +287,7 @@ class HolderFolder:
             raise Corrupt(f"{path} is damaged", hint=_DAMAGED)
 
     def ids(self) -> list[str]:
-        return [one.name for one in self._folder.iterdir() if one.is_dir()]
+        return [path.name for path in self._folder.iterdir() if path.is_dir()]
 
     def read(self, id: str) -> Holding:
         return read_json(self._folder / id / "share.json", Holding, _DAMAGED) or Holding()
@@ -298,8 +300,9 @@ class HolderFolder:
             return
         with path.open("r+b", buffering=0) as old:
             write_private(path, msgspec.json.encode(holding), replace=True)
-            if not (found := os.fstat(old.fileno())).st_nlink:  # A backup of hard links stays whole.
-                old.write(bytes(found.st_size))
+            # Do not wipe a file that a backup hard-links.
+            if not (status := os.fstat(old.fileno())).st_nlink:
+                old.write(bytes(status.st_size))
                 sync_file(old.fileno())
         for draft in filter(is_draft, list(path.parent.iterdir())):
             shred(draft)

@@ -1,6 +1,7 @@
-"""The public record of a shared key, and messages that holders sign. A holder is known by an Ed25519 key of its own.
+"""The public record of a shared key, and the messages that holders sign. Each holder is identified by its own Ed25519 key.
 
-Ids and signatures are over the MessagePack of `Recovery`, `Committee` and `SharedKey`: a change of their fields is a new format.
+Ids and signatures cover the MessagePack encoding of `Recovery`, `Committee` and `SharedKey`, so changing their fields changes
+the format.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ from ...errors import Corrupt, Refused
 from .frost import verifies
 from .groups import ED25519, Group, GroupName
 
-HOLDERS_MIN = 4  # With fewer, none may fail.
-HOLDERS_MAX = 16  # Each holder checks a number of points that grows with the square of this.
+HOLDERS_MIN = 4  # With fewer holders, none may fail.
+HOLDERS_MAX = 16  # The number of points that each holder checks grows quadratically with the holders.
 
 T = TypeVar("T")
-KeyId = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{16}\Z")]  # It names a folder.
+KeyId = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{16}\Z")]  # Also used as a folder name.
 Points = Annotated[tuple[bytes, ...], msgspec.Meta(min_length=1, max_length=HOLDERS_MAX)]
 
 encode = msgspec.msgpack.encode
@@ -33,7 +34,7 @@ class HolderRefused(Refused):
 
 
 def need_of(holders: int) -> int:
-    """n - t, for the largest t with n >= 3t + 1. Any two such sets of holders have an honest one in common."""
+    """Return the quorum n - t, for the largest t with n >= 3t + 1. Any two quorums share an honest holder."""
     return holders - (holders - 1) // 3
 
 
@@ -46,7 +47,7 @@ def digest_of(value: object) -> bytes:
 
 
 def decoded(data: bytes, kind: type[T]) -> T | None:
-    """None for bytes that are no such value."""
+    """Decode MessagePack data as `kind`, or return None if it is invalid."""
     try:
         return msgspec.msgpack.decode(data, type=kind)
     except (ValueError, RecursionError):
@@ -54,7 +55,7 @@ def decoded(data: bytes, kind: type[T]) -> T | None:
 
 
 def read_json(path: Path, kind: type[T], hint: str) -> T | None:
-    """None without that file. Raises `Corrupt`."""
+    """Read a JSON file as `kind`, or return None if the file is missing. Raises `Corrupt`."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=kind)
     except FileNotFoundError:
@@ -75,7 +76,7 @@ class Receipt(msgspec.Struct, frozen=True):
 
 
 class Signed(msgspec.Struct, frozen=True):
-    """A message that counts for one step in one context, such as the terms of a dealing."""
+    """A signed message, valid only for one step in one context, such as the terms of a dealing."""
 
     author: bytes
     body: bytes
@@ -107,7 +108,7 @@ class Recovery(msgspec.Struct, frozen=True):
 
     people: tuple[str, ...]
     commitments: Points
-    public: bytes  # For `sealed_box`.
+    public: bytes  # The public key for `sealed_box` encryption.
     made_at_s: int
 
     @property
@@ -125,9 +126,10 @@ class Recovery(msgspec.Struct, frozen=True):
 class Committee(msgspec.Struct, frozen=True):
     """The holders of a key during one epoch. Each dealing begins the next epoch."""
 
-    id: KeyId  # The same in all epochs, also when the key is replaced.
+    id: KeyId  # Stays the same in all epochs, even when the key is replaced.
     group: GroupName
-    log: str  # The origin of the audit log that must show each use; empty for a key that signs no documents.
+    # The origin of the audit log that must record each use; empty for a key that signs no documents.
+    log: str
     epoch: int
     holders: Points
     recovery: Recovery
@@ -156,11 +158,14 @@ class SharedKey(msgspec.Struct, frozen=True):
 
 
 class KeyRecord(msgspec.Struct, frozen=True):
-    """A key, and each holder's word that its share is on disk. The body of that is the share, sealed for the recovery key."""
+    """A shared key, with each holder's signed confirmation that its share is on disk.
+
+    The body of a confirmation is the share, encrypted for the recovery key.
+    """
 
     key: SharedKey
     confirmations: tuple[Signed, ...]
-    endorsement: str = ""  # A credential about this key by the one that it replaced, as JSON.
+    endorsement: str = ""  # A JSON credential in which the previous key endorses this key.
     format: Literal[1] = 1
 
     @property
@@ -169,7 +174,7 @@ class KeyRecord(msgspec.Struct, frozen=True):
 
     def is_confirmed(self) -> bool:
         context = digest_of(self.key)
-        authors = tuple(one.author for one in self.confirmations if one.holds("sum", context))
+        authors = tuple(signed.author for signed in self.confirmations if signed.holds("sum", context))
         return authors == self.committee.holders
 
 

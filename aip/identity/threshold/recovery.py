@@ -1,7 +1,7 @@
 """Recovery shares: a key pair whose private half is shared among people, and exists nowhere else.
 
-Holders seal each new share for the public half. So the people's shares stay good through every refresh and replacement, also for
-a key that never existed in one place, and they are of no use without the home's records.
+Holders encrypt each new share with the public half. So the people's shares stay valid through every refresh and replacement,
+even for a key that never existed in one place, and they are useless without the data directory's records.
 
     code = format (1 byte) · id of the recovery key (4) · index (1) · share (32) · checksum (4, of SHA-256)
 
@@ -27,7 +27,7 @@ from .sharing import is_share, polynomial, secret_of, share_at
 FORMAT = 1
 DIGITS = 84
 PEOPLE_MAX = HOLDERS_MAX
-_PERSON = re.compile(r"\w[\w.@+-]{0,59}\Z")  # It names a file.
+_PERSON = re.compile(r"\w[\w.@+-]{0,59}\Z")  # The name becomes a file name.
 _BEGIN, _END = "BEGINAIPRECOVERYSHARE", "ENDAIPRECOVERYSHARE"
 
 
@@ -40,14 +40,14 @@ class BadShare(UserError):
 
 @dataclass(frozen=True, slots=True)
 class PersonShare:
-    source: str  # For errors, such as the name of its file.
+    source: str  # Names the share in errors, usually by its file name.
     recovery: str
     index: int
     value: bytes = field(repr=False)
 
 
 def deal(people: Sequence[str], need: int, now_s: int, entropy: Entropy) -> tuple[Recovery, list[str]]:
-    """A new recovery key, and the text of each person's file. Raises `UsageError`."""
+    """Create a recovery key, and return it with the text of each person's share file. Raises `UsageError`."""
     for person in people:
         if not _PERSON.match(person):
             raise UsageError(
@@ -64,7 +64,7 @@ def deal(people: Sequence[str], need: int, now_s: int, entropy: Entropy) -> tupl
     public = sealed_box.public_of(_private(coefficients[0]))
     recovery = Recovery(tuple(people), tuple(map(ED25519.public, coefficients)), public, now_s)
     indices = range(1, len(people) + 1)
-    return recovery, [text_of(recovery, one, share_at(ED25519, coefficients, one)) for one in indices]
+    return recovery, [text_of(recovery, index, share_at(ED25519, coefficients, index)) for index in indices]
 
 
 def text_of(recovery: Recovery, index: int, value: bytes) -> str:
@@ -79,7 +79,7 @@ def text_of(recovery: Recovery, index: int, value: bytes) -> str:
 
 
 def parse(text: str, source: str) -> PersonShare:
-    """The share between the marks, or in a text that has only its digits. Raises `BadShare`."""
+    """Parse a share from between its BEGIN and END markers, or from a text of only its digits. Raises `BadShare`."""
     plain = "".join(filter(str.isalnum, unicodedata.normalize("NFKC", text))).upper()
     codes = {part.partition(_END)[0] for part in plain.split(_BEGIN)[1:] or [plain]}
     if len(codes) > 1:
@@ -89,7 +89,7 @@ def parse(text: str, source: str) -> PersonShare:
         if _BEGIN not in plain and len(digits) != DIGITS:
             raise BadShare(f"{source} has no recovery share", hint="one follows BEGIN AIP RECOVERY SHARE")
         raise BadShare(
-            f"{source} has {stray.group()!r} in group {stray.start() // 4 + 1}, which is no hex digit"
+            f"{source} has {stray.group()!r} in group {stray.start() // 4 + 1}, which is not a hex digit"
         )
     if len(digits) != DIGITS:
         raise BadShare(f"{source} has {len(digits)} digits in place of {DIGITS}: it was cut or mistyped")
@@ -102,8 +102,8 @@ def parse(text: str, source: str) -> PersonShare:
 
 
 def private_key(recovery: Recovery, shares: Sequence[PersonShare]) -> bytes:
-    """The key that opens what was sealed for a recovery key. Raises `BadShare` if any share is wrong."""
-    found: dict[int, PersonShare] = {}
+    """Reconstruct the private recovery key from people's shares. Raises `BadShare` if any share is wrong."""
+    valid: dict[int, PersonShare] = {}
     for share in shares:
         if share.recovery != recovery.id:
             raise BadShare(
@@ -113,20 +113,20 @@ def private_key(recovery: Recovery, shares: Sequence[PersonShare]) -> bytes:
         is_known = 1 <= share.index <= len(recovery.people)
         if not is_known or not is_share(ED25519, recovery.commitments, share.index, share.value):
             raise BadShare(f"{share.source} is not the share that was dealt")
-        if share.index in found:
+        if share.index in valid:
             raise BadShare(
-                f"{found[share.index].source} and {share.source} are both the share of "
+                f"{valid[share.index].source} and {share.source} are both the share of "
                 f"{recovery.people[share.index - 1]}",
                 hint=f"it takes {recovery}",
             )
-        found[share.index] = share
-    if len(found) < recovery.need:
-        raise BadShare(f"a recovery takes {recovery}", hint=f"bring {recovery.need - len(found)} more")
-    return _private(secret_of(ED25519, {index: share.value for index, share in found.items()}))
+        valid[share.index] = share
+    if len(valid) < recovery.need:
+        raise BadShare(f"a recovery takes {recovery}", hint=f"bring {recovery.need - len(valid)} more")
+    return _private(secret_of(ED25519, {index: share.value for index, share in valid.items()}))
 
 
 def recover(record: KeyRecord, shares: Sequence[PersonShare]) -> bytes:
-    """The whole secret of a shared key. Raises `BadShare`, or `Corrupt` if more holders have lied than may."""
+    """Reconstruct a shared key's secret. Raises `BadShare`, or `Corrupt` if too many holders left invalid shares."""
     committee = record.committee
     private, group = private_key(committee.recovery, shares), group_named(committee.group)
     good, liars = {}, []

@@ -1,4 +1,4 @@
-"""The requests that a holder answers, and the audit entries that it demands for them."""
+"""The requests that a share holder accepts, and the audit entries that it requires for them."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from .dealing import Terms
 from .frost import Pair
 from .records import HolderRefused, KeyId, KeyRecord, Signed, digest_of, name_of
 
-DOCUMENT_BYTES_MAX = 16 * 2**20  # A card has the schemas and all credentials of its agent.
+DOCUMENT_BYTES_MAX = 16 * 2**20  # A card can be large, since it includes its agent's schemas and credentials.
 PROOF_MESSAGE_BYTES = 64
-NAME_CHARS_MAX = 200  # Of each value that an entry quotes from a document.
-UNSEALING = b"aip/at-rest/1/nodes"  # The BLS signature over this is the key of a home.
+NAME_CHARS_MAX = 200  # The longest value that an audit entry quotes from a document.
+UNSEALING = b"aip/at-rest/1/nodes"  # The BLS signature over this message is the data directory's key.
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """The members of an audit entry that a holder compares."""
+    """The fields of an audit entry that a holder checks."""
 
     kind: str
     subject: str
@@ -27,7 +27,7 @@ class Entry(msgspec.Struct, frozen=True):
 
 
 def signing_entry(document: Signable) -> Entry:
-    """Raises `ProofRefused` for a body that is no JSON object."""
+    """Build the audit entry required to sign a document. Raises `ProofRefused` if the body is not a JSON object."""
     if document.form == "jws" and len(document.message) <= PROOF_MESSAGE_BYTES:
         raise HolderRefused("a JWS this short could pass for the hashes of another document")
     body = read_document(document.body, DOCUMENT_BYTES_MAX)
@@ -45,7 +45,7 @@ def dealing_entry(terms: Terms) -> Entry:
     detail = {
         "epoch": committee.epoch,
         "is_new": terms.source is None,
-        "holders": [name_of(one) for one in committee.holders],
+        "holders": [name_of(holder) for holder in committee.holders],
         "recovery": committee.recovery.id,
         "digest": digest_of(terms).hex(),
     }
@@ -53,7 +53,7 @@ def dealing_entry(terms: Terms) -> Entry:
 
 
 class LogProof(msgspec.Struct, frozen=True):
-    """A checkpoint, with proofs that it has an entry, and that it continues the last one that a holder saw."""
+    """An audit log checkpoint, with proofs that it includes an entry and extends the last checkpoint that a holder saw."""
 
     note: str
     log_key: str
@@ -65,18 +65,18 @@ class LogProof(msgspec.Struct, frozen=True):
 
 
 class _Request(msgspec.Struct, frozen=True, tag=True):
-    session: bytes  # Random, and the same in all steps of one act.
+    session: bytes  # A random id shared by all steps of one operation.
 
 
 class Hello(_Request, frozen=True):
-    """Tells a holder the records in force. The answer is a signed `Presence`."""
+    """Sends a holder the current key records. The response is a signed `Presence`."""
 
     records: tuple[KeyRecord, ...]
 
 
 class Presence(msgspec.Struct, frozen=True):
-    held: tuple[str, ...]  # Ids of the records of which this holder has a share.
-    later: tuple[KeyRecord, ...]  # Its own, where their epoch is a later one.
+    held: tuple[str, ...]  # The ids of the keys of which this holder has a share.
+    later: tuple[KeyRecord, ...]  # The holder's records that have a later epoch than those it was sent.
 
 
 class Offer(_Request, frozen=True):
@@ -114,7 +114,7 @@ class Sign(_Request, frozen=True):
 
 
 class Unseal(_Request, frozen=True):
-    """Asks for a part of the key of a home, sealed for a public key."""
+    """Requests a holder's part of the data directory's key, encrypted for the public key `public`."""
 
     id: KeyId
     epoch: int

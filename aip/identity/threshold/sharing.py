@@ -22,11 +22,11 @@ def weighted_sum(group: Group, terms: Iterable[tuple[bytes, int]]) -> bytes:
 
 
 def share_at(group: Group, coefficients: Sequence[bytes], index: int) -> bytes:
-    return weighted_sum(group, ((one, index**power) for power, one in enumerate(coefficients)))
+    return weighted_sum(group, ((value, index**power) for power, value in enumerate(coefficients)))
 
 
 def public_share(group: Group, commitments: Sequence[bytes], index: int) -> bytes:
-    return group.combine((one, index**power) for power, one in enumerate(commitments))
+    return group.combine((point, index**power) for power, point in enumerate(commitments))
 
 
 def is_share(group: Group, commitments: Sequence[bytes], index: int, share: bytes) -> bool:
@@ -34,9 +34,11 @@ def is_share(group: Group, commitments: Sequence[bytes], index: int, share: byte
 
 
 def lagrange(group: Group, index: int, indices: Collection[int]) -> int:
-    """The weight of one share in the secret, if the shares of these indices are used."""
-    others = [one for one in indices if one != index]
-    return math.prod(others) * pow(math.prod(one - index for one in others), -1, group.order) % group.order
+    """Return the Lagrange coefficient of share `index` when the secret is rebuilt from the shares `indices`."""
+    others = [other for other in indices if other != index]
+    return (
+        math.prod(others) * pow(math.prod(other - index for other in others), -1, group.order) % group.order
+    )
 
 
 def secret_of(group: Group, shares: Mapping[int, bytes]) -> bytes:
