@@ -2,10 +2,10 @@
 
 A replay runs the code again, and so creates its spans again. AIP drops the duplicates, as Temporal does.
 
-    a span that                                          is
-    ends where an earlier attempt has already been       dropped, since that attempt has sent it
-    is cut off by a wait                                 dropped, since the next attempt makes it again, under the same id
-    ends otherwise                                       sent
+    a span that                                    is
+    ends in code that an earlier attempt ran       dropped, since that attempt already exported it
+    is cut off by a wait                           dropped, since the next attempt creates it again with the same id
+    ends in any other way                          exported
 
 A dropped span is never ended, so no exporter gets it. AIP adds the span of the work, through the application's own provider.
 Spans outside of turns stay as they are.

@@ -4,10 +4,10 @@ A replay builds a new context, and skips the tools, nodes and callbacks that are
 lists each location that the call changed (`turns/context_data.py`), and the replay applies those changes to the new context.
 The record's `fields` entry has one map per context, whose values are the changes:
 
-    key         the path of the place; that of a removed one ends at its owner
-    value       the new value, without the data that the changed places had before (`turns/given_data.py`), and `in_place`
+    key         the path of the location; for a removed key, the path of its container
+    value       the new value, without the data that the changed locations held before (`turns/given_data.py`), and `in_place`
     gone        the digest of a removed key
-    lost        the reason why the change has no record, which stops the work
+    lost        the reason why the change could not be recorded; this stops the work
 
 A recorded field belongs to one turn. Changing an object that outlives the turn, or that another turn uses, stops the work.
 
@@ -76,7 +76,7 @@ class DeclaredContexts:
         """Raise `InvalidPayload` if any of the objects outlives the turn. The search is slow, so passed checks are cached."""
         agent = turn_of(self._ctx).instance
         passed, objects = _PASSED.setdefault(type(agent), set()), list(objects)
-        # A change that goes deeper than the earlier ones may reach other objects.
+        # The depth is part of the cache key, since a deeper change may reach other objects.
         depth = min(len(objects), data.DEPTH_MAX)
         checked = type(context).__qualname__, name, use, depth
         if objects and checked not in passed:

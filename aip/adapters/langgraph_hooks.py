@@ -4,10 +4,10 @@ Each task of a graph is a recorded step, whose result is the task's writes. A re
 finished node returns its recorded writes without running, and a node that was cut off runs again with its own calls replayed.
 This holds at any depth, for graphs inside nodes and tools, and for every kind of channel.
 
-    a node ends in                       its record
-    its writes, or a command to its parent   has them
-    its own interrupt                    has the interrupt; with the answer, the node runs a second time, as in LangGraph
-    the interrupt of a graph within it   is none: a replay runs it again, up to that graph
+    a node ends with                     what is recorded
+    writes, or a command to its parent   the writes and the command
+    its own interrupt                    the interrupt; once it is answered, the node runs a second time, as in LangGraph
+    the interrupt of a nested graph      nothing: a replay runs the node again, up to that graph
 
 An interrupt that requests the review of a tool call goes to the approver (`langgraph_interrupts.py`). Any other interrupt
 reaches the code that started the graph, or the caller of the adapted agent. The author's own checkpointer is written to as

@@ -4,8 +4,8 @@ Each turn runs in a new thread, so that a stopped turn leaves no pending task. T
 conversation's log, and its first checkpoint holds the other values left by the previous turn. Those values are not passed as
 input, because reducers would apply them a second time.
 
-    values     by namespace: the graph's without its messages, and all of each subgraph with `checkpointer=True`
-    messages   once the graph has removed some, such as for a summary: those that are left, `after` the turn of this digest
+    values     by namespace: the graph's values without its messages, and all values of each subgraph with `checkpointer=True`
+    messages   the remaining messages, once the graph has removed some (such as for a summary); `after` identifies that turn
 
 A caller of `ask_stream` can forge this state, and LangGraph's format can name arbitrary constructors. So only LangGraph's safe
 types and the author's own data classes are deserialized.
@@ -59,7 +59,7 @@ class ChatState:
             message.id = f"earlier-{place}"
             if message.type == "ai":
                 message.usage_metadata = None  # type: ignore[attr-defined]  # An earlier turn paid for it.
-        # Without LangGraph's reducer the nodes get the messages in the form in which they are given.
+        # Only LangGraph's own reducer converts messages, so with any other reducer the nodes get them unconverted.
         reducer = getattr(graph.channels.get("messages"), "operator", None)
         self._given = (
             self.earlier if getattr(reducer, "__module__", "").startswith("langgraph") else [*kept, *history]

@@ -4,9 +4,9 @@ A graph also uses its model to classify, plan and draft, and only the end of the
 text cannot be taken back, so a model's text is streamed only if all conditions below hold. Any other answer is sent in one
 piece at the end.
 
-    its node      is the last one, or offers tools and may be the last; a subgraph is the last node of its parent
-    its request   has the person's prompt as a message, and demands no schema and no tool
-    its text      is more than a label and no JSON, unless the request offers tools
+    the node      is the last one, or offers tools and may be the last; a subgraph must be the last node of its parent
+    the request   has the user's prompt as a message, and demands neither a schema nor a tool
+    the text      is prose rather than a short label or JSON, unless the request offers tools
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from .langgraph_model import said
 Part = dict[str, Any]
 UUID_CHARS = 36
 FIRST_DELTAS = 64  # The number of leading deltas used to decide whether a text is prose.
-_PROSE = re.compile(r"\s*(?!\{)(\S+\s+\S|\S{32})")  # Some languages have no spaces.
+_PROSE = re.compile(r"\s*(?!\{)(\S+\s+\S|\S{32})")  # 32 characters count too: some languages have no spaces.
 
 
 def successors(graph: Any, node: str) -> set[str] | None:

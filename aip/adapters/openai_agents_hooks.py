@@ -2,11 +2,11 @@
 
 The author's agent objects are not modified. Instead, the SDK's loop gets their models, tools and handoffs through these hooks.
 
-    AgentRunner.run, run_streamed    begin a `Run`; `as_tool`, guardrails and `run_sync` come this way too
-    get_all_tools                    function tools pass the guard; the agent's model is looked for in the plan
-    get_model, get_model_settings    that model, or the author's own with its answers on record
-    execute_handoffs                 a handoff passes the guard under the name of its tool
-    hooks, guardrails, sessions      are steps (`openai_agents_callbacks.py`)
+    AgentRunner.run, run_streamed    begin a `Run`; `as_tool`, guardrails and `run_sync` go through these too
+    get_all_tools                    sends function tools through the guard, and looks up the agent's model in the plan
+    get_model, get_model_settings    return the plan's model, or the author's own model with its answers recorded
+    execute_handoffs                 sends a handoff through the guard under the name of its tool
+    hooks, guardrails, sessions      become recorded steps (`openai_agents_callbacks.py`)
 
 Source: Temporal's integration replaces the SDK's runner too, and wraps each agent's model.
 """

@@ -7,11 +7,11 @@ the budget, the deadline, the audit log and kill orders apply to it. Nodes and c
 The hooks in each framework (`runtime/turns/frameworks.py`) look up these limits through the current turn, at any depth.
 `agent_of` merely creates them in advance, with its agent's model, tools and budget.
 
-    a call of another agent                                     its model reads
+    if a call to another agent                                  the model reads
     is answered                                                 the answer
     is refused (Denied, a breaker, a bulkhead)                  `refused: …`
     fails                                                       `error: …`
-    ends in a budget, a kill, a cancellation, a doubt           nothing: the turn ends with that error
+    exceeds a budget, is killed or cancelled, or is in doubt    nothing: the turn ends with that error
 
 Frameworks catch exceptions to retry, to fall back, or to let their model explain them away. So an error that ends the turn is
 remembered: every later call raises it again, and the caller gets it regardless of what the framework answers afterwards. In the
@@ -223,7 +223,7 @@ class TurnLimits:
         self.is_chat = False
         self.earlier: list[Exchange] = []  # The earlier turns of the chat.
         self.state: dict[str, Any] = {}  # The state that the agent saved after the earlier turns.
-        self.has_tools = True  # False under `tool_choice: none`.
+        self.has_tools = True  # False if the caller set `tool_choice: none`.
         self.approval = APPROVAL  # Who decides the framework's approval requests.
         # True if an earlier release began this work. Its records contain only the calls that that release governed.
         self.is_older: bool = getattr(turn, "is_older", False)

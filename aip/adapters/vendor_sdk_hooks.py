@@ -1,10 +1,10 @@
 """Routes the requests of the vendors' own SDKs through the plan's models, or reports them as ungoverned.
 
-    within a turn, a request of `openai` or `anthropic`              is
-    for a model that a pattern in `serves` matches                   answered by that model of the plan
-    for a model that the plan has by its name                        the same, unless that would take something from the code
-    of a framework that has reported its model already               sent as it is
-    of any other kind, and of `litellm`                              reported or refused (`ungoverned.py`), and sent as it is
+    within a turn, a request of `openai` or `anthropic`       is
+    for a model that a pattern in `serves` matches            answered by that plan model
+    for a model whose name the plan has                       answered by that plan model, with the exceptions below
+    from a framework that has already reported its model      sent unchanged
+    of any other kind, or any request of `litellm`            refused, or reported and sent unchanged (`ungoverned.py`)
 
 A match by name alone does not reroute a request if the client has its own key, whose account should pay, or if the vendor
 should store the answer for later requests. It does reroute them when they could not be sent anyway: without a key, in a
@@ -46,7 +46,8 @@ LANGCHAIN_IN_THREAD = ("_generate", "_stream")  # A model without async methods 
 OTHER_MODELS = ("agents.models.", "agents.extensions.models.", "pydantic_ai.models.", "litellm.")
 
 _REPLY: ContextVar[Any] = ContextVar("reply_of_plan")
-_responses: WeakKeyDictionary[TurnLimits, dict[str, Any]] = WeakKeyDictionary()  # See `Format`.
+# Each turn's `earlier` for `Format`.
+_responses: WeakKeyDictionary[TurnLimits, dict[str, Any]] = WeakKeyDictionary()
 
 
 def install_openai(openai: ModuleType) -> None:

@@ -1,9 +1,9 @@
 """Chooses an interface from an external agent's card, and encodes requests and decodes answers for it. Does no I/O.
 
                   JSON-RPC                                HTTP+JSON
-    URL           the card's, as it stands                the card's, and the path of the method
-    tenant        in the parameters                       before the path of the method
-    0.3           the SDK's models of that version        the SDK's protobuf of that version, below `/v1`; no tenant in either
+    URL           the card's URL, unchanged               the card's URL plus the method's path
+    tenant        in the parameters                       before the method's path
+    0.3           the SDK's 0.3 models                    the SDK's 0.3 protobuf, under `/v1`; neither binding has a tenant
 
 The SDK's transports are not used, because they open their own connections, and AIP connects only to checked addresses.
 """

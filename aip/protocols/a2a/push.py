@@ -20,7 +20,7 @@ from .integers import restored
 from .legacy import task_json
 from .tasks import ENDED, status_of, task_of
 
-FORM = "a2a"  # The name of `notification` in `aip.actors.broker.webhooks.FORMS`.
+FORM = "a2a"  # The key under which `aip.actors.broker.webhooks.FORMS` lists `notification`.
 CHARS_MAX = 4_000  # The longest id, token or credentials. These are stored and sent as headers.
 
 Json = Mapping[str, Any]

@@ -72,7 +72,7 @@ from .tasks import (
 )
 
 CONTEXT_CHARS_MAX = 200  # The longest context id, which is stored with each message. A UUID has 36.
-PAGE_DEFAULT, PAGE_MAX = 50, 100  # A2A 1.0, 3.1.4.
+PAGE_DEFAULT, PAGE_MAX = 50, 100  # The page sizes of a task list (A2A 1.0, 3.1.4).
 SETTLED = (*ENDED, "asking")
 CAPABILITY = "capability"  # The metadata key with which a message or request selects a capability.
 

@@ -1,8 +1,8 @@
 """The run API of ACP 0.2.0 (github.com/i-am-bee/acp, docs/spec/openapi.yaml) as a FastAPI app.
 
-    sync      a call, which ends with its client. If the agent asks something, the run goes on as a message that can be resumed
-    async     a message that AIP has promised to deliver
-    stream    the same, told to the client as it goes on. The run outlives a client that leaves
+    sync      a call that is cancelled if the client disconnects. If the agent asks a question, it becomes a resumable message
+    async     a durable message
+    stream    a durable message whose events are streamed to the client. The run continues if the client disconnects
 
 `Host` is the interface to the client's agents and messages. A session is a conversation, which its agent remembers. The SDK's
 client (acp-sdk 1.0.3) deviates from the specification: it reads `/sessions/ID` instead of `/session/ID`, and sends JSON without

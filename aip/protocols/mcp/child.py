@@ -1,7 +1,7 @@
 """Starts an MCP server's process, without a shell and in its own process group, and later ends that entire group.
 
-    in order            stdin closed, SIGTERM to the group, SIGKILL to the group, with a wait between
-    if we are killed    the kernel ends it (`exit_with_parent.py`)
+    normal shutdown     stdin is closed, then the group gets SIGTERM and SIGKILL, with a wait between the steps
+    if we are killed    the kernel kills the server (`exit_with_parent.py`)
 
 A grandchild process that left the group cannot be ended.
 """

@@ -9,7 +9,7 @@ from mcp_types import Completion
 
 from ...base.formats.json_schema import resolved
 
-VALUES_MAX = 100  # The protocol's limit.
+VALUES_MAX = 100  # The most completions that MCP allows in one response.
 LEVELS_MAX = 4  # The deepest nesting of `anyOf` and `oneOf` to follow, since types can be recursive.
 
 

@@ -3,10 +3,10 @@
 The SDK's session lives in task groups, which must be exited by the task that entered them, but an agent is started, used and
 stopped by three different tasks. So each connection has its own task, which enters everything, waits, and exits everything:
 
-    opening      transport, protocol version (2026-07-28, or the handshake of the older ones), all pages of the tools
-    open         calls; the tools are listed again after a reported change and for an ask, at most once in `REFRESH_S`
-    forgotten    a server over HTTP no longer knows the session: no new calls; it ends with the last one under way
-    ended        closed by us, or lost: the calls in flight fail with `ToolServerLost`, the child and its group are gone
+    opening      start the transport, agree on a version (2026-07-28, or an older handshake), and fetch all pages of tools
+    open         serve calls; list the tools again after a reported change or for an ask, at most once per `REFRESH_S`
+    forgotten    an HTTP server no longer knows the session: accept no new calls, and close after the last running call
+    ended        closed by us, or lost: calls in flight fail with `ToolServerLost`, and the child's process group is gone
 
 A closed connection is not opened again; `ToolServer` makes another one.
 """

@@ -9,7 +9,7 @@ as client, would add a second to the start, drop unknown fields, and negotiate s
     `subscriptions/listen` for changes of lists only        forwarded at once
     any other request, also one that is unknown here        a `Call`: forwarded when the platform admits it
     a notification, an answer to the server                 forwarded at once
-    what two programs may read differently                  refused
+    a message that two parsers may read differently         refused
 
     a call       event                          next state   the client gets              the server gets
     waiting      the platform admits it         sent         -                            the call
@@ -71,8 +71,8 @@ SHOWN_CHARS_MAX = 200  # How much of a non-message line is logged; enough to fin
 STRAYS_SHOWN_MAX = 20  # The most such lines logged, since a server that logs to stdout never stops.
 RESERVED = "aip."  # The prefix of the platform's own capabilities.
 
-PARSE_ERROR, INVALID_REQUEST, INVALID_PARAMS = -32_700, -32_600, -32_602  # JSON-RPC's own.
-REFUSED = -32_097  # From the range that JSON-RPC leaves to implementations.
+PARSE_ERROR, INVALID_REQUEST, INVALID_PARAMS = -32_700, -32_600, -32_602  # JSON-RPC's standard error codes.
+REFUSED = -32_097  # Our error code for a refusal, from JSON-RPC's implementation-defined range.
 
 # A `_meta` key that requests carry since version 2026-07-28.
 _MODERN = "io.modelcontextprotocol/protocolVersion"
@@ -99,7 +99,7 @@ class Call:
     capability: str  # The tool's name, or for other requests the method with dots: `resources.read`.
     line: bytes
     number: int  # The call's position in the conversation, starting at 1.
-    is_modern: bool  # Whether its answer needs a `resultType`.
+    is_modern: bool  # Whether the call's answer needs a `resultType`.
     is_task: bool  # Whether the answer describes a task instead of the tool's result.
     given: msgspec.Raw = field(repr=False)
     is_sent: bool = False

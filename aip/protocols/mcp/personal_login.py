@@ -1,8 +1,8 @@
 """Each person's own login at an MCP server: `tools: {notes: {url: URL, login: personal}}`.
 
-    `ask`      the server's agent notes what it needs, and asks a question, on which the work waits durably
-    `begin`    the person, signed in to the console, gets the authorization server's page; state and verifier stay here
-    `finish`   the same person brings the code back, and the gateway answers the question
+    `ask`      the server's agent stores the scope that it needs, and asks a question for which the work waits durably
+    `begin`    the person, signed in to the console, gets the consent page; the OAuth state and PKCE verifier are stored here
+    `finish`   the same person returns with the authorization code, and the gateway answers the question
 
 The question's link contains no secret and no name. A code is accepted only with the key of the person who began the login, so a
 forwarded link cannot put one person's token into another's account.

@@ -1,8 +1,8 @@
 """Sends agents' questions to an MCP client as elicitation, sampling and roots requests, in old and new protocol versions.
 
-    2026-07-28    The request ends with the questions. The client repeats it with the answers, and any replica goes on: what is
-                  known so far travels with the client, as the encrypted `request_state`.
-    before        The server sends a request for each question while the client's own request waits, in the client's session.
+    2026-07-28    The response contains the questions, and the client repeats the request with the answers. Any replica can
+                  continue, since the client carries the answers so far in the encrypted `request_state`.
+    older         The server sends one request per question in the client's session, while the client's own request waits.
 
 A question counts as declined if the client has not declared support for its kind, or answers with an error. If the agent cannot
 do without the answer, a 2026-07-28 client gets the protocol's error for a missing capability. A question for a single value is

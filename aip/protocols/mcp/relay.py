@@ -7,8 +7,8 @@ The server inherits our working directory, environment and stderr, as it would f
 
     the client closes our stdin, or ends us    the server's stdin is closed, then its group is ended
     we are killed                              the kernel ends the server (`exit_with_parent.py`)
-    the server ends                            what it owes is answered with that reason, and we end with its exit code
-    a kill order stops a call                  the server may confirm for `CONFIRM_S` that it has stopped; then it is ended
+    the server exits                           open requests get an error with that reason, and we exit with its exit code
+    a kill order stops a call                  the server has `CONFIRM_S` to confirm that it stopped; otherwise it is killed
 
 Only messages reach stdout: file descriptor 1 is moved away first, and what else is printed goes to stderr.
 """

@@ -3,10 +3,10 @@
 Clients discard an answer that does not fit its tool's output schema. An agent's answer differs from its schema in these ways:
 
     in the answer                          treatment
-    a field that has an alias              it gets the alias, which the schema has; between agents it has the field's name
-    a time without a zone, a duration      the schema has no `format` for them: RFC 3339 wants a zone, and whole seconds
-    NaN, infinity                          null, as JSON has no such number
-    anything that still does not fit       a problem, which makes the result an error
+    a field that has an alias              renamed to the alias, as in the schema; between agents it keeps the field's name
+    a time without a zone, a duration      the schema omits their `format`, since RFC 3339 requires a zone and whole seconds
+    NaN, infinity                          replaced by null, since JSON has no such numbers
+    anything that still does not fit       reported as a problem, which makes the result an error
 
 Schemas may come from untrusted code, so every traversal follows the value, whose size is limited, and never the schema alone.
 """

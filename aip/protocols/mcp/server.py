@@ -144,7 +144,7 @@ class AgentServer:
         self._wait_s = wait_s
         self._agents_of = agents_of
         self._changes = Changes(look)
-        self._listening: dict[str, ListenHandler] = {}  # By project.
+        self._listening: dict[str, ListenHandler] = {}  # One listen handler per project.
         self._sessions: OrderedDict[str, _Session] = OrderedDict()
         self._offers: OrderedDict[str, tuple[int, Offers]] = OrderedDict()
         self.server: Server[Any] = _NotifyingServer(

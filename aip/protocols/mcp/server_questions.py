@@ -2,9 +2,9 @@
 
 The turn that called the server answers them:
 
-    a person    is asked through the caller, as by `Context.question`: in a run by a gate, in a chat by a form. The turn ends with
-                `InputNeeded`, while the server waits (`open_call.py`). The message comes again with the answer
-    a model     is the one that the plan names (`sampling: writer`). It answers on the turn's budget
+    a person    is asked through the caller, like `Context.question`: by a gate in a run, by a form in a chat. The turn ends with
+                `InputNeeded` while the server waits (`open_call.py`), and the message is redelivered with the answer
+    a model     is the one that the plan names (`sampling: writer`). Its usage is charged to the turn's budget
 
 If nobody answers, or the question is not a form, the answer is "decline". If the plan names no model, sampling is not
 advertised, and a request for it fails the call. Any error while answering a question ends the call with that error.

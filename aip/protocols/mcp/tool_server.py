@@ -91,7 +91,7 @@ class ToolServer(Agent):
             connection = await link.connected()
         keep_at_control = cell_turn(ctx).cell.services.keep_at_control
         if keep_at_control is not None and connection.has_session and not self.config.calls_from:
-            # The server may keep state in a session, whose owner may have agents on several nodes.
+            # The server may keep state per session, and an owner may have agents on several nodes, so move to the control node.
             await connection.close()
             await keep_at_control(type_of(ctx.agent))
             raise Fenced(f"{ctx.agent} has a session on the control node")

@@ -7,13 +7,12 @@ reads would fill our memory with answers. `Transport` therefore counts the unans
 **A child process** exchanges JSON-RPC lines on its stdin and stdout. The SDK's own stdio transport is not used: it reads lines
 of any length, passes on our environment, and leaves a server's children running after a clean exit.
 
-  - The child has a process group of its own, the environment it was given and nothing else, and no shell.
-  - It ends with us: in order (stdin closed, SIGTERM to the group, SIGKILL to the group, `STOP_WAIT_S` between), or by the kernel
-    if we are killed (`exit_with_parent.py`). What it started ends with its group; a grandchild that left the group is beyond
-    reach.
-  - Text on stdout that is no message is skipped, as a server's stray `print` should be, also where it stands beside a message on
-    one line; `NOISE_LINES_MAX` such lines in a row end the connection. An error that may come from it quotes it.
-  - An answer that is too long fails the call that it answers, and no other.
+  - The child gets its own process group, only the environment that it was given, and no shell.
+  - It ends when we do. Normally its stdin is closed, then its group gets SIGTERM and SIGKILL, `STOP_WAIT_S` apart. If we are
+    killed, the kernel kills it (`exit_with_parent.py`). Its children end with its group, unless they have left the group.
+  - Non-message text on stdout, such as a stray `print`, is skipped, even if it shares a line with a message. `NOISE_LINES_MAX`
+    such lines in a row end the connection. Errors that the text may have caused quote it.
+  - An oversized answer fails only the call that it answers.
 
 **A URL.** The SDK limits the size of stream events. This module also limits plain responses, and refuses compressed ones (a few
 kilobytes may unpack to gigabytes). A restarted server does not know our session. The specification requires a 404 then
@@ -70,7 +69,8 @@ SESSION_UNKNOWN = -32_098  # The server does not know our session, and did not p
 LOGIN_REFUSED = -32_097  # The server rejected our login. The error's `data` is the `AIPError`.
 
 INHERITED = ("PATH", "HOME", "LANG")  # The variables that any program needs; others must be named in `env`.
-# "Bad Request: No valid session ID provided" (the TypeScript SDK's examples), "Unauthorized: Session not found" (the Rust SDK).
+# Matches errors about an unknown session, such as "Bad Request: No valid session ID provided" (the TypeScript SDK's examples)
+# and "Unauthorized: Session not found" (the Rust SDK).
 _OF_THE_SESSION = re.compile(rb"session[ _-]?id|session not found|not initialized", re.IGNORECASE)
 
 Incoming = SessionMessage | Exception

@@ -10,9 +10,9 @@ instructions to a model. `Redaction` removes the secrets that the server was giv
 `Listings` checks each tool separately, before the SDK sees the response:
 
     in a tool                                          treatment
-    no input schema, or one without `type`             it takes any object, which arguments always are
-    null for a keyword, [] for an object               an absent value, as Go, Rust and PHP write it
-    an odd annotation, icon, title or output schema    left out: the tool works without
+    no input schema, or one without `type`             treated as an object schema, since arguments are always an object
+    null for a keyword, [] for an object               treated as absent, since Go, Rust and PHP write that
+    a bad annotation, icon, title or output schema     the field is dropped, and the tool works without it
     anything else that breaks the protocol             the tool is left out, with its reason in `unusable`
 
 **Names.** A tool has the name that its server gave it, and a *capability* name in AIP's format (lower case, digits, `_`):
@@ -288,7 +288,7 @@ class Tool:
 
 @dataclass(frozen=True, slots=True)
 class Catalogue:
-    """The tools of one listing."""
+    """A server's tools, from one `tools/list` listing."""
 
     server: str
     tools: dict[str, Tool]  # The usable tools, by the server's name for each.

@@ -2,8 +2,8 @@
 
 `Server` holds one version of everything:
 
-    bundle        the policy in force: served, never written here (its roots are the bundle's, as in OPA)
-    the rest      modules and data that clients put, under any other path; in memory, gone with the process
+    bundle        the active policy, which is read-only here (the bundle owns its roots, as in OPA)
+    the rest      modules and data that clients put under any other path; kept in memory, and lost when the process exits
 
 Guaranteed: a change is compiled before it takes effect, and takes effect atomically. A query is answered from one version, and
 names the bundle's revision if provenance is requested. Everything has a limit, which the error names.
@@ -46,7 +46,7 @@ from .partial_evaluation import DEFAULT_UNKNOWNS, partial_result
 from .rules import Compile, Regorus, Rules, Syntax
 
 POLICIES_MAX = 1_000  # The most policies that clients may add, besides the bundle's.
-QUERY_CHARS_MAX = 2**20  # A bulk query carries its inputs as text.
+QUERY_CHARS_MAX = 2**20  # The limit is high, since a bulk query contains its inputs as text.
 ID_CHARS_MAX = 512
 UNKNOWNS_MAX = 100
 API_USAGE = "api_usage_warning"
@@ -94,7 +94,7 @@ class Server:
                 data = put(data, _parts(root), value)
         self._state = self._made(bundle, state.modules, data)
 
-    # Questions
+    # Queries
 
     def value(self, path: DataPath, input: Any) -> Any:
         """Return the value of `data.<path>`, or `UNDEFINED`."""
@@ -171,7 +171,7 @@ class Server:
             raise invalid(f"all data together may have at most {BUNDLE_BYTES_MAX} bytes")
         self._state = self._made(self._state.bundle, self._state.modules, data)
 
-    # About itself
+    # Server information
 
     def provenance(self) -> dict[str, Any]:
         info: dict[str, Any] = {

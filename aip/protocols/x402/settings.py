@@ -19,7 +19,8 @@ NAME = "facilitator"
 def _headers(headers: dict[str, str]) -> dict[str, str]:
     if not headers:
         return headers
-    from ...governance.effects.http import check_headers  # Every reader of aip.yaml imports this module.
+    # Imported late, since every reader of aip.yaml imports this module.
+    from ...governance.effects.http import check_headers
 
     return check_headers(headers)
 
