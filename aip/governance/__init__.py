@@ -1,4 +1,4 @@
-"""The governance layer: what decides whether a call may happen, stops agents, and proves what they did.
+"""The governance layer: decides whether a call is allowed, stops agents, and proves what they did.
 
 Begin with `policy/rules.py`. The guard that applies these decisions to each call is `aip/runtime/guard`.
 
@@ -6,6 +6,6 @@ Begin with `policy/rules.py`. The guard that applies these decisions to each cal
     kill            kill orders, their levels and their leases
     effects         the gateway through which agents act on the outside world, and its connectors
     audit           the signed log; `audit_export` writes it for auditors
-    notify          tells people of approvals and alarms
+    notify          notifies people of approvals and alarms
     projects        tenants, with their members, keys and quotas
 """

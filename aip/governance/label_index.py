@@ -1,4 +1,4 @@
-"""The index of a file of session labels, `labels.index`: the labels of one session, without reading those of all others.
+"""An SQLite index (`labels.index`) of the session labels file, to look up one session's labels without reading all others.
 
 It is a cache, which is neither replicated nor backed up. A *mark* says how much of the file is indexed, and has a digest that
 ties it to the file's content. Each look-up checks the caller's mark in the same transaction, so an index that another process
@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 BUSY_S = 5.0
-CACHE_KIB = 256  # Every process of a node has a connection.
+CACHE_KIB = 256  # The cache is small, since every process on a node has its own connection.
 
 _SCHEMA = (
     "CREATE TABLE IF NOT EXISTS labels (session TEXT, label TEXT, PRIMARY KEY (session, label)) WITHOUT ROWID",
@@ -24,16 +24,16 @@ _SCHEMA = (
 
 
 class IndexLost(Exception):
-    """The index cannot answer, so the file has to."""
+    """The label index is unusable, so the caller must read the labels file instead."""
 
     @property
     def is_damage(self) -> bool:
-        """Whether the content is at fault, not the disk."""
+        """Whether the index's content is corrupt, as opposed to a disk error."""
         return type(self.__cause__) is sqlite3.DatabaseError
 
 
 class Mark(NamedTuple):
-    """A place in the file: the number of facts before it, forgotten ones included."""
+    """A position in the labels file: the number of facts before it (including forgotten ones), its offset and a digest."""
 
     facts: int
     size_bytes: int
@@ -41,7 +41,7 @@ class Mark(NamedTuple):
 
 
 class LabelIndex:
-    """Only the holder of the file's lock may write."""
+    """An SQLite index of labels by session. Only the process that holds the labels file's lock may write to it."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -61,13 +61,13 @@ class LabelIndex:
             raise IndexLost(str(error)) from error
 
     def labels(self, session: str, mark: Mark) -> tuple[str, ...]:
-        """The sorted labels of a session: all before the mark, and perhaps later ones."""
+        """Return a session's labels, sorted. The result has all labels added before `mark`, and perhaps later ones."""
         query = """SELECT label FROM marks LEFT JOIN labels ON session = ?
                    WHERE facts = ? AND size_bytes = ? AND digest = ?"""
         with self._using() as connection:
             rows = connection.execute(query, (session, *mark)).fetchall()
         if not rows:
-            raise IndexLost("it was emptied")
+            raise IndexLost("the index was emptied")
         return tuple(sorted(label for (label,) in rows if label is not None))
 
     def last_mark(self, facts_max: int) -> Mark | None:
@@ -76,7 +76,7 @@ class LabelIndex:
             return next(map(Mark._make, connection.execute(query, (facts_max,)).fetchall()), None)
 
     def extend(self, parts: Iterable[tuple[Iterable[tuple[str, str]], Mark]]) -> None:
-        """Add all parts or none. Each has pairs of session and label, and the mark behind them."""
+        """Add all parts in one transaction. Each part has (session, label) pairs and the file position after them."""
         with self._using() as connection, connection:
             connection.execute("BEGIN IMMEDIATE")
             for statement in _SCHEMA:

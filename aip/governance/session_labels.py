@@ -8,7 +8,7 @@ run are forgotten. A label is durable before the message that brings the data is
     page    one 64-bit word in a memory-mapped file, the number of facts; a process reads new facts when it changed
     index   the labels of all but the newest facts, by session (`label_index.py`); a process keeps only the rest in memory
 
-A check compares two words, and the first one of a session asks the index. A new label of a session costs one fsync; the same
+A check compares two words, and a session's first check queries the index. A new label of a session costs one fsync; the same
 label again costs nothing. Labels of conversations never expire, since an agent may still hold the data. Without a usable index,
 as on a full disk, the file is read instead.
 
@@ -37,11 +37,11 @@ from ..errors import Corrupt
 if TYPE_CHECKING:
     from .label_index import LabelIndex, Mark
 
-LABELS_MAX = 64  # Of one session. Labels are classes of data, of which a company has a dozen.
-UNINDEXED_BYTES_MAX = 64 * 1024  # Some 800 facts.
-CACHED_MAX = 10_000  # Sessions whose answers from the index stay in memory.
-DIGEST_BYTES = 4_096  # At both ends of the indexed part of the file. They have the times of its facts.
-_ALL = 2**63 - 1  # Facts.
+LABELS_MAX = 64  # The most labels per session. A company typically has about a dozen classes of data.
+UNINDEXED_BYTES_MAX = 64 * 1024  # The index is updated after this much is appended, about 800 facts.
+CACHED_MAX = 10_000  # The most sessions whose index lookups are cached.
+DIGEST_BYTES = 4_096  # The digest covers this much at each end of the indexed part, including timestamps.
+_ALL = 2**63 - 1  # A fact count larger than any real one.
 
 
 class Fact(msgspec.Struct, frozen=True):
@@ -51,10 +51,10 @@ class Fact(msgspec.Struct, frozen=True):
 
 
 class _Head(Fact, frozen=True):
-    """The first line of a file that was shortened. It is the fact of no session to other readers."""
+    """The header line of a compacted labels file. Readers that do not know it see a fact with an empty session."""
 
-    forgotten: int = 0  # Facts, in all.
-    size_bytes: int = 0  # Of the facts that were left.
+    forgotten: int = 0  # The total number of facts removed so far.
+    size_bytes: int = 0  # The size of the facts that the compaction kept.
 
 
 _encoder = msgspec.json.Encoder()
@@ -62,7 +62,7 @@ _decoder = msgspec.json.Decoder(Fact)
 
 
 class SessionLabels:
-    """The facts in a folder. Any process of its user may read and add."""
+    """The data labels that each session has seen, stored in a folder. Any process of the same user may read and add labels."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -75,16 +75,16 @@ class SessionLabels:
         self._read_from(None)
 
     def _read_from(self, mark: Mark | None) -> None:
-        """Leave the facts before a mark to the index, and have the others read again."""
+        """Reset the in-memory state: facts before `mark` come from the index, and later ones are read again."""
         self._known = -1
         self._mark = mark
-        self._size = mark.size_bytes if mark else 0  # Of the part of the file that is indexed or read.
+        self._size = mark.size_bytes if mark else 0  # How much of the file is indexed or already read.
         self._index_at = self._size + UNINDEXED_BYTES_MAX
         self._seen: dict[str, tuple[str, ...]] = {}
         self._cached: dict[str, tuple[str, ...]] = {}
 
     def seen(self, session: str) -> tuple[str, ...]:
-        """The labels of all data that this session has seen, sorted. Raises `Corrupt`."""
+        """Return the sorted labels of all data that this session has seen. Raises `Corrupt`."""
         if self._words[0] != self._known:
             self._read()
         if self._mark is None:
@@ -103,16 +103,16 @@ class SessionLabels:
     # Between nodes ----------------------------------------------------------------------------------------------------
 
     def count(self) -> int:
-        """The number of facts, or fewer if a crash came between a fact and its number."""
+        """Return the number of stored facts. It may be too low if a writer crashed before updating the counter."""
         return int(self._words[0])
 
     def recount(self) -> None:
-        """Count the facts of a file that came without its page, as in a restored home."""
+        """Recompute the shared counter from the file, for example after a restore of the data directory."""
         with open(self._path, "rb") as file:
             self._words[0] = _head(file).forgotten + sum(line.endswith(b"\n") for line in file)
 
     def since(self, count: int) -> list[Fact]:
-        """The facts behind the first `count`; if some were forgotten, perhaps earlier ones too."""
+        """Return the facts after the first `count`. If some facts were forgotten, earlier ones may be included too."""
         with open(self._path, "rb") as file:
             before = _head(file).forgotten
             if (mark := self._mark_before(count, file.fileno())) is not None:
@@ -134,32 +134,33 @@ class SessionLabels:
             if fresh:
                 append_whole(self._fd, b"".join(fresh))
                 sync_data(self._fd)
-                self._seen |= grown  # Not before: a label for which the disk had no room is added again.
+                self._seen |= grown  # Update only after the write, so that a failed write is retried.
                 self._words[0] += len(fresh)
 
     # Retention --------------------------------------------------------------------------------------------------------
 
     def has_doubled(self) -> bool:
-        """Whether the file has twice the size that `forget` has left, so that another pass is worth its time."""
+        """Return whether the file has doubled in size since the last `forget`, which makes another pass worthwhile."""
         with open(self._path, "rb") as file:
             return os.fstat(file.fileno()).st_size > 2 * _head(file).size_bytes
 
     def forget(self, is_over: Callable[[str], bool]) -> None:
-        """Remove the facts of sessions that never go on. The count stays, since other nodes compare it with their own."""
-        with open(self._path, "rb") as file:  # Not under the lock, for which messages wait.
+        """Remove the facts of sessions that have ended for good. The fact count is unchanged, since other nodes compare it."""
+        with open(self._path, "rb") as file:  # Scan without the lock, since messages wait for it.
             sessions = {self._decoded(line).session for line in file if line.endswith(b"\n")}
         over = set(filter(is_over, sessions - {""}))
         with self._locked(), open(self._path, "rb") as file:
             forgotten, lines = _head(file).forgotten, file.readlines()
-            kept = [line for line in lines if _decoder.decode(line).session not in over]
-            if len(kept) < len(lines) or self.has_doubled():  # The head has the size for the next pass.
-                head = _Head("", "", 0.0, forgotten + len(lines) - len(kept), sum(map(len, kept)))
-                write_private(self._path, b"".join([_encoder.encode(head), b"\n", *kept]), replace=True)
-        self._read()  # Index the new file now, not in a message's way.
+            remaining = [line for line in lines if _decoder.decode(line).session not in over]
+            # Rewrite anyway to update the size in the header.
+            if len(remaining) < len(lines) or self.has_doubled():
+                head = _Head("", "", 0.0, forgotten + len(lines) - len(remaining), sum(map(len, remaining)))
+                write_private(self._path, b"".join([_encoder.encode(head), b"\n", *remaining]), replace=True)
+        self._read()  # Index the new file here, so that no message has to wait for it.
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
-        """Lock the file that has the name now, and cut its torn line off."""
+        """Lock the current labels file, following any replacement, and truncate a torn last line."""
         if self._is_locked:
             yield
             return
@@ -175,7 +176,7 @@ class SessionLabels:
             fcntl.flock(self._fd, fcntl.LOCK_UN)
 
     def _reopened(self) -> bool:
-        """Whether `forget` has replaced the file. Then the new one is read from its beginning."""
+        """Reopen the file if `forget` has replaced it, and return whether it had. The new file is read from the start."""
         if os.path.samestat(os.fstat(self._fd), os.stat(self._path)):
             return False
         replaced, self._fd = self._fd, os.open(self._path, os.O_RDWR | os.O_APPEND)
@@ -189,19 +190,19 @@ class SessionLabels:
             os.ftruncate(self._fd, os.pread(self._fd, size, 0).rfind(b"\n") + 1)
 
     def _read(self, *, may_index: bool = True) -> None:
-        """Read new facts. The word is read first, so that a fact added meanwhile causes another read."""
-        known = self._words[0]
+        """Read newly appended facts. The counter is read first, so that a fact added meanwhile causes another read."""
+        count = self._words[0]
         self._reopened()
         if may_index and os.fstat(self._fd).st_size > self._index_at:
             self._use_index()
         body = os.pread(self._fd, os.fstat(self._fd).st_size - self._size, self._size)
-        whole = body.rfind(b"\n") + 1
-        for fact in map(self._decoded, body[:whole].splitlines()):
+        end = body.rfind(b"\n") + 1
+        for fact in map(self._decoded, body[:end].splitlines()):
             seen = self._seen.get(fact.session, ())
             if fact.label and fact.label not in seen:
                 self._seen[fact.session] = tuple(sorted((*seen, fact.label)))
-        self._size += whole
-        self._known = known
+        self._size += end
+        self._known = count
 
     def _decoded(self, line: bytes) -> Fact:
         try:
@@ -212,13 +213,14 @@ class SessionLabels:
     # The index --------------------------------------------------------------------------------------------------------
 
     def _opened_index(self) -> LabelIndex:
-        from .label_index import LabelIndex  # Imported late: most homes have few labels.
+        # This is imported late, since most platforms have too few labels to index.
+        from .label_index import LabelIndex
 
         self._index = self._index or LabelIndex(self._path.with_suffix(".index"))
         return self._index
 
     def _mark_before(self, facts: int, fd: int) -> Mark | None:
-        """The last mark with at most so many facts, if the index is of this file."""
+        """Return the index's last mark that covers at most `facts` facts, or None if the index does not match this file."""
         if os.fstat(fd).st_size <= UNINDEXED_BYTES_MAX:
             return None
         from .label_index import IndexLost
@@ -230,7 +232,7 @@ class SessionLabels:
         return None
 
     def _use_index(self) -> None:
-        """Bring the index up to date, unless another process has, and drop the facts that it has from memory."""
+        """Update the index, unless another process already has, and drop the indexed facts from memory."""
         from .label_index import IndexLost
 
         try:
@@ -246,7 +248,7 @@ class SessionLabels:
             self._index_at = os.fstat(self._fd).st_size + UNINDEXED_BYTES_MAX
 
     def _parts(self, mark: Mark | None) -> Iterator[tuple[list[tuple[str, str]], Mark]]:
-        """The facts behind a mark, in parts that end with a mark each."""
+        """Yield the facts after `mark` in chunks, each with the mark at its end."""
         from .label_index import Mark
 
         with open(self._path, "rb") as file:
@@ -260,12 +262,12 @@ class SessionLabels:
                 yield pairs, Mark(count, file.tell(), _digest(self._fd, file.tell()))
 
     def _look_up(self, session: str, *, may_retry: bool = True) -> tuple[str, ...]:
-        """The indexed labels of a session. If a new index fails too, all facts are read into memory instead."""
+        """Return a session's labels from the index. If a rebuilt index fails too, all facts are read into memory instead."""
         from .label_index import IndexLost
 
         assert self._mark is not None
         try:
-            found = self._opened_index().labels(session, self._mark)
+            labels = self._opened_index().labels(session, self._mark)
         except IndexLost as lost:
             if lost.is_damage:
                 with suppress(IndexLost, OSError), self._locked():
@@ -275,8 +277,8 @@ class SessionLabels:
             return self._look_up(session, may_retry=False) if self._mark else ()
         if len(self._cached) >= CACHED_MAX:
             self._cached = {}
-        self._cached[session] = found
-        return found
+        self._cached[session] = labels
+        return labels
 
     def close(self) -> None:
         file, self._fd = self._fd, -1
@@ -287,13 +289,13 @@ class SessionLabels:
 
 
 def _digest(fd: int, size_bytes: int) -> bytes:
-    """A digest of the file up to a size. It changes when the file is cut, restored from an older copy, or shortened."""
+    """Return a digest of both ends of the file's first `size_bytes`. It changes if the file is cut, restored or compacted."""
     ends = (os.pread(fd, min(size_bytes, DIGEST_BYTES), at) for at in (0, max(0, size_bytes - DIGEST_BYTES)))
     return hashlib.sha256(b"".join(ends)).digest()
 
 
 def _head(file: BinaryIO) -> _Head:
-    """Read the head of a file, and leave it at its first fact."""
+    """Read the file's header, or return an empty one if it has none. The file is left positioned at its first fact."""
     line = file.readline()
     if line.startswith(b'{"session":"","label":"",') and b'"forgotten"' in line:
         return msgspec.json.decode(line, type=_Head)

@@ -6,7 +6,7 @@ Guarantees
   - The end cannot be cut off, nor the log rewritten, unnoticed by the holder of an earlier signed checkpoint (`signed_note.py`).
   - All readers see the same log, as long as one witness is honest (`witness.py`): a witness cosigns only a checkpoint that
     continues the last one it saw.
-  - Producers number their notes. A missing number becomes an `audit.gap` entry: loss is recorded, never silent.
+  - Producers number their events. A missing number becomes an `audit.gap` entry: loss is recorded, never silent.
   - An effect waits until its entry is synced (`AuditFeed.record`), and fails if the log cannot be reached. Without an audit log
     there are no effects.
   - Personal values can be erased (`erasure.py`) and old segments dropped (`segments.py`), and every other proof still holds. Both
@@ -15,12 +15,12 @@ Guarantees
 Limits: the log does not show that a producer told the truth, or reported everything. Where the log, its key and every witness
 belong to one person, that person can write another history; only a checkpoint kept elsewhere shows it.
 
-Cells do not enter each admitted message. Each flush of a cell is one `flush` entry with the number of messages and the Merkle
+Cells do not log each admitted message. Each flush of a cell is one `flush` entry with the number of messages and the Merkle
 root of their records, which are kept beside the log for a while (`message_records.py`).
 
     written by    feed.py (in each process) -> log_writer.py (in the log's process, or offline)
     stored as     segments.py (compressed.py, archive.py), merkle_tree.py, message_records.py
-    read by       index.py (queries), lookup.py (traces, open effects), entry_fields.py (what an entry says),
+    read by       index.py (queries), lookup.py (traces, open effects), entry_fields.py (fields of an entry),
                   `governance/audit_export` (exports, proofs, reports)
     verified by   verification.py; root_log.py signs one root for several logs
 """
@@ -54,7 +54,7 @@ __all__ = [
 def select(
     entries: Iterable[dict[str, Any]], kinds: Iterable[str] = (), subject: str = ""
 ) -> Iterator[dict[str, Any]]:
-    """Entries whose kind begins with one of `kinds` and whose subject contains `subject`."""
+    """Yield the entries whose kind starts with one of `kinds` and whose subject contains `subject`."""
     prefixes = tuple(kinds)
     for entry in entries:
         if (not prefixes or entry["kind"].startswith(prefixes)) and subject in entry["subject"]:
@@ -62,7 +62,7 @@ def select(
 
 
 def __getattr__(name: str) -> Any:
-    """Import what verifies the log on first use: every process writes entries, and few verify them."""
+    """Import the verification module on first use: every process writes entries, but few verify them."""
     if name in {"Report", "verify"}:
         from . import verification
 

@@ -1,7 +1,8 @@
-"""The index of sealed segments: for each term, the blocks of entries that have it. `index.py` says what the terms are.
+"""The index of sealed segments: maps each search term to the blocks of entries that contain it. `index.py` defines the terms.
 
-A row for each entry would take three times the room of the compressed log. A block is what begins within 64 KiB of a segment, and
-a term is a 32-bit hash, so a block that is found may have no entry that matches: its reader checks each.
+A row per entry would take three times the space of the compressed log. A block holds the entries that start within the same 64
+KiB of a segment. A term is a 32-bit hash, so a block that is found may have no matching entry, and the reader checks each
+entry.
 
     blocks      where each block lies, and the times of its entries
     postings    the blocks of each term, by their latest time
@@ -29,11 +30,14 @@ CREATE TABLE names (field TEXT, name TEXT, n INTEGER NOT NULL, PRIMARY KEY (fiel
 CREATE TABLE begun (subject TEXT, key TEXT, n INTEGER NOT NULL, line BLOB NOT NULL, UNIQUE (subject, key));
 """
 TABLES = ("blocks", "postings", "names", "begun")
-EVERY = 0  # The term of all blocks.
+EVERY = 0  # The search term that matches every block.
 
 
 class Block(NamedTuple):
-    """`entries` from entry `n` on, in `size` bytes from `byte` on of the segment that begins with entry `segment`."""
+    """A range of `entries` log entries from index `n`, stored as `size` bytes at offset `byte` of a segment.
+
+    `segment` is the index of that segment's first entry.
+    """
 
     n: int
     entries: int
@@ -45,7 +49,8 @@ class Block(NamedTuple):
 
 
 def term(field: str, value: str) -> int:
-    return crc32(f"{field}:{value}".encode(errors="replace")) - 2**31  # Signed, it takes four bytes.
+    # SQLite stores the hash in four bytes if it is signed.
+    return crc32(f"{field}:{value}".encode(errors="replace")) - 2**31
 
 
 class BlockIndex:
@@ -59,7 +64,7 @@ class BlockIndex:
         return self._one("DESC")
 
     def end(self) -> int:
-        """The first entry behind all blocks."""
+        """Return the index of the first entry after the last block."""
         last = self.last()
         return 0 if last is None else last.n + last.entries
 
@@ -71,7 +76,7 @@ class BlockIndex:
 
     def add(self, block: Block, terms: Iterable[int], names: Iterable[tuple[str, str]]) -> None:
         self._execute("INSERT INTO blocks VALUES (?, ?, ?, ?, ?, ?, ?)", block)
-        postings = [(one, block.latest, block.n) for one in {EVERY, *terms}]
+        postings = [(key, block.latest, block.n) for key in {EVERY, *terms}]
         self._execute_many("INSERT INTO postings VALUES (?, ?, ?)", postings)
         self._execute_many("REPLACE INTO names VALUES (?, ?, ?)", [(*name, block.n) for name in names])
 
@@ -85,14 +90,14 @@ class BlockIndex:
         self._execute("DELETE FROM begun WHERE subject = ? AND key = ?", (subject, key))
 
     def forget_before(self, n: int) -> None:
-        """Remove what is known of the segments before the one that begins with entry `n`."""
+        """Remove the index rows of all segments before the segment that starts with entry `n`."""
         for table in TABLES:
             self._execute(f"DELETE FROM {table} WHERE n < ?", (n,))  # noqa: S608
 
     # Look-ups
 
     def begun(self) -> Iterator[bytes]:
-        """The entries with which open effects began."""
+        """Yield the `effect.begun` lines of effects that have not ended."""
         return (line for (line,) in self._execute("SELECT line FROM begun ORDER BY rowid"))
 
     def names(self, field: str, lowest: str, below: str, limit: int) -> list[str]:
@@ -100,19 +105,19 @@ class BlockIndex:
         return [name for (name,) in self._execute(statement, (field, lowest, below, limit))]
 
     def newest_first(self, terms: Iterable[int], since: float | None, until: float | None) -> Iterator[Block]:
-        """The blocks with one of the terms that may have entries of this time, by their latest time."""
+        """Yield the blocks that contain any of `terms` and may overlap the time range, newest first."""
         (span,) = self._execute("SELECT max(latest - earliest) FROM blocks").fetchone()
         since, until = float("-inf") if since is None else since, float("inf") if until is None else until
         statement = (
             "SELECT blocks.* FROM postings CROSS JOIN blocks USING (n) WHERE term = ? AND postings.latest BETWEEN ? AND ?"
             " AND earliest < ? ORDER BY postings.latest DESC, postings.n DESC"
         )
-        latest = until + 2 * (span or 0.0)  # Twice, against rounding.
-        found = [map(Block._make, self._execute(statement, (one, since, latest, until))) for one in terms]
-        merged = heapq.merge(*found, key=lambda block: (block.latest, block.n), reverse=True)
+        latest = until + 2 * (span or 0.0)  # The span is doubled to allow for rounding errors.
+        streams = [map(Block._make, self._execute(statement, (key, since, latest, until))) for key in terms]
+        merged = heapq.merge(*streams, key=lambda block: (block.latest, block.n), reverse=True)
         return (block for block, _ in groupby(merged))
 
     def has(self, block: Block, terms: Sequence[int]) -> bool:
-        """Whether a block has one of the terms."""
+        """Return whether the block contains any of `terms`."""
         statement = "SELECT 1 FROM postings WHERE term = ? AND latest = ? AND n = ?"
-        return any(self._execute(statement, (one, block.latest, block.n)).fetchone() for one in terms)
+        return any(self._execute(statement, (key, block.latest, block.n)).fetchone() for key in terms)

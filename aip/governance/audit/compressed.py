@@ -1,4 +1,4 @@
-"""A sealed segment as a gzip file (RFC 1952) that can be read from any offset. `zcat` gives back the segment byte for byte.
+"""Stores a sealed log segment as a seekable gzip file (RFC 1952). `zcat` restores the segment byte for byte.
 
     first member    empty; extra field `AI`: version u8 | size of the segment u64 | size of a block u32 | u32 for each member
     members         one for each block of the segment, with these compressed sizes
@@ -23,14 +23,16 @@ from ...errors import Corrupt, FromLater
 
 SUFFIX = ".gz"
 VERSION = 1
-BLOCK_BYTES = 64 * 2**10  # Reading one entry takes one or two blocks. Larger ones are hardly smaller.
-BLOCK_BYTES_MAX = 64 * 2**20  # Of a segment of a terabyte.
-BLOCKS_MAX = 16_000  # An extra field has 64 KiB at most.
+# Reading an entry decompresses one or two blocks. Larger blocks compress hardly better.
+BLOCK_BYTES = 64 * 2**10
+BLOCK_BYTES_MAX = 64 * 2**20  # The largest block size, which is reached by a segment of a terabyte.
+BLOCKS_MAX = 16_000  # The table of blocks is a gzip extra field, which holds at most 64 KiB.
 
-_GZIP = 31  # For zlib: with the head and the checksum of gzip.
-_BEGINNING = b"\x1f\x8b\x08\x04\x00\x00\x00\x00\x00\xff"  # Deflate, with an extra field, without a time.
+_GZIP = 31  # The zlib `wbits` value that selects the gzip header and checksum.
+# A gzip header: deflate, an extra field, no timestamp.
+_BEGINNING = b"\x1f\x8b\x08\x04\x00\x00\x00\x00\x00\xff"
 _FIELD = Struct("<H2sHBQI")
-_EMPTY = b"\x03\x00" + bytes(8)  # Deflate of nothing, its checksum and its size.
+_EMPTY = b"\x03\x00" + bytes(8)  # An empty deflate stream, with its checksum and size.
 
 
 def _first_member(size_bytes: int, block_bytes: int, sizes: list[int]) -> bytes:
@@ -40,14 +42,14 @@ def _first_member(size_bytes: int, block_bytes: int, sizes: list[int]) -> bytes:
 
 
 def compress(plain: Path) -> None:
-    """Replace a sealed segment by its compressed form, which is durable before the plain one goes. Raises `OSError`."""
+    """Replace a sealed segment with its compressed form, which is synced before the original is deleted. Raises `OSError`."""
     with plain.open("rb") as source, private_file(plain.with_name(plain.name + SUFFIX), replace=True) as file:
         size_bytes = os.fstat(source.fileno()).st_size
         block_bytes = max(BLOCK_BYTES, -(-size_bytes // BLOCKS_MAX))
         sizes = [0] * -(-size_bytes // block_bytes)
         file.write(_first_member(size_bytes, block_bytes, sizes))
         for number in range(len(sizes)):
-            # Short matches within hashes cost more than they save.
+            # `Z_FILTERED` skips short matches, which cost more than they save inside hashes.
             deflater = zlib.compressobj(wbits=_GZIP, strategy=zlib.Z_FILTERED)
             sizes[number] = file.write(deflater.compress(source.read(block_bytes)) + deflater.flush())
         file.seek(0)
@@ -55,8 +57,8 @@ def compress(plain: Path) -> None:
     plain.unlink()
 
 
-class _Blocks(io.RawIOBase):
-    """Reads with `pread`, so a forked process has a position of its own."""
+class _BlockReader(io.RawIOBase):
+    """A seekable reader of a compressed segment. It uses `pread`, so a forked process has its own file position."""
 
     def __init__(self, path: Path) -> None:
         self.name = str(path)
@@ -131,8 +133,8 @@ class _Blocks(io.RawIOBase):
 
 
 def open_file(path: Path) -> BinaryIO:
-    """A segment for reading, compressed or not. Reading a damaged compressed one raises `Corrupt`."""
-    return io.BufferedReader(_Blocks(path), BLOCK_BYTES) if is_compressed(path) else path.open("rb")
+    """Open a plain or compressed segment for reading. Reading a damaged compressed segment raises `Corrupt`."""
+    return io.BufferedReader(_BlockReader(path), BLOCK_BYTES) if is_compressed(path) else path.open("rb")
 
 
 def is_compressed(path: Path | str) -> bool:
@@ -140,7 +142,7 @@ def is_compressed(path: Path | str) -> bool:
 
 
 def read_at(file: BinaryIO, size_bytes: int, offset: int) -> bytes:
-    """Bytes of a segment that `open_file` opened, also in a forked process."""
+    """Read bytes at `offset` from a segment opened by `open_file`. This is safe in a forked process."""
     if not is_compressed(file.name):
         return os.pread(file.fileno(), size_bytes, offset)
     file.seek(offset)

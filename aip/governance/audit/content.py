@@ -1,7 +1,7 @@
-"""Separates the facts of an entry from its content, which the log has only under a person's key (`erasure.py`). Pure.
+"""Splits an audit entry into plain-text facts and content, which is encrypted with a person's key (`erasure.py`). No I/O.
 
-Facts are numbers, and the fields in `FACTS`: names, ids and codes. All else is content, so a new field or kind is closed until it
-is listed here. A plain digest is content too, since a reader can try guesses on it.
+Facts are numbers and the fields in `FACTS`: names, ids and codes. Everything else is content, so a new field or kind is
+encrypted until it is listed here. A plain digest is content too, since a reader can test guesses against it.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from ...runtime.guard.conversations import NAME_CHARS_MAX, conversation_owner
 from ...runtime.turns.audit_note import PREFIX
 from .entry_fields import AGENT_FIELDS, run_said
 
-CONTENT = "content"  # The member of a detail that has it, encrypted.
-# The holder of content whose person is not known. No erasure of a person destroys its key: it is also other people's.
+CONTENT = "content"  # The field of an entry's detail that holds the encrypted content.
+# The key holder for content of an unknown person. Erasing a person never destroys this key, since many people share it.
 ANYBODY = "aip:anybody"
 
 FACTS = frozenset(
@@ -23,7 +23,8 @@ FACTS = frozenset(
     fence from holder id key kind member person personal persons policy primary project revision role root rows rules run sender
     approvals rule opa_decision opa_policy spelled state step task tasks tenant to transaction work""".split()  # noqa: SIM905
 )
-# Kinds that no message reaches: the platform's health, and the acts of its operators. An agent's note has what its author chose.
+# These kinds never contain message data: they cover the platform's health and operators' actions. The author of an agent
+# decides what the agent's own audit events contain.
 WITHOUT_CONTENT = (
     PREFIX,
     *"""agent.announced agent.blocked_loop artifacts. audit. backup. cell.killed cell.not_adopted clock. code. consensus.
@@ -31,13 +32,14 @@ WITHOUT_CONTENT = (
     process.ended process.killed process.start project. retention. role. settings. site. slots. speaker.
     supervisor. upgrade.""".split(),  # noqa: SIM905
 )
-KEYS = ("key", "asked")  # Of effects. Those of tool calls have a digest of the arguments.
+# The fields that hold effect keys. The key of a tool call contains a digest of its arguments.
+KEYS = ("key", "asked")
 
 
 def split(
     kind: str, detail: Mapping[str, Any], mask: Callable[[str], str] = str
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    """The facts and the content of a detail. `mask` hides the digests in a key."""
+    """Split an entry's detail into facts and content. `mask` hides the digests in an effect key."""
     if kind.startswith(WITHOUT_CONTENT):
         return dict(detail), {}
     facts: dict[str, Any] = {}
@@ -49,32 +51,41 @@ def split(
             facts[name], content[name] = masked, value
     if kind == "rule.logged" and "then" in content:
         facts["then"] = content.pop("then")
-    if kind.startswith("ungoverned."):  # The name of a model or a tool, and AIP's own words.
+    if kind.startswith("ungoverned."):  # These fields hold only a model or tool name and text written by AIP.
         facts |= {name: content.pop(name) for name in ("what", "why") if name in content}
     if isinstance(names := facts.get("approvals"), list):
-        facts["approvals"], content["approvals"] = [mask(str(one)) for one in names], names
-    if isinstance(reasons := content.get("reasons"), list):  # The text of a rule may quote arguments.
-        facts["rules"] = [one["rule"] for one in reasons if isinstance(one, Mapping) and "rule" in one]
+        facts["approvals"], content["approvals"] = [mask(str(approval)) for approval in names], names
+    # Only the rule ids stay readable, since a rule's text may quote arguments.
+    if isinstance(reasons := content.get("reasons"), list):
+        facts["rules"] = [
+            reason["rule"] for reason in reasons if isinstance(reason, Mapping) and "rule" in reason
+        ]
     return facts, content
 
 
 def has_plain_content(kind: str, detail: Mapping[str, Any]) -> bool:
-    """Whether a stored detail is of a version that did not `split`. The masks that it leaves among the facts are no content."""
+    """Return whether a stored detail has unencrypted content, as written by a version without `split`.
+
+    The masked values that `split` leaves among the facts do not count as content.
+    """
     return CONTENT not in detail and bool(split(kind, detail)[1])
 
 
 def holder(person: str) -> str:
-    """The name of the key of a person's content."""
+    """Return the name of the key that encrypts a person's content."""
     return f"user:{person_name(person)}"
 
 
 def holder_of(kind: str, subject: str, facts: Mapping[str, Any], submitter: Callable[[str], str]) -> str:
-    """The holder of an entry's content: the person for whom the work was done. `submitter` gives that of a workflow."""
+    """Return the key holder for an entry's content: the person for whom the work was done.
+
+    `submitter` returns the person who submitted a workflow.
+    """
     person = str(facts.get("person") or "")
     for address in () if person else (subject, *(str(facts.get(name, "")) for name in AGENT_FIELDS)):
         if address.startswith("client/user:"):
             return holder(name_of_key(address.removeprefix("client/")))
-        if 0 < len(name := conversation_owner(address)) <= NAME_CHARS_MAX:  # A longer one is a hash.
+        if 0 < len(name := conversation_owner(address)) <= NAME_CHARS_MAX:  # A longer name is a hash.
             return holder(name_of_key(name))
     person = person or submitter(run_said(str(facts.get("run") or ""), kind, subject))
     return holder(person) if person else ANYBODY

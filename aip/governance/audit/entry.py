@@ -1,4 +1,4 @@
-"""An entry of the audit log: a line of canonical JSON that names the entry before it by its hash.
+"""The format of an audit log entry: a line of canonical JSON that contains the hash of the previous entry.
 
     {"at":1.5,"detail":{},"hash":"…","index":7,"kind":"effect.begun","number":3,"previous":"…","producer":"cell-1#2","subject":"…"}
 
@@ -6,9 +6,9 @@
 leaf of the Merkle tree is the RFC 6962 leaf hash of the whole line without its newline. Both hashes are over the stored bytes, so
 lines from before RFC 8785 was followed, which spell numbers differently, keep their hashes.
 
-`number` counts the notes of a producer; the log's own entries (`audit.…`) have -1. A missing number becomes an `audit.gap`
-entry, and a repeated number is skipped. A note without a canonical form, or longer than a line may be, is entered in a shorter
-or plainer form: refusing it would block every later note of its producer.
+`number` counts the events of a producer; the log's own entries (`audit.…`) have -1. A missing number becomes an `audit.gap`
+entry, and a repeated number is skipped. An event that has no canonical form, or is too long for a line, is written in a shorter
+or plainer form, because refusing it would block every later event of its producer.
 """
 
 from __future__ import annotations
@@ -26,25 +26,26 @@ from ...errors import InvalidPayload
 
 GENESIS = "0" * 64
 LINE_BYTES_MAX = 1 << 20
-# Producers whose last number is remembered. The one that was silent longest is forgotten first.
+# The most producers whose last event number is remembered. The least recently active producer is forgotten first.
 PRODUCERS_MAX = 4_096
-PRODUCERS_BYTES_MAX = LINE_BYTES_MAX // 4  # Of them in the first line of a segment.
+PRODUCERS_BYTES_MAX = LINE_BYTES_MAX // 4  # The size limit of the producer table in a segment's first line.
 GAP = "audit.gap"
 SEGMENT = "audit.segment"
 DROPPED = "audit.dropped"
 ARCHIVED = "audit.archived"
 ERASED = "audit.erased"
-OWN_NUMBER = -1  # The number of the log's own entries.
+OWN_NUMBER = -1  # The `number` field of entries that the log writes itself.
 
 _HASH_MEMBER = b',"hash":"'
 _HASH_MEMBER_BYTES = len(_HASH_MEMBER) + 64 + 1
+# The distance from the hash to the end of the shortest entry. The search for the `hash` member skips these bytes.
 _BEHIND_HASH_BYTES = len(
     f'{GENESIS}","index":0,"kind":"","number":0,"previous":"{GENESIS}","producer":"","subject":""}}'
-)  # Of the shortest entry, from where the hash itself begins: no need to look for the member there.
+)
 
 
 class Note(msgspec.Struct, frozen=True, array_like=True):
-    """A producer's report, before it is an entry of the log."""
+    """An audit event as a producer reports it, before it becomes a log entry."""
 
     number: int
     at: float
@@ -57,13 +58,15 @@ class Batch(msgspec.Struct, frozen=True, array_like=True):
     producer: str
     notes: list[Note]
     durable: bool = False
-    # Records of admitted messages by their Merkle root, which a note states (`message_records.py`).
+    # The records of admitted messages, keyed by the Merkle root in their `flush` event (`message_records.py`).
     flushes: dict[bytes, bytes] = {}
 
 
 def batch_by(person: str, changes: Iterable[tuple[str, str, dict[str, Any]]], now: float) -> Batch:
-    """Changes of permissions, each as (kind, subject, detail), that a person makes. The producer is unique, so that a batch that
-    is sent twice is written once."""
+    """Build a durable batch from a person's permission changes, each given as (kind, subject, detail).
+
+    The batch gets a unique producer name, so it is written once even if it is sent twice.
+    """
     notes = [
         Note(number, now, kind, subject, detail | {"by": person})
         for number, (kind, subject, detail) in enumerate(changes)
@@ -87,7 +90,7 @@ decode_head = msgspec.json.Decoder(Head).decode
 
 
 def line_hash(line: bytes) -> str:
-    """The hash of an entry, from the bytes of its line without the newline.
+    """Compute an entry's hash from the bytes of its line without the newline.
 
     All members behind `hash` are numbers and strings, and in a string the quotes of `,"hash":"` would be escaped: the last
     occurrence is the member itself.
@@ -97,16 +100,16 @@ def line_hash(line: bytes) -> str:
 
 
 def line_hashes(lines: Iterable[bytes]) -> list[str]:
-    """`line_hash` of many entries, faster than one by one. Raises ValueError if an entry has no hash in its place."""
+    """Compute `line_hash` for many entries in one faster pass. Raises `ValueError` if a line lacks its `hash` member."""
     without = [
         line[: (at := line.rindex(_HASH_MEMBER, 0, -_BEHIND_HASH_BYTES))] + line[at + _HASH_MEMBER_BYTES :]
         for line in lines
     ]
-    return [made.hexdigest() for made in map(hashlib.sha256, without)]
+    return [digest.hexdigest() for digest in map(hashlib.sha256, without)]
 
 
 class AuditChain:
-    """Turns notes into chained lines, which the caller writes in order. Pure."""
+    """Turns audit events into hash-chained lines, which the caller writes in order. It does no I/O."""
 
     def __init__(
         self, index: int = 0, head: str = GENESIS, producers: Mapping[str, int] | None = None
@@ -116,10 +119,11 @@ class AuditChain:
         self._producers = dict(producers or {})
 
     def segment(self, at: float, after: str) -> bytes:
-        """The first line of a segment, with all that is needed to continue the chain without reading earlier segments."""
+        """Return the first line of a new segment, which holds the state needed to continue the chain without earlier segments."""
         producers: dict[str, int] = {}
         room = PRODUCERS_BYTES_MAX
-        for producer, expected in reversed(self._producers.items()):  # The most recent first.
+        # Start with the most recently active producer.
+        for producer, expected in reversed(self._producers.items()):
             room -= len(producer.encode()) + 30
             if room > 0:
                 producers[producer] = expected
@@ -130,14 +134,16 @@ class AuditChain:
         return b"".join([line + b"\n" for line in self.entered(batch)])
 
     def entered(self, batch: Batch) -> list[bytes]:
-        """The batch as lines without their newlines."""
+        """Append the batch to the chain and return its lines without newlines."""
         if any(note.number < 0 for note in batch.notes):
-            raise InvalidPayload("the number of a note is 0 or more; below are the log's own entries")
+            raise InvalidPayload(
+                "the number of a note must be 0 or more; negative numbers are for the log's own entries"
+            )
         lines = []
         expected = self._producers.get(batch.producer)
         for note in batch.notes:
             if expected is not None and note.number < expected:
-                continue  # Sent twice: its first copy is in the log.
+                continue  # This event is a duplicate of an entry that is already in the log.
             if expected is not None and note.number > expected:
                 lost = {"from": expected, "to": note.number - 1}
                 lines.append(self._line(batch.producer, OWN_NUMBER, note.at, GAP, batch.producer, lost))
@@ -150,15 +156,15 @@ class AuditChain:
         return lines
 
     def own(self, at: float, kind: str, subject: str, detail: Mapping[str, Any]) -> bytes:
-        """The line of an entry by the log itself."""
+        """Append an entry whose producer is the log itself, and return its line."""
         return self._line("audit", OWN_NUMBER, at, kind, subject, detail)
 
     def mark(self, producer: str) -> tuple[int, str, str, int | None]:
-        """The position of the chain, for `back`. Until then only this producer's number may change."""
+        """Return the chain's position, for a rollback with `back`. Until then, only `producer` may add events."""
         return self.index, self.head, producer, self._producers.get(producer)
 
     def back(self, mark: tuple[int, str, str, int | None]) -> None:
-        """Return to a mark, because the lines since then were not written."""
+        """Roll the chain back to `mark`, after the lines since then could not be written."""
         self.index, self.head, producer, expected = mark
         if expected is None:
             self._producers.pop(producer, None)
@@ -166,7 +172,7 @@ class AuditChain:
             self._producers[producer] = expected
 
     def follow(self, line: bytes) -> Head:
-        """Continue the chain behind a line that is stored already."""
+        """Advance the chain past a line that is already stored."""
         head = decode_head(line)
         self.index, self.head = head.index + 1, head.hash
         if head.number != OWN_NUMBER:
@@ -177,7 +183,7 @@ class AuditChain:
 
     def _expect(self, producer: str, next_number: int) -> None:
         self._producers.pop(producer, None)
-        self._producers[producer] = next_number  # The dict is in the order of their last notes.
+        self._producers[producer] = next_number  # The dict stays ordered by each producer's latest event.
         if len(self._producers) > PRODUCERS_MAX:
             del self._producers[next(iter(self._producers))]
 
@@ -188,7 +194,8 @@ class AuditChain:
             encoded = canonical(detail)
         except NotCanonical:
             encoded = canonical(make_canonical(detail))
-        if len(encoded) > LINE_BYTES_MAX - 8_000:  # The other members take far less.
+        # The other members of the entry need far fewer than 8,000 bytes.
+        if len(encoded) > LINE_BYTES_MAX - 8_000:
             encoded = canonical({"cut_bytes": len(encoded), "sha256": hashlib.sha256(encoded).hexdigest()})
         before = b'{"at":%s,"detail":%s' % (_moment(at).encode(), encoded)
         after = (
@@ -208,5 +215,5 @@ def _moment(at: float) -> str:
 
 
 def _short(text: str) -> str:
-    """A name as a JSON string of bounded length."""
+    """Encode `text` as a JSON string, truncated to 1,000 characters."""
     return encode_basestring(text[:1_000].encode("utf-8", "replace").decode())

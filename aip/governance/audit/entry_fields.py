@@ -1,8 +1,7 @@
-"""Fields of entries, whichever process wrote them: their run, agents, tenant, person, policy revision, and whether they are
-refusals.
+"""Extracts common fields from audit entries: run, agents, tenant, person, policy revision, and whether the entry is a refusal.
 
-Producers put these where they fit best (the subject, a field of the detail); this module is the one table of where that is.
-`Selection` filters entries by them, with the same words in `aip audit query`, `export` and `report`. Pure.
+Producers put these values in the subject or in a field of the detail, and only this module knows where. `Selection` filters
+entries by them, with the same options in `aip audit query`, `export` and `report`. The module does no I/O.
 """
 
 from __future__ import annotations
@@ -15,16 +14,16 @@ from ...runtime.turns.audit_note import PREFIX
 
 Entry = Mapping[str, Any]
 
-# Kinds whose subject is the run itself, where the detail does not say another.
+# Entries of these kinds have the run as their subject, unless their detail names a run.
 RUN_KINDS = ("run.", "gate.", "messages")
 # Fields of a detail that hold addresses of agents.
 AGENT_FIELDS = ("sender", "recipient", "agent", "target")
-# Columns of a row of a `messages` entry: one call that ended.
+# The columns of a `messages` entry, in which each row is one finished call.
 ROW = ("id", "causation", "attempt", "sender", "recipient", "capability", "started", "ended", "code")
 POLICY_CODES = ("refused.policy", "refused.denied")
 EFFECT_BEGUN = "effect.begun"
 EFFECT_ENDED = frozenset({"effect.done", "effect.failed", "effect.refused", "effect.kept"})
-EFFECTS_OPEN_MAX = 100_000  # Beyond it the oldest are not listed.
+EFFECTS_OPEN_MAX = 100_000  # The most unfinished effects that are listed. The oldest are dropped first.
 
 
 def detail_of(entry: Entry) -> Mapping[str, Any]:
@@ -33,13 +32,13 @@ def detail_of(entry: Entry) -> Mapping[str, Any]:
 
 
 def text_of(entry: Entry, name: str) -> str:
-    """A text of the detail, or ""."""
+    """Return the string field `name` of the entry's detail, or ""."""
     value = detail_of(entry).get(name)
     return value if isinstance(value, str) else ""
 
 
 def run_of(entry: Entry) -> str:
-    """The run that an entry belongs to, or ""."""
+    """Return the id of the run that an entry belongs to, or ""."""
     return run_said(text_of(entry, "run"), str(entry["kind"]), str(entry["subject"]))
 
 
@@ -52,7 +51,7 @@ def run_said(stated: str, kind: str, subject: str) -> str:
 
 
 def agents_of(entry: Entry) -> Iterator[str]:
-    """Every agent's address that an entry names."""
+    """Yield every agent address that an entry mentions."""
     subject = str(entry["subject"])
     if "/" in subject and not subject.startswith("run/"):
         yield subject
@@ -65,7 +64,7 @@ def agents_of(entry: Entry) -> Iterator[str]:
 
 
 def names_agent(address: str, wanted: str) -> bool:
-    """Whether an address is of an agent (`greeter/ada`) or of a type (`greeter`); a code digest need not be said."""
+    """Return whether `address` matches an agent (`greeter/ada`) or a type (`greeter`). `wanted` may omit the code digest."""
     kind, _, key = address.partition("/")
     wanted_kind, slash, wanted_key = wanted.partition("/")
     same_kind = kind == wanted_kind or kind.partition("@")[0] == wanted_kind
@@ -85,35 +84,35 @@ def is_refusal(entry: Entry) -> bool:
 
 
 def is_refusal_kind(kind: str) -> bool:
-    """Whether the platform refused something. Agents' own notes do not count, whatever they are called."""
+    """Return whether `kind` records a refusal by the platform. Events written by agents never count, whatever their name."""
     return "refused" in kind and "refused" in kind.split(".") and not kind.startswith(PREFIX)
 
 
 def is_policy_refusal(entry: Entry) -> bool:
-    """Whether a policy refused, as opposed to a budget, a breaker or a kill order."""
+    """Return whether the entry is a refusal by a policy, rather than by a budget, a breaker or a kill order."""
     return is_refusal(entry) and code_of(entry).startswith(POLICY_CODES)
 
 
 def revision_of(entry: Entry) -> str:
-    """The policy revision that an entry puts in force, or ""."""
+    """Return the policy revision that an entry activates, or ""."""
     if not str(entry["kind"]).startswith(("policy.activated", "policy.rolled_back")):
         return ""
     return text_of(entry, "revision") or str(entry["subject"])
 
 
 def person_of(entry: Entry) -> str:
-    """The person who acted, or on whose behalf an agent acted. The `person` of an agent's own note does not count."""
+    """Return the person who acted, or for whom an agent acted. `person` is ignored in events written by agents."""
     is_note = str(entry["kind"]).startswith(PREFIX)
     return text_of(entry, "by") or ("" if is_note else text_of(entry, "person"))
 
 
 def reason_of(entry: Entry) -> str:
-    """The reason that an entry gives, unless that is encrypted content."""
+    """Return the reason recorded in an entry, or "" if there is none or it is encrypted."""
     return text_of(entry, "error") or text_of(entry, "why") or text_of(entry, "reason")
 
 
 def rows_of(entry: Entry) -> Iterator[Mapping[str, Any]]:
-    """The calls of a `messages` entry."""
+    """Yield the calls recorded in a `messages` entry."""
     if entry["kind"] != "messages":
         return
     rows = detail_of(entry).get("rows")
@@ -124,7 +123,10 @@ def rows_of(entry: Entry) -> Iterator[Mapping[str, Any]]:
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """A filter. Times are seconds since the epoch, from `since` (included) to `until` (excluded)."""
+    """A filter for audit entries.
+
+    The time range is in seconds since the epoch, from `since` (inclusive) to `until` (exclusive).
+    """
 
     kinds: tuple[str, ...] = ()
     subject: str = ""
@@ -140,12 +142,12 @@ class Selection:
         return (self.since is None or at >= self.since) and (self.until is None or at < self.until)
 
     def in_kind(self, entry: Entry) -> bool:
-        """Whether an entry fits in all respects but the time."""
+        """Return whether an entry matches all filters other than the time range."""
         return (
             (not self.kinds or str(entry["kind"]).startswith(self.kinds))
             and self.subject in str(entry["subject"])
             and (not self.run or run_of(entry).startswith(self.run))
-            and (not self.agent or any(names_agent(one, self.agent) for one in agents_of(entry)))
+            and (not self.agent or any(names_agent(address, self.agent) for address in agents_of(entry)))
             and (not self.tenant or tenant_of(entry) == self.tenant)
             and (not self.refused or is_refusal(entry))
         )
@@ -155,22 +157,22 @@ class Selection:
 
     @property
     def everything_in_time(self) -> bool:
-        """Whether only times are given, so that an export holds every entry of its range."""
+        """Whether the time range is the only filter, so that an export holds every entry in that range."""
         return not (self.kinds or self.subject or self.run or self.agent or self.tenant or self.refused)
 
     def of(self, entries: Iterable[dict[str, Any]]) -> Iterator[dict[str, Any]]:
         return (entry for entry in entries if self(entry))
 
     def stated(self) -> dict[str, Any]:
-        """The filters that were given."""
+        """Return the filters that are set, by name."""
         return {name: value for name, value in asdict(self).items() if value or value == 0.0}
 
 
 def effects_in_doubt(entries: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """Effects that began and did not end according to the log, in the order in which they began.
+    """Return the effects that, according to the log, began but did not end, in the order in which they began.
 
-    An effect is entered before it begins, and again when it is done, failed or refused. A kill order may have cut it off between
-    the two: then a person has to look at the outside system (docs/reference/semantics.md, E3).
+    An effect is logged before it begins, and again when it is done, failed or refused. A kill order may have interrupted it in
+    between, in which case a person has to check the external system (docs/reference/semantics.md, E3).
     """
     return [
         {
@@ -183,15 +185,15 @@ def effects_in_doubt(entries: Iterable[Mapping[str, Any]]) -> list[dict[str, Any
 
 
 def unended_effects(entries: Iterable[Entry]) -> list[Entry]:
-    """The entries `effect.begun` that no outcome follows."""
-    found: dict[tuple[str, str], Entry] = {}
+    """Return the `effect.begun` entries that have no later entry with an outcome."""
+    begun: dict[tuple[str, str], Entry] = {}
     for entry in entries:
         kind, detail = entry["kind"], entry.get("detail") or {}
         name = entry["subject"], detail.get("key", "")
         if kind in EFFECT_ENDED:
-            found.pop(name, None)
+            begun.pop(name, None)
         elif kind == EFFECT_BEGUN:
-            found[name] = entry
-            if len(found) > EFFECTS_OPEN_MAX:
-                del found[next(iter(found))]
-    return list(found.values())
+            begun[name] = entry
+            if len(begun) > EFFECTS_OPEN_MAX:
+                del begun[next(iter(begun))]
+    return list(begun.values())

@@ -1,19 +1,19 @@
 """Personal values in the audit log: encrypted with a key for each person, erased by destroying the key.
 
-A note may carry `personal(person, {...})` in its detail (`runtime/turns/audit_note.py`; agents write it with `ctx.note`). Before
-the entry is written, the person's name and the values are encrypted with that person's key (AES-256-GCM), so that the entry, its
-hash and every proof commit to the ciphertext:
+An audit event may carry `personal(person, {...})` in its detail (`runtime/turns/audit_note.py`; agents write it with
+`ctx.note`). Before the entry is written, the person's name and the values are encrypted with that person's key (AES-256-GCM),
+so that the entry, its hash and every proof commit to the ciphertext:
 
     "personal": {"key": "9f2c…", "sealed": "base64 of nonce and ciphertext"}
 
-The content of the platform's own entries (`content.py`) is sealed in the same way, as the member "content".
+The content of the platform's own entries (`content.py`) is encrypted in the same way, as the member "content".
 
 After the key is destroyed, nobody can read the values, in the log, in copies of it or in exports. The log does not change, and
 all proofs hold. The erasure is an entry (`audit.erased`), durable before the key is destroyed, that names the key and not the
-person. The next note about the same person gets a new key.
+person. The next event about the same person gets a new key.
 
-Guarantees: values under a destroyed key cannot be read from the log and all other keys. A sealed value is bound to its kind of
-entry and its key, so it cannot be moved into an entry of another kind unnoticed.
+Guarantees: values under a destroyed key cannot be read, even with the log and all other keys. An encrypted value is bound to
+its kind of entry and its key, so it cannot be moved into an entry of another kind unnoticed.
 
 Limits: copies of the key must be erased too, for example in backups of the key folder. The producer decides which values are
 personal, and may write them elsewhere in the entry. A disk may keep old blocks: a key file is overwritten before it is removed,
@@ -53,7 +53,8 @@ from .segments import lines, log_path
 KEY_BYTES = 32
 NONCE_BYTES = 12
 KEY_ID_BYTES = 16
-CONTENT_BYTES_MAX = 2**19  # In Base64 it fits a line, with the facts.
+# Content of this size still fits in one log line after Base64 encoding, together with the facts.
+CONTENT_BYTES_MAX = 2**19
 _ERASED_KIND = f'"kind":"{ERASED}"'.encode()
 _SEALED = b'"sealed":'
 TICK_NS = 50_000_000  # File systems stamp changes with a clock that ticks every 4 to 10 ms.
@@ -67,7 +68,7 @@ class Vault:
         self._entropy = entropy
 
     def sealed(self, note: Note) -> Note:
-        """The note with its personal values encrypted. Most notes have none and are returned unchanged."""
+        """Return the audit event with its personal values encrypted. Most events have none and are returned unchanged."""
         personal = note.detail.get(PERSONAL)
         if personal is None:
             return note
@@ -88,13 +89,14 @@ class Vault:
             plain = canonical({"cut_bytes": len(plain)})
         try:
             return self._with(note, CONTENT, person, plain)
-        except OSError as error:  # A full disk has no room for a key, and must not keep the facts out.
+        # If the disk is too full to store a new key, the facts must still be logged.
+        except OSError as error:
             return msgspec.structs.replace(note, detail={**note.detail, CONTENT: {"refused": error.strerror}})
 
     def _with(self, note: Note, member: str, person: str, plain: bytes) -> Note:
         try:
             key_id, key = self._key_of(person)
-        except (HomeKeyNeeded, Corrupt) as error:  # The log goes on without these values.
+        except (HomeKeyNeeded, Corrupt) as error:  # The entry is still written, but without these values.
             return msgspec.structs.replace(note, detail={**note.detail, member: {"refused": error.message}})
         nonce = self._entropy(NONCE_BYTES)
         cipher = AESGCM(key).encrypt(nonce, plain, _bound_to(note.kind, key_id))
@@ -102,7 +104,10 @@ class Vault:
         return msgspec.structs.replace(note, detail={**note.detail, member: sealed})
 
     def opened(self, entry: Mapping[str, Any], member: str = PERSONAL) -> dict[str, Any] | None:
-        """An entry's content, or its personal values as `of` and `values`. None if it has none, or the key was destroyed."""
+        """Decrypt an entry's content, or its personal values as `of` and `values`.
+
+        Returns None if the entry has none, or if the key was destroyed.
+        """
         personal = entry["detail"].get(member)
         if not isinstance(personal, Mapping) or "sealed" not in personal:
             return None
@@ -120,37 +125,40 @@ class Vault:
         return opened
 
     def key_id(self, person: str) -> str | None:
-        """The id of the person's key, for the entry about an erasure. None if the person has no key."""
+        """Return the id of the person's key, for the `audit.erased` entry, or None if the person has no key."""
         if not is_person(person):
             raise InvalidPayload(f"a person's name must have 1 to {PERSON_CHARS_MAX} characters")
-        known = self._keys.of(person)
-        return known[0] if known else None
+        stored = self._keys.of(person)
+        return stored[0] if stored else None
 
     def spellings(self, person: str, log: Iterable[bytes]) -> dict[str, str]:
-        """The ids of a person's keys, by name. Agents may have written `user:Ada` and `ada`, and each name has its own key."""
-        found = {name: key_id for name in (person, holder(person)) if (key_id := self.key_id(name))}
-        seen = set(found.values())
+        """Return the ids of a person's keys by name.
+
+        Agents may have written both `user:Ada` and `ada`, and each has its own key.
+        """
+        key_ids = {name: key_id for name in (person, holder(person)) if (key_id := self.key_id(name))}
+        seen = set(key_ids.values())
         for line in log:
             if _SEALED in line and line.endswith(b"\n"):  # Decode only lines that may match.
                 entry = msgspec.json.decode(line)
                 personal = entry["detail"].get(PERSONAL)
                 if isinstance(personal, Mapping) and "sealed" in personal and personal["key"] not in seen:
                     seen.add(personal["key"])
-                    told = self.opened(entry)
-                    if told is not None and person_name(told["of"]) == person_name(person):
-                        found[told["of"]] = personal["key"]
-        return found
+                    values = self.opened(entry)
+                    if values is not None and person_name(values["of"]) == person_name(person):
+                        key_ids[values["of"]] = personal["key"]
+        return key_ids
 
     def erase(self, person: str) -> str | None:
-        """Destroy the person's key. Returns its id. The caller has to enter `audit.erased` durably before."""
+        """Destroy the person's key and return its id. The caller must first write a durable `audit.erased` entry."""
         return self._keys.destroy(person)
 
     def _key_of(self, person: str) -> tuple[str, bytes]:
-        known = self._keys.of(person)
-        if known is None:
-            known = self._entropy(KEY_ID_BYTES).hex(), self._entropy(KEY_BYTES)
-            self._keys.add(person, *known)
-        return known
+        stored = self._keys.of(person)
+        if stored is None:
+            stored = self._entropy(KEY_ID_BYTES).hex(), self._entropy(KEY_BYTES)
+            self._keys.add(person, *stored)
+        return stored
 
 
 def _bound_to(kind: str, key_id: str) -> bytes:
@@ -158,16 +166,17 @@ def _bound_to(kind: str, key_id: str) -> bytes:
 
 
 class PersonKeyFolder:
-    """Persons' keys as private files, named by a hash of the person's name, so that a listing shows no names.
+    """Stores each person's key in a private file, named by a hash of the person's name so that a listing shows no names.
 
-    They are sealed if the home is (`aip/storage/at_rest`). One process adds and destroys keys; others may read meanwhile.
+    The files are encrypted if the data directory is (`aip/storage/at_rest`). One process adds and destroys keys; others may
+    read concurrently.
     """
 
     def __init__(self, home: Home) -> None:
         self._home = home
         self._folder = stores.PERSON_KEYS.at(home)
         self._ids: dict[str, bytes] = {}
-        self._listed_ns = -1  # The time of the folder's last change when its keys were read.
+        self._listed_ns = -1  # The folder's modification time when the keys were last read.
 
     def of(self, person: str) -> tuple[str, bytes] | None:
         return self._read(self._path(person))
@@ -179,8 +188,8 @@ class PersonKeyFolder:
             return None
         if changed_ns != self._listed_ns:
             listed_ns = time.time_ns()
-            found = [self._read(path) for path in self._folder.glob("*.key")]
-            self._ids = dict(one for one in found if one is not None)
+            keys = [self._read(path) for path in self._folder.glob("*.key")]
+            self._ids = dict(pair for pair in keys if pair is not None)
             # Two changes within one tick of the file system's clock have the same time: list again next time.
             self._listed_ns = changed_ns if listed_ns - changed_ns > TICK_NS else -1
         return self._ids.get(key_id)
@@ -194,12 +203,12 @@ class PersonKeyFolder:
 
     def destroy(self, person: str) -> str | None:
         path = self._path(person)
-        known = self._read(path)
-        if known is None:
+        stored = self._read(path)
+        if stored is None:
             return None
         with held(self._folder):
             shred(path)
-        return known[0]
+        return stored[0]
 
     def _path(self, person: str) -> Path:
         return self._folder / f"{hashlib.sha256(person.encode('utf-8', 'surrogatepass')).hexdigest()}.key"
@@ -211,7 +220,7 @@ class PersonKeyFolder:
             return None
         try:
             key_id, _, key = opened(self._home, path, data).decode("ascii").strip("\0\n").partition(" ")
-            # Without an id it was overwritten by a process that died before the unlink: the key is destroyed.
+            # A file without an id was overwritten by a process that died before deleting it, so the key is destroyed.
             return (key_id, bytes.fromhex(key)) if key_id else None
         except ValueError:
             raise Corrupt(f"{path} holds no key", hint="restore it from a backup") from None
@@ -224,16 +233,16 @@ class Disclosure:
         "personal": "erased"                                      the log has an entry about the destruction of the key
         "personal": {"key": …, "sealed": …}                       neither: the keys are elsewhere
 
-    Content returns to its fields, or is "erased" likewise.
+    Decrypted content is merged back into the detail's fields, or shown as "erased" in the same way.
 
-    The result is a copy for people to read. Proofs need the entry itself, whose hash is over the sealed values.
+    The result is a copy for people to read. Proofs need the entry itself, whose hash is over the encrypted values.
     """
 
     def __init__(self, vault: Vault, log: Path) -> None:
         self._vault = vault
         self._log = log
         self._erased: set[str] = set()
-        self._next = 0  # The first entry that was not searched for erasures yet.
+        self._next = 0  # The index of the first entry not yet searched for erasures.
 
     @classmethod
     def of(cls, home: Home) -> Disclosure:
@@ -250,7 +259,7 @@ class Disclosure:
         try:
             values: Any = self._vault.opened(entry, member)
         except HomeKeyNeeded:
-            values = None  # The log stays readable without the key of a sealed home.
+            values = None  # The log stays readable without the key of an encrypted data directory.
         rest = {name: value for name, value in entry["detail"].items() if name != member}
         if values is None:
             values = "erased" if self._is_erased(str(sealed.get("key"))) else sealed
@@ -267,7 +276,7 @@ class Disclosure:
         last = b""
         for line in lines(self._log, self._next) if self._next else lines_of_kinds(self._log, [ERASED]):
             if not line.endswith(b"\n"):
-                break  # Torn: read it again when it is whole.
+                break  # The line is only partly written. The next scan reads it again.
             last = line
             if _ERASED_KIND in line:
                 entry = msgspec.json.decode(line)

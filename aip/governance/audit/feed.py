@@ -1,11 +1,12 @@
-"""The producing side of the audit log: collects the notes of one process and sends them to the log.
+"""The producer side of the audit log: collects the audit events of one process and sends them to the log.
 
-`admitted` and `note` only append to lists, so the message path pays almost nothing. A flush turns the admitted messages since
-the last one into one `flush` entry with their Merkle root, numbers all notes and sends them, together with the records under
-that root (`message_records.py`). Unsent notes stay and are sent again. Notes beyond `NOTES_MAX` are dropped, counted, and show
-in the log as a gap.
+`admitted` and `note` only append to lists, so they cost the message path almost nothing. A flush turns the messages admitted
+since the previous flush into one `flush` entry with their Merkle root. It then sends all numbered events, together with the
+records under that root (`message_records.py`). Unsent events are kept and sent again. Events beyond `NOTES_MAX` are dropped and
+counted, and appear in the log as a gap.
 
-`record` waits until the entry is synced. All callers that wait share one message and one fsync: later ones go with the next.
+`record` waits until its entry is synced. All waiting callers share one message and one fsync; later callers join the next
+batch.
 """
 
 from __future__ import annotations
@@ -24,13 +25,15 @@ from ...runtime.tick import next_tick
 from . import Batch, Note
 from .merkle_tree import merkle_root
 
-FLUSH_EVERY_S = 0.2  # An admitted message is accounted for within this time.
-NOTES_MAX = 50_000  # Unsent notes of one process, about 15 MB. More are dropped: the log is down.
-ADMISSIONS_MAX = 20_000  # Of one `flush` entry.
-# Unsent records of admitted messages, of about two full flushes. More are dropped.
+FLUSH_EVERY_S = 0.2  # An admitted message is reported to the log within this time.
+# The most unsent events per process (about 15 MB). Further events are dropped while the log is down.
+NOTES_MAX = 50_000
+ADMISSIONS_MAX = 20_000  # The most admitted messages in one `flush` entry.
+# The size limit for unsent records of admitted messages (about two full flushes). Further records are dropped.
 RECORDS_BYTES_MAX = 12 * 2**20
 BATCH_MAX = 2_000
-ROWS_MAX = 1_000  # Calls of one `messages` entry: a line of the log holds 1 MiB, a row some 300 bytes.
+# The most calls in one `messages` entry. A log line holds 1 MiB, and a row takes about 300 bytes.
+ROWS_MAX = 1_000
 ILLEGIBLE_CHARS_MAX = 2_000
 RECORD_TIMEOUT_S = 30.0
 RECORD_AGAIN_S = 0.05
@@ -38,11 +41,11 @@ RECORD_AGAIN_S = 0.05
 _encode = msgspec.msgpack.Encoder().encode
 
 Send = Callable[[Batch], Awaitable[None]]
-OnNote = Callable[[str, str, Mapping[str, Any]], None]  # Called with each note, to count it.
+OnNote = Callable[[str, str, Mapping[str, Any]], None]  # A callback that counts each audit event.
 
 
 class AuditFeed:
-    """The `Audit` of a cell or any other actor. `run()` is its flushing task."""
+    """Buffers and sends the audit events of a cell or another actor. It implements `Audit`; `run()` is its flush loop."""
 
     def __init__(
         self, producer: str, send: Send, clock: Callable[[], float], salt: Salt | None = None
@@ -55,22 +58,24 @@ class AuditFeed:
         self._admitted: list[Envelope] = []
         self._settled: list[tuple[Envelope, float, float, str]] = []
         self._notes: list[Note] = []
-        self._flushes: dict[int, tuple[bytes, bytes]] = {}  # Number of the note -> root and records.
+        # The Merkle root and records of each unsent flush, by event number.
+        self._flushes: dict[int, tuple[bytes, bytes]] = {}
         self._flushes_bytes = 0
         self._sending = asyncio.Lock()
         self._recording: asyncio.Task[None] | None = None
-        self._waiting: list[tuple[int, float, asyncio.Future[None]]] = []  # Number, until when, who waits.
+        # Per caller: event number, deadline, future.
+        self._waiting: list[tuple[int, float, asyncio.Future[None]]] = []
         self._sent = 0
         self._durable = 0
         self.dropped = 0
         self.on_note: OnNote | None = None
 
     def set_producer(self, producer: str) -> None:
-        """Set the producer's name, before anything is sent: the log skips numbers that it already has under a name."""
+        """Set the producer's name. Call this before the first send: the log skips numbers that it already has for a name."""
         self._producer = producer
 
     def lag_s(self) -> float:
-        """How long the oldest unsent note has waited."""
+        """Return how many seconds the oldest unsent event has waited."""
         return max(0.0, self._clock() - self._notes[0].at) if self._notes else 0.0
 
     def admitted(self, envelope: Envelope) -> None:
@@ -97,11 +102,11 @@ class AuditFeed:
         self._notes.append(Note(self._number, self._clock(), kind, subject, dict(detail)))
 
     async def record(self, kind: str, subject: str, detail: Mapping[str, Any]) -> None:
-        """Note something, and return when its entry is synced. Raises `PlatformUnavailable` if that takes too long."""
+        """Log an audit event and wait until its entry is synced. Raises `PlatformUnavailable` if that takes too long."""
         dropped, loop = self.dropped, asyncio.get_running_loop()
         self.note(kind, subject, detail)
         if self.dropped != dropped:
-            raise _unconfirmed()  # The note was dropped and will never be in the log.
+            raise _unconfirmed()  # The event was dropped and will never be in the log.
         confirmed: asyncio.Future[None] = loop.create_future()
         self._waiting.append((self._number, loop.time() + RECORD_TIMEOUT_S, confirmed))
         if self._recording is None:
@@ -109,14 +114,14 @@ class AuditFeed:
         await confirmed
 
     async def _record_all(self) -> None:
-        """Flush durably for all callers that wait, and again for those that came meanwhile."""
+        """Flush durably until no caller of `record` is waiting, including callers that arrive during a flush."""
         try:
             while self._waiting:
                 first_until = self._waiting[0][1]
                 try:
                     async with asyncio.timeout_at(first_until):
                         reached = await self.flush(durable=True)
-                except TimeoutError:  # A log that hangs.
+                except TimeoutError:  # The log did not answer in time.
                     reached = False
                 except Exception as error:  # noqa: BLE001 - callers must not wait for ever: they get the error
                     waiting, self._waiting = self._waiting, []
@@ -147,14 +152,17 @@ class AuditFeed:
         if not admitted:
             return
         records = [record(envelope, person_of(envelope.credential), self.salt) for envelope in admitted]
-        root, whole = merkle_root(records), _encode(records)
+        root, encoded = merkle_root(records), _encode(records)
         self.note("flush", self._producer, {"admitted": len(admitted), "root": root.hex()})
-        if self._flushes_bytes + len(whole) <= RECORDS_BYTES_MAX:
-            self._flushes[self._number] = root, whole
-            self._flushes_bytes += len(whole)
+        if self._flushes_bytes + len(encoded) <= RECORDS_BYTES_MAX:
+            self._flushes[self._number] = root, encoded
+            self._flushes_bytes += len(encoded)
 
     def _close_settled(self) -> None:
-        """Enter the calls that ended, one entry for each run and person, with sender and cause. `aip run trace` reads them."""
+        """Log the finished calls with their sender and cause, one entry per run and person.
+
+        `aip run trace` reads these entries.
+        """
         settled, self._settled = self._settled, []
         rows: dict[tuple[str, str], list[list[Any]]] = {}
         for envelope, started, ended, code in settled:
@@ -172,12 +180,12 @@ class AuditFeed:
                     code,
                 ]
             )
-        for (run, person), found in rows.items():
-            who = {"person": person} if person else {}
-            self.note("messages", run, {"run": run, **who, "rows": found})
+        for (run, person), calls in rows.items():
+            principal = {"person": person} if person else {}
+            self.note("messages", run, {"run": run, **principal, "rows": calls})
 
     async def flush(self, durable: bool = False) -> bool:
-        """Send all notes. Returns False if the log could not be reached; then they stay for the next flush."""
+        """Send all buffered events. If the log is unreachable, return False and keep them for the next flush."""
         async with self._sending:
             self._close_admissions()
             self._close_settled()
@@ -185,7 +193,7 @@ class AuditFeed:
             while self._sent < last or (durable and self._durable < last):
                 notes = self._notes[:BATCH_MAX]
                 upto = notes[-1].number if notes else 0
-                flushes = {number: kept for number, kept in self._flushes.items() if number <= upto}
+                flushes = {number: flush for number, flush in self._flushes.items() if number <= upto}
                 try:
                     await self._send(Batch(self._producer, notes, durable, dict(flushes.values())))
                 except AIPError:
@@ -194,7 +202,7 @@ class AuditFeed:
                     encodable = [_encodable(noted) for noted in notes]
                     if encodable == notes:
                         raise
-                    # One note that cannot be encoded must not block the others.
+                    # An event that cannot be encoded must not block the others.
                     self._notes[: len(notes)] = encodable
                     continue
                 del self._notes[: len(notes)]
@@ -213,7 +221,7 @@ class AuditFeed:
 
 
 def _encodable(noted: Note) -> Note:
-    """The note, or its detail as plain text if it cannot be encoded: half a surrogate pair, a number too large."""
+    """Return the event, with its detail as plain text if it cannot be encoded (a lone surrogate or an oversized number)."""
     try:
         _encode(noted)
     except (TypeError, ValueError, OverflowError):

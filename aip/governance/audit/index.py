@@ -36,14 +36,14 @@ from .entry import LINE_BYTES_MAX, SEGMENT
 from .entry_fields import EFFECT_BEGUN, EFFECT_ENDED, is_refusal_kind, run_said
 from .segments import active_first, is_kept, log_path, open_sealed, open_segments, sealed_segments
 
-FORMAT = 3  # An index of another format is built again.
-ROWS_AT_ONCE = 5_000  # Of one transaction, which blocks another writer for some 50 ms.
+FORMAT = 3  # An index with a different format version is rebuilt.
+ROWS_AT_ONCE = 5_000  # The rows indexed per transaction, which blocks other writers for about 50 ms.
 LIMIT_MAX = 10_000
-EXAMINED_MAX = 100_000  # Entries that one query may search, in some 50 ms.
-# Kinds that match a query; each is looked up by itself. Kinds come from code, not from data.
+EXAMINED_MAX = 100_000  # The most entries that one query may scan, which takes about 50 ms.
+# The most kinds that a query may match, since each needs its own lookup. Kinds are defined by code, not by data.
 KINDS_MAX = 1_000
 BUSY_TIMEOUT_S = 30.0
-OPEN_FILES_MAX = 8  # Of one query, which may read a thousand segments.
+OPEN_FILES_MAX = 8  # The most segment files that a query keeps open. It may read a thousand in all.
 
 _SCHEMA = f"""
 CREATE TABLE entries (
@@ -69,23 +69,24 @@ _FIELDS = {
     "tenant": "by_tenant",
     "refused": "by_refused",
 }
-_CONDITIONS = {  # Without an index: checked on the rows that another field gives.
+_CONDITIONS = {  # These filters have no SQL index. They are applied to the rows found through another field.
     "run_begins": "run >= :run_begins AND run < :run_below",
     "subject_has": "instr(subject, :subject_has) > 0",
     "but": "kind <> :but",
 }
-_LAST = chr(0x10FFFF)  # Sorts behind every text with the same beginning.
-_PLAIN = re.compile(r"[A-Za-z0-9 _.:/@#+=-]+")  # Stands in a line as it is.
+_LAST = chr(0x10FFFF)  # Appended to a prefix, this character sorts after every string with that prefix.
+# Text of these characters appears in a JSON line without escapes.
+_PLAIN = re.compile(r"[A-Za-z0-9 _.:/@#+=-]+")
 _SEGMENT_NAME = re.compile(r"-(\d+)\.jsonl")
 _INSERT = "INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
 
 
 @dataclass(frozen=True, slots=True)
 class Query:
-    """A filter whose given fields must all match. `kind` includes its subkinds: `effect` matches `effect.begun` too.
+    """A search of the audit log; all fields that are set must match. `kind` includes subkinds: `effect` matches `effect.begun`.
 
-    The command line uses `kinds` (beginnings of kinds, one of which must match), `run_begins` (the beginning of a run's id) and
-    `subject_has` (a part of the subject). `but` is an excluded kind.
+    The command line uses `kinds` (prefixes of kinds, one of which must match), `run_begins` (a prefix of a run's id) and
+    `subject_has` (a substring of the subject). `but` is a kind to exclude.
     """
 
     since: float | None = None
@@ -105,7 +106,7 @@ class Query:
 
 @dataclass(frozen=True, slots=True)
 class QueryResult:
-    """Entries, newest first. If it is not `complete`, older entries may match too: a limit was reached."""
+    """The matching entries, newest first. If `complete` is false, a limit was reached and older entries may match too."""
 
     entries: list[dict[str, Any]]
     complete: bool
@@ -139,7 +140,7 @@ class _Row(NamedTuple):
     byte: int
 
 
-_Hit = tuple[float, int, int, int]  # at, n, segment, byte
+_Hit = tuple[float, int, int, int]  # A query hit: time, entry index, segment and byte offset.
 
 _decode = msgspec.json.Decoder(_Indexed).decode
 
@@ -149,7 +150,7 @@ def index_path(path: Path) -> Path:
 
 
 class AuditIndex:
-    """The index of the log in a folder. A context manager, for one thread."""
+    """The SQLite index of the audit log in a folder. Use it as a context manager, from a single thread."""
 
     def __init__(self, folder: Path) -> None:
         self._log = log_path(folder)
@@ -173,12 +174,12 @@ class AuditIndex:
         """Index new entries. Returns the number of indexed entries."""
         try:
             if not self._fits():
-                self._make_anew()
+                self._recreate()
             return self._index_rest()
         except sqlite3.OperationalError:
             raise  # The database is busy or the disk full: the index is not damaged.
         except sqlite3.DatabaseError:
-            self._make_anew()
+            self._recreate()
             return self._index_rest()
 
     def search(self, query: Query) -> QueryResult:
@@ -188,17 +189,18 @@ class AuditIndex:
         with _transaction(self._database, "DEFERRED"), _EntryReader(self._log) as lines:
             query = self._with_run(query)
             hits = [(at, n, segment, byte) for n, at, segment, byte in self._rows(query)]
-            cut = len(hits) <= query.limit and self._looked_through(query)
+            cut = len(hits) <= query.limit and self._hit_scan_limit(query)
             entries: dict[int, bytes] = {}
             if not cut:
                 hits, cut = self._with_sealed(query, hits, lines, entries)
-            found = [
+            results = [
                 msgspec.json.decode(entries[n]) if n in entries else lines.entry(n, segment, byte)
                 for _, n, segment, byte in hits[: query.limit]
             ]
-        return QueryResult(found, len(hits) <= query.limit and not cut)
+        return QueryResult(results, len(hits) <= query.limit and not cut)
 
-    # Look-ups in sealed segments (`lookup.py`). Each returns lines, and the first entry that it knows nothing about.
+    # Lookups in sealed segments, used by `lookup.py`. Each returns lines and the index of the first entry that it does not
+    # cover.
 
     def about_run(self, run: str) -> tuple[Iterator[bytes], int]:
         with _transaction(self._database, "DEFERRED"):
@@ -206,8 +208,10 @@ class AuditIndex:
 
     def of_kinds(self, kinds: Sequence[str]) -> tuple[Iterator[bytes], int]:
         with _transaction(self._database, "DEFERRED"):
-            found = self._sealed_kinds(Query(kinds=tuple(kinds)))
-            return self._lines_with([EVERY] if found is None else [term("kind", kind) for kind in found])
+            matching = self._sealed_kinds(Query(kinds=tuple(kinds)))
+            return self._lines_with(
+                [EVERY] if matching is None else [term("kind", kind) for kind in matching]
+            )
 
     def begun(self) -> tuple[Iterator[bytes], int]:
         with _transaction(self._database, "DEFERRED"):
@@ -223,13 +227,15 @@ class AuditIndex:
     def _with_sealed(
         self, query: Query, hits: list[_Hit], reader: _EntryReader, entries: dict[int, bytes]
     ) -> tuple[list[_Hit], bool]:
-        """One more than the limit of these hits and those in blocks, newest first, and whether the search was cut short.
+        """Merge `hits` with the matches in sealed segments.
 
-        `entries` gets the lines of hits in blocks.
+        Return the newest `limit + 1`, and whether the search was cut short.
+
+        The lines of matches in sealed segments are stored in `entries`.
         """
         blocks, best, examined = self._blocks, sorted(hits), 0
         first, *others = self._terms(query)
-        part = _part_of_each(query)
+        part = _required_bytes(query)
         for block in blocks.newest_first(first, query.since, query.until):
             if len(best) > query.limit and best[0][0] > block.latest:
                 break
@@ -238,7 +244,7 @@ class AuditIndex:
             if not all(blocks.has(block, terms) for terms in others):
                 examined += 1
                 continue
-            matches = [one for one in reader.rows(block, part) if _matches(one[0], query)]
+            matches = [pair for pair in reader.rows(block, part) if _matches(pair[0], query)]
             examined += 0 if matches else block.entries
             for row, line in matches:
                 entries[row.n] = line
@@ -248,27 +254,27 @@ class AuditIndex:
         return sorted(best, reverse=True), False
 
     def _terms(self, query: Query) -> list[list[int]]:
-        """For each field of the query, the terms of which a block must have one. The most selective field comes first."""
-        found = []
+        """Return a list of terms per query field, most selective field first. A block must contain a term from each list."""
+        terms = []
         for field in _FIELDS:
             if field == "kind":
                 if (kinds := self._sealed_kinds(query)) is not None:
-                    found.append([term(field, kind) for kind in kinds])
+                    terms.append([term(field, kind) for kind in kinds])
             elif (value := getattr(query, field)) is not None:
-                found.append([term(field, str(value))])
-        return found or [[EVERY]]
+                terms.append([term(field, str(value))])
+        return terms or [[EVERY]]
 
     def _sealed_kinds(self, query: Query) -> list[str] | None:
-        """The matching kinds in blocks, or None for any kind."""
+        """Return the kinds in sealed segments that match the query, or None for any kind."""
         if not (ranges := _kind_ranges(query)):
             return None
-        found = {kind for within in ranges for kind in self._blocks.names("kind", *within, KINDS_MAX)}
-        return None if len(found) >= KINDS_MAX else sorted(found)
+        kinds = {kind for within in ranges for kind in self._blocks.names("kind", *within, KINDS_MAX)}
+        return None if len(kinds) >= KINDS_MAX else sorted(kinds)
 
     # Queries of the active segment
 
     def _with_run(self, query: Query) -> Query:
-        """Replace the beginning of a run's id by the whole id if only one run matches, since whole ids have an index."""
+        """Replace a run id prefix with the full id if only one run matches, since full ids are indexed."""
         if query.run_begins is None or query.run is not None:
             return query
         begins, below = query.run_begins, query.run_begins + _LAST
@@ -281,9 +287,9 @@ class AuditIndex:
         return replace(query, run=min(runs, default=begins)) if len(runs) < 2 else query
 
     def _rows(self, query: Query) -> Iterator[tuple[int, float, int, int]]:
-        """One more than the limit, newest first: (n, at, segment, byte)."""
-        found = [self._rows_of(query, kind) for kind in self._kinds(query)]
-        merged = heapq.merge(*found, key=itemgetter(1, 0), reverse=True)
+        """Yield up to `limit + 1` matching rows as (n, at, segment, byte), newest first."""
+        cursors = [self._rows_of(query, kind) for kind in self._kinds(query)]
+        merged = heapq.merge(*cursors, key=itemgetter(1, 0), reverse=True)
         return islice(merged, query.limit + 1)
 
     def _rows_of(self, query: Query, kind: str | None) -> Iterator[tuple[int, float, int, int]]:
@@ -295,8 +301,8 @@ class AuditIndex:
         )
         return self._database.execute(statement, {**values, "rows": query.limit + 1})
 
-    def _looked_through(self, query: Query) -> bool:
-        """Whether a search for a second field stopped at `EXAMINED_MAX`."""
+    def _hit_scan_limit(self, query: Query) -> bool:
+        """Return whether the scan for a second field stopped at `EXAMINED_MAX` entries."""
         for kind in self._kinds(query):
             index, inner, outer, values = _conditions(query, kind)
             if outer == "1":
@@ -309,14 +315,14 @@ class AuditIndex:
         return False
 
     def _kinds(self, query: Query) -> list[str] | list[None]:
-        """The matching kinds in the log, or `[None]` for any kind."""
+        """Return the indexed kinds that match the query, or `[None]` for any kind."""
         if not (ranges := _kind_ranges(query)):
             return [None]
-        found = set(self._kinds_within(ranges))
-        return sorted(kind for kind in found if not query.kinds or kind.startswith(query.kinds))
+        kinds = set(self._kinds_within(ranges))
+        return sorted(kind for kind in kinds if not query.kinds or kind.startswith(query.kinds))
 
     def _kinds_within(self, ranges: Iterable[tuple[str, str]]) -> Iterator[str]:
-        """Find kinds by one index lookup each."""
+        """Yield the distinct kinds in the given ranges, using one index lookup per kind."""
         for lowest, below in ranges:
             at, inclusive = lowest, True
             for _ in range(KINDS_MAX):
@@ -330,7 +336,9 @@ class AuditIndex:
                 at, inclusive = row[0], False
                 yield at
             else:
-                raise UsageError(f"more than {KINDS_MAX} kinds of entries begin so", hint="ask for fewer")
+                raise UsageError(
+                    f"more than {KINDS_MAX} kinds of entries begin with this prefix", hint="ask for fewer"
+                )
 
     # Indexing
 
@@ -338,7 +346,7 @@ class AuditIndex:
         database = sqlite3.connect(self._path, timeout=BUSY_TIMEOUT_S, isolation_level=None)
         self._path.chmod(0o600)
         try:
-            # Entries that a power cut removes from the index are indexed again.
+            # Syncing is unnecessary, since entries lost in a power cut are indexed again.
             database.execute("PRAGMA journal_mode = WAL")
             database.execute("PRAGMA synchronous = OFF")
             (format_,) = database.execute("PRAGMA user_version").fetchone()
@@ -355,26 +363,27 @@ class AuditIndex:
         with _transaction(database):
             (format_,) = database.execute("PRAGMA user_version").fetchone()
             if format_ == FORMAT:
-                return  # Another process was first.
+                return  # Another process has already created the tables.
             for table in ("entries", *block_index.TABLES):
                 database.execute(f"DROP TABLE IF EXISTS {table}")
             for statement in _SCHEMA.split(";"):
                 database.execute(statement)
         if format_:
-            with suppress(sqlite3.OperationalError):  # Another process uses it: later entries fill the room.
+            # If the database is busy, later entries reuse the space.
+            with suppress(sqlite3.OperationalError):
                 database.execute("VACUUM")
 
     def _remove(self) -> None:
         for suffix in ("", "-wal", "-shm"):
             self._path.with_name(self._path.name + suffix).unlink(missing_ok=True)
 
-    def _make_anew(self) -> None:
+    def _recreate(self) -> None:
         self.close()
         self._remove()
         self._database = self._open()
 
     def _fits(self) -> bool:
-        """Whether the last indexed entries are in the log at their positions, and no older segment has come back."""
+        """Return whether the last indexed entries are still at their positions in the log, and no older segment was restored."""
         row = self._database.execute(
             "SELECT n, segment, byte FROM entries ORDER BY n DESC LIMIT 1"
         ).fetchone()
@@ -406,7 +415,7 @@ class AuditIndex:
         )
 
     def _index_some(self) -> bool:
-        """Index the entries of one transaction. Returns whether there may be more."""
+        """Index one transaction's worth of entries. Returns whether there may be more."""
         with _transaction(self._database):
             (last,) = self._database.execute("SELECT max(n) FROM entries").fetchone()
             first = self._blocks.end() if last is None else last + 1
@@ -415,24 +424,27 @@ class AuditIndex:
         return len(rows) == ROWS_AT_ONCE
 
     def _index_sealed(self) -> bool:
-        """Put the entries of one transaction into blocks, in the place of their rows. Returns whether there were any."""
+        """Replace one transaction's worth of rows from sealed segments with blocks.
+
+        Returns whether there were any such entries.
+        """
         blocks, end = self._blocks, active_first(self._log) or 0
         if blocks.end() >= end:
             return False
         with _transaction(self._database):
-            sealed = takewhile(lambda one: one[0].n < end, _indexed(self._log, blocks.end()))
-            found = list(islice(sealed, ROWS_AT_ONCE))
-            for _, group in groupby(found, key=lambda one: (one[0].segment, one[0].byte // BLOCK_BYTES)):
+            sealed = takewhile(lambda item: item[0].n < end, _indexed(self._log, blocks.end()))
+            batch = list(islice(sealed, ROWS_AT_ONCE))
+            for _, group in groupby(batch, key=lambda item: (item[0].segment, item[0].byte // BLOCK_BYTES)):
                 _add_block(blocks, list(group))
-            self._database.execute("DELETE FROM entries WHERE n < ?", (blocks.end() if found else end,))
-        return bool(found)
+            self._database.execute("DELETE FROM entries WHERE n < ?", (blocks.end() if batch else end,))
+        return bool(batch)
 
     def _forget_dropped(self) -> None:
         first = self._blocks.first()
         if first is not None and not is_kept(self._log, first.segment):
-            kept = sealed_segments(self._log)
+            segments = sealed_segments(self._log)
             with _transaction(self._database):
-                self._blocks.forget_before(kept[0].first if kept else self._blocks.end())
+                self._blocks.forget_before(segments[0].first if segments else self._blocks.end())
 
 
 def _add_block(blocks: BlockIndex, found: list[tuple[_Row, _Indexed, bytes]]) -> None:
@@ -440,7 +452,7 @@ def _add_block(blocks: BlockIndex, found: list[tuple[_Row, _Indexed, bytes]]) ->
     values = {(field, getattr(row, field)) for row in rows for field in _FIELDS}
     names = [(field, value) for field, value in values if field in ("kind", "run") and value is not None]
     for row, entry, line in found:
-        # A trace of a run has the entries of its agents too.
+        # A run's trace also includes the entries of the run's agents.
         for named in (row.subject, row.subject.partition("/")[2].partition(".")[0]):
             if named.startswith("r-"):
                 values.add(("run", named))
@@ -459,14 +471,14 @@ def _add_block(blocks: BlockIndex, found: list[tuple[_Row, _Indexed, bytes]]) ->
 
 
 def _kind_ranges(query: Query) -> list[tuple[str, str]]:
-    """The ranges of kinds in which those lie that match; none for any kind."""
+    """Return the string ranges that contain the matching kinds. The list is empty if any kind matches."""
     if (wanted := query.kind) is not None:
         return [(wanted, f"{wanted}\0"), (f"{wanted}.", f"{wanted}/")]
     return [(begins, begins + _LAST) for begins in query.kinds]
 
 
-def _part_of_each(query: Query) -> bytes:
-    """Bytes that each matching line has: the other lines of a block need not be decoded."""
+def _required_bytes(query: Query) -> bytes:
+    """Return bytes that every matching line must contain, so that other lines can be skipped without decoding."""
     texts = (query.run, query.subject, query.subject_has, query.run_begins, query.kind, query.tenant)
     more = (
         query.kinds[0] if len(query.kinds) == 1 else "",
@@ -477,7 +489,7 @@ def _part_of_each(query: Query) -> bytes:
 
 
 def _matches(row: _Row, query: Query) -> bool:
-    """The test of `_conditions`, for the rows of the active segment."""
+    """Return whether a row matches the query. This mirrors the SQL that `_conditions` builds for the active segment."""
     return (
         (query.since is None or row.at >= query.since)
         and (query.until is None or row.at < query.until)
@@ -503,23 +515,23 @@ def _lines_of(path: Path, blocks: list[Block]) -> Iterator[bytes]:
 
 
 def _conditions(query: Query, kind: str | None) -> tuple[str, str, str, dict[str, Any]]:
-    """The SQL index to use, the condition for it, the condition for the rows it gives, and the values of both."""
+    """Return the SQL index to use, the indexed condition, the remaining condition, and the parameters of both conditions."""
     fields = {name: getattr(query, name) for name in (*_FIELDS, *_CONDITIONS)}
     fields["kind"] = kind
-    given = {name: value for name, value in fields.items() if value is not None}
-    conditions = {name: _CONDITIONS.get(name, f"{name} = :{name}") for name in given}
-    first = next((name for name in _FIELDS if name in given), "")
+    filters = {name: value for name, value in fields.items() if value is not None}
+    conditions = {name: _CONDITIONS.get(name, f"{name} = :{name}") for name in filters}
+    first = next((name for name in _FIELDS if name in filters), "")
     looked_up = [name for name in (first,) if name]
-    if first == "tenant" and "refused" in given:
+    if first == "tenant" and "refused" in filters:
         looked_up.append("refused")
     inner = [conditions[name] for name in looked_up]
     if query.since is not None:
         inner.append("at >= :since")
     if query.until is not None:
         inner.append("at < :until")
-    outer = [conditions[name] for name in given if name not in looked_up]
+    outer = [conditions[name] for name in filters if name not in looked_up]
     run_below = (query.run_begins or "") + _LAST
-    values = {**given, "since": query.since, "until": query.until, "run_below": run_below}
+    values = {**filters, "since": query.since, "until": query.until, "run_below": run_below}
     return _FIELDS.get(first, "by_at"), " AND ".join(inner) or "1", " AND ".join(outer) or "1", values
 
 
@@ -530,7 +542,7 @@ def _indexed(path: Path, first: int) -> Iterator[tuple[_Row, _Indexed, bytes]]:
         try:
             segment = _decode(file.readline(LINE_BYTES_MAX)).index
         except msgspec.DecodeError:
-            return  # The active segment, whose first line is not whole yet.
+            return  # This is the active segment, and its first line is not fully written yet.
         file.seek(byte)
         for line in iter(lambda file=file: file.readline(LINE_BYTES_MAX), b""):  # type: ignore[misc]
             if not line.endswith(b"\n"):
@@ -544,7 +556,7 @@ def _indexed(path: Path, first: int) -> Iterator[tuple[_Row, _Indexed, bytes]]:
 
 
 def _row(entry: _Indexed, segment: int, byte: int) -> _Row:
-    said, tenant = (
+    run, tenant = (
         value if isinstance(value, str) else "" for value in (entry.detail.run, entry.detail.tenant)
     )
     return _Row(
@@ -553,7 +565,7 @@ def _row(entry: _Indexed, segment: int, byte: int) -> _Row:
         entry.kind,
         entry.subject,
         entry.producer,
-        run_said(said, entry.kind, entry.subject) or None,
+        run_said(run, entry.kind, entry.subject) or None,
         tenant or None,
         int(is_refusal_kind(entry.kind)),
         segment,
@@ -583,7 +595,7 @@ class _EntryReader:
             if entry["index"] == index:
                 return entry
         except (msgspec.DecodeError, KeyError, TypeError):
-            pass  # Another line than the index says: raise the error below.
+            pass  # The line is not the indexed entry, so the error below is raised.
         raise _not_there(file, byte, index)
 
     def lines(self, block: Block) -> list[bytes]:
@@ -592,7 +604,7 @@ class _EntryReader:
         return io.BytesIO(file.read(block.size)).readlines()
 
     def rows(self, block: Block, part: bytes) -> Iterator[tuple[_Row, bytes]]:
-        """The entries of a block whose lines have these bytes."""
+        """Yield the row and line of each entry in the block whose line contains `part`."""
         for line in [line for line in self.lines(block) if part in line]:
             try:
                 entry = _decode(line)
@@ -613,7 +625,8 @@ class _EntryReader:
         try:
             return open_sealed(self._path, segment)
         except FileNotFoundError:
-            return self._path.open("rb")  # Not sealed yet. (If it was dropped, the entry is not found.)
+            # The segment is still active. If it was dropped instead, the entry is not found.
+            return self._path.open("rb")
 
 
 def _not_there(file: BinaryIO, byte: int, index: int) -> Corrupt:
@@ -625,7 +638,7 @@ def _not_there(file: BinaryIO, byte: int, index: int) -> Corrupt:
 
 @contextmanager
 def _transaction(database: sqlite3.Connection, kind: str = "IMMEDIATE") -> Iterator[None]:
-    """By default a write transaction from its beginning on, so that two processes that catch up take turns."""
+    """Run a transaction. By default it takes the write lock at once, so that two indexing processes take turns."""
     database.execute(f"BEGIN {kind}")
     try:
         yield

@@ -1,10 +1,10 @@
-"""Write the audit log: lines to the active segment, their leaves to the Merkle tree, a signed checkpoint over durable entries.
+"""Writes the audit log: appends lines to the active segment and leaves to the Merkle tree, and signs checkpoints.
 
 Guarantees
   - `append` returns after one `write()` of the batch into the kernel, so the entries survive kill -9. `sync` returns after an
     fdatasync, so they survive a power cut.
   - A checkpoint covers durable entries only. A crash cannot lose a signed entry, so the log never contradicts itself.
-  - Opening continues behind the last whole line and cuts a torn one. Missing hashes of the tree are computed from the lines.
+  - Opening resumes after the last complete line and truncates a torn one. Missing hashes of the tree are computed from the lines.
   - Opening raises `Corrupt` for a log that does not match its last checkpoint: cut, changed, or restored from an old copy.
     Continuing would sign the damage.
   - A log has one writer: a second one gets `LogHeld`.
@@ -13,8 +13,8 @@ Guarantees
 
 Unsynced entries may be lost in a power cut, and a checkpoint follows its entries with a delay (`actors/audit/process.py`).
 
-Order of effects: lines, leaves; fdatasync, signature, checkpoint file. Sealing a segment: fdatasync of the lines and of the tree,
-rename, fsync of the folder, a new file whose first line describes the state of the chain.
+Order of writes: lines, leaves; fdatasync, signature, checkpoint file. Sealing a segment: fdatasync of the lines and of the
+tree, rename, fsync of the folder, a new file whose first line describes the state of the chain.
 
 Threads: one thread appends, signs, seals and drops; `sync` and `publish` may run beside it in another.
 
@@ -67,11 +67,12 @@ from .segments import (
 from .signed_log import own_checkpoint, verifiers
 from .signed_note import Checkpoint, Signer, sign
 
-# A quarter of a million entries. Opening reads one segment; retention drops whole ones.
+# A segment holds about 250,000 entries. Opening the log reads one segment, and retention drops whole segments.
 SEGMENT_BYTES_MAX = 64 * 2**20
 LEAVES_AT_ONCE = 4_096
-SEGMENTS_AT_ONCE_MAX = 32  # Dropped in one call: some ten seconds of hashing.
-REASON_CHARS_MAX = 1_000  # Of an erasure.
+# The most segments dropped per call. Checking their hashes takes about ten seconds.
+SEGMENTS_AT_ONCE_MAX = 32
+REASON_CHARS_MAX = 1_000  # The longest reason that is recorded for an erasure.
 Mark = tuple[int, str, str, int | None]
 _HINT = "`aip audit verify` shows the damage; move the folder away as evidence, and the next start begins a new log"
 
@@ -134,7 +135,7 @@ class LogWriter:
         return self._tree
 
     def append(self, batch: Batch) -> int:
-        """Write the new notes of a batch. Returns the number of entries."""
+        """Write the batch's events, skipping duplicates. Returns the number of entries written."""
         self.check()
         if not batch.notes:
             return 0
@@ -143,7 +144,7 @@ class LogWriter:
         return self._write(self._chain.entered(batch), mark)
 
     def enter(self, at: float, kind: str, subject: str, detail: dict[str, Any]) -> bytes:
-        """Write an entry of the log itself. Returns its line."""
+        """Write an entry whose producer is the log itself, and return its line."""
         self.check()
         self._make_room(at)
         mark = self._chain.mark("")
@@ -152,13 +153,13 @@ class LogWriter:
         return line
 
     def sync(self) -> int:
-        """Make all entries durable that were written before the call. Returns their number."""
+        """Make all entries written so far durable, and return their number."""
         with self._switching:
             self.check()
             return self._sync_locked()
 
     def check(self) -> None:
-        """Raise `LogUnwritable` if the disk has failed under this writer."""
+        """Raise `LogUnwritable` if this writer was closed or an earlier disk error disabled it."""
         if self._failed:
             raise LogUnwritable(f"the audit log failed earlier: {self._failed}")
 
@@ -175,12 +176,12 @@ class LogWriter:
         return sign(Checkpoint(self.origin, size, self._tree.root(size)), self._signer), size
 
     def publish(self, note: str, size: int) -> None:
-        """Store a signed checkpoint as the log's last one."""
+        """Store a signed checkpoint as the log's latest checkpoint."""
         write_private(checkpoint_path(self._path), note, replace=True)
         self._signed, self._note = size, note
 
     def publish_witnessed(self, note: str, keys: Iterable[str] = ()) -> None:
-        """Store the last checkpoint that witnesses cosigned, which under load is older than the log's own.
+        """Store the latest checkpoint that witnesses cosigned. Under load it lags behind the log's own checkpoint.
 
         `keys` are the public keys of the witnesses. Earlier keys stay, since older proofs bear their signatures.
         """
@@ -191,15 +192,15 @@ class LogWriter:
         write_private(witnessed_path(self._path), note, replace=True)
 
     def droppable(self, end: int) -> list[SealedRange]:
-        """The first sealed segments before entry `end` that a checkpoint covers, after a check of their leaves."""
-        covered = [one for one in sealed_ranges(self._path) if one.end <= min(end, self._signed)]
+        """Return the oldest sealed segments before entry `end` that a checkpoint covers, after checking their leaf hashes."""
+        covered = [segment for segment in sealed_ranges(self._path) if segment.end <= min(end, self._signed)]
         going = covered[:SEGMENTS_AT_ONCE_MAX]
         for segment in going:
             self._check_leaves(segment.first, segment.end)
         return going
 
     def drop(self, going: Sequence[SealedRange], at: float, by: str = "") -> None:
-        """Remove these segments, which `droppable` returned. The entry about it is durable before."""
+        """Delete the segments that `droppable` returned, after writing a durable `audit.dropped` entry."""
         if not going:
             return
         paths = [sealed_path(self._path, segment.first) for segment in going]
@@ -209,14 +210,16 @@ class LogWriter:
         self._levels.sync()
         self.enter(at, DROPPED, self.origin, detail)
         self.sync()
-        places = [place for one in going for place in places_of(self._path, one.first) if place.exists()]
+        places = [
+            place for segment in going for place in places_of(self._path, segment.first) if place.exists()
+        ]
         for place in places:
             place.unlink()
         for folder in {place.parent for place in places}:
             sync_folder(folder)
 
     def close(self) -> None:
-        """Release the log, without a sync."""
+        """Close the files and release the lock without syncing."""
         with self._switching:
             self._failed = self._failed or "it was closed"
             self._levels.close()
@@ -243,7 +246,7 @@ class LogWriter:
         first = first_head(self._path)
         self._first = self._chain.index if first is None else first.index
         self._tree = Tree(self._levels)
-        # Leaves of the active segment are always computed again.
+        # The leaves of the active segment are always recomputed.
         self._tree.cut(min(self._tree.size, self._first))
         self._grow_tree()
         self._check_checkpoint()
@@ -257,45 +260,45 @@ class LogWriter:
 
     def _grow_tree(self) -> None:
         """Append the leaves of all lines that the tree lacks."""
-        whole = (line for line in lines(self._path, self._tree.size) if line.endswith(b"\n"))
-        for leaves in _leaves_at_once(whole):
+        complete = (line for line in lines(self._path, self._tree.size) if line.endswith(b"\n"))
+        for leaves in _leaves_at_once(complete):
             self._tree.append(leaves)
         if self._tree.size != self._chain.index:
             raise Corrupt(
-                f"{self._path.parent}: the log ends with entry {self._chain.index - 1}, and {self._tree.size} can be found",
+                f"{self._path.parent}: the log ends with entry {self._chain.index - 1}, but only {self._tree.size} can be found",
                 hint=_HINT,
             )
 
     def _check_checkpoint(self) -> None:
         self._signed = 0
         try:
-            known = [*verifiers(self._path)]
-            if self._signer.verifier not in known:
+            keys = [*verifiers(self._path)]
+            if self._signer.verifier not in keys:
                 if checkpoint_path(self._path).exists():
                     raise Unverified(f"the last checkpoint was signed with another key than {self._signer}")
                 write_private(
                     verifier_path(self._path),
-                    "".join(f"{one}\n" for one in [*known, self._signer.verifier]),
+                    "".join(f"{key}\n" for key in [*keys, self._signer.verifier]),
                     replace=True,
                 )
-            own = own_checkpoint(self._path)
+            checkpoint = own_checkpoint(self._path)
         except Unverified as error:
             raise Corrupt(f"{self._path.parent}: {error}", hint=_HINT) from None
-        if own is None:
+        if checkpoint is None:
             return
-        if own.size > self._tree.size:
+        if checkpoint.size > self._tree.size:
             raise Corrupt(
-                f"{self._path.parent}: {own.size} entries were signed for, {self._tree.size} are there: the tail was cut",
+                f"{self._path.parent}: {checkpoint.size} entries were signed for, {self._tree.size} are there: the tail was cut",
                 hint=_HINT,
             )
-        if self._tree.root(own.size) != own.root:
+        if self._tree.root(checkpoint.size) != checkpoint.root:
             self._rebuild_tree()
-        if self._tree.root(own.size) != own.root:
+        if self._tree.root(checkpoint.size) != checkpoint.root:
             raise Corrupt(f"{self._path.parent}: the entries are not those that were signed for", hint=_HINT)
-        self._signed, self._note = own.size, checkpoint_path(self._path).read_text()
+        self._signed, self._note = checkpoint.size, checkpoint_path(self._path).read_text()
 
     def _rebuild_tree(self) -> None:
-        """Compute the tree again from the kept lines, since its files may be damaged."""
+        """Recompute the Merkle tree from the retained lines, since the tree's files may be damaged."""
         segments = sealed_segments(self._path)
         self._tree.cut(segments[0].first if segments else self._first)
         self._grow_tree()
@@ -327,7 +330,7 @@ class LogWriter:
         return len(found)
 
     def _undo(self, error: OSError, mark: Mark) -> NoReturn:
-        """Restore the log as it was before a failed write, which the producer repeats."""
+        """Undo a failed write and raise `LogUnwritable`, so that the producer can retry."""
         try:
             cut_file(self._file, self._bytes)
             self._chain.back(mark)
@@ -368,7 +371,7 @@ class LogWriter:
             for leaves in _leaves_at_once(file):
                 if self._tree.leaves(at, len(leaves)) != leaves:
                     raise Corrupt(
-                        f"{path}: entries that are not those of the tree are evidence; not dropped",
+                        f"{path}: its entries do not match the Merkle tree and are evidence; not dropped",
                         hint=_HINT,
                     )
                 at += len(leaves)
@@ -378,16 +381,16 @@ class LogWriter:
 
 def _leaves_at_once(found: Iterable[bytes]) -> Iterator[list[bytes]]:
     leaves = (leaf_hash(line.removesuffix(b"\n")) for line in found)
-    while some := list(islice(leaves, LEAVES_AT_ONCE)):
-        yield some
+    while chunk := list(islice(leaves, LEAVES_AT_ONCE)):
+        yield chunk
 
 
 class OfflineLog:
-    """The audit log while no platform runs: enter an act, erase a person, archive or drop old segments.
+    """Changes the audit log while no platform runs: logs an action, erases a person, archives or drops old segments.
 
-    A context manager, which signs a checkpoint when the block ends without an error. It holds the log as its one writer, so it
-    gets `LogHeld` while another process has the log, and a platform that starts meanwhile waits. It checks the log against its
-    last checkpoint, as the start of a platform does.
+    This is a context manager, which signs a checkpoint when the block ends without an error. It is the log's only writer, so it
+    raises `LogHeld` while another process has the log open, and a platform that starts meanwhile waits. It checks the log
+    against its last checkpoint, as a starting platform does.
 
     The entry about an erasure or a removal is durable before the key or the segments are destroyed. After a crash in between,
     repeat the call.
@@ -409,7 +412,7 @@ class OfflineLog:
             self._writer.close()
 
     def enter(self, batch: Batch) -> None:
-        """Enter notes. They are durable when this returns."""
+        """Write a batch of audit events and sync it to disk."""
         self._writer.append(batch)
         self._writer.sync()
 
@@ -423,7 +426,7 @@ class OfflineLog:
         return key_id
 
     def retain(self, retention: Retention, by: str, now: float) -> int:
-        """Drop some of the segments that are old enough. Returns the number of entries: repeat until it is 0."""
+        """Drop some of the segments past retention, and return how many entries they held. Repeat until the result is 0."""
         self._sign()
         end = dropped_before(sealed_ranges(self._path), retention, now, self._writer.signed)
         going = self._writer.droppable(end)
@@ -444,25 +447,25 @@ def sign_rest(folder: Path, signer: Signer) -> None:
 
 def _sign_durable(writer: LogWriter, folder: Path) -> None:
     writer.sync()
-    # With replicas the next platform signs, once they have the entries: a restored log must not contradict a checkpoint.
+    # With replicas, the next platform signs after they have the entries, so that a restored log never contradicts a checkpoint.
     if not Home(folder.parent).is_replicated and (statement := writer.statement()) is not None:
         writer.publish(*statement)
 
 
 def droppable_segments(path: Path, retention: Retention, now: float) -> list[SealedRange]:
-    """The sealed segments that `OfflineLog.retain` would drop. Reads only."""
-    own = own_checkpoint(path)
+    """Return the sealed segments that `OfflineLog.retain` would drop, without changing anything."""
+    checkpoint = own_checkpoint(path)
     segments = sealed_ranges(path)
-    end = dropped_before(segments, retention, now, own.size if own else 0)
+    end = dropped_before(segments, retention, now, checkpoint.size if checkpoint else 0)
     return [segment for segment in segments if segment.end <= end]
 
 
 def count_sealed_with(lines: Iterable[bytes], key_id: str) -> int:
-    """The number of entries whose personal values are sealed with this key, and become unreadable without it."""
+    """Count the entries with values encrypted under this key, which become unreadable when the key is destroyed."""
     sought = f'"key":"{key_id}"'.encode()
     count = 0
     for line in lines:
         if sought in line and line.endswith(b"\n"):  # Decode only lines that may match.
-            told = map(msgspec.json.decode(line)["detail"].get, (PERSONAL, CONTENT))
-            count += any(isinstance(one, dict) and one.get("key") == key_id for one in told)
+            members = map(msgspec.json.decode(line)["detail"].get, (PERSONAL, CONTENT))
+            count += any(isinstance(member, dict) and member.get("key") == key_id for member in members)
     return count

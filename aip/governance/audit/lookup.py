@@ -1,7 +1,7 @@
-"""Reads what a log has about one run, some kinds or open effects, without reading the sealed segments that have none of it.
+"""Finds the log entries for a run, for given kinds or for unfinished effects, and skips the sealed segments that have none.
 
-Each function gives what reading the whole log gives. It uses the index as far as that has got, and reads the entries behind. A
-log without a usable index, such as a copy, is read whole.
+Each function finds everything that a full scan would find. It uses the index as far as that reaches, and scans the later
+entries. A log without a usable index, such as a copy, is scanned in full.
 """
 
 from __future__ import annotations
@@ -19,32 +19,33 @@ from .segments import active_first, lines, log_path
 if TYPE_CHECKING:
     from .index import AuditIndex
 
-Found = tuple[Iterator[bytes], int]  # Lines of indexed segments, and the first entry behind those segments.
+# The lines from indexed segments, and the index of the first entry after them.
+Found = tuple[Iterator[bytes], int]
 
 
 def about_run(path: Path, run: str) -> Iterator[dict[str, Any]]:
-    """Entries in order, among which are all that belong to this run or to one of its agents."""
+    """Yield, in log order, a superset of the entries that belong to this run or its agents."""
     return _decoded(path, _narrowed(path, lambda index: index.about_run(run)))
 
 
 def lines_of_kinds(path: Path, kinds: Sequence[str]) -> Iterator[bytes]:
-    """Lines in order, among which are all entries whose kind begins with one of `kinds`, and the last lines of the log."""
+    """Yield, in log order, a superset of the lines whose kind starts with one of `kinds`, ending with the log's last lines."""
     return _narrowed(path, lambda index: index.of_kinds(kinds)) if kinds else lines(path)
 
 
 def open_effects(path: Path) -> list[dict[str, Any]]:
-    """`effects_in_doubt` of the whole log."""
+    """Return the effects in the whole log that began but did not end (see `effects_in_doubt`)."""
     return effects_in_doubt(about_effects(path))
 
 
 def about_effects(path: Path) -> Iterator[dict[str, Any]]:
-    """Entries in order, among which are all that tell which effects are open."""
-    found = _narrowed(path, lambda index: index.begun())
-    return _decoded(path, (line for line in found if b'"effect.' in line))
+    """Yield, in log order, a superset of the entries needed to determine which effects are unfinished."""
+    candidates = _narrowed(path, lambda index: index.begun())
+    return _decoded(path, (line for line in candidates if b'"effect.' in line))
 
 
 def _narrowed(path: Path, look_up: Callable[[AuditIndex], Found]) -> Iterator[bytes]:
-    found: Iterator[bytes] = iter(())
+    indexed: Iterator[bytes] = iter(())
     end = 0
     if active_first(path) != 0 and path == log_path(path.parent):
         import sqlite3
@@ -54,10 +55,10 @@ def _narrowed(path: Path, look_up: Callable[[AuditIndex], Found]) -> Iterator[by
         try:
             if index_path(path).is_file():
                 with AuditIndex(path.parent) as index:
-                    found, end = look_up(index)
+                    indexed, end = look_up(index)
         except (sqlite3.Error, OSError, Corrupt):
-            pass  # A full disk, or a damaged index: the log itself has the answer.
-    return chain(found, lines(path, end))
+            pass  # The disk is full or the index is damaged, so scan the log itself.
+    return chain(indexed, lines(path, end))
 
 
 def _decoded(path: Path, found: Iterator[bytes]) -> Iterator[dict[str, Any]]:

@@ -10,8 +10,8 @@ Guarantees
   - `verify_inclusion` and `verify_consistency` need only the proof and the two roots. They raise `Unverified`, also for every
     malformed proof.
 
-A proof does not say whose tree it is: a signed checkpoint does (`signed_note.py`). Witnesses rule out a second tree beside it
-(`witness.py`).
+A proof does not identify the tree's owner; a signed checkpoint does (`signed_note.py`). Witnesses rule out a second,
+conflicting tree (`witness.py`).
 
 A `Tree` keeps leaf hashes, the root of each complete subtree of 256 leaves, the root of 256 such roots, and so on: the levels of
 C2SP's tlog-tiles with a tile height of 8. A level is one append-only run of hashes, so tile N of level L is its bytes
@@ -38,8 +38,8 @@ from ...errors import AIPError, Corrupt, UsageError
 HASH_BYTES = 32
 TILE_HEIGHT = 8
 TILE_HASHES = 1 << TILE_HEIGHT
-PROOF_HASHES_MAX = 63  # tlog-witness: no tree of 2^63 leaves or fewer needs more.
-LEVEL_MAX = 62  # 4.6e18 entries: a proof that names a higher node is malformed.
+PROOF_HASHES_MAX = 63  # The limit from C2SP tlog-witness. No tree of up to 2^63 leaves needs a longer proof.
+LEVEL_MAX = 62  # This allows 4.6e18 entries. A proof that names a higher level is malformed.
 GAP_NODES_MAX = 2 * LEVEL_MAX
 EMPTY_ROOT = hashlib.sha256().digest()
 
@@ -62,35 +62,37 @@ def node_hash(left: bytes, right: bytes) -> bytes:
 
 
 def leaf_hashes(leaves: Iterable[bytes]) -> list[bytes]:
-    """`leaf_hash` of each."""
-    return [made.digest() for made in map(hashlib.sha256, map(b"\x00".__add__, leaves))]
+    """Return the `leaf_hash` of each leaf."""
+    return [digest.digest() for digest in map(hashlib.sha256, map(b"\x00".__add__, leaves))]
 
 
 def root_of(level: list[bytes]) -> bytes:
-    """The root over leaf *hashes*, one at least. Goes level by level, so a million need no recursion."""
+    """Compute the Merkle root of one or more leaf *hashes*. It works level by level, without recursion."""
     sha256 = hashlib.sha256
     while len(level) > 1:
         # Pairing left to right and carrying an odd last node up unchanged gives exactly the RFC's split at powers of two.
         odd = level[len(level) & ~1 :]
-        one = iter(level)
-        level = [sha256(pair).digest() for pair in map(b"".join, zip(_NODE, one, one, strict=False))] + odd
+        nodes = iter(level)
+        level = [
+            sha256(pair).digest() for pair in map(b"".join, zip(_NODE, nodes, nodes, strict=False))
+        ] + odd
     return level[0]
 
 
 def merkle_root(leaves: Iterable[bytes]) -> bytes:
-    """The root over leaf *data*."""
+    """Compute the Merkle root of leaves given as *data*, not as hashes."""
     hashes = leaf_hashes(leaves)
     return root_of(hashes) if hashes else EMPTY_ROOT
 
 
 class Levels(Protocol):
-    """Storage of a tree: one append-only run of hashes for each level."""
+    """The storage of a Merkle tree: one append-only sequence of hashes per level."""
 
     def size(self, level: int) -> int:
-        """The number of hashes on a level."""
+        """Return the number of hashes on a level."""
 
     def read(self, level: int, first: int, count: int) -> bytes:
-        """`count` hashes as one string."""
+        """Return `count` hashes of a level, starting at index `first`, as one byte string."""
 
     def append(self, level: int, hashes: bytes) -> None: ...
 
@@ -119,7 +121,7 @@ class MemoryLevels:
 
 
 class FileLevels:
-    """Levels as files: `0` holds the leaf hashes, `1` a hash for each 256 of them, and so on.
+    """Stores each tree level in a file: `0` holds the leaf hashes, `1` a hash for every 256 leaves, and so on.
 
     A torn hash at the end of a file does not count, and the next `cut` removes it.
     """
@@ -168,17 +170,17 @@ class FileLevels:
 
 
 class Tree:
-    """An append-only tree over leaf *hashes* (`leaf_hash`)."""
+    """An append-only Merkle tree built from leaf *hashes* (`leaf_hash`)."""
 
     def __init__(self, levels: Levels | None = None) -> None:
         self._levels = levels if levels is not None else MemoryLevels()
         self._size = self._levels.size(0)
-        # A writer that died between two levels left the upper one short: complete it.
+        # Complete any upper level that a writer left short when it died between two levels.
         self.cut(self._size)
 
     @classmethod
     def view(cls, levels: Levels, size: int) -> Tree:
-        """A read-only tree of the first `size` leaves, while its writer may append more."""
+        """Return a read-only tree of the first `size` leaves. The writer may keep appending meanwhile."""
         tree = object.__new__(cls)
         tree._levels, tree._size = levels, min(size, levels.size(0))
         return tree
@@ -194,7 +196,7 @@ class Tree:
         return self._size
 
     def append(self, leaf_hashes: Iterable[bytes]) -> int:
-        """Returns the new size."""
+        """Append leaf hashes and return the tree's new size."""
         joined = b"".join(leaf_hashes)
         if len(joined) % HASH_BYTES:
             raise UsageError(f"a leaf hash has {HASH_BYTES} bytes")
@@ -205,11 +207,14 @@ class Tree:
         return self._size
 
     def cut(self, size: int) -> None:
-        """Go back to the first `size` leaves, whose entries alone survived a crash. Never cut leaves of existing entries."""
-        level, kept = 0, size
+        """Truncate the tree to `size` leaves, when only their entries survived a crash.
+
+        Never remove leaves of existing entries.
+        """
+        level, count = 0, size
         while level == 0 or self._levels.size(level):
-            self._levels.cut(level, kept)
-            level, kept = level + 1, kept // TILE_HASHES
+            self._levels.cut(level, count)
+            level, count = level + 1, count // TILE_HASHES
         self._size = size
         self._complete()
 
@@ -217,14 +222,17 @@ class Tree:
         return split_hashes(self._levels.read(0, first, count))
 
     def root(self, size: int | None = None) -> bytes:
-        """The root of the whole tree, or of its first `size` leaves."""
+        """Return the root of the whole tree, or of its first `size` leaves."""
         end = self._size if size is None else size
         if not 0 <= end <= self._size:
-            raise UsageError(f"a tree of {self._size} leaves has no beginning of {end}")
+            raise UsageError(f"a tree of {self._size} leaves has no prefix of size {end}")
         return self.range_root(0, end) if end else EMPTY_ROOT
 
     def range_root(self, first: int, end: int) -> bytes:
-        """MTH(D[first:end]) of the RFC. `first` must be a multiple of the size of the largest subtree in the range."""
+        """Return the Merkle root of the leaves [first, end), which is MTH(D[first:end]) in RFC 6962.
+
+        `first` must be a multiple of the size of the largest subtree in the range.
+        """
         parts = []
         while first < end:
             height = (end - first).bit_length() - 1
@@ -236,7 +244,7 @@ class Tree:
         return root
 
     def _subtree(self, height: int, index: int) -> bytes:
-        """The root of the complete subtree number `index` of those that are `height` high."""
+        """Return the root of the `index`-th complete subtree of the given height."""
         level, rest = divmod(height, TILE_HEIGHT)
         read = self._levels.read(level, index << rest, 1 << rest)
         if len(read) != HASH_BYTES << rest:
@@ -250,17 +258,17 @@ class Tree:
         level, below = 0, self._size
         while below >= TILE_HASHES:
             wanted = below // TILE_HASHES
-            made = []
+            roots = []
             for tile in range(self._levels.size(level + 1), wanted):
                 read = self._levels.read(level, tile * TILE_HASHES, TILE_HASHES)
-                made.append(root_of(split_hashes(read)))
-            if made:
-                self._levels.append(level + 1, b"".join(made))
+                roots.append(root_of(split_hashes(read)))
+            if roots:
+                self._levels.append(level + 1, b"".join(roots))
             level, below = level + 1, wanted
 
 
 def open_tree(folder: Path, size: int) -> Tree:
-    """The tree of the first `size` entries, from files that a writer may still append to."""
+    """Open a read-only tree of the first `size` entries, from files that a writer may still append to."""
     return Tree.view(FileLevels(folder), size)
 
 
@@ -274,14 +282,14 @@ def cover(first: int, end: int) -> Iterator[tuple[int, int]]:
 
 
 def gap_nodes(tree: Tree, first: int, end: int) -> list[bytes]:
-    """The fewest nodes that stand for the leaves [first, end) in a `Frontier`."""
+    """Return the fewest subtree roots that can replace the leaves [first, end) in a `Frontier`."""
     return [tree.range_root(at, at + (1 << level)) for at, level in cover(first, end)]
 
 
 class Frontier:
-    """The root of a tree that is read from left to right, in O(log n) memory: the roots of its perfect subtrees, largest first.
+    """Computes a Merkle root from left to right in O(log n) memory, keeping only the roots of perfect subtrees, largest first.
 
-    Leaves may be missing. For each range of missing leaves the reader gets the fewest nodes that stand for it (`gap_nodes`):
+    Leaves may be missing. For each missing range the reader gets the fewest subtree roots that cover it (`gap_nodes`):
 
         leaves      0 1 2 3 4 5 6 7 8        the reader has 2, 3, 6
         nodes       [0,2) n  [4,6) n  [7,9) n n
@@ -295,7 +303,7 @@ class Frontier:
         self._nodes: list[bytes] = []
 
     def append_leaf(self, data: bytes) -> None:
-        """Append the bytes of an entry."""
+        """Append one leaf, given as the bytes of its entry."""
         self._append_node(0, leaf_hash(data))
 
     def append(self, leaf_hashes: Sequence[bytes]) -> None:
@@ -304,14 +312,14 @@ class Frontier:
             self._append_node(level, root_of(list(leaf_hashes[at - first : at - first + (1 << level)])))
 
     def append_tiles(self, roots: Sequence[bytes]) -> None:
-        """Append whole tiles by their roots, where the tree ends with a whole tile."""
+        """Append complete tiles, given by their roots. The tree must currently end at a tile boundary."""
         if self.size % TILE_HASHES:
             raise UsageError(f"a tree of {self.size} leaves does not end with a whole tile")
         for root in roots:
             self._append_node(TILE_HEIGHT, root)
 
     def append_gap(self, end: int, nodes: Sequence[bytes]) -> None:
-        """Append the leaves up to `end` by the nodes that stand for them. Raises `ValueError` for a wrong number of nodes."""
+        """Append the leaves up to `end`, given as subtree roots. Raises `ValueError` if the number of roots is wrong."""
         for (_, level), digest in zip(list(cover(self.size, end)), nodes, strict=True):
             if len(digest) != HASH_BYTES:
                 raise ValueError(f"a node is not {HASH_BYTES} bytes")
@@ -336,75 +344,80 @@ class Frontier:
 
 
 def inclusion_proof(leaves: Tree | Iterable[bytes], index: int, size: int | None = None) -> list[bytes]:
-    """PATH(index, D[size]): the sibling hashes from a leaf up to the root. `leaves`: a tree, or leaf hashes in order."""
+    """Return the sibling hashes from leaf `index` up to the root, which is PATH(index, D[size]) in RFC 6962.
+
+    `leaves` is a tree, or the leaf hashes in order.
+    """
     tree = leaves if isinstance(leaves, Tree) else Tree.of(leaves)
     end = tree.size if size is None else size
     if not 0 <= index < end <= tree.size:
         raise UsageError(f"no leaf {index} in the first {end} of {tree.size}")
-    first, beside = 0, []
+    first, siblings = 0, []
     while end - first > 1:
         middle = first + _split(end - first)
         if index < middle:
-            beside.append(tree.range_root(middle, end))
+            siblings.append(tree.range_root(middle, end))
             end = middle
         else:
-            beside.append(tree.range_root(first, middle))
+            siblings.append(tree.range_root(first, middle))
             first = middle
-    return beside[::-1]
+    return siblings[::-1]
 
 
 def consistency_proof(
     leaves: Tree | Iterable[bytes], old_size: int, new_size: int | None = None
 ) -> list[bytes]:
-    """PROOF(old_size, D[new_size]): shows that the first `old_size` leaves are the same in both trees."""
+    """Return a proof that the first `old_size` leaves are the same in both trees: PROOF(old_size, D[new_size]) in RFC 6962."""
     tree = leaves if isinstance(leaves, Tree) else Tree.of(leaves)
     end = tree.size if new_size is None else new_size
     if not 0 < old_size <= end <= tree.size:
         raise UsageError(f"no proof from {old_size} to {end} in a tree of {tree.size}")
-    first, known, beside = 0, True, []
+    first, is_old_tree, siblings = 0, True, []
     while old_size != end:
         middle = first + _split(end - first)
         if old_size <= middle:
-            beside.append(tree.range_root(middle, end))
+            siblings.append(tree.range_root(middle, end))
             end = middle
         else:
-            beside.append(tree.range_root(first, middle))
-            first, known = middle, False
-    # `known`: the remaining range is the whole old tree, whose root the verifier has.
-    return ([] if known else [tree.range_root(first, end)]) + beside[::-1]
+            siblings.append(tree.range_root(first, middle))
+            first, is_old_tree = middle, False
+    # If the remaining range is the whole old tree, the verifier already has its root.
+    return ([] if is_old_tree else [tree.range_root(first, end)]) + siblings[::-1]
 
 
 def verify_inclusion(leaf: bytes, index: int, size: int, proof: Sequence[bytes], root: bytes) -> None:
-    """RFC 9162 section 2.1.3.2. `leaf` is a leaf hash."""
+    """Verify an inclusion proof for the leaf hash `leaf`, or raise `Unverified` (RFC 9162 section 2.1.3.2)."""
     if not 0 <= index < size:
         raise Unverified(f"inclusion: no leaf {index} in a tree of {size}")
     _check_hashes("inclusion", leaf, root, *proof)
-    at, last, found = index, size - 1, leaf
-    for beside in proof:
+    at, last, digest = index, size - 1, leaf
+    for sibling in proof:
         if last == 0:
             raise Unverified("inclusion: the proof is longer than the tree is high")
         if at & 1 or at == last:
-            found = node_hash(beside, found)
+            digest = node_hash(sibling, digest)
             while not at & 1 and at:
                 at, last = at >> 1, last >> 1
         else:
-            found = node_hash(found, beside)
+            digest = node_hash(digest, sibling)
         at, last = at >> 1, last >> 1
     if last:
         raise Unverified("inclusion: the proof is shorter than the tree is high")
-    if found != root:
+    if digest != root:
         raise Unverified(f"inclusion: leaf {index} does not lead to the root of the tree of {size}")
 
 
 def verify_consistency(
     old_size: int, new_size: int, old_root: bytes, new_root: bytes, proof: Sequence[bytes]
 ) -> None:
-    """RFC 9162 section 2.1.4.2, except that an old size of 0 is an error."""
+    """Verify a consistency proof, or raise `Unverified` (RFC 9162 section 2.1.4.2). An old size of 0 is an error."""
     if not 0 < old_size <= new_size:
-        raise Unverified(f"consistency: a tree of {old_size} is no beginning of one of {new_size}")
+        raise Unverified(
+            f"consistency: a tree of {old_size} leaves cannot be a prefix of a tree of {new_size}"
+        )
     if old_size == new_size:
         if proof:
-            raise Unverified("consistency: trees of one size need no proof")
+            raise Unverified("consistency: trees of the same size need no proof, but one was given")
         if old_root != new_root:
             raise Unverified(f"consistency: two roots for one size, {old_size}: a split view")
         return
@@ -416,15 +429,15 @@ def verify_consistency(
     while at & 1:
         at, last = at >> 1, last >> 1
     old = new = steps[0]
-    for beside in steps[1:]:
+    for sibling in steps[1:]:
         if last == 0:
             raise Unverified("consistency: the proof is longer than the tree is high")
         if at & 1 or at == last:
-            old, new = node_hash(beside, old), node_hash(beside, new)
+            old, new = node_hash(sibling, old), node_hash(sibling, new)
             while not at & 1 and at:
                 at, last = at >> 1, last >> 1
         else:
-            new = node_hash(new, beside)
+            new = node_hash(new, sibling)
         at, last = at >> 1, last >> 1
     if last:
         raise Unverified("consistency: the proof is shorter than the tree is high")
@@ -435,12 +448,12 @@ def verify_consistency(
 
 
 def _check_hashes(what: str, *hashes: bytes) -> None:
-    if len(hashes) > PROOF_HASHES_MAX + 2 or any(len(one) != HASH_BYTES for one in hashes):
+    if len(hashes) > PROOF_HASHES_MAX + 2 or any(len(digest) != HASH_BYTES for digest in hashes):
         raise Unverified(f"{what}: not a proof of at most {PROOF_HASHES_MAX} hashes of {HASH_BYTES} bytes")
 
 
 def _split(count: int) -> int:
-    """The largest power of two below `count`."""
+    """Return the largest power of two below `count`."""
     return 1 << ((count - 1).bit_length() - 1)
 
 

@@ -1,4 +1,4 @@
-"""Records of the messages behind `flush` entries, kept beside the log while there is room.
+"""Stores the per-message records that `flush` entries summarise, in files beside the audit log, up to a size limit.
 
     audit.messages/000000004711     frames, one for each flush; named by the first entry that they can belong to
 
@@ -6,9 +6,9 @@
               4 bytes       length of the rest
               …             the records in order (`runtime.envelope.record`), MessagePack
 
-`MessageRecords.of` returns the records of an entry only if they have its root (else it raises `Corrupt`), so the log vouches
-for each of them. `path_of` proves one record to a reader who has the entry. A record holds a salted SHA-256 of a message's
-content, not the content.
+`MessageRecords.of` returns the records of an entry only if they match its root (otherwise it raises `Corrupt`), so the log
+vouches for each of them. `path_of` proves one record to a reader who has the entry. A record holds a salted SHA-256 of a
+message's content, not the content.
 
 Records may be missing. The oldest file is removed when there are more than `keep_bytes`, and with the log's own segments; records
 are written without an fsync; a process that cannot reach the log drops them first; a disk error with them stops nothing else. The
@@ -32,7 +32,7 @@ from .merkle_tree import HASH_BYTES, inclusion_proof, leaf_hashes, merkle_root
 from .segments import INDEX_DIGITS
 
 KIND = "flush"
-FILES = 16  # A sixteenth of the records is removed at a time.
+FILES = 16  # The size limit is split over this many files, and one file is removed at a time.
 LENGTH_BYTES = 4
 HEAD_BYTES = HASH_BYTES + LENGTH_BYTES
 
@@ -44,7 +44,7 @@ def messages_path(log: Path) -> Path:
 
 
 class MessageRecordWriter:
-    """Stores records, in the log's process."""
+    """Writes message records to disk. It runs in the audit log's process."""
 
     def __init__(self, log: Path, keep_bytes: int) -> None:
         self._folder = messages_path(log)
@@ -53,7 +53,7 @@ class MessageRecordWriter:
         self._size = 0
 
     def keep(self, first: int, flushes: Mapping[bytes, bytes]) -> None:
-        """Store the records of flushes by their roots. Their entries are `first` or later. Raises `OSError`."""
+        """Store the records of flushes, keyed by Merkle root. Their entries have index `first` or later. Raises `OSError`."""
         if not flushes or not self._keep_bytes:
             return
         if self._file < 0 or self._size >= self._keep_bytes // FILES:
@@ -76,13 +76,13 @@ class MessageRecordWriter:
                 path.unlink()
 
     def limit(self, keep_bytes: int) -> None:
-        """Change the limit and remove files beyond it. The next flush begins a file."""
+        """Change the size limit and remove the files beyond it. The next flush starts a new file."""
         self.close()
         self._keep_bytes = keep_bytes
         self.trim()
 
     def trim(self) -> None:
-        """Remove the oldest files until there is room for another one."""
+        """Remove the oldest files until a new file fits within the size limit."""
         files = _files(self._folder)
         left = sum(path.stat().st_size for path in files)
         while files and left > self._keep_bytes - self._keep_bytes // FILES:
@@ -90,7 +90,7 @@ class MessageRecordWriter:
             files.pop(0).unlink()
 
     def __del__(self) -> None:
-        self.close()  # In an application, the writer ends before the process does.
+        self.close()  # When AIP is embedded in an application, the process outlives the writer.
 
     def close(self) -> None:
         if self._file >= 0:
@@ -102,28 +102,28 @@ class MessageRecordWriter:
         self._folder.mkdir(mode=0o700, exist_ok=True)
         self.trim()
         path = self._folder / f"{first:0{INDEX_DIGITS}d}"
-        # The file exists if nothing was entered since a writer died, or failed to write a whole frame.
+        # The file already exists if no entry was added since a writer died or wrote a partial frame.
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         self._size = max((end for _, _, end in _frames(path)), default=0)
         cut_file(self._file, self._size)
 
 
 class MessageRecords:
-    """Reads records, also while a platform writes."""
+    """Reads the stored message records, also while a platform is writing."""
 
     def __init__(self, log: Path) -> None:
         self._files = _files(messages_path(log))
         self._places: dict[Path, dict[bytes, tuple[int, int]]] = {}
 
     def raw(self, entry: Mapping[str, Any]) -> bytes | None:
-        """The stored records of a flush, not checked. None if they are not kept."""
+        """Return the stored records of a `flush` entry without checking them, or None if they are no longer kept."""
         root = root_of(entry)
         before = [path for path in self._files if int(path.name) <= entry["index"]]
         if root is None or not before:
             return None
         path = before[-1]
         if path not in self._places:
-            self._places[path] = {one: (start, end) for one, start, end in _frames(path)}
+            self._places[path] = {digest: (start, end) for digest, start, end in _frames(path)}
         place = self._places[path].get(root)
         if place is None:
             return None
@@ -131,10 +131,13 @@ class MessageRecords:
             with path.open("rb") as file:
                 return os.pread(file.fileno(), place[1] - place[0], place[0])
         except FileNotFoundError:
-            return None  # Removed since.
+            return None  # The file was removed after it was listed.
 
     def of(self, entry: Mapping[str, Any]) -> list[bytes]:
-        """The records of a flush, checked against its root. Raises `NotFound`, or `Corrupt` if they were changed."""
+        """Return the records of a `flush` entry, checked against its root.
+
+        Raises `NotFound`, or `Corrupt` if they were changed.
+        """
         raw = self.raw(entry)
         if raw is None:
             raise NotFound(
@@ -148,13 +151,13 @@ class MessageRecords:
         if merkle_root(records) != root_of(entry):
             raise Corrupt(
                 f"the messages beside entry {entry['index']} are not those that it has the root of",
-                hint="the log itself is not touched by that; see `aip audit verify`",
+                hint="the log itself is not affected; see `aip audit verify`",
             )
         return records
 
 
 def root_of(entry: Mapping[str, Any]) -> bytes | None:
-    """The Merkle root that a `flush` entry states. None for any other entry."""
+    """Return the Merkle root in a `flush` entry, or None for any other entry."""
     if entry["kind"] != KIND or entry["number"] == OWN_NUMBER:
         return None
     try:
@@ -165,7 +168,7 @@ def root_of(entry: Mapping[str, Any]) -> bytes | None:
 
 
 def path_of(records: Sequence[bytes], index: int) -> list[bytes]:
-    """Prove that a record is under the root of all (`merkle_tree.verify_inclusion`)."""
+    """Return the inclusion proof of the record at `index`, for `merkle_tree.verify_inclusion`."""
     return inclusion_proof(leaf_hashes(records), index)
 
 
@@ -175,7 +178,7 @@ def _files(folder: Path) -> list[Path]:
 
 
 def _frames(path: Path) -> Iterator[tuple[bytes, int, int]]:
-    """The root of each whole frame, and the offsets where its records begin and end. Stops at a torn frame."""
+    """Yield the root of each complete frame with the start and end offsets of its records. Stops at a torn frame."""
     try:
         file = path.open("rb")
     except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""One signed root over many audit logs: a log whose entries are the checkpoints of other logs.
+"""Signs one Merkle root for many audit logs, using a root log whose entries are the checkpoints of the other logs.
 
 Where several audit logs are written (one for each node, or each tenant), each has a tree and a checkpoint of its own. A `RootLog`
 appends their checkpoints to one more tree. Its root commits to all of them, and its checkpoint is signed and witnessed like any
@@ -17,8 +17,8 @@ A leaf is the text of a shard's checkpoint without signatures, which are checked
     root.logs         the accepted checkpoints with their signatures, a line of JSON each
     root.checkpoint   the root's own checkpoint      root.vkey   its public key      root.key   its private key
 
-An accepted checkpoint is durable before the root signs for it, so after a crash the root is behind, and never has to be taken
-back.
+An accepted checkpoint is durable before the root log signs it, so after a crash the signed root may lag, but never has to be
+retracted.
 """
 
 from __future__ import annotations
@@ -47,13 +47,13 @@ from .merkle_tree import (
 from .signed_log import SignedLog
 from .signed_note import Checkpoint, Verifier, signer_of, verify
 
-SHARDS_MAX = 10_000  # More than Ray has nodes in a cluster.
+SHARDS_MAX = 10_000  # This is more than the number of nodes in any Ray cluster.
 LEAVES = "root.logs"
 
 
 @dataclass(frozen=True, slots=True)
 class ShardProof:
-    """Shows that a shard's checkpoint is entry `index` of a root log of `size`."""
+    """A proof that a shard's checkpoint is entry `index` of a root log with `size` entries."""
 
     checkpoint: Checkpoint
     index: int
@@ -62,7 +62,7 @@ class ShardProof:
 
 
 class RootLog:
-    """The tree over the shards' checkpoints. Pure: the caller stores the accepted ones and passes them to `replay`."""
+    """The Merkle tree of the shards' checkpoints. It does no I/O: the caller stores accepted checkpoints for `replay`."""
 
     def __init__(self, origin: str) -> None:
         self.origin = origin
@@ -70,16 +70,16 @@ class RootLog:
         self._latest: dict[str, tuple[int, Checkpoint]] = {}
 
     def accept(self, note: str, shard: Verifier, proof: Sequence[bytes] = ()) -> int:
-        """Accept a shard's checkpoint that continues its last one. Returns its index. Raises `Unverified`."""
+        """Accept a shard's checkpoint and return its index. Raises `Unverified` unless it extends the shard's previous one."""
         checkpoint = verify(note, [shard])
-        known = self._latest.get(checkpoint.origin)
-        if known is None and len(self._latest) >= SHARDS_MAX:
+        latest = self._latest.get(checkpoint.origin)
+        if latest is None and len(self._latest) >= SHARDS_MAX:
             raise Unverified(f"{checkpoint.origin}: a root log has at most {SHARDS_MAX} shards")
-        if known is not None and known[1].size:
-            before = known[1]
+        if latest is not None and latest[1].size:
+            before = latest[1]
             verify_consistency(before.size, checkpoint.size, before.root, checkpoint.root, proof)
             if before == checkpoint:
-                return known[0]  # Unchanged: an idle shard adds no leaves.
+                return latest[0]  # The checkpoint is unchanged, so an idle shard adds no leaves.
         return self._enter(checkpoint)
 
     def replay(self, checkpoints: Iterable[Checkpoint]) -> None:
@@ -98,7 +98,7 @@ class RootLog:
     def prove(self, origin: str) -> ShardProof:
         """Prove that the root log holds the last checkpoint of a shard."""
         if origin not in self._latest:
-            raise Unverified(f"{origin} is no shard of {self.origin}")
+            raise Unverified(f"{origin} is not a shard of {self.origin}")
         index, checkpoint = self._latest[origin]
         return ShardProof(checkpoint, index, self._tree.size, tuple(inclusion_proof(self._tree, index)))
 
@@ -110,18 +110,20 @@ class RootLog:
 
 
 def verify_shard(proof: ShardProof, root: Checkpoint) -> Checkpoint:
-    """The shard's checkpoint, if the proof holds under the root log's verified checkpoint. Raises `Unverified`."""
+    """Verify `proof` against the root log's verified checkpoint, and return the shard's checkpoint. Raises `Unverified`."""
     if proof.size != root.size:
-        raise Unverified(f"a proof for a root log of {proof.size}, and its checkpoint has {root.size}")
+        raise Unverified(
+            f"the proof is for a root log of {proof.size} entries, but its checkpoint has {root.size}"
+        )
     leaf = leaf_hash(proof.checkpoint.text.encode())
     verify_inclusion(leaf, proof.index, root.size, proof.path, root.root)
     return proof.checkpoint
 
 
 class RootFolder:
-    """A root log in a folder. A context manager, which signs when the block ends without an error.
+    """A root log stored in a folder. As a context manager, it signs a checkpoint when the block ends without an error.
 
-    One command at a time has the folder; a second one waits.
+    The folder is locked, so a second command waits for the first.
     """
 
     def __init__(self, folder: Path, entropy: Callable[[int], bytes]) -> None:
@@ -167,7 +169,7 @@ class RootFolder:
         return self._folder / "root.vkey"
 
     def accept(self, log: SignedLog, key: Verifier) -> None:
-        """Accept the last checkpoint of this log. Raises `Unverified` if it does not continue the one before."""
+        """Accept the latest checkpoint of `log`. Raises `Unverified` if it does not extend the previous checkpoint."""
         before = self.logs[log.origin].size if log.origin in self.logs else 0
         if before > log.size:
             raise Unverified(
@@ -179,7 +181,7 @@ class RootFolder:
             self._notes.append(log.note)
 
     def prove(self, origin: str) -> tuple[str, ShardProof, str]:
-        """The last checkpoint of this log, the proof that the root log holds it, and the root's signed checkpoint."""
+        """Return a log's latest checkpoint, the proof that the root log contains it, and the root log's signed checkpoint."""
         proof = self._log.prove(origin)
         return self._notes[proof.index], proof, signed_note.sign(self.checkpoint, self._signer)
 
@@ -189,10 +191,10 @@ class RootFolder:
 
     def _read(self) -> list[str]:
         data = self._leaves.read_bytes()
-        whole = data.rfind(b"\n") + 1
-        os.ftruncate(self._file, whole)  # A torn line was never signed.
+        end = data.rfind(b"\n") + 1
+        os.ftruncate(self._file, end)  # Drop a torn last line, which was never signed.
         try:
-            return [msgspec.json.decode(line, type=str) for line in data[:whole].splitlines()]
+            return [msgspec.json.decode(line, type=str) for line in data[:end].splitlines()]
         except msgspec.DecodeError as error:
             raise Corrupt(
                 f"{self._leaves}: {error}", hint="put it back from a copy: a new one would contradict the old"

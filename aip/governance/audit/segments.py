@@ -2,7 +2,7 @@
 
     audit.jsonl                  the active segment: new entries are appended to it
     audit-000000000000.jsonl     a sealed segment, named by the index of its first entry; it never changes
-    audit-000000000000.jsonl.gz  the same, which a platform makes of it (`compressed.py`); old ones lie in archive/ (`archive.py`)
+    audit-000000000000.jsonl.gz  the same, compressed by the platform (`compressed.py`); old ones are in archive/ (`archive.py`)
     audit.checkpoint             the last signed checkpoint                    audit.vkey         the log's public keys
     audit.witnessed              the last checkpoint that witnesses cosigned   audit.witnesses    their public keys
     audit.tree/0, 1, …           hashes of the Merkle tree by level (`merkle_tree.py`)
@@ -47,7 +47,7 @@ KEEP_DAYS_MIN = 183
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """A sealed segment."""
+    """A log file that is complete and never changes, with the index of its first entry."""
 
     path: Path
     first: int
@@ -55,7 +55,7 @@ class Segment:
 
 @dataclass(frozen=True, slots=True)
 class SealedRange:
-    """The entries of a sealed segment: `first` to `end` - 1, the last of them entered before `ended_at`."""
+    """The range of entries in a sealed segment, `first` to `end` - 1. All of them were written before `ended_at`."""
 
     first: int
     end: int
@@ -63,7 +63,7 @@ class SealedRange:
 
 
 def log_path(folder: Path) -> Path:
-    """The active segment, whose path stands for the whole log everywhere."""
+    """Return the path of the active segment, which also identifies the whole log."""
     return folder / "audit.jsonl"
 
 
@@ -80,7 +80,7 @@ def archived_path(path: Path, first: int) -> Path:
 
 
 def places_of(path: Path, first: int) -> tuple[Path, ...]:
-    """Where a sealed segment may be, in the order in which it gets there. After a crash it may be in two places."""
+    """Return a sealed segment's possible paths, in the order in which it moves. After a crash it may exist at two of them."""
     return sealed_path(path, first), compressed_path(path, first), archived_path(path, first)
 
 
@@ -105,10 +105,12 @@ def tree_path(path: Path) -> Path:
 
 
 def sealed_segments(path: Path) -> list[Segment]:
-    """The sealed segments of a log, in order. They may move at any time: read them with `open_sealed`."""
-    here = unarchived_segments(path)  # First, so that one that moves meanwhile is seen.
-    found = {one.first: one for one in (*_segments_in(path.parent / ARCHIVE, path, SUFFIX), *here)}
-    return [found[first] for first in sorted(found)]
+    """List the sealed segments of a log in order. They may move at any time, so read them with `open_sealed`."""
+    here = unarchived_segments(path)  # List these first, so that a segment archived meanwhile is not missed.
+    by_first = {
+        segment.first: segment for segment in (*_segments_in(path.parent / ARCHIVE, path, SUFFIX), *here)
+    }
+    return [by_first[first] for first in sorted(by_first)]
 
 
 def unarchived_segments(path: Path) -> list[Segment]:
@@ -117,13 +119,14 @@ def unarchived_segments(path: Path) -> list[Segment]:
 
 def _segments_in(folder: Path, path: Path, ending: str) -> list[Segment]:
     form = re.compile(re.escape(path.stem) + rf"-(\d{{{INDEX_DIGITS}}})" + re.escape(path.suffix) + ending)
-    names = sorted(os.listdir(folder), reverse=True) if folder.is_dir() else []  # The plain form counts.
-    found = {int(match[1]): name for name in names if (match := form.fullmatch(name))}
-    return [Segment(folder / found[first], first) for first in sorted(found)]
+    # The plain file wins over its compressed copy.
+    names = sorted(os.listdir(folder), reverse=True) if folder.is_dir() else []
+    by_first = {int(match[1]): name for name in names if (match := form.fullmatch(name))}
+    return [Segment(folder / by_first[first], first) for first in sorted(by_first)]
 
 
 def open_sealed(path: Path, first: int) -> BinaryIO:
-    """The sealed segment that begins with entry `first`, wherever it is. Raises `FileNotFoundError`."""
+    """Open the sealed segment that starts with entry `first`, wherever it is stored. Raises `FileNotFoundError`."""
     *earlier, last = places_of(path, first)
     for place in earlier:
         with suppress(FileNotFoundError):
@@ -132,30 +135,30 @@ def open_sealed(path: Path, first: int) -> BinaryIO:
 
 
 def is_kept(path: Path, first: int) -> bool:
-    """Whether the log has the sealed segment that begins with entry `first`."""
+    """Return whether the sealed segment that starts with entry `first` still exists."""
     return any(place.exists() for place in places_of(path, first))
 
 
 def is_log(path: Path) -> bool:
-    """Whether there is a log. Its active segment is missing if a writer died between sealing and the next entry."""
+    """Return whether a log exists at `path`. The active segment is missing if a writer died right after sealing."""
     return path.is_file() or bool(sealed_segments(path))
 
 
 def sealed_ranges(path: Path) -> list[SealedRange]:
-    """The entries of each sealed segment, which ends where the next one, or the active one, begins."""
+    """Return the range of entries in each sealed segment. A range ends where the next segment begins."""
     return list(ranges_of(path, sealed_segments(path)))
 
 
 def ranges_of(path: Path, segments: Iterable[Segment]) -> Iterator[SealedRange]:
-    """The same for the last sealed segments, each of which is read when its turn comes."""
-    sealed = (first_head(path, one.first) for one in segments)
+    """Yield the ranges of entries in `segments`, which must be the log's last sealed segments. Each file is read lazily."""
+    sealed = (first_head(path, segment.first) for segment in segments)
     heads = itertools.chain(sealed, map(first_head, [path]))
     for here, after in itertools.pairwise(head for head in heads if head is not None):
         yield SealedRange(here.index, after.index, after.at)
 
 
 def first_head(path: Path, sealed: int | None = None) -> Head | None:
-    """The first entry of the active segment or a sealed one; None if it is missing or has no whole line yet."""
+    """Return the first entry of the active or a sealed segment, or None if the file is missing or has no complete line."""
     try:
         with open_file(path) if sealed is None else open_sealed(path, sealed) as file:
             return _head_of(file)
@@ -164,13 +167,13 @@ def first_head(path: Path, sealed: int | None = None) -> Head | None:
 
 
 def active_first(path: Path) -> int | None:
-    """The first entry of the active segment; None if it has none that can be read."""
+    """Return the index of the active segment's first entry, or None if it has no readable entry."""
     with _opened(path) as active:
         return _first_of(active)
 
 
 def last_index(path: Path) -> int | None:
-    """The last entry of the active segment; None if it has none that can be read."""
+    """Return the index of the active segment's last entry, or None if it has no readable entry."""
     with _opened(path) as active:
         if active is None:
             return None
@@ -186,7 +189,7 @@ def _first_of(file: BinaryIO | None) -> int | None:
     try:
         head = None if file is None else _head_of(file)
     except Corrupt:
-        return None  # The reader of the line reports it.
+        return None  # The code that reads this line later reports the damage.
     return None if head is None else head.index
 
 
@@ -202,22 +205,25 @@ def _head_of(file: BinaryIO) -> Head | None:
 
 
 def lines(path: Path, first: int = 0) -> Iterator[bytes]:
-    """Every line of the log from entry `first` on, with its newline. A torn or overlong line comes incomplete, without one."""
+    """Yield each line of the log from entry `first` on, with its newline. A torn or overlong line is yielded without one."""
     for file in open_segments(path, first):
         yield from iter(lambda file=file: file.readline(LINE_BYTES_MAX), b"")  # type: ignore[misc]
 
 
 def open_segments(path: Path, first: int = 0) -> Iterator[BinaryIO]:
-    """The log's files in order, each positioned at entry `first` or at its beginning, and closed when the next one is read."""
+    """Yield the log's open files in order, each positioned at entry `first` or at its start.
+
+    A file is only valid until the next one is requested.
+    """
     with _opened(path) as active:
         begins = _first_of(active) if first else None
         before = sealed_segments(path) if begins is None or first < begins else []
-        if active and before and _was_sealed(active, path):  # Since it was opened here.
+        if active and before and _was_sealed(active, path):  # The writer sealed it after it was opened above.
             begins = _first_of(active)
             before = [segment for segment in before if begins is None or segment.first < begins]
         for number, segment in enumerate(before, 1):
             if number < len(before) and before[number].first <= first:
-                continue  # It ends before `first`.
+                continue  # This segment ends before entry `first`.
             with open_sealed(path, segment.first) as file:
                 seek(file, first)
                 yield file
@@ -235,7 +241,7 @@ def _was_sealed(active: BinaryIO, path: Path) -> bool:
 
 @contextmanager
 def _opened(path: Path) -> Iterator[BinaryIO | None]:
-    """The active segment, or None if it is missing: between sealing and the next entry."""
+    """Open the active segment, or yield None if it is missing, as it is between sealing and the next entry."""
     try:
         file = path.open("rb")
     except FileNotFoundError:
@@ -246,12 +252,12 @@ def _opened(path: Path) -> Iterator[BinaryIO | None]:
 
 
 def seek(file: BinaryIO, index: int) -> None:
-    """Find the first line whose entry is `index` or later, by binary search."""
+    """Position `file` at the first line whose entry has `index` or a later one, using binary search."""
     low, high = 0, file.seek(0, io.SEEK_END)
     if index <= 0 or _index_behind(file, 0) >= index:
         file.seek(0)
         return
-    # The line that begins behind byte `low` is before `index`; the one behind `high` is not.
+    # Invariant: the first line after byte `low` precedes entry `index`, and the first line after byte `high` does not.
     while low < high:
         middle = (low + high) // 2
         if _index_behind(file, middle) < index:
@@ -263,13 +269,13 @@ def seek(file: BinaryIO, index: int) -> None:
 
 
 def _index_behind(file: BinaryIO, offset: int) -> int:
-    """The index of the first entry in the file (offset 0), or of the first entry behind the line at `offset`."""
+    """Return the index of the entry after the line that contains `offset`, or of the file's first entry if `offset` is 0."""
     file.seek(offset)
     if offset:
         file.readline(LINE_BYTES_MAX)
     line = file.readline(LINE_BYTES_MAX)
     if not line.endswith(b"\n"):
-        return 2**63  # A torn last line is behind every entry.
+        return 2**63  # A torn last line sorts after every entry.
     try:
         return decode_head(line).index
     except msgspec.DecodeError as error:
@@ -277,13 +283,13 @@ def _index_behind(file: BinaryIO, offset: int) -> int:
 
 
 def entries(folder: Path, first: int = 0, last: int | None = None) -> Iterator[dict[str, Any]]:
-    """Entries `first` to `last`, both included, as far as their bodies are kept."""
-    found = _decoded(lines(log_path(folder), first))
-    return found if last is None else takewhile(lambda entry: entry["index"] <= last, found)
+    """Yield the entries `first` to `last` inclusive, except those that retention has dropped."""
+    decoded = _decoded(lines(log_path(folder), first))
+    return decoded if last is None else takewhile(lambda entry: entry["index"] <= last, decoded)
 
 
 def read(path: Path) -> Iterator[dict[str, Any]]:
-    """All entries in order, without a torn last line."""
+    """Yield all entries in order, skipping a torn last line."""
     return _decoded(lines(path))
 
 
@@ -294,9 +300,9 @@ def _decoded(found: Iterator[bytes]) -> Iterator[dict[str, Any]]:
 
 
 def resume(path: Path) -> tuple[AuditChain, int]:
-    """The chain behind the last whole entry, and the size in bytes of the active segment up to there.
+    """Restore the hash chain up to the last complete entry. Return it with the active segment's size in bytes up to that entry.
 
-    Reads one segment only, whose first line has all that is needed of those before it.
+    Only one segment is read, since its first line holds all the state needed from earlier segments.
     """
     chain = AuditChain()
     if path.exists() and (size := _read_into(chain, path)):
@@ -324,7 +330,7 @@ def _read_into(chain: AuditChain, path: Path) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Retention:
-    """How long bodies of entries are kept, from when an entry was made. `short` permits less than six months."""
+    """How long audit entries are kept after they are written. `short` permits less than six months."""
 
     keep_days: float
     short: bool = False
@@ -338,7 +344,9 @@ class Retention:
 
 
 def dropped_before(segments: Sequence[SealedRange], retention: Retention, now: float, signed: int) -> int:
-    """The end of the first segments that are old enough and covered by a checkpoint of `signed` entries; 0 for none. Pure.
+    """Return the index before which entries may be dropped, or 0 if none may.
+
+    A segment may be dropped if it is old enough and lies within the first `signed` entries, which a checkpoint covers.
 
     A segment is as old as the first entry of the *next* one: all its entries are at least that old.
     """

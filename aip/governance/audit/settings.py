@@ -1,4 +1,4 @@
-"""The section `audit:` of aip.yaml: how much is kept beside the audit log."""
+"""The `audit:` section of aip.yaml, which limits the message records kept beside the audit log."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MIB = 2**20
 class AuditSettings(Section):
     """Settings of the records that are kept beside the audit log. Changes apply within a second."""
 
-    # Some 300 bytes a message: 1 GiB are the last three and a half million.
+    # A message takes about 300 bytes, so 1 GiB holds the last 3.5 million.
     keep_messages_mib: Annotated[
         int, Field(ge=0, le=2**20, description="MiB of admitted messages, the latest; 0 keeps none.")
     ] = 1024

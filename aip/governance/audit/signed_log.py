@@ -1,4 +1,4 @@
-"""The signed part of a log on disk: its last checkpoints, the public keys beside it, and its entries up to a checkpoint."""
+"""Reads the signed part of an audit log on disk: its latest checkpoints, its public keys, and the entries up to a checkpoint."""
 
 from __future__ import annotations
 
@@ -22,50 +22,50 @@ class NotVerified(Corrupt):
 
 
 class SignedLog:
-    """A log up to a signed checkpoint, whatever is written behind it. Read-only: a platform may write meanwhile.
+    """A read-only view of a log up to a signed checkpoint. It ignores later entries, so a platform may write meanwhile.
 
-    By default this is the log's last checkpoint; with `witnessed` the last one that witnesses cosigned, which may be a little
-    shorter; with `note_text` that older checkpoint.
+    By default it uses the log's latest checkpoint. With `witnessed` it uses the latest one that witnesses cosigned, which may
+    cover slightly fewer entries. With `note_text` it uses that older checkpoint.
     """
 
     def __init__(self, path: Path, *, witnessed: bool = False, note_text: str = "") -> None:
         self.path = path
-        found = segments.witnessed_path(path) if witnessed else segments.checkpoint_path(path)
-        if not note_text and not found.is_file():
+        file = segments.witnessed_path(path) if witnessed else segments.checkpoint_path(path)
+        if not note_text and not file.is_file():
             raise NotFound(
                 f"the log {path} has no {'witnessed' if witnessed else 'signed'} checkpoint yet",
                 hint="a running platform signs one every second and asks its witnesses: `aip up`, then try again",
             )
-        self.note = note_text or found.read_text(encoding="utf-8", errors="replace")
+        self.note = note_text or file.read_text(encoding="utf-8", errors="replace")
         try:
             checkpoint = signed_note.parse(self.note)
         except Unverified as error:
             raise NotVerified(
-                f"{found} is no checkpoint: {error.message}", hint="see `aip audit verify`"
+                f"{file} is not a checkpoint: {error.message}", hint="see `aip audit verify`"
             ) from None
         self.origin, self.size, self.root = checkpoint.origin, checkpoint.size, checkpoint.root
 
     @cached_property
     def tree(self) -> Tree:
-        """The stored tree; for a copy of the log without it, a tree computed from the entries."""
+        """The log's Merkle tree. If a copy of the log lacks the tree's files, the tree is computed from the entries."""
         folder = segments.tree_path(self.path)
         if folder.is_dir():
             return open_tree(folder, self.size)
         return Tree.of(leaf_hash(line) for line in self.lines(0, self.size))
 
     def lines(self, first: int, end: int) -> Iterator[bytes]:
-        """Entries [first, end), as far as their bodies are kept, without their newlines."""
+        """Yield the lines of the entries [first, end) without newlines, except those that retention has dropped."""
         following = first
         for line in segments.lines(self.path, first):
             if not line.endswith(b"\n"):
-                break  # A torn line was never confirmed.
+                break  # Ignore a torn last line, whose write was never confirmed.
             index = decode_head(line).index
             if index >= end:
                 return
             following = index + 1
             yield line[:-1]
         if following < end:
-            # Retention drops what is old, never the end.
+            # Retention only drops the oldest entries, so missing entries at the end mean that the log was truncated.
             raise NotVerified(
                 f"the log {self.path} ends with entry {following - 1}, and its checkpoint signs {self.size}: it was cut",
                 hint="see `aip audit verify`",
@@ -77,22 +77,22 @@ class SignedLog:
                 f"the log's checkpoint signs entries 0 to {self.size - 1}, not {index}",
                 hint="an entry is signed for within a second of being entered",
             )
-        found = next(self.lines(index, index + 1), None)
-        if found is None:
+        line = next(self.lines(index, index + 1), None)
+        if line is None:
             raise NotFound(
                 f"the body of entry {index} was dropped by retention",
-                hint="its hash is kept, and is all there is",
+                hint="only its hash is kept",
             )
-        return found
+        return line
 
 
 def own_checkpoint(path: Path) -> Checkpoint | None:
-    """The log's last checkpoint, if there is one. Raises `Unverified` if no key beside the log signed it."""
+    """Return the log's latest checkpoint, or None. Raises `Unverified` if none of the log's public keys signed it."""
     return _signed(checkpoint_path(path), verifiers(path))
 
 
 def witnessed_checkpoint(path: Path) -> Checkpoint | None:
-    """The last checkpoint that witnesses cosigned, if there is one."""
+    """Return the latest checkpoint that witnesses cosigned, or None."""
     return _signed(witnessed_path(path), verifiers(path))
 
 
@@ -106,12 +106,12 @@ def _signed(file: Path, keys: list[Verifier]) -> Checkpoint | None:
 
 
 def verifiers(path: Path) -> list[Verifier]:
-    """The log's public keys, from the file beside it."""
+    """Read the log's public keys from the file beside the log."""
     return _keys(verifier_path(path))
 
 
 def witness_verifiers(path: Path) -> list[Verifier]:
-    """The public keys of every witness that ever cosigned a checkpoint of this log."""
+    """Return the public keys of all witnesses that ever cosigned a checkpoint of this log."""
     return _keys(witnesses_path(path))
 
 

@@ -39,8 +39,9 @@ ED25519 = 0x01
 COSIGNATURE = 0x04
 KEY_BYTES = 32
 SIGNATURE_BYTES = 64
-NOTE_BYTES_MAX = 64 * 2**10  # Three lines, and at least 16 signatures, also post-quantum ones.
-SIGNATURES_MAX = 32  # The specification asks for 16 at least.
+# This leaves room for three lines of text and at least 16 signatures, even post-quantum ones.
+NOTE_BYTES_MAX = 64 * 2**10
+SIGNATURES_MAX = 32  # The specification requires support for at least 16 signatures.
 KEY_FILE_BYTES_MAX = 4_096
 _MARK = "— "
 _PRIVATE = "PRIVATE+KEY"
@@ -64,11 +65,13 @@ class Checkpoint:
     def __post_init__(self) -> None:
         lines = (self.origin, *self.extensions)
         if any(not line or not line.isprintable() for line in lines):
-            raise UsageError("a checkpoint's origin and extensions are lines of printable text, none empty")
+            raise UsageError(
+                "a checkpoint's origin and extensions must be lines of printable text, none empty"
+            )
         if self.size < 0 or len(self.root) != HASH_BYTES:
-            raise UsageError("a checkpoint has a size of 0 or more and a root of 32 bytes")
+            raise UsageError("a checkpoint must have a size of 0 or more and a root of 32 bytes")
         if self.size == 0 and self.root != EMPTY_ROOT:
-            raise UsageError("the root of an empty log is SHA-256 of nothing")
+            raise UsageError("the root of an empty log must be the SHA-256 of the empty string")
 
     @property
     def text(self) -> str:
@@ -78,7 +81,7 @@ class Checkpoint:
 
 @dataclass(frozen=True, slots=True)
 class Verifier:
-    """A public key by its name. Its text form is C2SP's vkey: `name+keyid+base64(type and key)`."""
+    """A named public key. Its text form is C2SP's vkey: `name+keyid+base64(type and key)`."""
 
     name: str
     public: bytes
@@ -107,11 +110,11 @@ class Verifier:
         return verifier
 
     def line(self, signature: bytes) -> str:
-        """The line of a note with a signature of this key."""
+        """Format a signature made by this key as a signature line of a signed note."""
         return f"{_MARK}{self.name} {base64.b64encode(self.key_id + signature).decode()}\n"
 
     def check(self, text: str, signature: bytes) -> int | None:
-        """Check a signature. Returns the time that a witness's signature states. Raises `Unverified`."""
+        """Verify a signature, or raise `Unverified`. Returns the timestamp of a witness's signature, and None for a log's."""
         message, at, proper = text.encode(), None, signature
         if self.kind == COSIGNATURE:
             if len(signature) != SIGNATURE_BYTES + 8:
@@ -127,7 +130,7 @@ class Verifier:
 
 @dataclass(frozen=True, slots=True)
 class Signer:
-    """A private key by its name. `str` gives the *public* key; `private_text` is the content of a key file."""
+    """A named private key. `str` gives the *public* key; `private_text` is the content of a key file."""
 
     name: str
     seed: bytes
@@ -146,7 +149,7 @@ class Signer:
     def parse(cls, text: str) -> Signer:
         text = text.strip()
         if not text.startswith(f"{_PRIVATE}+"):
-            raise UsageError("not a signing key", hint=f"one begins with {_PRIVATE}+")
+            raise UsageError("not a signing key", hint=f"a signing key begins with {_PRIVATE}+")
         name, kind, seed = _parse_key(text.removeprefix(f"{_PRIVATE}+"), "signing key", "name+keyid+key")
         signer = cls(name, seed, kind)
         if signer.private_text != text:
@@ -154,11 +157,11 @@ class Signer:
         return signer
 
     def line(self, text: str, at_s: int | None = None) -> str:
-        """The signature line over a note's text. A witness's signature states the time."""
+        """Sign `text` and return the signature line. A witness's signature includes the time `at_s`."""
         message, stated = text.encode(), b""
         if self.kind == COSIGNATURE:
             if at_s is None or not 0 < at_s < 2**63:
-                raise UsageError("a cosignature states its time")
+                raise UsageError("a cosignature needs a valid time")
             message, stated = cosigned(text, at_s), struct.pack(">Q", at_s)
         return self.verifier.line(stated + self._key.sign(message))
 
@@ -175,7 +178,7 @@ class Signer:
 
 @dataclass(frozen=True, slots=True)
 class VerifiedNote:
-    """A checkpoint with the known keys that signed it, and the times that witnesses stated."""
+    """A checkpoint with the names of the trusted keys that signed it, and the timestamp of each witness's signature."""
 
     checkpoint: Checkpoint
     log_keys: tuple[str, ...]
@@ -183,26 +186,26 @@ class VerifiedNote:
 
 
 def sign(checkpoint: Checkpoint, signer: Signer) -> str:
-    """Sign a checkpoint as a note. The name of the key must be the checkpoint's origin."""
+    """Sign a checkpoint and return it as a C2SP signed note. The key's name must equal the checkpoint's origin."""
     if signer.name != checkpoint.origin:
         raise UsageError(f"{signer.name} signs for itself, not for {checkpoint.origin}")
     return f"{checkpoint.text}\n{signer.line(checkpoint.text)}"
 
 
 def parse(note: str) -> Checkpoint:
-    """The claim of an *unverified* note, for example to find the key to verify it with."""
+    """Parse a signed note's checkpoint *without* verifying it, for example to find out which key to verify it with."""
     return _checkpoint(_parts(note)[0])
 
 
 def verify(note: str, verifiers: Iterable[Verifier], witnesses_min: int = 0) -> Checkpoint:
-    """The checkpoint of a note that its log and enough witnesses among `verifiers` signed. Raises `Unverified`."""
-    found = open_note(note, verifiers)
-    checkpoint = found.checkpoint
-    if checkpoint.origin not in found.log_keys:
+    """Return a signed note's checkpoint. Raises `Unverified` unless its log and `witnesses_min` trusted witnesses signed it."""
+    opened = open_note(note, verifiers)
+    checkpoint = opened.checkpoint
+    if checkpoint.origin not in opened.log_keys:
         raise Unverified(f"{checkpoint.origin} has not signed its checkpoint with a key that is trusted here")
-    if len(found.witnessed) < witnesses_min:
+    if len(opened.witnessed) < witnesses_min:
         raise Unverified(
-            f"{len(found.witnessed)} of the {witnesses_min} witnesses asked for cosigned the checkpoint"
+            f"{len(opened.witnessed)} of the {witnesses_min} witnesses asked for cosigned the checkpoint"
         )
     return checkpoint
 
@@ -210,11 +213,11 @@ def verify(note: str, verifiers: Iterable[Verifier], witnesses_min: int = 0) -> 
 def open_note(note: str, verifiers: Iterable[Verifier]) -> VerifiedNote:
     """Check all signatures by keys in `verifiers`. Raises `Unverified` if one is wrong, or if there is none."""
     text, lines = _parts(note)
-    known = {(verifier.name, verifier.key_id): verifier for verifier in verifiers}
+    trusted = {(verifier.name, verifier.key_id): verifier for verifier in verifiers}
     log_keys: list[str] = []
     witnessed: dict[str, int] = {}
     for name, signature in lines:
-        verifier = known.get((name, signature[:4]))
+        verifier = trusted.get((name, signature[:4]))
         if verifier is None:
             continue
         at = verifier.check(text, signature[4:])
@@ -228,17 +231,17 @@ def open_note(note: str, verifiers: Iterable[Verifier]) -> VerifiedNote:
 
 
 def _parts(note: str) -> tuple[str, list[tuple[str, bytes]]]:
-    """The text, and of each signature line the name and the bytes: key id and signature."""
+    """Split a signed note into its text and its signatures, each as (name, key id and signature bytes)."""
     if len(note) > NOTE_BYTES_MAX:
-        raise Unverified(f"a note of more than {NOTE_BYTES_MAX} bytes")
+        raise Unverified(f"the signed note has more than {NOTE_BYTES_MAX} bytes")
     if any((letter < " " and letter != "\n") or "\ud800" <= letter <= "\udfff" for letter in note):
-        raise Unverified("a note has no control characters but newlines, and is UTF-8")
+        raise Unverified("a signed note must be UTF-8 and have no control characters except newlines")
     text, gap, signatures = note.rpartition("\n\n")
     if not gap or not signatures.endswith("\n"):
-        raise Unverified("not a signed note: a text, an empty line, signature lines")
+        raise Unverified("not a signed note: expected a text, an empty line, signature lines")
     lines = signatures.removesuffix("\n").split("\n")
     if len(lines) > SIGNATURES_MAX:
-        raise Unverified(f"a note with more than {SIGNATURES_MAX} signatures")
+        raise Unverified(f"the signed note has more than {SIGNATURES_MAX} signatures")
     return f"{text}\n", [_signature(line) for line in lines]
 
 
@@ -249,7 +252,7 @@ def _signature(line: str) -> tuple[str, bytes]:
     except ValueError:
         signature = b""
     if not line.startswith(_MARK) or not gap or not _is_name(name) or len(signature) < 5:
-        raise Unverified("not a signature line: a dash, a name, key id and signature in base64")
+        raise Unverified("not a signature line: expected a dash, a name, key id and signature in base64")
     return name, signature
 
 
@@ -259,14 +262,14 @@ def _checkpoint(text: str) -> Checkpoint:
         size, root, *extensions = rest
         decoded = from_base64(root)
         if not size.isascii() or not size.isdigit() or str(int(size)) != size:
-            raise ValueError(f"{size!r} is no size")
+            raise ValueError(f"{size!r} is not a valid size")
         return Checkpoint(origin, int(size), decoded, tuple(extensions))
     except (ValueError, UsageError) as error:
         raise Unverified(f"not a checkpoint: {error}", hint="origin, size and root, a line each") from None
 
 
 def cosigned(text: str, at_s: int) -> bytes:
-    """The bytes that a witness signs."""
+    """Return the bytes that a witness signs for a checkpoint's text at time `at_s`."""
     return f"cosignature/v1\ntime {at_s}\n{text}".encode()
 
 
@@ -294,7 +297,7 @@ def _is_name(name: str) -> bool:
 
 
 def signer_of(path: Path, prefix: str, entropy: Callable[[int], bytes], kind: int = ED25519) -> Signer:
-    """The signing key in a file, which is made on first use.
+    """Load the signing key from a file, creating the file on first use.
 
     The file holds C2SP's text form of the key. The key's name, `prefix/` and eight random bytes in hex, is the log's origin or
     the witness's name, and never changes. A file that others can read is refused: anybody could sign with it.
@@ -306,7 +309,8 @@ def signer_of(path: Path, prefix: str, entropy: Callable[[int], bytes], kind: in
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with suppress(FileExistsError):
             write_file(path, f"{signer.private_text}\n".encode(), replace=False)
-        return _read(path)  # Two processes that start at once must use the same key: that of the first.
+        # Read the file back, so that processes that start together all use the first key written.
+        return _read(path)
 
 
 def _read(path: Path) -> Signer:

@@ -2,7 +2,7 @@
 
 Each problem begins with one of these words:
 
-    changed        the content of a line does not match its hash; a line is no entry, or too long for one; a compressed
+    changed        the content of a line does not match its hash; a line is not an entry, or too long for one; a compressed
                    segment is damaged
     moved          an entry has another number than the next one: entries are missing, added or in another order
     broken chain   an entry does not follow the one before it
@@ -15,10 +15,10 @@ Each problem begins with one of these words:
     tree           the kept leaf hashes are not those of the entries
     signature      the log's checkpoint is not signed with the key beside it
 
-A last line without its newline is `torn`, which is no problem: its writer died before it confirmed the entry. If a checkpoint
-covers that entry, the tail was cut.
+A last line without its newline is reported as `torn`, which is not a problem: its writer died before it confirmed the entry. If
+a checkpoint covers that entry, the tail was cut.
 
-`trusted` are checkpoints from elsewhere, such as a witness's or a print-out of last month. Without them the log is compared with
+`trusted` holds checkpoints from elsewhere, such as a witness's or last month's print-out. Without them the log is compared with
 its own last checkpoint only, which a person with the files and the key can rewrite too.
 
 Speed: the log is read in ranges of about 1 MiB. `check_range` checks all lines of a range at once: each is an entry, has its
@@ -78,20 +78,25 @@ from .signed_log import own_checkpoint, witnessed_checkpoint
 from .signed_note import Checkpoint
 
 PROBLEMS_MAX = 100
-LEAVES_AT_ONCE = 1_024  # Kept leaf hashes of dropped entries.
-RANGE_BYTES = 2**20  # Three thousand entries, a hundredth of a second.
-LINES_AT_ONCE = 256  # So few fit into a core's cache with all that is computed from them.
-PROCESSES_MAX = 16  # The caller does a hundredth of their work, and no disk is faster than so many processes.
-ALONE_BYTES_MAX = 8 * 2**20  # Too little work for a fork: a tenth of a second.
-COUNTED = frozenset({GAP, DROPPED, ARCHIVED})  # Kinds of the log's own entries whose content matters here.
+LEAVES_AT_ONCE = 1_024  # The stored leaf hashes of dropped entries are read in batches of this size.
+RANGE_BYTES = 2**20  # A range holds about 3,000 entries and takes about 10 ms to check.
+LINES_AT_ONCE = 256  # This many lines fit in a core's cache, together with everything computed from them.
+PROCESSES_MAX = 16  # The parent does 1% of the work itself, and no disk is fast enough for more processes.
+# A file up to this size takes about 0.1 s to check, too little to justify a fork.
+ALONE_BYTES_MAX = 8 * 2**20
+# The kinds of the log's own entries whose details the verification reads.
+COUNTED = frozenset({GAP, DROPPED, ARCHIVED})
 
-# Whole lists are compared, since a step of Python for each entry would cost as much as its hashes.
+# These getters allow comparing whole lists, since a Python loop over the entries would cost as much as hashing them.
 _HASH, _INDEX, _NUMBER, _PREVIOUS = map(attrgetter, ("hash", "index", "number", "previous"))
 
 
 @dataclass(slots=True)
 class Report:
-    """The result. `ok`: every hash matches, each entry follows the one before, none is missing, all known checkpoints hold."""
+    """The result of verifying a log.
+
+    `ok` means that every hash matches, each entry follows the previous one, none is missing, and all known checkpoints match.
+    """
 
     entries: int = 0
     ok: bool = True
@@ -101,10 +106,10 @@ class Report:
     last_at: float | None = None
     gaps: int = 0
     torn: bool = False
-    first: int = 0  # The first entry whose body is kept.
+    first: int = 0  # The index of the first entry that retention has not dropped.
     root: str = ""
-    checkpoint: int | None = None  # The size that the log's own checkpoint covers.
-    checkpoints_held: int = 0  # Of the log's own and the trusted ones.
+    checkpoint: int | None = None  # The number of entries that the log's own checkpoint covers.
+    checkpoints_held: int = 0  # The number of checkpoints, own or trusted, that match the entries.
 
     def problem(self, text: str) -> None:
         self.ok = False
@@ -115,25 +120,25 @@ class Report:
 def verify(path: Path, trusted: Iterable[Checkpoint] = (), *, processes: int = 1) -> Report:
     """Verify the log whose active segment is `path`. Raises OSError if it cannot be read."""
     report = Report()
-    # In this order, and before the lines: a writer only adds behind them.
+    # Read the checkpoints in this order and before the lines, since a running writer only appends after them.
     witnessed = _read_checkpoint(witnessed_checkpoint, path, report)
-    own = _read_checkpoint(own_checkpoint, path, report)
-    report.checkpoint = own.size if own else None
-    known = _known(own, [*trusted, *([witnessed] if witnessed else [])], report)
-    kept = FileLevels(tree_path(path))
-    range_check = RangeCheck(kept, kept.size(0), sorted(known))
-    check = _LogCheck(report, range_check, known)
+    signed = _read_checkpoint(own_checkpoint, path, report)
+    report.checkpoint = signed.size if signed else None
+    checkpoints = _known(signed, [*trusted, *([witnessed] if witnessed else [])], report)
+    levels = FileLevels(tree_path(path))
+    range_check = RangeCheck(levels, levels.size(0), sorted(checkpoints))
+    check = _LogCheck(report, range_check, checkpoints)
     try:
         for file in open_segments(path):
             ranges = checked_ranges(file, range_check, processes)
-            if not all(check.append_range(file, *found) for found in ranges):
+            if not all(check.append_range(file, *result) for result in ranges):
                 break
     except Corrupt as error:
         report.problem(f"changed: {error.message}; what follows was not checked")
         return report
     check.end()
-    _report_roots(report, own, check)
-    _report_sizes(report, own, known, check)
+    _report_roots(report, signed, check)
+    _report_sizes(report, signed, checkpoints, check)
     return report
 
 
@@ -148,22 +153,24 @@ def _read_checkpoint(
 
 
 def _known(own: Checkpoint | None, trusted: list[Checkpoint], report: Report) -> dict[int, Checkpoint]:
-    """The checkpoints by size. Of two with different roots the trusted one counts."""
-    known: dict[int, Checkpoint] = {}
+    """Index the checkpoints by size. If two of the same size have different roots, report it and keep the trusted one."""
+    by_size: dict[int, Checkpoint] = {}
     for checkpoint in [*trusted, *([own] if own else [])]:
-        first = known.setdefault(checkpoint.size, checkpoint)
+        first = by_size.setdefault(checkpoint.size, checkpoint)
         if first.root != checkpoint.root:
             report.problem(
                 f"split view: two signed checkpoints of size {checkpoint.size}, roots {first.root.hex()} and "
                 f"{checkpoint.root.hex()}"
             )
-    return known
+    return by_size
 
 
 def _report_roots(report: Report, own: Checkpoint | None, check: _LogCheck) -> None:
     """Report roots that do not match. If the log matches its own checkpoint but not an earlier one, it is a split view."""
-    whole = report.ok and own is not None and own.size <= check.size and own not in check.contradicted
-    word = "split view: the log signs another history" if whole else "rewritten"
+    self_consistent = (
+        report.ok and own is not None and own.size <= check.size and own not in check.contradicted
+    )
+    word = "split view: the log signs another history" if self_consistent else "rewritten"
     for seen in check.contradicted:
         report.problem(
             f"{word}: the first {seen.size} entries do not have the root {seen.root.hex()} that was signed"
@@ -189,7 +196,7 @@ def _report_sizes(
 
 
 class _LogCheck:
-    """One pass over the log: chain, leaves, roots."""
+    """The state of one pass over the log, which checks the hash chain, the leaf hashes and the checkpoint roots."""
 
     def __init__(self, report: Report, range_check: RangeCheck, known: dict[int, Checkpoint]) -> None:
         self._report = report
@@ -199,7 +206,7 @@ class _LogCheck:
         self._known = known
         self._frontier = Frontier()
         self._lines = 0
-        self._expected = -1  # Nothing was read yet.
+        self._expected = -1  # The index of the next entry, or -1 before the first is read.
         self._dropped_end = 0
         self._in_order = True
         self.contradicted: list[Checkpoint] = []  # Checkpoints whose root does not match the entries.
@@ -210,20 +217,20 @@ class _LogCheck:
         return self._frontier.size
 
     def append_range(self, file: BinaryIO, span: Span, checked: Checked) -> bool:
-        """Continue with a range. Returns False if nothing behind it can be checked."""
+        """Process the next range of lines. Returns False if the rest of the log cannot be checked."""
         if checked is None:
             return self._check_lines(file, span)
-        found, parts = checked
+        entries, parts = checked
         if self._expected < 0:
-            self._begin(found.first, found.previous, found.first_at)
+            self._begin(entries.first, entries.previous, entries.first_at)
         report = self._report
-        if not found.first == self._expected == self.size or found.previous != report.head:
+        if not entries.first == self._expected == self.size or entries.previous != report.head:
             return self._check_lines(file, span)
-        self._lines += found.count
-        self._expected += found.count
-        report.head, report.last_at = found.head, found.last_at
-        report.entries += found.count
-        for content in found.counted:
+        self._lines += entries.count
+        self._expected += entries.count
+        report.head, report.last_at = entries.head, entries.last_at
+        report.entries += entries.count
+        for content in entries.counted:
             self._count(decode_head(content), content)
         for part in parts:
             append = self._frontier.append_tiles if part.tiles else self._frontier.append
@@ -304,17 +311,17 @@ class _LogCheck:
             self._dropped_end = max(self._dropped_end, end if isinstance(end, int) else 0)
 
     def _begin(self, first: int, previous: str, at: float) -> None:
-        """Start with the first kept entry, behind the kept leaf hashes of those that were dropped."""
+        """Start at the first retained entry, after loading the stored leaf hashes of the dropped entries."""
         report = self._report
         report.first_at = at
         report.first = self._expected = first if 0 <= first <= self._kept_size else 0
         if report.first:
-            report.head = previous  # The hash of the dropped entry before it is only known from here.
+            report.head = previous  # The previous entry was dropped, so its hash cannot be checked.
         for index in range(0, report.first, LEAVES_AT_ONCE):
             self._add(split_hashes(self._kept.read(0, index, min(LEAVES_AT_ONCE, report.first - index))))
 
     def _add(self, leaves: list[bytes]) -> None:
-        """Append leaves, and check each known root on the way."""
+        """Append leaves, and check the root whenever the tree reaches the size of a known checkpoint."""
         while leaves:
             room = self._sizes[0] - self.size if self._sizes else len(leaves)
             self._frontier.append(leaves[:room])
@@ -335,7 +342,7 @@ class _LogCheck:
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """The position of a range in its file."""
+    """The offset and size in bytes of a range of lines in a log file."""
 
     offset: int
     size: int
@@ -343,11 +350,11 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class EntryRange:
-    """Some consecutive lines that are valid among themselves."""
+    """A range of consecutive entries whose hashes and chain links were checked against each other."""
 
     count: int
     first: int
-    previous: str  # The hash of the entry before, as the first of them states it.
+    previous: str  # The `previous` hash of the first entry in the range.
     head: str
     first_at: float
     last_at: float
@@ -357,7 +364,7 @@ class EntryRange:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """Leaf hashes, or roots of whole tiles, to append to the tree up to the next root to check."""
+    """Leaf hashes, or roots of complete tiles, that can be appended to the tree without passing a checkpoint's size."""
 
     tiles: bool
     hashes: bytes
@@ -365,32 +372,32 @@ class Part:
 
 @dataclass(frozen=True, slots=True)
 class RangeCheck:
-    """Checks ranges against the kept leaf hashes, and splits their leaves where roots of these sizes are checked."""
+    """Checks a range of lines against the stored leaf hashes, and splits its leaves at the checkpoint sizes in `sizes`."""
 
     kept: Levels
     kept_size: int
     sizes: Collection[int]
 
     def __call__(self, block: bytes) -> Checked:
-        found = check_range(block)
-        if found is None:
+        entries = check_range(block)
+        if entries is None:
             return None
-        count = min(found.count, self.kept_size - found.first)
-        if count > 0 and self.kept.read(0, found.first, count) != b"".join(found.leaves[:count]):
+        count = min(entries.count, self.kept_size - entries.first)
+        if count > 0 and self.kept.read(0, entries.first, count) != b"".join(entries.leaves[:count]):
             return None
-        return replace(found, leaves=[]), list(self._parts(found.first, found.leaves))
+        return replace(entries, leaves=[]), list(self._parts(entries.first, entries.leaves))
 
     def _parts(self, first: int, leaves: list[bytes]) -> Iterator[Part]:
         end = first + len(leaves)
         at = first
         for upto in sorted({end, *(size for size in self.sizes if first < size < end)}):
-            whole, behind = -(-at // TILE_HASHES) * TILE_HASHES, upto // TILE_HASHES * TILE_HASHES
-            if whole < behind:
-                if at < whole:
-                    yield Part(False, b"".join(leaves[at - first : whole - first]))
-                starts = range(whole - first, behind - first, TILE_HASHES)
-                yield Part(True, b"".join([root_of(leaves[one : one + TILE_HASHES]) for one in starts]))
-                at = behind
+            tiles_start, tiles_end = -(-at // TILE_HASHES) * TILE_HASHES, upto // TILE_HASHES * TILE_HASHES
+            if tiles_start < tiles_end:
+                if at < tiles_start:
+                    yield Part(False, b"".join(leaves[at - first : tiles_start - first]))
+                starts = range(tiles_start - first, tiles_end - first, TILE_HASHES)
+                yield Part(True, b"".join([root_of(leaves[start : start + TILE_HASHES]) for start in starts]))
+                at = tiles_end
             if at < upto:
                 yield Part(False, b"".join(leaves[at - first : upto - first]))
             at = upto
@@ -410,19 +417,21 @@ def check_range(block: bytes) -> EntryRange | None:
         first = last = decode_head(lines[0])
         index, previous = first.index, first.previous
         for at in range(0, len(lines), LINES_AT_ONCE):
-            some = lines[at : at + LINES_AT_ONCE]
-            heads, hashes = list(map(decode_head, some)), line_hashes(some)
+            chunk = lines[at : at + LINES_AT_ONCE]
+            heads, hashes = list(map(decode_head, chunk)), line_hashes(chunk)
             if (
                 list(map(_HASH, heads)) != hashes
                 or list(map(_PREVIOUS, heads)) != [previous, *hashes[:-1]]
-                or list(map(_INDEX, heads)) != list(range(index, index + len(some)))
+                or list(map(_INDEX, heads)) != list(range(index, index + len(chunk)))
             ):
                 return None
             if OWN_NUMBER in map(_NUMBER, heads):
-                told = zip(some, heads, strict=True)
-                counted += [line for line, head in told if head.number == OWN_NUMBER and head.kind in COUNTED]
-            leaves += leaf_hashes(some)
-            last, index, previous = heads[-1], index + len(some), hashes[-1]
+                pairs = zip(chunk, heads, strict=True)
+                counted += [
+                    line for line, head in pairs if head.number == OWN_NUMBER and head.kind in COUNTED
+                ]
+            leaves += leaf_hashes(chunk)
+            last, index, previous = heads[-1], index + len(chunk), hashes[-1]
     except (msgspec.DecodeError, ValueError):
         return None
     if first.index < 0:
@@ -436,35 +445,35 @@ def checked_ranges(file: BinaryIO, range_check: RangeCheck, processes: int) -> I
     """Check the ranges of a file with several processes, and yield the results in order."""
     spans = list(_spans(file))
     size = sum(span.size for span in spans)
-    many = min(processes, PROCESSES_MAX, len(spans))
-    if many < 2 or size <= ALONE_BYTES_MAX or threading.active_count() > 1:
+    workers = min(processes, PROCESSES_MAX, len(spans))
+    if workers < 2 or size <= ALONE_BYTES_MAX or threading.active_count() > 1:
         for span in spans:
             yield span, _read_and_check(file, range_check, span)
         return
-    with _forked(file, range_check, [spans[first::many] for first in range(many)]) as readers:
+    with _forked(file, range_check, [spans[first::workers] for first in range(workers)]) as readers:
         for number, span in enumerate(spans):
             try:
-                found = readers[number % many].recv()
+                result = readers[number % workers].recv()
             except (EOFError, OSError):
-                found = _read_and_check(file, range_check, span)
-            yield span, found
+                result = _read_and_check(file, range_check, span)
+            yield span, result
 
 
 def _spans(file: BinaryIO) -> Iterator[Span]:
-    """Split a file into ranges, each of which ends behind a newline unless a line is too long."""
+    """Split a file into ranges, each of which ends after a newline unless a line is too long."""
     offset, end = 0, file.seek(0, io.SEEK_END)
     while offset < end:
-        behind = file.seek(offset + RANGE_BYTES) + len(file.readline(LINE_BYTES_MAX))
-        behind = min(behind, end)
-        yield Span(offset, behind - offset)
-        offset = behind
+        stop = file.seek(offset + RANGE_BYTES) + len(file.readline(LINE_BYTES_MAX))
+        stop = min(stop, end)
+        yield Span(offset, stop - offset)
+        offset = stop
 
 
 def _read_and_check(file: BinaryIO, range_check: RangeCheck, span: Span) -> Checked:
     try:
         block = read_at(file, span.size, span.offset)
     except Corrupt:
-        return None  # Reading it line by line finds the place.
+        return None  # The line-by-line check then locates the damage.
     return range_check(block)
 
 
@@ -472,7 +481,7 @@ def _read_and_check(file: BinaryIO, range_check: RangeCheck, span: Span) -> Chec
 def _forked(
     file: BinaryIO, range_check: RangeCheck, shares: Sequence[Sequence[Span]]
 ) -> Iterator[list[Connection]]:
-    """Start a process for each share of the ranges. Each sends its results through a pipe, and waits while it is full."""
+    """Fork a process for each share of the ranges. Each process sends results through a pipe, and blocks while it is full."""
     context = multiprocessing.get_context("fork")
     readers, children = [], []
     try:

@@ -1,8 +1,8 @@
-"""A witness of audit logs: it cosigns only checkpoints that continue the last one it saw (C2SP tlog-witness).
+"""A witness for audit logs, which cosigns a checkpoint only if it extends the last one the witness saw (C2SP tlog-witness).
 
-A hash chain and a signature cannot show that a log tells two readers two stories, or went back to an earlier state and grew
-again from there. A witness can: it keeps the last checkpoint of each log, and cosigns a new one only with a proof that it
-continues that one. All readers who require a witness's cosignature see the same log.
+A hash chain and a signature cannot reveal that a log shows two readers different histories, or was rolled back and grew again
+from there. A witness can: it keeps the last checkpoint of each log, and cosigns a new one only with a proof that it extends the
+stored one. All readers who require a witness's cosignature see the same log.
 
     request                                                result
     an unknown origin                                      UnknownLog          (404 in the HTTP form of the protocol)
@@ -59,29 +59,29 @@ class BadRequest(WitnessRefused):
 
 
 class Conflict(WitnessRefused):
-    """The proof does not start at the last checkpoint that the witness stored. Details: `size`, of that checkpoint."""
+    """The proof does not start at the witness's last stored checkpoint. `details["size"]` is that checkpoint's size."""
 
     code = "witness.conflict"
     retryable = True
 
 
 class Inconsistent(WitnessRefused):
-    """The checkpoint does not continue the one that the witness stored: the log has two histories."""
+    """The checkpoint does not extend the one that the witness stored, so the log has two histories."""
 
     code = "witness.inconsistent"
     default_hint = "the log was restored from a copy, cut or rewritten: `aip audit verify`"
 
 
 class WitnessStore(Protocol):
-    """Storage of a witness: one note for each log."""
+    """A witness's storage, which keeps the latest signed checkpoint of each log."""
 
     def kept(self, origin: str) -> str | None: ...
 
     def keep(self, origin: str, note: str) -> None:
-        """Durable when it returns."""
+        """Store a log's latest signed checkpoint, durably before returning."""
 
     def evidence(self, origin: str, kept: str, refused: str) -> None:
-        """Store two notes of one log that contradict each other."""
+        """Store two signed checkpoints of one log that contradict each other."""
 
 
 class Witness:
@@ -96,18 +96,18 @@ class Witness:
     def add_checkpoint(
         self, old_size: int, proof: Sequence[bytes], note: str, log: Verifier | None, now_s: int
     ) -> str:
-        """The witness's signature line on `note`, if the key `log` signed it. Raises `WitnessRefused`."""
+        """Check a checkpoint signed with the key `log`, and return the witness's cosignature line. Raises `WitnessRefused`."""
         checkpoint = _by_the_log(note, log)
         if not 0 <= old_size <= checkpoint.size or len(proof) > PROOF_HASHES_MAX:
-            raise BadRequest(f"a proof from {old_size} to {checkpoint.size} with {len(proof)} hashes")
-        kept = self._memory.kept(checkpoint.origin)
-        before = parse(kept) if kept is not None else Checkpoint(checkpoint.origin, 0, EMPTY_ROOT)
+            raise BadRequest(f"invalid proof from {old_size} to {checkpoint.size} with {len(proof)} hashes")
+        stored = self._memory.kept(checkpoint.origin)
+        before = parse(stored) if stored is not None else Checkpoint(checkpoint.origin, 0, EMPTY_ROOT)
         if old_size != before.size:
             raise Conflict(f"the last checkpoint seen here has {before.size} entries", size=before.size)
         try:
             _check_continues(before, checkpoint, proof)
         except Unverified as error:
-            self._memory.evidence(checkpoint.origin, kept or "", note)
+            self._memory.evidence(checkpoint.origin, stored or "", note)
             raise Inconsistent(f"{checkpoint.origin}: {error}", size=before.size) from None
         line = self._signer.line(checkpoint.text, now_s)
         self._memory.keep(checkpoint.origin, note + line)
@@ -118,7 +118,7 @@ def _by_the_log(note: str, log: Verifier | None) -> Checkpoint:
     try:
         claimed = parse(note)
         if log is None or log.name != claimed.origin:
-            raise UnknownLog(f"{claimed.origin} is no log that is witnessed here")
+            raise UnknownLog(f"{claimed.origin} is not a log that is witnessed here")
         open_note(note, [log])
     except Unverified as error:
         raise NotTheLog(str(error)) from None
@@ -128,24 +128,25 @@ def _by_the_log(note: str, log: Verifier | None) -> Checkpoint:
 def _check_continues(before: Checkpoint, after: Checkpoint, proof: Sequence[bytes]) -> None:
     if before.size == 0:
         if proof:
-            raise Unverified("from an empty log nothing needs to be proved")
+            raise Unverified("the proof must be empty if the previous log was empty")
         return
     verify_consistency(before.size, after.size, before.root, after.root, proof)
 
 
-LOGS_MAX = 1_000  # A witness accepts any log that is new to it: unknown callers must not fill its disk.
-EVIDENCE_BYTES_MAX = 2**20  # The first contradiction is enough as evidence.
+LOGS_MAX = 1_000  # A witness accepts any new log, so this limit keeps unknown callers from filling its disk.
+# The evidence file stops growing at this size. The first contradiction is proof enough.
+EVIDENCE_BYTES_MAX = 2**20
 
 
 class WitnessFolder:
-    """A witness's store as files: for each log the last note, the key it was verified with, and any contradiction."""
+    """A witness's storage in files: each log's latest checkpoint, its public key, and any contradicting checkpoints."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
 
     def trusted(self, log: Verifier) -> Verifier:
-        """The key with which this log first came. A new log is trusted with the key it has now."""
+        """Return the key that this log first presented. A new log's key is stored and trusted on first use."""
         path = self._path(log.name, ".vkey")
         try:
             return Verifier.parse(path.read_text())
@@ -170,9 +171,9 @@ class WitnessFolder:
             append_private(path, f"{kept}\n{refused}\n".encode())
 
     def path(self, origin: str) -> Path:
-        """The file of the last note, a signed checkpoint that `aip audit verify --checkpoint` can read."""
+        """Return the path of a log's latest signed checkpoint, which `aip audit verify --checkpoint` can read."""
         return self._path(origin, ".note")
 
     def _path(self, origin: str, suffix: str) -> Path:
-        """Files are named by a hash of the origin, which can be any line of text."""
+        """Return the path of one of a log's files. The name is a hash of the origin, since that can be any line of text."""
         return self._folder / f"{hashlib.sha256(origin.encode()).hexdigest()}{suffix}"

@@ -162,4 +162,4 @@ ISO42001 = Framework(
     ),
 )
 
-FRAMEWORKS = {one.key: one for one in (AI_ACT, SOC2, ISO42001)}
+FRAMEWORKS = {framework.key: framework for framework in (AI_ACT, SOC2, ISO42001)}

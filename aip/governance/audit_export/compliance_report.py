@@ -26,26 +26,26 @@ from ..audit.entry_fields import Entry, Selection
 from .export import Revision, Tally
 
 DAY_S = 86_400
-SIX_MONTHS_DAYS = 183  # Article 19(1) and 26(6): at least six months.
-LISTED_MAX = 200  # Stop orders and decisions that a report lists; the counts beside them are exact.
-OPEN_MAX = 100_000  # Gates and effects that are remembered until they end, some 20 MB.
+SIX_MONTHS_DAYS = 183  # Articles 19(1) and 26(6) of the EU AI Act require keeping logs for six months.
+LISTED_MAX = 200  # The most kill orders, and decisions, that a report lists. The totals remain exact.
+OPEN_MAX = 100_000  # The most unfinished gates, and effects, that are tracked (about 20 MB).
 ANY_TIME = Selection()
-KINDS_MAX = 500  # Kinds that are counted separately. Producers have some 40.
+KINDS_MAX = 500  # The most entry kinds that are counted separately. The platform writes about 40.
 
 
 @dataclass(frozen=True, slots=True)
 class StopOrder:
-    """A kill order, as recorded."""
+    """A kill order as recorded in the audit log."""
 
     at: float
     target: str
     by: str
     reason: str
     level: str
-    """How far it goes: throttle to lockdown (docs/reference/semantics.md)."""
+    """The order's severity, from throttle to lockdown (docs/reference/semantics.md)."""
     lifted: bool
     recorded_after_s: float | None
-    """From the order to its entry; the order was in force before (docs/reference/semantics.md, K1)."""
+    """The delay between the order and its log entry. The order was already in force (docs/reference/semantics.md, K1)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,18 +66,18 @@ class LogFacts:
     kinds: Counter[str] = field(default_factory=Counter)
     refusals: Counter[str] = field(default_factory=Counter)
     persons: Counter[str] = field(default_factory=Counter)
-    """Acts of people by kind."""
+    """The number of actions by people, by kind of entry."""
     calls: int = 0
     admitted: int = 0
     agents: set[str] = field(default_factory=set)
-    """Types of agents, without their keys."""
+    """The agent types that the entries mention, without the agents' keys."""
     stop_orders: list[StopOrder] = field(default_factory=list)
     stop_orders_total: int = 0
     lifted_total: int = 0
     decisions: list[Decision] = field(default_factory=list)
     decisions_total: int = 0
     effects_open: int = 0
-    """Begun, and no end recorded in this time: still running, or their outcome is unknown."""
+    """The number of effects that began in this period without a recorded end: still running, or with an unknown outcome."""
     longest_silence_s: float = 0.0
     revision_before: Revision | None = None
     _gates: dict[tuple[str, str], float] = field(default_factory=dict)
@@ -113,10 +113,10 @@ class LogFacts:
         elif kind in ("effect.done", "effect.failed", "effect.kept") or (kind == "effect.refused" and key[1]):
             self._effects.discard(key)
         elif kind == "effect.refused":
-            # Refused by a cell behind its intent: such an entry names the effect, not the key.
+            # A cell refused the effect after logging its start. Such an entry has the effect's name but not its key.
             name = entry_fields.text_of(entry, "effect")
             self._effects -= {
-                one for one in self._effects if one[0] == key[0] and one[1].startswith(f"{name}:")
+                begun for begun in self._effects if begun[0] == key[0] and begun[1].startswith(f"{name}:")
             }
         self.effects_open = len(self._effects)
 
@@ -132,9 +132,9 @@ class LogFacts:
             opened = self._gates.pop((run, task), None)
             self.decisions_total += 1
             if len(self.decisions) < LISTED_MAX:
-                said = entry_fields.text_of(entry, "decision") or "decided"
+                decision = entry_fields.text_of(entry, "decision") or "decided"
                 self.decisions.append(
-                    Decision(at, run, task, by, said, None if opened is None else at - opened)
+                    Decision(at, run, task, by, decision, None if opened is None else at - opened)
                 )
         elif kind in ("kill", "kill.lifted"):
             lifted = kind == "kill.lifted"
@@ -143,14 +143,14 @@ class LogFacts:
             if len(self.stop_orders) < LISTED_MAX:
                 ordered = entry_fields.detail_of(entry).get("ordered_at")
                 after = at - ordered if isinstance(ordered, int | float) else None
-                # Orders from before there were levels terminate.
+                # An order recorded without a level is a terminate order.
                 level = entry_fields.text_of(entry, "level") or "terminate"
                 why = entry_fields.reason_of(entry)
                 self.stop_orders.append(StopOrder(at, str(entry["subject"]), by, why, level, lifted, after))
 
 
 def log_facts(entries: Iterable[Entry], selection: Selection = ANY_TIME) -> LogFacts:
-    """Count the entries of a time, and find the policy revision in force at its beginning."""
+    """Count the entries in the selected period, and find the policy revision in force at its start."""
     facts = LogFacts()
     for entry in entries:
         if selection.in_time(entry):
@@ -170,17 +170,17 @@ class LogState:
     verified: bool
     problems: tuple[str, ...]
     trusted_key: bool
-    """Whether the checkpoint was checked with a key that was handed in, rather than the one beside the log."""
+    """Whether the checkpoint was verified with a key that the user supplied, rather than the key stored beside the log."""
     witnesses: int
     oldest_at: float | None
-    """The oldest entry that is kept, of the whole log."""
+    """The time of the oldest retained entry in the whole log."""
     dropped: int
-    """Entries whose bodies retention dropped; their hashes are kept."""
+    """The number of entries that retention dropped. Their hashes are kept."""
 
 
 @dataclass(frozen=True, slots=True)
 class Basis:
-    """The input of a report."""
+    """The input of a compliance report: the log's counts and state, the period, and who made the report when."""
 
     facts: LogFacts
     standing: LogState
@@ -192,7 +192,7 @@ class Basis:
 
 @dataclass(frozen=True, slots=True)
 class Clause:
-    """A paraphrased clause with functions and texts for the report."""
+    """A paraphrased clause of a law or standard, with the function that finds its evidence in the log."""
 
     name: str
     asks: str
@@ -236,8 +236,8 @@ CAUTION = (
 
 def report(framework: Framework, basis: Basis) -> Report:
     findings = (
-        Finding(one.name, one.asks, tuple(one.shows(basis)), one.check, one.not_shown)
-        for one in framework.clauses
+        Finding(clause.name, clause.asks, tuple(clause.shows(basis)), clause.check, clause.not_shown)
+        for clause in framework.clauses
     )
     return Report(framework, basis, tuple(findings))
 
@@ -264,9 +264,9 @@ def count(number: int, one: str, many: str = "") -> str:
 
 
 def recording(basis: Basis) -> list[str]:
-    """Statements about the recording: the number of events, their period, and gaps."""
+    """Return report lines on the number of recorded events, their period, and gaps."""
     facts, tally = basis.facts, basis.facts.tally
-    shown = [
+    lines = [
         f"{count(tally.entries, 'entry', 'entries')} of {count(len(facts.kinds), 'kind')}, from {moment(tally.first_at)} to "
         f"{moment(tally.last_at)}.",
         f"{count(facts.calls, 'call')} recorded one by one, {count(facts.admitted, 'admitted message')} recorded as counts with "
@@ -274,12 +274,12 @@ def recording(basis: Basis) -> list[str]:
         f"Longest time without any entry: {duration(facts.longest_silence_s)}.",
     ]
     lost = count(tally.lost, "entry", "entries")
-    shown.append(
+    lines.append(
         f"{lost} that producers numbered never reached the log; each gap is an entry itself."
         if tally.lost
         else "No gap in what producers numbered."
     )
-    return shown
+    return lines
 
 
 def integrity(basis: Basis) -> list[str]:
@@ -287,17 +287,17 @@ def integrity(basis: Basis) -> list[str]:
     whose = (
         "a key that was handed in" if standing.trusted_key else "the key beside the log, which proves less"
     )
-    shown = [
+    lines = [
         f"The log {standing.origin} had {count(standing.size, 'entry', 'entries')} at its last signed checkpoint, root "
         f"{standing.root}.",
         f"Hash chain, Merkle tree and checkpoint {'hold' if standing.verified else 'DO NOT HOLD'}, checked with {whose}.",
         f"{count(standing.witnesses, 'witness', 'witnesses')} cosigned that checkpoint.",
     ]
-    return shown + [f"Found: {problem}" for problem in standing.problems]
+    return lines + [f"Found: {problem}" for problem in standing.problems]
 
 
 def situations(basis: Basis) -> list[str]:
-    """Events that can mean risk: refusals, failures, ends that were not planned."""
+    """Return report lines on events that may indicate risk: refusals, failures and unplanned terminations."""
     facts = basis.facts
     refused = ", ".join(f"{code} {number:,}" for code, number in facts.refusals.most_common(10)) or "none"
     failures = {
@@ -312,13 +312,13 @@ def situations(basis: Basis) -> list[str]:
 
 
 def changes(basis: Basis) -> list[str]:
-    """Policies in force, and that they changed."""
+    """Return report lines on which policy revisions were in force, and since when."""
     before, since = basis.facts.revision_before, basis.facts.tally.revisions
-    shown = [
-        f"Policy revision {one.revision} in force since {moment(one.at)} (entry {one.index})."
-        for one in ([before] if before else []) + since
+    lines = [
+        f"Policy revision {active.revision} in force since {moment(active.at)} (entry {active.index})."
+        for active in ([before] if before else []) + since
     ]
-    return shown if since else [*shown, "No activation of a policy in this time."]
+    return lines if since else [*lines, "No activation of a policy in this time."]
 
 
 def operation(basis: Basis) -> list[str]:
@@ -333,51 +333,49 @@ def operation(basis: Basis) -> list[str]:
 
 
 def stopping(basis: Basis) -> list[str]:
-    """Stop orders with their times."""
+    """Return report lines that count the kill orders and list them with their times."""
     facts = basis.facts
-    shown = [f"{count(facts.stop_orders_total, 'stop order')} issued, {facts.lifted_total:,} revoked."]
+    lines = [f"{count(facts.stop_orders_total, 'stop order')} issued, {facts.lifted_total:,} revoked."]
     if facts.stop_orders_total + facts.lifted_total > len(facts.stop_orders):
-        shown.append(f"The first {len(facts.stop_orders)} of them:")
-    shown += [_order(one) for one in facts.stop_orders]
+        lines.append(f"The first {len(facts.stop_orders)} of them:")
+    lines += [_order(order) for order in facts.stop_orders]
     after = facts.refusals["refused.killed"]
     return [
-        *shown,
+        *lines,
         f"{count(after, 'message or effect', 'messages and effects')} refused because of a stop order.",
     ]
 
 
-def _order(one: StopOrder) -> str:
-    did = "revoked the order on" if one.lifted else f"ordered {one.level} on"
-    told = (
-        f"{moment(one.at)}: {one.by or 'nobody named'} {did} {one.target} ({one.reason or 'no reason given'})"
-    )
-    if one.recorded_after_s is None:
-        return f"{told}."
-    return f"{told}; its entry followed after {duration(one.recorded_after_s)}."
+def _order(order: StopOrder) -> str:
+    did = "revoked the order on" if order.lifted else f"ordered {order.level} on"
+    text = f"{moment(order.at)}: {order.by or 'nobody named'} {did} {order.target} ({order.reason or 'no reason given'})"
+    if order.recorded_after_s is None:
+        return f"{text}."
+    return f"{text}; its entry followed after {duration(order.recorded_after_s)}."
 
 
 def deciding(basis: Basis) -> list[str]:
-    """Decisions of people, and other acts by which they stepped in."""
+    """Return report lines on people's decisions at gates, and on their other interventions."""
     facts = basis.facts
-    waited = sorted(one.waited_s for one in facts.decisions if one.waited_s is not None)
-    shown = [
+    waited = sorted(decision.waited_s for decision in facts.decisions if decision.waited_s is not None)
+    lines = [
         f"{count(facts.kinds['gate.opened'], 'question')} put to people, {facts.decisions_total:,} answered"
         + (f"; median wait {duration(waited[len(waited) // 2])}." if waited else ".")
     ]
     if facts.decisions_total > len(facts.decisions):
-        shown.append(f"The first {len(facts.decisions)} of them:")
-    for one in facts.decisions:
-        shown.append(
-            f"{moment(one.at)}: {one.by or 'nobody named'}: {one.decision} at {one.task} of {one.run}."
+        lines.append(f"The first {len(facts.decisions)} of them:")
+    for decision in facts.decisions:
+        lines.append(
+            f"{moment(decision.at)}: {decision.by or 'nobody named'}: {decision.decision} at {decision.task} of {decision.run}."
         )
     acts = ", ".join(
         f"{kind} {number:,}" for kind, number in sorted(facts.persons.items()) if kind != "run.decide"
     )
-    return [*shown, f"Other recorded acts of people: {acts or 'none'}."]
+    return [*lines, f"Other recorded acts of people: {acts or 'none'}."]
 
 
 def keeping(basis: Basis) -> list[str]:
-    """How far the log reaches back."""
+    """Return report lines on how far back the log reaches."""
     standing = basis.standing
     if standing.oldest_at is None:
         return ["The log is empty."]
@@ -387,14 +385,14 @@ def keeping(basis: Basis) -> list[str]:
         if days >= SIX_MONTHS_DAYS
         else f"less than the {SIX_MONTHS_DAYS} days of six months; a younger system cannot have more"
     )
-    shown = [
+    lines = [
         f"The oldest entry that is kept is of {moment(standing.oldest_at)}, {count(days, 'day')} ago: {reach}."
     ]
     if standing.dropped:
-        shown.append(
+        lines.append(
             f"The bodies of {count(standing.dropped, 'older entry', 'older entries')} were dropped; their hashes are kept."
         )
-    return shown
+    return lines
 
 
 def responding(basis: Basis) -> list[str]:
@@ -404,12 +402,12 @@ def responding(basis: Basis) -> list[str]:
 # Markdown and HTML --------------------------------------------------------------------------------------------------
 
 
-# Characters that begin markup inside a line, or an automatic link.
+# Matches the characters that start inline Markdown markup or an automatic link.
 MARKUP = re.compile(r"([\\`*_{}\[\]<>#!|~&@]|:(?=//)|(?<=www)\.)", re.IGNORECASE)
 
 
 def escape_markdown(words: str) -> str:
-    """Text without links, markup and line breaks."""
+    """Escape `words` so that Markdown renders it as plain text on one line, without links or markup."""
     return MARKUP.sub(r"\\\1", " ".join(words.split()))
 
 
@@ -446,15 +444,15 @@ def _finding_markdown(finding: Finding) -> list[str]:
         "",
         "**The log shows**",
         "",
-        *(f"- {escape_markdown(one)}" for one in finding.shows),
+        *(f"- {escape_markdown(line)}" for line in finding.shows),
         "",
         "**To check it**",
         "",
-        *(f"- `{one}`" for one in finding.check),
+        *(f"- `{command}`" for command in finding.check),
         "",
         "**It does not show**",
         "",
-        *(f"- {one}" for one in finding.not_shown),
+        *(f"- {line}" for line in finding.not_shown),
         "",
     ]
 
@@ -506,7 +504,7 @@ def _finding_html(finding: Finding) -> str:
     return (
         f'<section><h2>{escape(finding.name)}</h2><p class="soft">{escape(finding.asks)}</p>'
         f"<h3>The log shows</h3>{_list_html(map(escape, finding.shows))}"
-        f"<h3>To check it</h3>{_list_html(f'<code>{escape(one)}</code>' for one in finding.check)}"
+        f"<h3>To check it</h3>{_list_html(f'<code>{escape(command)}</code>' for command in finding.check)}"
         f"<h3>It does not show</h3>{_list_html(map(escape, finding.not_shown))}</section>"
     )
 

@@ -39,22 +39,23 @@ from ..audit.signed_log import NotVerified, SignedLog
 
 MAGIC = "c2sp.org/tlog-proof@v1"
 SUFFIX = ".tlog-proof"
-# An entry and a record in base64, some 160 hashes, three checkpoints.
+# A proof has room for an entry and a record in Base64, about 160 hashes and three checkpoints.
 PROOF_CHARS_MAX = 3 * LINE_BYTES_MAX + 4 * signed_note.NOTE_BYTES_MAX
 
 
 @dataclass(frozen=True, slots=True)
 class Proved:
-    """A proved entry, with the checkpoint that covers it."""
+    """A log entry whose proof was verified, with the checkpoint that covers it."""
 
     entry: dict[str, Any]
     checkpoint: signed_note.Checkpoint
     witnesses: dict[str, int]
-    message: Envelope | None = None  # As `runtime.envelope.record` keeps it.
+    # The proved message, with the fields that `runtime.envelope.record` keeps.
+    message: Envelope | None = None
 
 
 class _Message(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One record of a flush, its index, and the proof up to the entry's root."""
+    """One message record of a flush, with its index and its inclusion proof under the `flush` entry's root."""
 
     record: bytes
     index: int
@@ -62,7 +63,9 @@ class _Message(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def prove(log: SignedLog, index: int, message: str = "") -> str:
-    """Prove an entry under the log's checkpoint; for a flush, with one of its messages by id.
+    """Return the proof that the log's checkpoint covers an entry.
+
+    For a `flush` entry, also prove the message with id `message`.
 
     Raises `NotVerified` if the log does not match its checkpoint, `NotFound` if the message is not kept.
     """
@@ -78,12 +81,12 @@ def prove(log: SignedLog, index: int, message: str = "") -> str:
 
 
 def prove_under(log: SignedLog, index: int, message: str, shard: ShardProof, root_note: str) -> str:
-    """`prove`, followed by the proof that a root log holds the log's checkpoint."""
+    """Return the result of `prove`, followed by the proof that a root log contains the log's checkpoint."""
     return f"{prove(log, index, message)}\n{_text(shard.checkpoint.text.encode(), shard.index, shard.path, root_note)}"
 
 
 def _text(extra: bytes, index: int, path: Sequence[bytes], checkpoint: str) -> str:
-    hashes = "".join(f"{base64.b64encode(one).decode()}\n" for one in path)
+    hashes = "".join(f"{base64.b64encode(digest).decode()}\n" for digest in path)
     return f"{MAGIC}\nextra {base64.b64encode(extra).decode()}\nindex {index}\n{hashes}\n{checkpoint}"
 
 
@@ -99,8 +102,8 @@ def _message(log: SignedLog, entry: dict[str, Any], sought: str) -> bytes:
 
 def verify_proof(text: str, trusted: Sequence[signed_note.Verifier], witnesses_min: int = 0) -> Proved:
     """Verify the proof of an entry. Raises `NotVerified`, which names the problem."""
-    own, under_root, outer = text.partition(f"\n\n{MAGIC}\n")
-    extra, index, proof, checkpoint_text = _parts(own + "\n" if under_root else text)
+    inner, under_root, outer = text.partition(f"\n\n{MAGIC}\n")
+    extra, index, proof, checkpoint_text = _parts(inner + "\n" if under_root else text)
     line, _, message = extra.partition(b"\n")
     try:
         if under_root:
@@ -115,14 +118,14 @@ def verify_proof(text: str, trusted: Sequence[signed_note.Verifier], witnesses_m
         ) from None
     entry = msgspec.json.decode(line)
     if not isinstance(entry, dict) or entry.get("index") != index or entry.get("hash") != line_hash(line):
-        raise NotVerified(f"leaf {index} of the log is no entry of that number")
+        raise NotVerified(f"leaf {index} of the log is not an entry with that index")
     return Proved(entry, checkpoint, witnesses, _proved_message(entry, message) if message else None)
 
 
 def _under_root(
     stated: str, outer: str, trusted: Sequence[signed_note.Verifier], witnesses_min: int
 ) -> tuple[signed_note.Checkpoint, dict[str, int]]:
-    """The log's checkpoint, proved under the root's, and the witnesses of the root."""
+    """Verify the log's checkpoint under a root log. Return it with the witnesses that cosigned the root log's checkpoint."""
     leaf, index, path, root_text = _parts(outer)
     root = signed_note.verify(root_text, trusted, witnesses_min)
     checkpoint = verify_shard(ShardProof(signed_note.parse(stated), index, root.size, tuple(path)), root)
@@ -134,15 +137,15 @@ def _under_root(
 def _proved_message(entry: dict[str, Any], told: bytes) -> Envelope:
     try:
         message = msgspec.json.decode(told, type=_Message)
-        root, many = root_of(entry), entry["detail"].get("admitted")
-        if root is None or not isinstance(many, int):
-            raise Unverified(f"entry {entry['index']} is about no flush")
-        verify_inclusion(leaf_hash(message.record), message.index, many, message.path, root)
+        root, count = root_of(entry), entry["detail"].get("admitted")
+        if root is None or not isinstance(count, int):
+            raise Unverified(f"entry {entry['index']} is not a flush entry")
+        verify_inclusion(leaf_hash(message.record), message.index, count, message.path, root)
         return decode_record(message.record)
     except Unverified as error:
         raise NotVerified(f"the message of entry {entry['index']}: {error.message}") from None
     except msgspec.DecodeError as error:
-        raise NotVerified(f"the message of entry {entry['index']} is none: {error}") from None
+        raise NotVerified(f"the message of entry {entry['index']} is invalid: {error}") from None
 
 
 def _parts(text: str) -> tuple[bytes, int, list[bytes], str]:
@@ -152,15 +155,15 @@ def _parts(text: str) -> tuple[bytes, int, list[bytes], str]:
     magic, *lines = head.split("\n")
     try:
         if magic != MAGIC or not gap:
-            raise ValueError("it does not begin as one")
+            raise ValueError("its header is missing")
         extra, index, *hashes = lines
         if not extra.startswith("extra ") or not index.startswith("index ") or len(hashes) > PROOF_HASHES_MAX:
-            raise ValueError("it has not the entry, its index and its hashes")
+            raise ValueError("it lacks the entry, its index or its hashes")
         number = int(index.removeprefix("index "))
         if index != f"index {number}" or number < 0:
-            raise ValueError("its index is no number")
+            raise ValueError("its index is not a valid number")
         line = from_base64(extra.removeprefix("extra "))
-        return line, number, [from_base64(one) for one in hashes], checkpoint
+        return line, number, [from_base64(text) for text in hashes], checkpoint
     except ValueError as error:
         raise NotVerified(
             f"not the proof of an entry: {error}", hint=f"it is a text that begins {MAGIC}"

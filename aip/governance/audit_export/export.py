@@ -8,7 +8,7 @@ Limits
   - Gaps are hashes, so nobody can check that the omitted entries do not match the filter. Export a range without filters if that
     matters.
   - The policy revision "in force at the beginning" may not be the latest one before it, since a gap lies between them.
-  - Producers may not have reported everything. Notes that they numbered and lost are counted (`lost`).
+  - Producers may not have reported everything. Events that they numbered and lost are counted (`lost`).
 
 A range is a range of *entries*, chosen by times: from the first to the last matching entry, with all entries between, since
 those of several producers interleave. Entries that retention dropped are a gap. Everything streams: a million entries need no
@@ -51,8 +51,9 @@ FORMATS: dict[str, type[Format]] = {form.name: form for form in (JsonLines, Csv,
 
 PROOF_SUFFIX = ".proof.jsonl"
 PROOF_VERSION = 1
-PROOF_LINE_BYTES_MAX = 2 * LINE_BYTES_MAX + 2 * NOTE_BYTES_MAX  # A context holds an entry, escaped once more.
-CONTEXTS_MAX = 1_000  # Policy revisions that a proof names.
+# A context line holds an entry that is JSON-escaped a second time.
+PROOF_LINE_BYTES_MAX = 2 * LINE_BYTES_MAX + 2 * NOTE_BYTES_MAX
+CONTEXTS_MAX = 1_000  # The most policy revisions that a proof lists.
 
 COMPLETE = (
     "Every entry of the log from {first} to {last} is in this export, {entries} in all, in the log's order. "
@@ -66,7 +67,7 @@ PARTIAL = (
 
 
 class Revision(msgspec.Struct, frozen=True):
-    """A policy revision that came into force with the entry `index`."""
+    """A policy revision, activated by the log entry at `index`."""
 
     index: int
     at: float
@@ -82,7 +83,7 @@ class Header(msgspec.Struct, frozen=True, tag_field="is", tag="header"):
     made_by: str
     asked: dict[str, Any]
     first: int
-    """Entries [first, end) are the range of the export, inside the checkpoint's tree."""
+    """The export covers the entries [first, end), all of which the checkpoint covers."""
     end: int
     checkpoint: str
 
@@ -105,7 +106,7 @@ class End(msgspec.Struct, frozen=True, tag_field="is", tag="end"):
     entries: int
     left_out: int
     lost: int
-    """Notes that producers numbered and lost, according to the `audit.gap` entries of the export."""
+    """The number of events that producers lost, according to the `audit.gap` entries in the export."""
     first_at: float | None
     last_at: float | None
     revisions: list[Revision]
@@ -157,18 +158,18 @@ def _check(part: Header | Gap | Context | End, number: int) -> None:
             raise NotVerified("the checkpoint in the proof is too long to be one")
     if isinstance(part, Gap):
         if not 0 <= part.first < part.end or len(part.nodes) > GAP_NODES_MAX:
-            raise NotVerified(f"line {number} of the proof is no gap")
+            raise NotVerified(f"line {number} of the proof is not a valid gap")
         try:
             good = all(len(node) == HASH_BYTES for node in part.digests())
         except ValueError:
             good = False
         if not good:
-            raise NotVerified(f"line {number} of the proof holds something that is no hash")
+            raise NotVerified(f"line {number} of the proof holds something that is not a hash")
 
 
 @dataclass(slots=True)
 class Tally:
-    """Counts entries, when an export is written and again when it is verified."""
+    """Running totals of exported entries, computed when an export is written and again when it is verified."""
 
     entries: int = 0
     lost: int = 0
@@ -187,14 +188,14 @@ class Tally:
         self.context(entry)
 
     def context(self, entry: entry_fields.Entry) -> None:
-        """Note the policy revision that an entry puts in force, inside or outside the export."""
+        """Record the policy revision that an entry activates, whether or not the entry is exported."""
         if (revision := entry_fields.revision_of(entry)) and len(self.revisions) < CONTEXTS_MAX:
             self.revisions.append(Revision(int(entry["index"]), float(entry["at"]), revision))
 
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """The entries [first, end) of an export, and the entry with the policy revision in force before them."""
+    """The range [first, end) of an export, and the index of the entry that activated the policy in force at its start."""
 
     first: int
     end: int
@@ -202,7 +203,7 @@ class Scope:
 
 
 def scope_of(entries: Iterable[dict[str, Any]], selection: Selection) -> Scope:
-    """The range between the selected times. Raises `NotFound` if it has no entry."""
+    """Return the range of entries in the selected period. Raises `NotFound` if there are none."""
     first = end = revision = None
     for entry in entries:
         if selection.in_time(entry):
@@ -233,7 +234,7 @@ def proof_end(tally: Tally, first: int, end: int, size: int, written: int, sha25
 
 @dataclass(frozen=True, slots=True)
 class ExportRequest:
-    """The selection and the format of an export."""
+    """The parameters of an export: which entries, which format and file name, and who makes it when."""
 
     selection: Selection
     form: str
@@ -251,7 +252,7 @@ def write_export(
 ) -> End:
     """Write the export to `out` and its proof to `proof`; `seen` is called with each exported entry.
 
-    Raises `NotVerified` where the log is not what its checkpoint signs.
+    Raises `NotVerified` if the log does not match its signed checkpoint.
     """
     scope = scope_of(map(_decode, log.lines(0, log.size)), order.selection)
     form = FORMATS[order.form]()
@@ -297,7 +298,7 @@ def _decode(line: bytes) -> dict[str, Any]:
             f"an entry of the log cannot be read: {error}", hint="see `aip audit verify`"
         ) from None
     if not isinstance(entry, dict):
-        raise NotVerified("a line of the log is no entry", hint="see `aip audit verify`")
+        raise NotVerified("a line of the log is not an entry", hint="see `aip audit verify`")
     return entry
 
 
@@ -333,7 +334,8 @@ class _Export:
         first = self._tree.size
         if first > index:
             raise NotVerified(
-                f"entry {index} of the log stands behind entry {first - 1}", hint="see `aip audit verify`"
+                f"entry {index} of the log is out of order after entry {first - 1}",
+                hint="see `aip audit verify`",
             )
         if first < index:
             nodes = gap_nodes(self._log.tree, first, index)

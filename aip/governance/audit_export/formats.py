@@ -19,7 +19,7 @@ COLUMNS = (
     *("producer", "kind", "subject", "run", "agents", "tenant", "code", "by"),
     "entry",
 )
-AGENTS_MAX = 20  # Of one cell. A `messages` entry can name thousands, which are all in its line.
+AGENTS_MAX = 20  # The most agents listed in one CSV cell. The `entry` column still has them all.
 
 
 class Format(Protocol):
@@ -27,23 +27,23 @@ class Format(Protocol):
 
     name: str
     version: int
-    """Increased when the encoding changes. Verification refuses other versions."""
+    """The format's version, which increases when the encoding changes. Verification refuses other versions."""
 
     def begin(self) -> bytes:
-        """The bytes before the first record."""
+        """Return the bytes that precede the first record."""
 
     def encode(self, line: bytes, entry: dict[str, Any]) -> bytes:
-        """The record of an entry, as whole lines. `line` is the entry's line in the log, without its newline."""
+        """Encode an entry as one or more complete lines. `line` is the entry's line in the log, without its newline."""
 
     def extract(self, record_line: bytes) -> bytes:
         """Extract the entry's line from the first line of its record. Raises `ValueError`."""
 
     def end(self, checkpoint: str, at: float) -> bytes:
-        """The bytes after the last record."""
+        """Return the bytes that follow the last record."""
 
 
 class JsonLines:
-    """The log's own lines, unchanged. `sha256sum`, `jq` and `aip audit verify` can read them."""
+    """Exports the log's own lines unchanged, so that `sha256sum`, `jq` and `aip audit verify` can read them."""
 
     name = "jsonl"
     version = 1
@@ -76,7 +76,7 @@ class Csv:
         return csv_row(COLUMNS)
 
     def encode(self, line: bytes, entry: dict[str, Any]) -> bytes:
-        told = (
+        texts = (
             entry["producer"],
             entry["kind"],
             entry["subject"],
@@ -87,14 +87,14 @@ class Csv:
             entry_fields.person_of(entry),
         )
         refused = "yes" if entry_fields.is_refusal(entry) else "no"
-        own = (
+        fixed = (
             int(entry["index"]),
             csv_time(float(entry["at"])),
             int(entry["number"]),
             refused,
             entry["hash"],
         )
-        return csv_row((*own, *(formula_safe(str(text)) for text in told), line.decode()))
+        return csv_row((*fixed, *(formula_safe(str(text)) for text in texts), line.decode()))
 
     def extract(self, record_line: bytes) -> bytes:
         try:
@@ -110,9 +110,9 @@ class Csv:
 
 
 def agents_cell(entry: dict[str, Any]) -> str:
-    found = list(dict.fromkeys(entry_fields.agents_of(entry)))
-    more = f" and {len(found) - AGENTS_MAX} more" if len(found) > AGENTS_MAX else ""
-    return " ".join(found[:AGENTS_MAX]) + more
+    agents = list(dict.fromkeys(entry_fields.agents_of(entry)))
+    more = f" and {len(agents) - AGENTS_MAX} more" if len(agents) > AGENTS_MAX else ""
+    return " ".join(agents[:AGENTS_MAX]) + more
 
 
 def csv_time(at: float) -> str:

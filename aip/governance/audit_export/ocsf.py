@@ -49,23 +49,24 @@ CLASS_NAMES = {
     6003: "API Activity",
     6008: "Application Error",
 }
-AI_CLASSES = frozenset((3004, 3007, 6002, 6003, 6008))  # Those that have the profile `ai_operation`.
+# The event classes that support the `ai_operation` profile.
+AI_CLASSES = frozenset((3004, 3007, 6002, 6003, 6008))
 OTHER = 99
 SUCCESS, FAILURE = 1, 2
 INFORMATIONAL, LOW, MEDIUM, HIGH, CRITICAL = 1, 2, 3, 4, 5
 SEVERITIES = {1: "Informational", 2: "Low", 3: "Medium", 4: "High", 5: "Critical"}
 STATUSES = {0: "Unknown", SUCCESS: "Success", FAILURE: "Failure"}
-DENIED, BLOCKED = 2, 2  # action_id, disposition_id
+DENIED, BLOCKED = 2, 2  # OCSF's `action_id` and `disposition_id` for a refusal.
 SHA_256 = {"algorithm": "SHA-256", "algorithm_id": 3, "encoding": "Hex", "encoding_id": 1}
 
 Event = dict[str, Any]
 
-# Encodes events as RFC 8785 does, ten times as fast as `canonical`: their names are ASCII, and they hold no floats.
+# This matches RFC 8785 because events have only ASCII keys and no floats. It is ten times faster than `canonical`.
 encode_event = msgspec.json.Encoder(order="sorted").encode
 
 
 class Ocsf:
-    """The events of an export, each chained to the one before."""
+    """Encodes an export as OCSF events, each of which references the fingerprint of the previous event."""
 
     name = "ocsf"
     version = 1
@@ -85,7 +86,7 @@ class Ocsf:
         event = msgspec.json.decode(record_line)
         line = event.get("raw_data") if isinstance(event, dict) else None
         if not isinstance(line, str):
-            raise ValueError("an event without the entry that it was made of")
+            raise ValueError("the event lacks its log entry in raw_data")
         return line.encode()
 
     def end(self, checkpoint: str, at: float) -> bytes:
@@ -146,23 +147,23 @@ def metadata(kind: str, uid: str) -> Event:
 
 
 def event(entry: Entry, class_uid: int, activity: int, name: str, severity: int, nth: int = 0) -> Event:
-    """The common part of all events of an entry."""
-    made = base(class_uid, activity, name, float(entry["at"]), severity)
-    about = metadata(str(entry["kind"]), f"{entry['hash']}.{nth}" if nth else str(entry["hash"]))
-    about |= {
+    """Build an OCSF event with the fields that all events of a log entry share."""
+    record = base(class_uid, activity, name, float(entry["at"]), severity)
+    meta = metadata(str(entry["kind"]), f"{entry['hash']}.{nth}" if nth else str(entry["hash"]))
+    meta |= {
         "original_event_uid": entry["hash"],
         "sequence": entry["index"],
         "log_source": entry["producer"],
     }
     if run := entry_fields.run_of(entry):
-        about["correlation_uid"] = run
+        meta["correlation_uid"] = run
     if tenant := entry_fields.tenant_of(entry):
-        about["tenant_uid"] = tenant
-    made["metadata"] = about
+        meta["tenant_uid"] = tenant
+    record["metadata"] = meta
     if class_uid in AI_CLASSES and (agent := next(entry_fields.agents_of(entry), "")):
-        about["profiles"] = ["ai_operation", *about["profiles"]]
-        made["ai_agent"] = ai_agent(agent)
-    return made
+        meta["profiles"] = ["ai_operation", *meta["profiles"]]
+        record["ai_agent"] = ai_agent(agent)
+    return record
 
 
 def status(made: Event, status_id: int, code: str = "", detail: str = "") -> Event:
@@ -175,9 +176,9 @@ def status(made: Event, status_id: int, code: str = "", detail: str = "") -> Eve
 
 
 def denied(made: Event) -> Event:
-    """Add the profile `security_control`: the guard refused before anything was done."""
-    about = made["metadata"]
-    about["profiles"] = [*about["profiles"], "security_control"]
+    """Mark an event as blocked by the guard before anything was done, using the `security_control` profile."""
+    meta = made["metadata"]
+    meta["profiles"] = [*meta["profiles"], "security_control"]
     return made | {
         "action_id": DENIED,
         "action": "Denied",
@@ -192,11 +193,11 @@ def ai_agent(address: str) -> Event:
 
 
 def actor(entry: Entry, address: str) -> Event:
-    """The agent or process that acted, with the person if one is named."""
-    made: Event = {"app_uid": address, "app_name": address.partition("/")[0].partition("@")[0]}
+    """Build the OCSF `actor` object for the agent or process that acted, including the person if the entry names one."""
+    record: Event = {"app_uid": address, "app_name": address.partition("/")[0].partition("@")[0]}
     if person := entry_fields.person_of(entry):
-        made["user"] = {"name": person.removeprefix("user:"), "uid": person}
-    return made
+        record["user"] = {"name": person.removeprefix("user:"), "uid": person}
+    return record
 
 
 def resource(uid: str, kind: str) -> Event:
@@ -207,11 +208,11 @@ def resource(uid: str, kind: str) -> Event:
 
 
 def calls(entry: Entry) -> Iterator[Event]:
-    """An event for each call that ended. The first one carries the entry's line."""
+    """Yield an API Activity event for each finished call in a `messages` entry."""
     for nth, row in enumerate(entry_fields.rows_of(entry)):
-        made = event(entry, 6003, OTHER, "Call", INFORMATIONAL, nth)
+        record = event(entry, 6003, OTHER, "Call", INFORMATIONAL, nth)
         code = str(row["code"] or "")
-        made |= {
+        record |= {
             "time": round(float(row["started"]) * 1000),
             "ai_agent": ai_agent(str(row["recipient"])),
             "actor": actor(entry, str(row["sender"])),
@@ -224,41 +225,42 @@ def calls(entry: Entry) -> Iterator[Event]:
                 "ended_ms": round(float(row["ended"]) * 1000),
             },
         }
-        yield status(made, FAILURE if code else SUCCESS, code)
+        yield status(record, FAILURE if code else SUCCESS, code)
 
 
 def activity(entry: Entry) -> Iterator[Event]:
-    """An operation that was requested, with its outcome: an effect, a refused message, an act of a person."""
+    """Yield the API Activity event for an effect, a refused message or a person's action, plus a finding if a policy refused."""
     kind, detail, subject = str(entry["kind"]), entry_fields.detail_of(entry), str(entry["subject"])
     refused = entry_fields.is_refusal(entry)
     name = "Effect" if kind.startswith("effect.") else "Call" if kind.startswith("message.") else kind
-    made = event(entry, 6003, OTHER, name, MEDIUM if refused else INFORMATIONAL)
+    record = event(entry, 6003, OTHER, name, MEDIUM if refused else INFORMATIONAL)
     operation = entry_fields.text_of(entry, "effect") or entry_fields.text_of(entry, "capability") or kind
     request = str(detail.get("key") or detail.get("id") or entry["hash"])
-    made["actor"] = actor(entry, entry_fields.text_of(entry, "sender") or subject)
-    made["api"] = {"operation": operation, "request": {"uid": request}}
-    made["src_endpoint"] = {"svc_name": str(entry["producer"])}
-    made["resources"] = [resource(subject, "run" if subject == entry_fields.run_of(entry) else "agent")]
-    yield _became(made, entry, kind, refused)
+    record["actor"] = actor(entry, entry_fields.text_of(entry, "sender") or subject)
+    record["api"] = {"operation": operation, "request": {"uid": request}}
+    record["src_endpoint"] = {"svc_name": str(entry["producer"])}
+    record["resources"] = [resource(subject, "run" if subject == entry_fields.run_of(entry) else "agent")]
+    yield _with_outcome(record, entry, kind, refused)
     if entry_fields.is_policy_refusal(entry):
         yield finding(entry, operation)
 
 
-def _became(made: Event, entry: Entry, kind: str, refused: bool) -> Event:
+def _with_outcome(made: Event, entry: Entry, kind: str, refused: bool) -> Event:
     if refused:
         return denied(status(made, FAILURE, entry_fields.code_of(entry), entry_fields.reason_of(entry)))
     if kind.endswith((".failed", ".lost")):
         return status(made, FAILURE, entry_fields.code_of(entry), entry_fields.reason_of(entry))
     if kind.endswith((".begun", ".kept", ".opened", ".unknown", ".unrecorded")):
-        return status(made, 0, detail=entry_fields.reason_of(entry))  # Nobody knows yet, or ever.
+        # The outcome is not known yet, and may never be.
+        return status(made, 0, detail=entry_fields.reason_of(entry))
     return status(made, SUCCESS)
 
 
 def finding(entry: Entry, operation: str) -> Event:
-    """An alert that a policy refused something."""
-    made = denied(event(entry, 2004, 1, "Create", MEDIUM, 1))
+    """Build the Detection Finding event that alerts to a refusal by a policy."""
+    record = denied(event(entry, 2004, 1, "Create", MEDIUM, 1))
     title = f"a policy refused {operation} to {entry['subject']}"
-    made |= {
+    record |= {
         "finding_info": {
             "uid": str(entry["hash"]),
             "title": title,
@@ -271,21 +273,22 @@ def finding(entry: Entry, operation: str) -> Event:
         "status": "New",
     }
     if revision := entry_fields.text_of(entry, "revision"):
-        made["policy"] = {"uid": revision, "name": "aip", "is_applied": True}
-    return made
+        record["policy"] = {"uid": revision, "name": "aip", "is_applied": True}
+    return record
 
 
-MILD_LEVELS = ("throttle", "pause")  # Orders that end nothing (aip/governance/kill/orders.py).
+# Kill orders at these levels terminate nothing (aip/governance/kill/orders.py).
+MILD_LEVELS = ("throttle", "pause")
 
 
 def incident(entry: Entry) -> Iterator[Event]:
-    """A kill order that was raised, enforced or lowered."""
+    """Yield the Incident Finding event for a kill order that was issued, enforced or revoked."""
     kind, subject = str(entry["kind"]), str(entry["subject"])
     lowered, raised = kind == "kill.lifted", kind == "kill"
     activity_id, name = (3, "Close") if lowered else (1, "Create") if raised else (2, "Update")
     level = entry_fields.text_of(entry, "level") or "terminate"
     severity = INFORMATIONAL if lowered else MEDIUM if level in MILD_LEVELS else HIGH
-    made = event(entry, 2005, activity_id, name, severity)
+    record = event(entry, 2005, activity_id, name, severity)
     person = entry_fields.person_of(entry) or str(entry["producer"])
     words = {
         "Create": f"order {level} on {subject}",
@@ -293,17 +296,17 @@ def incident(entry: Entry) -> Iterator[Event]:
         "Update": f"{kind}: {subject}",
     }
     state_id, state = (5, "Closed") if lowered else (1, "New") if raised else (2, "In Progress")
-    made |= {
+    record |= {
         "assignee": {"name": person.removeprefix("user:"), "uid": person},
         "desc": f"{words[name]}: {entry_fields.reason_of(entry)}",
         "finding_info_list": [{"uid": subject, "title": f"kill order on {subject}"}],
         "status_id": state_id,
         "status": state,
     }
-    yield made
+    yield record
 
 
-# The last word of a kind, to the activity of Entity Management 3004.
+# Maps the last part of an entry's kind to an activity of the OCSF class Entity Management (3004).
 POLICY_ACTIVITIES = {
     "staged": (1, "Create"),
     "activated": (8, "Enable"),
@@ -316,19 +319,19 @@ def policy(entry: Entry) -> Iterator[Event]:
     last = str(entry["kind"]).rpartition(".")[2]
     activity_id, name = POLICY_ACTIVITIES.get(last, (OTHER, str(entry["kind"])))
     rejected = last == "rejected"
-    made = event(entry, 3004, activity_id, name, MEDIUM if rejected else INFORMATIONAL)
+    record = event(entry, 3004, activity_id, name, MEDIUM if rejected else INFORMATIONAL)
     revision = entry_fields.text_of(entry, "revision") or str(entry["subject"])
-    made["entity"] = {
+    record["entity"] = {
         "type_id": 5,
         "type": "Policy",
         "uid": revision,
         "policy": {"uid": revision, "name": str(entry["subject"])},
     }
-    made["actor"] = actor(entry, str(entry["producer"]))
-    yield status(made, FAILURE if rejected else SUCCESS, entry_fields.code_of(entry))
+    record["actor"] = actor(entry, str(entry["producer"]))
+    yield status(record, FAILURE if rejected else SUCCESS, entry_fields.code_of(entry))
 
 
-# The kind, to the activity of User Management 3007.
+# Maps an entry's kind to an activity of the OCSF class User Management (3007).
 USER_ACTIVITIES = {
     "role.granted": (16, "Assign Roles"),
     "role.removed": (17, "Remove Roles"),
@@ -340,26 +343,26 @@ USER_ACTIVITIES = {
 def user(entry: Entry) -> Iterator[Event]:
     kind, subject = str(entry["kind"]), str(entry["subject"])
     activity_id, name = USER_ACTIVITIES.get(kind, (OTHER, kind))
-    made = event(entry, 3007, activity_id, name, LOW)
-    made["user"] = {"uid": subject, "name": subject.removeprefix("user:")}
+    record = event(entry, 3007, activity_id, name, LOW)
+    record["user"] = {"uid": subject, "name": subject.removeprefix("user:")}
     if credential := entry_fields.text_of(entry, "credential"):
-        made["user"]["programmatic_credentials"] = [{"uid": credential}]
+        record["user"]["programmatic_credentials"] = [{"uid": credential}]
     if role := entry_fields.text_of(entry, "role"):
-        made["iam_roles"] = [{"name": role}]
-    made["actor"] = actor(entry, str(entry["producer"]))
-    yield status(made, SUCCESS)
+        record["iam_roles"] = [{"name": role}]
+    record["actor"] = actor(entry, str(entry["producer"]))
+    yield status(record, SUCCESS)
 
 
 STARTED, STOPPED = (".started", ".adopted"), (".ended", ".fenced", ".killed_blocked", ".stopped")
 
 
 def lifecycle(entry: Entry) -> Iterator[Event]:
-    """Processes and agents that start, stop and fail."""
+    """Yield the OCSF event for a process or agent that started, stopped or failed."""
     kind, subject = str(entry["kind"]), str(entry["subject"])
     if entry_fields.text_of(entry, "error") or kind.endswith(("_failed", ".escalated", ".gave_up")):
-        made = event(entry, 6008, 1, "General Error", MEDIUM)
-        made["message"] = f"{kind}: {subject}"
-        yield status(made, FAILURE, entry_fields.code_of(entry), entry_fields.reason_of(entry))
+        record = event(entry, 6008, 1, "General Error", MEDIUM)
+        record["message"] = f"{kind}: {subject}"
+        yield status(record, FAILURE, entry_fields.code_of(entry), entry_fields.reason_of(entry))
         return
     activity_id, name = OTHER, kind
     if kind.endswith(STARTED):
@@ -367,20 +370,20 @@ def lifecycle(entry: Entry) -> Iterator[Event]:
     elif kind.endswith(STOPPED):
         activity_id, name = 4, "Stop"
     abnormal = entry_fields.text_of(entry, "exit") == "abnormal"
-    made = event(entry, 6002, activity_id, name, LOW if abnormal else INFORMATIONAL)
-    made["app"] = {"name": subject.partition("/")[0], "uid": subject}
-    yield status(made, FAILURE if abnormal else SUCCESS, detail=entry_fields.text_of(entry, "reason"))
+    record = event(entry, 6002, activity_id, name, LOW if abnormal else INFORMATIONAL)
+    record["app"] = {"name": subject.partition("/")[0], "uid": subject}
+    yield status(record, FAILURE if abnormal else SUCCESS, detail=entry_fields.text_of(entry, "reason"))
 
 
 def other(entry: Entry) -> Iterator[Event]:
     kind = str(entry["kind"])
-    made = event(entry, 0, OTHER, kind, HIGH if kind == "audit.gap" else INFORMATIONAL)
-    made["message"] = f"{kind}: {entry['subject']}"
-    made["unmapped"] = {"detail": canonical(entry_fields.detail_of(entry)).decode()}
-    yield made
+    record = event(entry, 0, OTHER, kind, HIGH if kind == "audit.gap" else INFORMATIONAL)
+    record["message"] = f"{kind}: {entry['subject']}"
+    record["unmapped"] = {"detail": canonical(entry_fields.detail_of(entry)).decode()}
+    yield record
 
 
-# The function for each beginning of a kind. The longest beginning wins.
+# Maps prefixes of entry kinds to the functions that build their events. The longest matching prefix wins.
 BY_KIND: Mapping[str, Callable[[Entry], Iterator[Event]]] = {
     "messages": calls,
     "effect.": activity,
@@ -403,12 +406,12 @@ _LONGEST_FIRST = sorted(BY_KIND, key=len, reverse=True)
 
 
 def events_of(entry: Entry) -> Iterator[Event]:
-    """The events of one entry, at least one."""
+    """Yield the OCSF events for one log entry. There is always at least one."""
     kind = str(entry["kind"])
-    beginning = next((one for one in _LONGEST_FIRST if kind.startswith(one)), None)
-    made = False
-    for one in BY_KIND[beginning](entry) if beginning is not None else ():
-        made = True
-        yield one
-    if not made:
+    beginning = next((prefix for prefix in _LONGEST_FIRST if kind.startswith(prefix)), None)
+    has_events = False
+    for record in BY_KIND[beginning](entry) if beginning is not None else ():
+        has_events = True
+        yield record
+    if not has_events:
         yield from other(entry)

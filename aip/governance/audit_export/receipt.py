@@ -1,8 +1,8 @@
-"""The receipt of one action: the entries of its approvals and its outcome, each with its proof (`entry_proof.py`).
+"""Creates and verifies the receipt for an action: the log entries of its approvals and outcome, each with a proof.
 
-The file is a JSON list of these proofs and nothing else, so all that a receipt says is read from signed entries. They belong
-together by the salted names in `approvals` (`runtime.guard.approval.audit_name`); an effect's end follows from its key. A receipt
-cannot prove that the log has no later entry.
+The file is a JSON list of these proofs (`entry_proof.py`) and nothing else, so everything in a receipt comes from signed
+entries. The entries are linked by the salted names in `approvals` (`runtime.guard.approval.audit_name`), and an effect's
+outcome is linked by its key. A receipt cannot prove that the log has no later entry.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ..audit.signed_note import Verifier
 from .entry_proof import prove, verify_proof
 
 SUFFIX = ".receipt"
-BYTES_MAX = 16 * 2**20  # A proof takes some 2 KB.
+BYTES_MAX = 16 * 2**20  # The size limit of a receipt. One proof takes about 2 KB.
 DECIDED, VOID, USED = "approval.decided", "approval.void", "approval.used"
 ENDS = (*EFFECT_ENDED, "effect.unknown")
 
@@ -28,24 +28,26 @@ Entry = dict[str, Any]
 
 
 def make(log: SignedLog, id: str, disclosed: Callable[[Entry], Any]) -> bytes:
-    """The receipt for the approval with this id, or for the only action of a message or run that had any."""
+    """Build the receipt for the approval `id`. A message or run id works too, if only one of its actions needed approval."""
     work, _, name = id.partition("/")
     written = list(_entries(log, (DECIDED, VOID, USED, EFFECT_BEGUN), work))
-    entries = [one for one in written if one["index"] < log.size]
+    entries = [entry for entry in written if entry["index"] < log.size]
     # After a crash an approval may have been decided again, and only that decision counts.
-    last = {min(_names(one)): one for one in entries if one["kind"] in (DECIDED, VOID) and _names(one)}
-    decisions = [one for one in last.values() if one["kind"] == DECIDED and one["subject"] == work]
+    last = {
+        min(_names(entry)): entry for entry in entries if entry["kind"] in (DECIDED, VOID) and _names(entry)
+    }
+    decisions = [entry for entry in last.values() if entry["kind"] == DECIDED and entry["subject"] == work]
 
     def name_of(decision: Entry) -> str:
         return text_of(decision, "task") or text_of(disclosed(decision), "digest") or str(decision["index"])
 
-    named = {name_of(one): one for one in decisions}
-    wanted = [one for its, one in named.items() if name in ("", its)]
+    named = {name_of(entry): entry for entry in decisions}
+    wanted = [entry for key, entry in named.items() if name in ("", key)]
     if not wanted:
         unsigned = [
-            one for one in written[len(entries) :] if (one["kind"], one["subject"]) == (DECIDED, work)
+            entry for entry in written[len(entries) :] if (entry["kind"], entry["subject"]) == (DECIDED, work)
         ]
-        if any(name in ("", name_of(one)) for one in unsigned):
+        if any(name in ("", name_of(entry)) for entry in unsigned):
             raise not_signed_yet(id)
         raise NotFound(
             f"the audit log has no decided approval {id[:120]!r}",
@@ -53,16 +55,18 @@ def make(log: SignedLog, id: str, disclosed: Callable[[Entry], Any]) -> bytes:
         )
     chosen = wanted[-1:]
     if uses := [
-        one for one in entries if one["kind"] in (USED, EFFECT_BEGUN) and _names(one) & _names(wanted[-1])
+        entry
+        for entry in entries
+        if entry["kind"] in (USED, EFFECT_BEGUN) and _names(entry) & _names(wanted[-1])
     ]:
-        use = next((one for one in uses if text_of(one, "state") == "succeeded"), uses[-1])
-        chosen = [*(one for one in decisions if _names(one) & _names(use)), use, *_end_of(log, use)]
-    if any(one not in chosen for one in wanted):
-        ids = [f"{work}/{its}" for its in named]
+        use = next((entry for entry in uses if text_of(entry, "state") == "succeeded"), uses[-1])
+        chosen = [*(entry for entry in decisions if _names(entry) & _names(use)), use, *_end_of(log, use)]
+    if any(entry not in chosen for entry in wanted):
+        ids = [f"{work}/{key}" for key in named]
         raise UsageError(
             f"{work} has {len(ids)} approvals", hint=f"name one: {', '.join(ids[-10:])}", ids=ids
         )
-    return msgspec.json.encode([prove(log, one["index"]) for one in chosen])
+    return msgspec.json.encode([prove(log, entry["index"]) for entry in chosen])
 
 
 def not_signed_yet(id: str) -> NotFound:
@@ -73,7 +77,7 @@ def not_signed_yet(id: str) -> NotFound:
 
 
 def _entries(log: SignedLog, kinds: tuple[str, ...], word: str) -> Iterator[Entry]:
-    """The entries of these kinds that contain the word, in order, and also those that are not signed yet."""
+    """Yield, in order, the entries of these kinds whose line contains `word`, including entries that are not signed yet."""
     for line in lines_of_kinds(log.path, kinds):
         if word.encode(errors="replace") in line and line.endswith(b"\n"):
             entry = msgspec.json.decode(line)
@@ -86,13 +90,13 @@ def _names(entry: Entry) -> set[str]:
 
 
 def _end_of(log: SignedLog, use: Entry) -> list[Entry]:
-    """The entry that says how an effect has ended; after a doubt, that of its resolution."""
-    found: list[Entry] = []
-    for one in _entries(log, ENDS, use["subject"]) if use["kind"] == EFFECT_BEGUN else ():
-        is_open = not found or found[0]["kind"] in ("effect.unknown", "effect.kept")
-        if is_open and one["index"] < log.size and _ends(one, use):
-            found = [one]
-    return found
+    """Return a list of at most one entry: the effect's outcome, or its resolution if it was in doubt."""
+    outcome: list[Entry] = []
+    for entry in _entries(log, ENDS, use["subject"]) if use["kind"] == EFFECT_BEGUN else ():
+        is_open = not outcome or outcome[0]["kind"] in ("effect.unknown", "effect.kept")
+        if is_open and entry["index"] < log.size and _ends(entry, use):
+            outcome = [entry]
+    return outcome
 
 
 def _ends(entry: Entry, begun: Entry) -> bool:
@@ -101,22 +105,22 @@ def _ends(entry: Entry, begun: Entry) -> bool:
 
 
 def verify(data: bytes, trusted: Sequence[Verifier], witnesses_min: int = 0) -> dict[str, Any]:
-    """The facts that a receipt proves. Raises `NotVerified`."""
+    """Verify a receipt and return the facts that it proves. Raises `NotVerified`."""
     try:
         proofs = [
-            verify_proof(one, trusted, witnesses_min) for one in msgspec.json.decode(data, type=list[str])
+            verify_proof(text, trusted, witnesses_min) for text in msgspec.json.decode(data, type=list[str])
         ]
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise NotVerified(f"not a receipt: {error}", hint="`aip audit receipt` writes one") from None
-    decisions = [one.entry for one in proofs if one.entry["kind"] == DECIDED]
-    acts = [one.entry for one in proofs if one.entry["kind"] != DECIDED]
-    names = sorted(name for one in decisions for name in _names(one) or [""])
+    decisions = [proof.entry for proof in proofs if proof.entry["kind"] == DECIDED]
+    acts = [proof.entry for proof in proofs if proof.entry["kind"] != DECIDED]
+    names = sorted(name for entry in decisions for name in _names(entry) or [""])
     is_linked = len(decisions) == 1
     if acts:
         is_linked = acts[0]["kind"] in (USED, EFFECT_BEGUN) and names == sorted(_names(acts[0]))
-    is_one_log = len({one.checkpoint.root for one in proofs}) == 1
-    if not (decisions and is_linked and is_one_log and all(_ends(one, acts[0]) for one in acts[1:])):
-        raise NotVerified("the entries of the receipt are not all those of one action")
+    is_one_log = len({proof.checkpoint.root for proof in proofs}) == 1
+    if not (decisions and is_linked and is_one_log and all(_ends(act, acts[0]) for act in acts[1:])):
+        raise NotVerified("the entries of the receipt do not all belong to one action")
     about = acts[0] if acts else decisions[0]
     outcome = "none recorded"
     if acts:
@@ -127,11 +131,11 @@ def verify(data: bytes, trusted: Sequence[Verifier], witnesses_min: int = 0) -> 
         "action": text_of(about, "capability") or text_of(about, "effect"),
         "requester": text_of(decisions[0], "person") or text_of(decisions[0], "sender"),
         "approvals": [
-            {name: text_of(one, name) for name in ("decision", "by", "role", "rule")}
-            | {"is_corrected": bool(detail_of(one).get("is_corrected")), "at_s": one["at"]}
-            for one in decisions
+            {name: text_of(entry, name) for name in ("decision", "by", "role", "rule")}
+            | {"is_corrected": bool(detail_of(entry).get("is_corrected")), "at_s": entry["at"]}
+            for entry in decisions
         ],
         "outcome": outcome,
         "origin": proofs[0].checkpoint.origin,
-        "entries": [one.entry["index"] for one in proofs],
+        "entries": [proof.entry["index"] for proof in proofs],
     }

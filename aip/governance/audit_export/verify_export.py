@@ -40,13 +40,13 @@ from .export import (
 )
 from .formats import Format
 
-# An entry's line inside JSON or CSV with every byte escaped, and the rest of the record.
+# A record holds an entry's line with every byte escaped for JSON or CSV, plus its other fields.
 RECORD_LINE_BYTES_MAX = 4 * LINE_BYTES_MAX
 
 
 @dataclass(frozen=True, slots=True)
 class Verified:
-    """The verified statements about an export."""
+    """The facts about an export that verification confirmed."""
 
     file: str
     form: str
@@ -74,7 +74,7 @@ def verify_export(export: Path, trusted: Sequence[signed_note.Verifier], witness
         if not path.is_file():
             raise NotFound(
                 f"there is no {path}",
-                hint=f"an export and its proof lie side by side: FILE and FILE{PROOF_SUFFIX}",
+                hint=f"an export and its proof must be side by side: FILE and FILE{PROOF_SUFFIX}",
             )
     with export.open("rb") as data, proof.open("rb") as file:
         parts = read_proof(file)
@@ -104,7 +104,7 @@ class _Verification:
                 self._context(part)
             elif isinstance(part, End):
                 return self._end(part)
-        raise NotVerified("the proof has no end")  # `read_proof` raises before.
+        raise NotVerified("the proof has no end")  # This is unreachable, since `read_proof` raises first.
 
     def _gap(self, part: Gap) -> None:
         self._entries_to(part.first)
@@ -113,7 +113,7 @@ class _Verification:
         try:
             self._tree.append_gap(part.end, part.digests())
         except ValueError:
-            raise NotVerified(f"the gap before entry {part.end} has not as many nodes as it must") from None
+            raise NotVerified(f"wrong number of hashes in the gap before entry {part.end}") from None
 
     def _context(self, part: Context) -> None:
         self._entries_to(part.index)
@@ -140,18 +140,18 @@ class _Verification:
             index, stated, previous = int(entry["index"]), str(entry["hash"]), str(entry["previous"])
             str(entry["kind"]), float(entry["at"])
         except (ValueError, KeyError, TypeError, msgspec.DecodeError) as error:
-            raise NotVerified(f"{where}: no entry of a log ({type(error).__name__})") from None
+            raise NotVerified(f"{where}: not a log entry ({type(error).__name__})") from None
         if index != self._tree.size:
             raise NotVerified(
-                f"{where}: entry {index} stands where entry {self._tree.size} must; entries are missing, added or moved"
+                f"{where}: entry {index} stands where entry {self._tree.size} must be; entries are missing, added or moved"
             )
         if line_hash(line) != stated:
             raise NotVerified(f"{where}: entry {index} does not have its hash; it was changed")
         if self._last[0] == index - 1 and previous != self._last[1]:
             raise NotVerified(f"{where}: entry {index} does not follow the entry before it")
         self._last = (index, stated)
-        found: dict[str, Any] = entry
-        return found
+        checked: dict[str, Any] = entry
+        return checked
 
     def _end(self, stated: End) -> Verified:
         checkpoint, header, tally = self._checkpoint, self._header, self._tally
@@ -161,11 +161,11 @@ class _Verification:
             raise NotVerified(
                 "the entries do not come to the root that was signed: one was changed, or the proof is another log's"
             )
-        found = proof_end(tally, header.first, header.end, checkpoint.size, size, digest)
+        actual = proof_end(tally, header.first, header.end, checkpoint.size, size, digest)
         for name in End.__struct_fields__:
-            if getattr(found, name) != getattr(stated, name):
+            if getattr(actual, name) != getattr(stated, name):
                 raise NotVerified(
-                    f"the proof says {name} {getattr(stated, name)!r}, and it is {getattr(found, name)!r}"
+                    f"the proof says {name} {getattr(stated, name)!r}, but it is {getattr(actual, name)!r}"
                 )
         return Verified(
             file=self._name,
@@ -176,14 +176,14 @@ class _Verification:
             witnesses=self._witnesses,
             first=header.first,
             end=header.end,
-            complete=not found.left_out,
-            entries=found.entries,
-            left_out=found.left_out,
-            lost=found.lost,
-            first_at=found.first_at,
-            last_at=found.last_at,
-            revisions=found.revisions,
-            statement=found.statement,
+            complete=not actual.left_out,
+            entries=actual.entries,
+            left_out=actual.left_out,
+            lost=actual.lost,
+            first_at=actual.first_at,
+            last_at=actual.last_at,
+            revisions=actual.revisions,
+            statement=actual.statement,
             asked=header.asked,
         )
 
@@ -200,7 +200,7 @@ class _Records:
         self._same(self._form.begin(), "the beginning")
 
     def next(self, index: int, check: Any) -> bytes:
-        """The line of the entry `index`, after its record was checked."""
+        """Read and check the next record, which must be entry `index`, and return the entry's log line."""
         first = self._read()
         where = f"line {self._line} of the export"
         if not first:
@@ -215,9 +215,7 @@ class _Records:
     def end(self, header: Header) -> tuple[int, str]:
         self._same(self._form.end(header.checkpoint, header.made_at), "the end")
         if self._read():
-            raise NotVerified(
-                f"line {self._line} of the export is one more than the proof knows: it was added"
-            )
+            raise NotVerified(f"line {self._line} of the export is not covered by the proof: it was added")
         return self._size, self._sha256.hexdigest()
 
     def _same(self, wanted: bytes, where: str, found: bytes = b"") -> None:

@@ -35,7 +35,7 @@ from .vault import Vault
 from .webhook import WebhookConfig, WebhookConnector
 
 FILE_NAME = "effects.yaml"
-FILE_BYTES_MAX = 2**20  # Written by hand; a larger one is not this file.
+FILE_BYTES_MAX = 2**20  # The file is written by hand, so a larger one is a mistake.
 CONNECTORS_MAX = 256
 NAME = re.compile(r"[a-z][a-z0-9_-]{0,62}\Z")
 PROBLEMS_SHOWN_MAX = 10
@@ -57,12 +57,12 @@ class EffectsConfig(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, hide_input_in_errors=True)
 
     connectors: dict[str, AnyConfig] = Field(default={}, max_length=CONNECTORS_MAX)
-    # The gateway's public address, in tokens of connectors with `identity`: there receivers find the key that signed them.
+    # The gateway's public URL, used as the issuer of `identity` tokens. Receivers fetch the verification key from it.
     issuer: Annotated[str, Field(pattern=r"^https://[^\s?#/]+(/[^\s?#/]+)*$", max_length=500)] | None = None
 
     @model_validator(mode="after")
     def _can_be_verified(self) -> EffectsConfig:
-        identified = [name for name, one in self.connectors.items() if getattr(one, "identity", "")]
+        identified = [name for name, config in self.connectors.items() if getattr(config, "identity", "")]
         if identified and self.issuer is None:
             raise ValueError(
                 f"{identified[0]} has an identity: say under `issuer` where the gateway is reached"
@@ -74,12 +74,12 @@ class EffectsConfig(BaseModel):
     def _are_named(cls, value: dict[str, Any]) -> dict[str, Any]:
         for name in value:
             if not NAME.match(name):
-                raise ValueError("a connector's name is lower case letters, digits, _ and -")
+                raise ValueError("a connector's name must consist of lower case letters, digits, _ and -")
         return value
 
 
 def parse_yaml(text: bytes) -> EffectsConfig:
-    """Raises `EffectsInvalid` that names each wrong field and quotes no value."""
+    """Parse effects.yaml. Raises `EffectsInvalid`, which names each invalid field but never quotes its value."""
     if len(text) > FILE_BYTES_MAX:
         raise EffectsInvalid(f"{FILE_NAME} has more than {FILE_BYTES_MAX} bytes")
     try:
@@ -113,11 +113,13 @@ def make_connectors(
     identities: Identities | None = None,
     proxy: Proxy | None = None,
 ) -> dict[str, Connector]:
-    """The connectors by name. No connection is opened yet, and no secret is looked up."""
+    """Create the configured connectors, by name. This opens no connection and looks up no secret."""
     identify = None
     if identities is not None and config.issuer is not None:
         identify = partial(identities.token, config.issuer)
-    return {name: _connector(one, vault, resolve, identify, proxy) for name, one in config.connectors.items()}
+    return {
+        name: _connector(spec, vault, resolve, identify, proxy) for name, spec in config.connectors.items()
+    }
 
 
 def _connector(

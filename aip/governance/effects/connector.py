@@ -1,10 +1,10 @@
 """The interface of a connector, its limits and its errors.
 
-A connector is a named way to the outside. It holds the secret or the socket, and acts in two movements:
+A connector is a named channel to an external system. It holds the secret or the socket, and acts in two phases:
 
     check(request)              pure: the request as this connector's own model, or an error that names the field
     describe(wish)              one line for people: what is about to be done, without secrets and without bodies
-    prepare(wish, key, …)       all that can be taken back: resolve, connect, log in, write a draft, start a child at its gate
+    prepare(wish, key, …)       all reversible work: resolve, connect, log in, write a draft, start a child at its gate
     prepared.commit()           the irreversible call: synchronous, never waits, as near to one system call as the outside allows
     prepared.result()           the outcome
     prepared.discard()          always called once at the end, committed or not: releases what is still held
@@ -16,7 +16,7 @@ After `commit` was called, the kind of an error matters:
     EffectFailed                it is certain that nothing happened; the same key may be tried again
     anything else               the outcome is unknown: the effect is in doubt
 
-A connector that has to guess raises the second. An answer of the outside that reports an error (an HTTP 500, exit code 3) is a
+A connector that is unsure raises the second kind. An error response from the external system (an HTTP 500, exit code 3) is a
 known outcome and therefore a result, not a failure.
 """
 
@@ -35,11 +35,12 @@ from ...errors import EffectFailed as EffectFailed
 from ...runtime.envelope import Envelope
 from ...runtime.token_bucket import TokenBucket
 
-TIMEOUT_S_MAX = 3_600.0  # A longer effect is a job to be started and asked about, not one to be waited for.
-CONCURRENCY_MAX = 1_000  # Sockets of one connector; beyond it file descriptors run out first.
+TIMEOUT_S_MAX = 3_600.0  # Longer work should be started as a job and polled, not awaited as one effect.
+CONCURRENCY_MAX = 1_000  # The most sockets of one connector. Beyond this, file descriptors run out first.
 RATE_PER_S_MAX = 100_000.0
-WAITING_MAX = 1_000  # Effects that wait for a slot of one connector; each holds its request in memory.
-DESCRIPTION_CHARS_MAX = 300  # One line of a screen or of an approval.
+# The most effects that may wait for a slot of one connector. Each holds its request in memory.
+WAITING_MAX = 1_000
+DESCRIPTION_CHARS_MAX = 300  # A description must fit one line of a screen or of an approval request.
 PROBLEMS_SHOWN_MAX = 5
 
 _json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode
@@ -63,19 +64,26 @@ class ConnectorBusy(Refused):
 class ConnectorConfig(BaseModel):
     """The part of the configuration that all connectors share."""
 
-    # A key that was pasted here by mistake must not be quoted by the complaint about it.
+    # Errors hide the input, so that a secret pasted here by mistake is not quoted.
     model_config = ConfigDict(extra="forbid", frozen=True, hide_input_in_errors=True)
 
-    timeout_s: float = Field(default=30.0, gt=0, le=TIMEOUT_S_MAX)  # Of one effect, from asking to result.
-    concurrency: int = Field(default=16, ge=1, le=CONCURRENCY_MAX)  # At the same time; the others wait.
-    rate_per_s: float = Field(default=100.0, gt=0, le=RATE_PER_S_MAX)  # More is refused, retryable.
-    burst: int = Field(default=100, ge=1, le=100_000)  # So many at once after a pause.
-    # Whether an effect in doubt is done again under the same key: only where the outside recognises repeats by that key.
+    # The time limit of one effect, from request to result.
+    timeout_s: float = Field(default=30.0, gt=0, le=TIMEOUT_S_MAX)
+    # The most effects that run at once. Others wait.
+    concurrency: int = Field(default=16, ge=1, le=CONCURRENCY_MAX)
+    # Effects beyond this rate get a retryable refusal.
+    rate_per_s: float = Field(default=100.0, gt=0, le=RATE_PER_S_MAX)
+    # The most effects admitted at once after an idle period.
+    burst: int = Field(default=100, ge=1, le=100_000)
+    # Whether an effect in doubt is retried under the same key. This is safe only if the receiver deduplicates by that key.
     repeat_in_doubt: bool = False
 
     @property
     def keep_s(self) -> float:
-        """How long an effect is kept that cannot be delivered; 0: not at all, as with all connectors but those over HTTP."""
+        """How long an undeliverable effect is kept for retries, or 0 for not at all.
+
+        Only connectors over HTTP can keep effects.
+        """
         return 0.0
 
 
@@ -99,18 +107,18 @@ class Connector(Protocol):
 
 @runtime_checkable
 class Personal(Protocol):
-    """A connector that proves to the outside on whose behalf it acts."""
+    """A connector that proves to the external system on whose behalf it acts."""
 
     def on_behalf(self, cause: Envelope) -> Connector:
-        """This connector for one effect, which is asked for in the turn of the message `cause`."""
+        """Return this connector bound to one effect, which an agent requested while handling the message `cause`."""
 
 
 @runtime_checkable
 class Dated(Protocol):
-    """A connector that tells the outside when the agent has asked for an effect, which may be days before it is sent."""
+    """A connector that sends along the time at which the agent requested an effect, which may be days before delivery."""
 
     def asked_at(self, at: float) -> Connector:
-        """This connector for one effect."""
+        """Return this connector bound to one effect, which the agent requested at time `at`."""
 
 
 class Request(BaseModel):
@@ -120,7 +128,7 @@ class Request(BaseModel):
 
     @classmethod
     def of(cls, value: Any) -> Any:
-        """`value` as this model. Raises `InvalidPayload` that names each wrong field and quotes none."""
+        """Validate `value` as this model. Raises `InvalidPayload`, which names each invalid field but never quotes its value."""
         try:
             return cls.model_validate(value)
         except ValidationError as error:
@@ -128,12 +136,12 @@ class Request(BaseModel):
                 f"{'.'.join(map(str, item['loc'])) or 'request'}: {item['msg']}"
                 for item in error.errors(include_url=False, include_input=False, include_context=False)
             ]
-            shown = "; ".join(problems[:PROBLEMS_SHOWN_MAX])
-            raise InvalidPayload(f"{cls.__name__}: {shown}", problems=problems[:20]) from None
+            summary = "; ".join(problems[:PROBLEMS_SHOWN_MAX])
+            raise InvalidPayload(f"{cls.__name__}: {summary}", problems=problems[:20]) from None
 
 
 def json_body(value: Any) -> bytes:
-    """A body. Raises `InvalidPayload` for a value without a JSON form."""
+    """Encode `value` as a JSON request body. Raises `InvalidPayload` if it has no JSON form."""
     try:
         return _json(value).encode()
     except (TypeError, ValueError) as error:
@@ -141,18 +149,18 @@ def json_body(value: Any) -> bytes:
 
 
 def one_line(text: str) -> str:
-    """Text as one bounded line for people: an agent's text must not draw on their screen."""
-    shown = text
+    """Return `text` as one printable line of bounded length, so that an agent cannot send control characters to a screen."""
+    line = text
     if not text.isprintable():
-        shown = "".join(char if char.isprintable() else "\N{REPLACEMENT CHARACTER}" for char in text)
-    return shown if len(shown) <= DESCRIPTION_CHARS_MAX else shown[: DESCRIPTION_CHARS_MAX - 1] + "…"
+        line = "".join(char if char.isprintable() else "\N{REPLACEMENT CHARACTER}" for char in text)
+    return line if len(line) <= DESCRIPTION_CHARS_MAX else line[: DESCRIPTION_CHARS_MAX - 1] + "…"
 
 
 class ConnectorLimits:
-    """The rate of one connector, and its slots with their bounded queue.
+    """The rate limit of one connector, and its concurrency slots with their bounded queue.
 
-    Without a token of the rate an effect is refused at once: waiting for a rate would only move the flood. Effects wait for a
-    slot in order, each up to its own deadline.
+    An effect over the rate limit is refused at once, since waiting would only postpone the overload. Effects wait for a slot in
+    order, each up to its own deadline.
     """
 
     def __init__(self, name: str, concurrency: int, rate_per_s: float, burst: int, now: float) -> None:
@@ -162,13 +170,13 @@ class ConnectorLimits:
         self._waiting = 0
 
     def refuse_full(self) -> None:
-        """Raises `ConnectorBusy` where the queue is full."""
+        """Raise `ConnectorBusy` if the queue for this connector's slots is full."""
         if self._waiting >= WAITING_MAX:
             raise ConnectorBusy(f"{WAITING_MAX} effects wait for {self._name} already")
 
     @asynccontextmanager
     async def slot(self, now: float) -> AsyncIterator[None]:
-        """Hold a slot. Raises `ConnectorBusy`."""
+        """Wait for one of the connector's concurrency slots and hold it. Raises `ConnectorBusy` over the rate or queue limit."""
         if wait_s := self._rate.try_acquire(now):
             raise ConnectorBusy(f"{self._name} has used up its rate", retry_after_s=round(wait_s, 3))
         self.refuse_full()
@@ -186,8 +194,8 @@ class ConnectorLimits:
 class KeyedSemaphore:
     """A semaphore for each name, so that requests to one connector do not hold up those to another.
 
-    A cell holds one for its agents' effects. They wait there, so their messages wait, and so do the senders of those: a gateway
-    that was asked for more than it can do would spend its time on refusing.
+    Each cell has one for its agents' effects. While effects wait here, their messages and those messages' senders wait too.
+    Without this backpressure an overloaded gateway would spend its time refusing requests.
     """
 
     def __init__(self, of_each: int) -> None:
@@ -196,7 +204,7 @@ class KeyedSemaphore:
 
     @asynccontextmanager
     async def acquire(self, name: str) -> AsyncIterator[None]:
-        """Hold the semaphore of this name. A name is kept only while somebody holds it or waits for it."""
+        """Hold the semaphore for `name`. The semaphore is deleted once no task holds it or waits for it."""
         if name not in self._semaphores:
             self._semaphores[name] = asyncio.Semaphore(self._of_each), []
         semaphore, present = self._semaphores[name]

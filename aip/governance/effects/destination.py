@@ -1,8 +1,9 @@
-"""Destinations of connectors: the URLs that a rule allows, and the network addresses that may be connected to. Pure but
-`resolve`.
+"""Checks the destinations of connectors: which URLs a rule allows, and which network addresses may be used.
 
-**URLs.** A URL that two programs may read in two ways is refused, not put right: dot segments, empty segments, encoded slashes
-and dots, backslashes, user names, fragments, anything outside printable ASCII. The others have one reading (a subset of RFC
+Only `resolve` does I/O.
+
+**URLs.** A URL that two programs may read in two ways is refused, not normalised: dot segments, empty segments, encoded slashes
+and dots, backslashes, user names, fragments, anything outside printable ASCII. The other URLs are unambiguous (a subset of RFC
 3986).
 
 A rule is a URL whose host may begin with `*.` (any name below it, not the name itself), whose path's segments may hold `*` (any
@@ -32,24 +33,29 @@ Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 Resolve = Callable[[str, int], Awaitable[Sequence[str]]]
 
-URL_CHARS_MAX = 4_096  # What servers take; a longer one carries data that belongs in a body.
-URLS_KEPT_MAX = 1_024  # Parsed URLs: the same few come again and again. 4 MB where each is as long as can be.
-ADDRESSES_MAX = 16  # Of one name: more is an answer made to keep a connector busy.
+# Servers commonly accept this length. A longer URL carries data that belongs in a body.
+URL_CHARS_MAX = 4_096
+# The size of the cache of parsed URLs, since the same few recur. It takes 4 MB at worst.
+URLS_KEPT_MAX = 1_024
+# The most DNS answers used per name, so that a hostile answer cannot keep a connector busy.
+ADDRESSES_MAX = 16
 PORTS = {"http": 80, "https": 443}
-LOCALHOST = "localhost"  # Always an address of this machine (RFC 6761, 6.3).
+LOCALHOST = "localhost"  # This name always resolves to the local machine (RFC 6761, 6.3).
 _PRINTABLE = re.compile(r"[!-~]+\Z")
 _HOST = re.compile(
     r"(?=.{1,253}\Z)([a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?)(\.[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?)*\Z"
 )
 _AMBIGUOUS = re.compile(r"%(?![0-9a-fA-F]{2})|%2[eEfF]|%5[cC]|%[01][0-9a-fA-F]|%7[fF]")
-_NAT64 = ipaddress.ip_network("64:ff9b::/96")  # RFC 6052; the standard library takes it for public.
-_UNICAST = ipaddress.ip_network("2000::/3")  # All that IANA has given out as global unicast.
-_COMPATIBLE = ipaddress.ip_network("::/96")  # RFC 4291's old form, which some systems still follow.
+# The NAT64 prefix (RFC 6052), which the standard library treats as public.
+_NAT64 = ipaddress.ip_network("64:ff9b::/96")
+_UNICAST = ipaddress.ip_network("2000::/3")  # The only IPv6 range that IANA has allocated for global unicast.
+# The deprecated IPv4-compatible form (RFC 4291), which some systems still honour.
+_COMPATIBLE = ipaddress.ip_network("::/96")
 
 
 @dataclass(frozen=True, slots=True)
 class Url:
-    """A URL with one reading."""
+    """A parsed URL that has only one possible interpretation."""
 
     scheme: str
     host: str
@@ -59,12 +65,12 @@ class Url:
 
     @classmethod
     def of(cls, text: str) -> Url:
-        """Raises `ValueError` that says what is wrong and does not quote the URL."""
+        """Parse a URL. Raises a `ValueError` that names the fault without quoting the URL."""
         return _parsed(text)
 
     @property
     def target(self) -> str:
-        """The part that stands in a request line."""
+        """The path and query, as they appear in an HTTP request line."""
         return f"{self.path}?{self.query}" if self.query else self.path
 
     @property
@@ -74,7 +80,7 @@ class Url:
 
     @property
     def shown(self) -> str:
-        """For people and records, without the query: it may hold what is private."""
+        """The URL for display and logs. The query is left out, since it may hold private data."""
         return f"{self.scheme}://{self.authority}{self.path}{'?…' if self.query else ''}"
 
 
@@ -83,7 +89,7 @@ def _parsed(text: str) -> Url:
     if len(text) > URL_CHARS_MAX:
         raise ValueError(f"longer than {URL_CHARS_MAX} characters")
     if not _PRINTABLE.match(text) or "\\" in text or "#" in text:
-        raise ValueError("only printable ASCII without \\ and # (encode the rest)")
+        raise ValueError("a URL may have only printable ASCII without \\ and # (encode the rest)")
     parts = urlsplit(text)
     scheme, host = parts.scheme.lower(), (parts.hostname or "").lower()
     if scheme not in PORTS:
@@ -102,24 +108,24 @@ def _parsed(text: str) -> Url:
 
 @dataclass(frozen=True, slots=True)
 class UrlRule:
-    """The URLs to which requests may go."""
+    """A pattern of the URLs to which requests may be sent."""
 
     scheme: str
     host: str
-    below: bool  # Names below `host`, not `host` itself.
+    below: bool  # Whether the rule matches the subdomains of `host` instead of `host` itself.
     port: int
     path: re.Pattern[str]
 
     @classmethod
     def of(cls, text: str) -> UrlRule:
-        """Raises `ValueError`."""
+        """Parse a URL rule. Raises `ValueError` if it is invalid."""
         head, separator, rest = text.partition("://")
         below = separator != "" and rest.startswith("*.")
         url = Url.of(f"{head}{separator}{rest.removeprefix('*.') if below else rest}")
         if "*" in url.host or (below and (ip_literal(url.host) or "." not in url.host)):
-            raise ValueError("in a host, `*.` stands first, before a name with a dot, or nowhere")
+            raise ValueError("in a host, `*.` is only allowed at the start, before a name with a dot")
         if url.query:
-            raise ValueError("a rule has no query")
+            raise ValueError("a rule must have no query")
         return cls(url.scheme, url.host, below, url.port, _pattern(url.path))
 
     def allows(self, url: Url) -> bool:
@@ -130,18 +136,23 @@ class UrlRule:
 
 
 def _pattern(path: str) -> re.Pattern[str]:
-    """Compile a path with stars. No two are adjacent and only the last one crosses slashes, so that matching stays linear."""
+    """Compile a path pattern with `*` wildcards.
+
+    None are adjacent and only a final `**` crosses slashes, so matching is linear.
+    """
     rest = path.endswith("/**")
     fixed = path.removesuffix("/**") if rest else path
     if "**" in fixed or fixed.count("*") > 8:
-        raise ValueError("`**` stands at the end of a path only, after a slash; at most eight `*`")
+        raise ValueError(
+            "`**` is only allowed at the end of a path, after a slash, and at most eight `*` are allowed"
+        )
     body = "[^/]*".join(re.escape(part) for part in fixed.split("*"))
     return re.compile(f"{body}(/.*)?\\Z" if rest else f"{body}\\Z")
 
 
-@lru_cache(1_024)  # It depends on the text alone, and a host has few characters.
+@lru_cache(1_024)  # Caching is safe and small: the result depends only on `host`, which is short.
 def ip_literal(host: str) -> Address | None:
-    """The address that a host is written as; None for a name."""
+    """Return the IP address if `host` is an address literal, or None if it is a name."""
     try:
         return ipaddress.ip_address(host)
     except ValueError:
@@ -149,7 +160,7 @@ def ip_literal(host: str) -> Address | None:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether a host is written as an address of this machine."""
+    """Return whether `host` is a loopback address literal."""
     address = ip_literal(host)
     return address is not None and address.is_loopback
 
@@ -159,9 +170,9 @@ def is_this_machine(host: str) -> bool:
 
 
 async def resolve(host: str, port: int) -> list[str]:
-    """Ask the system's resolver, in a thread of the loop."""
-    found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    return list(dict.fromkeys(str(entry[4][0]) for entry in found))
+    """Resolve a host name to its addresses with the system's resolver, without blocking the event loop."""
+    entries = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    return list(dict.fromkeys(str(entry[4][0]) for entry in entries))
 
 
 def check_url(text: str) -> str:
@@ -170,19 +181,19 @@ def check_url(text: str) -> str:
 
 
 def check_gateway(text: str) -> str:
-    """The address of a gateway, to which a key may be sent. Raises `ValueError`."""
+    """Validate the URL of a gateway to which an API key will be sent. Raises `ValueError`."""
     url = Url.of(text)
     if url.query:
-        raise ValueError("the address of a gateway has no query")
+        raise ValueError("the address of a gateway must have no query")
     if url.scheme == "http" and not is_this_machine(url.host):
         raise ValueError("the key would be sent unencrypted: use https")
     return text
 
 
 def named_range(host: str) -> tuple[str, ...]:
-    """The private range that a URL means by its host: an address that is spelled out, or this machine.
+    """Return the private ranges to allow for `host`: the address itself for an IP literal, or loopback for `localhost`.
 
-    For URLs that a person has approved. Any other name has to lead to a public address.
+    Use this only for URLs that a person has approved. Any other name has to resolve to a public address.
     """
     if host == LOCALHOST:
         return "127.0.0.0/8", "::1/128"
@@ -190,11 +201,11 @@ def named_range(host: str) -> tuple[str, ...]:
 
 
 def allowed_addresses(host: str, answers: Iterable[str], private: Sequence[Network]) -> list[str]:
-    """The addresses of `host` to which connections are allowed. Raises `NotAllowed` if there is none."""
-    found = list(answers)[:ADDRESSES_MAX]
-    allowed = [text for text in found if is_allowed(ipaddress.ip_address(text), private)]
+    """Return the resolved addresses of `host` that may be connected to. Raises `NotAllowed` if there are none."""
+    addresses = list(answers)[:ADDRESSES_MAX]
+    allowed = [text for text in addresses if is_allowed(ipaddress.ip_address(text), private)]
     if not allowed:
-        # The error leaves out the address: an agent must not learn what a name means inside this network.
+        # The error omits the address, so that an agent cannot learn what a name resolves to in this network.
         raise NotAllowed(
             f"{host} leads to no public address",
             hint="name the range under `private` of this connector if it is meant to be reached",
@@ -203,8 +214,8 @@ def allowed_addresses(host: str, answers: Iterable[str], private: Sequence[Netwo
 
 
 def is_allowed(address: Address, private: Sequence[Network]) -> bool:
-    """Whether the address is public or in a named range. Teredo hides its destination, so it has to be named."""
-    address = _carried(address)
+    """Return whether the address is public or in a `private` range. Teredo hides its destination, so it is never public."""
+    address = _embedded_ipv4(address)
     if any(address in network for network in private if network.version == address.version):
         return True
     if address.version == 6 and (address.teredo or address.scope_id or address not in _UNICAST):
@@ -212,8 +223,8 @@ def is_allowed(address: Address, private: Sequence[Network]) -> bool:
     return address.is_global and not address.is_multicast and not address.is_reserved
 
 
-def _carried(address: Address) -> Address:
-    """The IPv4 address inside an IPv6 form of it (mapped, 6to4, NAT64, compatible), or the address."""
+def _embedded_ipv4(address: Address) -> Address:
+    """Return the IPv4 address embedded in an IPv6 address (mapped, 6to4, NAT64, compatible), or else the address itself."""
     if isinstance(address, ipaddress.IPv4Address):
         return address
     inner = address.ipv4_mapped or address.sixtofour

@@ -1,4 +1,4 @@
-"""The file connector: files below one folder, written whole or not at all.
+"""The file connector, which writes files below one folder, either completely or not at all.
 
     ctx.effect("reports", {"path": "2026/q3.md", "text": "…"})                          replace (or make) a file
     ctx.effect("reports", {"path": "log.jsonl", "text": "…\\n", "mode": "append"})
@@ -10,7 +10,7 @@ also one that appears meanwhile. A replaced file is written as a draft beside it
 `create` links the draft instead, which fails where the name is taken. An append is one `write` to a regular file with one name:
 a pipe, a device or a hard link is refused. The outcome is known when file and folder are synced.
 
-Not guaranteed: that an append survives a power cut whole. The root's own parent folders are the operator's responsibility.
+Not guaranteed: that an append survives a power cut intact. The root's own parent folders are the operator's responsibility.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ from .connector import ConnectorConfig, EffectFailed, NotAllowed, Prepared, Requ
 from .vault import Vault
 
 DEPTH_MAX = 16
-NAME_BYTES_MAX = 255  # What file systems take.
+NAME_BYTES_MAX = 255  # The longest file name that common file systems accept.
 FILE_BYTES_MAX = 2**30
-WRITE_BYTES_MAX = 8 * 2**20  # Nothing larger fits the message that asks.
+WRITE_BYTES_MAX = 8 * 2**20  # A larger write would not fit in the request message.
 FOLDER_MODE = 0o700
 _FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 Mode = Literal["replace", "create", "append", "remove"]
@@ -46,14 +46,15 @@ class FileConfig(ConnectorConfig):
     modes: tuple[Mode, ...] = Field(default=("replace", "create", "append"), min_length=1)
     make_folders: bool = True
     write_bytes_max: int = Field(default=2**20, ge=0, le=WRITE_BYTES_MAX)
-    file_bytes_max: int = Field(default=64 * 2**20, ge=0, le=FILE_BYTES_MAX)  # Of a file that is appended to.
+    # Appends may not grow a file beyond this.
+    file_bytes_max: int = Field(default=64 * 2**20, ge=0, le=FILE_BYTES_MAX)
     permissions: int = Field(default=0o600, ge=0, le=0o777)
 
     @field_validator("root")
     @classmethod
     def _is_whole(cls, value: Path) -> Path:
         if not value.is_absolute():
-            raise ValueError("write it from /")
+            raise ValueError("the root must be an absolute path: write it from /")
         return value
 
 
@@ -70,15 +71,17 @@ class FileRequest(Request):
             raise ValueError(f"more than {DEPTH_MAX} folders deep")
         for part in parts:
             if part in ("", ".", "..") or not part.isprintable():
-                raise ValueError("a path below the root: names joined by /, none of them empty, . or ..")
+                raise ValueError(
+                    "expected a path below the root: names joined by /, none of them empty, . or .."
+                )
             if len(part.encode()) > NAME_BYTES_MAX:
-                raise ValueError(f"a name of more than {NAME_BYTES_MAX} bytes")
+                raise ValueError(f"a name in the path has more than {NAME_BYTES_MAX} bytes")
         return value
 
     @model_validator(mode="after")
     def _has_its_text(self) -> FileRequest:
         if (self.text is None) is not (self.mode == "remove"):
-            raise ValueError("text is what is written; remove has none")
+            raise ValueError("every mode needs text except remove, which takes none")
         return self
 
     def content(self) -> bytes:
@@ -105,7 +108,7 @@ class FileConnector:
         return f"{wish.mode} file {self.config.root.name}/{wish.path}{size}"
 
     async def prepare(self, wish: FileRequest, key: str, now: float) -> Prepared:
-        # The key is in the draft's name: an interrupted attempt leaves one file, which the next one replaces.
+        # The draft is named by the key, so a retry replaces the draft that an interrupted attempt left behind.
         write = _Write(self.config, wish, f".aip-{key[:32]}")
         try:
             await asyncio.to_thread(write.open)
@@ -116,7 +119,7 @@ class FileConnector:
 
 
 class _Write:
-    """One change to one name. Its descriptors close in `discard`."""
+    """A prepared change to one file. `discard` closes its file descriptors."""
 
     def __init__(self, config: FileConfig, wish: FileRequest, draft: str) -> None:
         self._config = config
@@ -149,7 +152,7 @@ class _Write:
                 case "append":
                     self._append()
         except OSError as error:
-            # Each of these calls does all or nothing; a short append raises what is no OSError.
+            # Each of these calls is atomic, so nothing changed. A partial append raises `RuntimeError` instead.
             raise EffectFailed(f"{self._wish.path}: {error.strerror}") from None
 
     async def result(self) -> dict[str, Any]:
@@ -182,10 +185,10 @@ class _Write:
     def _open_end(self) -> None:
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK
         self._file = os.open(self._name, flags, self._config.permissions, dir_fd=self._folder)
-        found = os.fstat(self._file)
-        if not stat.S_ISREG(found.st_mode) or found.st_nlink != 1:
+        status = os.fstat(self._file)
+        if not stat.S_ISREG(status.st_mode) or status.st_nlink != 1:
             raise NotAllowed(f"{self._wish.path} is not a plain file with one name")
-        if found.st_size + len(self._data) > self._config.file_bytes_max:
+        if status.st_size + len(self._data) > self._config.file_bytes_max:
             raise NotAllowed(f"{self._wish.path} would exceed {self._config.file_bytes_max} bytes")
 
     def _write_draft(self) -> None:
@@ -201,7 +204,7 @@ class _Write:
 
 
 def _walk(config: FileConfig, folders: list[str]) -> int:
-    """A descriptor of the folder, reached from the root without following a link."""
+    """Open the target folder from the root without following symbolic links, and return its descriptor."""
     at = os.open(config.root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     for name in folders:
         try:
@@ -217,10 +220,10 @@ def _walk(config: FileConfig, folders: list[str]) -> int:
 
 @contextmanager
 def _system_errors(path: str) -> Iterator[None]:
-    """Errors of the system as those of a connector. Nothing was changed, except that folders may have been made."""
+    """Convert an `OSError` into a connector error. Nothing was changed by then, except that folders may have been created."""
     try:
         yield
     except OSError as error:
         if error.errno in (errno.ELOOP, errno.ENOTDIR, errno.ENXIO):
-            raise NotAllowed(f"{path}: a part of it is a link, or not what it should be") from None
+            raise NotAllowed(f"{path}: a part of it is a link, or has the wrong file type") from None
         raise EffectFailed(f"{path}: {error.strerror}") from None

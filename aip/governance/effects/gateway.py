@@ -1,4 +1,4 @@
-"""The effect gateway: performs each effect in a fixed order of steps. Its ports are arguments.
+"""The effect gateway, which performs each effect in a fixed order of steps. Its dependencies are passed in as arguments.
 
     step      action                                                                 an effect that ends here is
     stamp     verify which cell asks: a fresh MAC, used once                         refused, nothing recorded but the refusal
@@ -9,13 +9,13 @@
     room      rate and slots of the connector                                        refused, retryable
     intent    the ledger's record: incarnation current, key unused; fsynced          fenced, answered again, or in doubt
     audit     `effect.begun`, fsynced; without it nothing happens                    failed
-    prepare   all that can be taken back; the outside may notice it                  failed
+    prepare   all reversible work; the receiver may notice it                        failed
     commit    the fence's revision and orders, then the irreversible call: ONE STEP  killed: failed, nothing was done
     outcome   wait for the result                                                    done, failed, or in doubt
     record    the outcome in the ledger, fsynced; its audit entry                    in doubt where it could not be recorded
 
-"Failed" means that nothing happened and the same key may be tried again. Steps before `intent` leave no trace in the ledger.
-What a receiver does not take now is kept where the connector says so (`keeping.py`).
+"Failed" means that nothing happened and the same key may be tried again. Steps before `intent` leave no trace in the ledger. An
+effect that its receiver cannot accept yet is kept for retries, if the connector is configured so (`keeping.py`).
 
 **The one step.** `commit` never waits or yields. It reads the fence's revision, checks the orders, reads the revision again and
 starts over if it moved; that read of one word is the last thing before the connector's call. An order that was raised
@@ -80,11 +80,14 @@ from .keeping import ATTEMPT_SHARE, KEPT, Keeper, Keeping, KeptEffect, NotTaken,
 from .request_auth import Stamp, StampVerifier, request_digest
 from .vault import Vault
 
-REQUEST_BYTES_MAX = 8 * 2**20  # The platform's payload_bytes_max: what is larger belongs in an artifact.
-RESULT_BYTES_MAX = 8 * 2**20  # It is journaled by the ledger and travels back in one frame.
-ASK_AGAIN_S = 0.5  # A wait for a slot after which the broker is asked again whether an effect has to wait.
+# This equals the platform's payload_bytes_max. Larger data belongs in an artifact.
+REQUEST_BYTES_MAX = 8 * 2**20
+RESULT_BYTES_MAX = 8 * 2**20  # A result is journaled by the ledger and sent back in one frame.
+# After waiting this long for a slot, the gateway asks the broker again whether to queue the effect.
+ASK_AGAIN_S = 0.5
 NO_ANSWER = "no answer in time"
-COMMIT_TRIES_MAX = 16  # Orders raised one after the other while we look; then the effect is refused.
+# An effect is refused if the kill orders change this many times in a row while they are checked.
+COMMIT_TRIES_MAX = 16
 
 
 class Step(StrEnum):
@@ -117,26 +120,27 @@ class Proposal:
     description: str
     key: str
     stamp: Stamp
-    approved: tuple[str, ...] | None = None  # Of an effect that was kept: who has approved it.
+    approved: tuple[str, ...] | None = None  # For a kept effect, the persons who already approved it.
     wish: Any = None  # The request as the connector has validated it.
 
 
 @dataclass(frozen=True, slots=True)
 class Ruling:
-    """The policy's decision. The gateway meets no obligations itself, so that one which is left here refuses the effect."""
+    """The policy's decision on an effect. The gateway cannot fulfil obligations, so any that remain here refuse the effect."""
 
     allow: bool
     reasons: tuple[str, ...] = ()
     revision: str = ""
     id: str = ""
     obligations: tuple[Mapping[str, Any], ...] = ()
-    # The decision of the organisation's OPA server, by its own revision and id.
+    # The revision and decision id from the organisation's OPA server.
     elsewhere: Mapping[str, str] = field(default_factory=dict)
     approved: tuple[str, ...] = ()  # The persons who have approved the effect.
-    used: Mapping[str, Any] = field(default_factory=dict)  # Their approval, for the audit log.
+    # The audit log fields that identify the approvals used.
+    used: Mapping[str, Any] = field(default_factory=dict)
 
     def named(self) -> dict[str, Any]:
-        """For the audit log: the ids by which the decision can be found again."""
+        """Return the audit log fields that identify this decision."""
         return {"policy": self.revision, "decision": self.id, **self.elsewhere, **self.used}
 
 
@@ -145,7 +149,7 @@ _UNDECIDED = Ruling(False)
 
 class Grants(Protocol):
     async def check(self, stamp: Stamp) -> None:
-        """Raises `NotGranted` (`request_auth.py`)."""
+        """Raise `NotGranted` unless the plan grants the agent this connector (`request_auth.py`)."""
 
 
 class Policy(Protocol):
@@ -153,7 +157,7 @@ class Policy(Protocol):
 
 
 class Ledger(Protocol):
-    """Intents and outcomes by agent and key, durable when answered. `cell` must hold the agent, or it is `Fenced`."""
+    """The durable record of effect intents and outcomes, by agent and key. Calls raise `Fenced` unless `cell` hosts the agent."""
 
     def begin_effect(
         self, agent: str, incarnation: int, key: str, idempotent: bool, cell: str
@@ -173,7 +177,7 @@ class Fence(Protocol):
 
 @dataclass(slots=True)
 class _Effect:
-    """One effect on its way through the steps."""
+    """The state of one effect as it passes through the gateway's steps."""
 
     stamp: Stamp
     request: bytes
@@ -184,12 +188,12 @@ class _Effect:
     wish: Any = None  # The request as the connector's own model.
     description: str = ""
     ruling: Ruling = _UNDECIDED
-    keep_s: float = 0.0  # How long it may be kept.
+    keep_s: float = 0.0  # How long the effect may be kept for retries.
     kept: bool = False
     committed: bool = False
     raced: bool = False
     revision: int = 0
-    begun_by: str = ""  # The older version of the agent that began it, before an upgrade.
+    begun_by: str = ""  # The agent's earlier version, if the effect began before an upgrade.
     time: asyncio.Timeout | None = None
     why_unknown: str = "it was cancelled"
 
@@ -198,7 +202,10 @@ class _Effect:
         return f"{self.stamp.connector}:{self.stamp.key}"
 
     def person(self) -> dict[str, str]:
-        """The person on whose behalf, for the audit log, once the cell's stamp is verified; {} for the platform's owner."""
+        """Return the audit field that names the principal.
+
+        It is empty before the stamp is verified, and for the platform's owner.
+        """
         person = person_of(self.stamp.credential) if self.step is not Step.STAMP else ""
         return {"person": person} if person else {}
 
@@ -216,7 +223,7 @@ _request = msgspec.msgpack.Decoder()
 
 
 class Gateway:
-    """Performs effects. Belongs to one event loop."""
+    """Performs effects through connectors. An instance belongs to one event loop."""
 
     def __init__(
         self,
@@ -234,9 +241,10 @@ class Gateway:
         keeper: Keeper | None = None,
         ledger_of_kept: Ledger | None = None,
     ) -> None:
-        """Without a `keeper` no effect is kept.
+        """Create a gateway. Without a `keeper`, undeliverable effects are not kept for retries.
 
-        `ledger_of_kept` is the same ledger, which answers before its records are on disk: the broker has a kept effect there.
+        `ledger_of_kept` is the same ledger, but answers before its records are on disk. That is enough for a kept effect, which
+        the broker stores durably.
         """
         self._stamps = stamps
         self._grants = grants
@@ -251,13 +259,13 @@ class Gateway:
         self._ledger_of_kept = ledger_of_kept or ledger
         self._connectors: Mapping[str, Connector] = {}
         self._limits: dict[str, ConnectorLimits] = {}
-        # Connectors that keep effects, and for how long.
+        # The connectors that keep undeliverable effects, each with its retention time.
         self._keeping: dict[str, tuple[Keeping, float]] = {}
         self.under_way = 0
         self.replace(connectors)
 
     def replace(self, connectors: Mapping[str, Connector]) -> None:
-        """Use these connectors from now on. Effects under way end with those they began with."""
+        """Replace the connectors. Effects in progress finish with the connectors that they started with."""
         now = self._clock()
         limits = {}
         for name, connector in connectors.items():
@@ -267,15 +275,15 @@ class Gateway:
             else:
                 limits[name] = ConnectorLimits(name, config.concurrency, config.rate_per_s, config.burst, now)
         self._connectors, self._limits = dict(connectors), limits
-        # Found once: `isinstance` of a protocol takes longer than the check of a request.
+        # This is computed once, since `isinstance` with a protocol is slower than checking a request.
         self._keeping = {
-            name: (one, one.config.keep_s)
-            for name, one in connectors.items()
-            if self._keeper and one.config.keep_s and isinstance(one, Keeping)
+            name: (connector, connector.config.keep_s)
+            for name, connector in connectors.items()
+            if self._keeper and connector.config.keep_s and isinstance(connector, Keeping)
         }
 
     async def perform(self, stamp: Stamp, request: bytes) -> Any:
-        """The effect's result, a plain value; or one typed error of the table above."""
+        """Perform an effect and return its result as a plain value. The module's table lists the errors of each step."""
         effect = _Effect(stamp, request, stamp.as_envelope())
         try:
             return await self._counted(self._perform(effect))
@@ -287,9 +295,9 @@ class Gateway:
             raise
 
     async def send_kept(self, kept: KeptEffect, credential: str) -> None:
-        """Send an effect that was kept, once more or for the first time. Fence, policy and connector are asked again.
+        """Attempt to deliver a kept effect, after checking the kill orders, the policy and the connector's rules again.
 
-        Raises an error that a retry may cure if it has to stay, such as `NotTaken`; any other refuses it for good.
+        A retryable error such as `NotTaken` means that the effect must stay queued. Any other error refuses it permanently.
         """
         stamp = msgspec.structs.replace(kept.stamp, credential=credential)
         effect = _Effect(stamp, bytes(kept.request), stamp.as_envelope(), keep_s=kept.keep_s, kept=True)
@@ -306,9 +314,9 @@ class Gateway:
             self.under_way -= 1
 
     async def describe(self, connector: str, request: Any) -> str:
-        """Describe an effect for people, without performing it. Raises what the connector would refuse."""
-        found = self._find(connector)
-        return str(self._vault.redact(one_line(found.describe(found.check(request)))))
+        """Describe an effect for people without performing it. Raises the connector's error if it would refuse the request."""
+        target = self._find(connector)
+        return str(self._vault.redact(one_line(target.describe(target.check(request)))))
 
     # The steps ------------------------------------------------------------------------------------------------------
 
@@ -321,7 +329,7 @@ class Gateway:
                 await self._grants.check(effect.stamp)
                 await self._rule(effect, connector)
                 effect.step = Step.ROOM
-                if effect.keep_s:  # It needs room for its attempt only.
+                if effect.keep_s:  # A keepable effect takes a slot only for its delivery attempt.
                     return await self._once(effect, connector)
                 async with self._slot(effect):
                     return await self._once(effect, connector)
@@ -336,7 +344,7 @@ class Gateway:
             raise DeadlineExceeded(f"not done: its time ran out at step {effect.step.value}") from None
 
     def _admit(self, effect: _Effect) -> Connector:
-        """The steps that need no other process: stamp, request, fence."""
+        """Run the steps that need no other process: verify the stamp, validate the request and check the kill orders."""
         stamp = effect.stamp
         if len(effect.request) > REQUEST_BYTES_MAX:
             raise InvalidPayload(f"a request of {len(effect.request)} bytes exceeds {REQUEST_BYTES_MAX}")
@@ -344,7 +352,7 @@ class Gateway:
         return self._check(effect)
 
     def _check(self, effect: _Effect) -> Connector:
-        """The request as its connector takes it, and the kill orders."""
+        """Validate the request with its connector, then check the kill orders and the connector's queue."""
         stamp = effect.stamp
         effect.step = Step.REQUEST
         connector = effect.connector = self._find(stamp.connector)
@@ -358,7 +366,7 @@ class Gateway:
         if (refusal := self._fence.against(effect.envelope, self._clock())) is not None:
             raise refusal
         effect.step = Step.ROOM
-        # Before the decision, which costs more than all else here.
+        # Check the queue before the policy decision, which is the most expensive step.
         self._limits[stamp.connector].refuse_full()
         return connector
 
@@ -391,14 +399,14 @@ class Gateway:
                 decision=ruling.id,
             )
         if ruling.obligations:
-            names = sorted({str(duty.get("kind", duty)) for duty in ruling.obligations})
+            names = sorted({str(obligation.get("kind", obligation)) for obligation in ruling.obligations})
             raise Denied(
                 f"policy allows {effect.description} under obligations that the effect gateway cannot meet: {', '.join(names)}",
                 decision=ruling.id,
             )
 
     def _slot(self, effect: _Effect) -> AbstractAsyncContextManager[None]:
-        """Holds a slot of the connector. Raises `ConnectorBusy`."""
+        """Return a context manager that holds one of the connector's slots. Raises `ConnectorBusy`."""
         return self._limits[effect.stamp.connector].slot(self._clock())
 
     async def _once(self, effect: _Effect, connector: Connector) -> Any:
@@ -419,8 +427,9 @@ class Gateway:
         return await self._record_result(effect, result)
 
     async def _intend(self, effect: _Effect, connector: Connector) -> EffectGrant:
-        """Record the intent. An effect whose time ends meanwhile has begun nothing: its intent is withdrawn, or it would be in
-        doubt.
+        """Record the effect's intent in the ledger.
+
+        If the effect times out meanwhile, the intent is withdrawn. Otherwise an effect that never began would be in doubt.
         """
         ledger, repeat = self._ledger, connector.config.repeat_in_doubt
         if effect.keep_s:
@@ -440,7 +449,7 @@ class Gateway:
         return ledger.begin_effect(stamp.agent, stamp.incarnation, key, repeat, stamp.cell)
 
     async def _commit_recorded(self, effect: _Effect, connector: Connector) -> Any:
-        """The steps from the durable intent to the outcome."""
+        """Run the steps after the intent is recorded: audit, prepare, commit, and wait for the outcome."""
         if not effect.kept:
             await self._record_begun(effect)
         effect.step = Step.PREPARE
@@ -450,7 +459,8 @@ class Gateway:
             connector = connector.asked_at(effect.stamp.at)
         prepared = await connector.prepare(effect.wish, self._outer_key(effect), self._clock())
         try:
-            if effect.kept:  # Here, since a day of attempts without a connection would fill the log.
+            # Log this only once connected, since a day of failed attempts would flood the log.
+            if effect.kept:
                 await self._record_begun(effect)
             self._commit(effect, prepared)
             effect.step = Step.OUTCOME
@@ -461,13 +471,14 @@ class Gateway:
     async def _record_begun(self, effect: _Effect) -> None:
         effect.step = Step.AUDIT
         begun = self._audit.record("effect.begun", effect.stamp.agent, self._detail(effect))
-        if effect.keep_s and not effect.kept:  # It is sent, so its intent has to be on disk as well.
+        # The effect is about to be sent, so its intent must be on disk too.
+        if effect.keep_s and not effect.kept:
             await asyncio.gather(begun, self._begin(effect, self._ledger, repeat=True))
         else:
             await begun
 
     def _commit(self, effect: _Effect, prepared: Prepared) -> None:
-        """Read the fence and commit: no `await` from the first line to the last."""
+        """Check the kill orders and commit in one step, without yielding to the event loop."""
         effect.step = Step.COMMIT
         with self._step():
             for _ in range(COMMIT_TRIES_MAX):
@@ -486,7 +497,7 @@ class Gateway:
     # Effects that are kept (`keeping.py`) -----------------------------------------------------------------------------
 
     async def _deliver_or_keep(self, effect: _Effect, connector: Connector) -> Any:
-        """The receiver's answer, or `KEPT` when the broker has the effect."""
+        """Try to deliver the effect and return the receiver's answer. If that fails, queue it at the broker and return `KEPT`."""
         assert self._keeper is not None
         effect.step = Step.AUDIT
         kept = KeptEffect(
@@ -497,36 +508,36 @@ class Gateway:
             approved=effect.ruling.approved,
             stamp=msgspec.structs.replace(effect.stamp, mac=b"", credential=""),
         )
-        what, why = (kept, effect.stamp.credential), "others wait"
-        if not await self._keeper.keep_behind(*what):
+        queued, why = (kept, effect.stamp.credential), "others wait"
+        if not await self._keeper.keep_behind(*queued):
             away, began = False, self._clock()
             left_s = min(effect.stamp.deadline - began, connector.config.timeout_s)
             try:
                 async with asyncio.timeout(ATTEMPT_SHARE * left_s), self._slot(effect):
-                    # While it waited for a slot, another effect may have found out that the receiver is away.
-                    if self._clock() - began < ASK_AGAIN_S or not await self._keeper.keep_behind(*what):
+                    # During the wait for a slot, another effect may have found the receiver unreachable.
+                    if self._clock() - began < ASK_AGAIN_S or not await self._keeper.keep_behind(*queued):
                         return await self._deliver(effect, connector)
             except NotTaken as error:
                 why, away = error.message, error.details["away"]
                 if asked_s := min(asked_in(error.details), ASKED_S_MAX):
-                    what = msgspec.structs.replace(kept, not_before=self._clock() + asked_s), what[1]
+                    queued = msgspec.structs.replace(kept, not_before=self._clock() + asked_s), queued[1]
             except ConnectorBusy as error:
                 why = error.message
             except TimeoutError:
                 why, away = NO_ANSWER, effect.step is not Step.AUDIT
-            await self._keeper.keep(*what, str(self._vault.redact(why)) if away else "")
+            await self._keeper.keep(*queued, str(self._vault.redact(why)) if away else "")
         effect.kept = True
         self._note(effect, "effect.kept", why=why)
         return KEPT
 
     async def _deliver(self, effect: _Effect, connector: Connector) -> Any:
-        """The answer of a receiver that has taken the effect. Raises `NotTaken`, or what refuses the effect."""
+        """Deliver the effect and return the receiver's answer. Raises `NotTaken` if a retry may help, or else the final error."""
         try:
             answer = await self._commit_recorded(effect, connector)
         except (TimeoutError, NotTaken):
             raise
         except Exception as error:
-            # Where the way to the receiver is refused, the line may be down: routers then answer with addresses of their own.
+            # A refused address may only mean that the network is down, since routers then answer DNS with their own addresses.
             is_final = isinstance(error, AIPError) and not (
                 isinstance(error, EffectFailed) and error.retryable
             )
@@ -557,7 +568,7 @@ class Gateway:
         self._note(effect, "effect.done", raced=effect.raced)
 
     def _note_kept(self, effect: _Effect, error: AIPError) -> None:
-        """Note the end of an attempt that the audit log has as begun, and each refusal for good."""
+        """Log a kept effect's failed attempt, if the attempt was logged as begun or the refusal is permanent."""
         if effect.step in (Step.COMMIT, Step.OUTCOME) or not error.retryable:
             kind = "effect.refused" if isinstance(error, Refused) else "effect.failed"
             self._note(effect, kind, why=error.message, code=error.code)
@@ -568,7 +579,7 @@ class Gateway:
         """Make the result durable before it is returned."""
         effect.step = Step.RECORD
         if effect.time is not None and not effect.time.expired():
-            # The effect was in time; its record must not be lost to the deadline.
+            # The effect finished in time, so the deadline must not interrupt recording its result.
             effect.time.reschedule(None)
         result = self._vault.redact(result)
         data = _encode(_Done(request_digest(effect.request), result))
@@ -576,7 +587,8 @@ class Gateway:
             if len(data) > RESULT_BYTES_MAX:
                 raise InvalidPayload(f"its result of {len(data)} bytes exceeds {RESULT_BYTES_MAX}")
             ended = self._end(effect, data)
-            if effect.kept:  # Without this record another attempt finds the effect at the broker.
+            # No need to wait: if this record is lost, a retry finds the effect at the broker.
+            if effect.kept:
                 ended.add_done_callback(self._recorded)
                 return result
             await asyncio.shield(ended)
@@ -592,7 +604,7 @@ class Gateway:
             self._audit.note("effect.unrecorded", "", {"why": _reason(error)})
 
     async def _record_error(self, effect: _Effect, error: BaseException) -> BaseException:
-        """End an effect that has an intent and no result. Returns the error for its caller."""
+        """Record the end of an effect that has an intent but no result, and return the error to raise to the caller."""
         why = _reason(error)
         if effect.committed and not isinstance(error, EffectFailed):
             self._note(effect, "effect.unknown", why=why, raced=effect.raced)
@@ -602,7 +614,7 @@ class Gateway:
         try:
             await asyncio.shield(self._end(effect, None))
         except AIPError as lost:
-            # Nothing happened, but the ledger has it as begun: in doubt, which is the safe way to be wrong.
+            # Nothing happened, but the ledger still shows the effect as begun. It stays in doubt, which is the safe error.
             self._note(effect, "effect.unrecorded", why=lost.message)
         if isinstance(error, AIPError) or not isinstance(error, Exception):
             return error
@@ -639,24 +651,27 @@ class Gateway:
         return await report(self._ledger, doubt, is_audited=effect.committed)
 
     def _recorded_result(self, effect: _Effect, kept: bytes) -> Any:
-        """The recorded result, if it is of the same request."""
+        """Return the recorded result of a repeated effect. Raises `InvalidPayload` if the key was used for another request."""
         if not kept:
-            return None  # It was erased with its person.
+            return None  # The result was erased with the person's data.
         done = _done.decode(kept)
         if done.request and done.request != request_digest(effect.request):
             raise key_reused(effect.stamp)
         return done.result
 
     def _find(self, name: str) -> Connector:
-        found = self._connectors.get(name)
-        if found is None:
-            known = ", ".join(sorted(self._connectors)) or "none"
-            raise NotFound(f"there is no connector {name!r}", hint=f"effects.yaml has: {known}")
-        return found
+        connector = self._connectors.get(name)
+        if connector is None:
+            names = ", ".join(sorted(self._connectors)) or "none"
+            raise NotFound(f"there is no connector {name!r}", hint=f"effects.yaml has: {names}")
+        return connector
 
     @staticmethod
     def _outer_key(effect: _Effect) -> str:
-        """The key for the outside: the same for every attempt, different for every agent, and without information."""
+        """Return the idempotency key for the receiver.
+
+        It is an opaque hash, stable across attempts and distinct for each agent.
+        """
         named = f"{effect.begun_by or effect.stamp.agent}\x00{effect.ledger_key}".encode()
         return request_digest(named).hex()
 
@@ -679,16 +694,16 @@ class Gateway:
 
     def _note(self, effect: _Effect, kind: str, **more: Any) -> None:
         stamp = effect.stamp
-        # Readers find open effects by `key`, so one that never began has another field.
+        # Readers find unfinished effects by `key`, so an effect that never began uses the field `asked`.
         key = "asked" if effect.step in BEFORE_RECORD and not effect.kept else "key"
         detail = {"effect": stamp.connector, key: effect.ledger_key, "run": stamp.run}
         if effect.committed:
             detail["fence"] = str(effect.revision)
-        whole = {**detail, **effect.person(), "step": effect.step.value, **more}
-        self._audit.note(kind, stamp.agent, self._vault.redact(whole))
+        event = {**detail, **effect.person(), "step": effect.step.value, **more}
+        self._audit.note(kind, stamp.agent, self._vault.redact(event))
 
     def _redacted(self, error: AIPError) -> AIPError:
-        """The error without secrets: the outside may have put one into its own text."""
+        """Return the error with secrets redacted, since an external system may echo a secret in its error text."""
         record = to_record(error)
         hidden = msgspec.structs.replace(
             record, message=self._vault.redact(record.message), details=self._vault.redact(record.details)
@@ -700,7 +715,7 @@ def _decode(request: bytes) -> Any:
     try:
         return _request.decode(request)
     except msgspec.DecodeError as error:
-        raise InvalidPayload(f"the request is no MessagePack: {error}") from None
+        raise InvalidPayload(f"the request is not MessagePack: {error}") from None
 
 
 def _reason(error: BaseException) -> str:

@@ -1,4 +1,4 @@
-"""The HTTP connector: requests to the URLs it allows, with credentials that only it knows.
+"""The HTTP connector, which sends requests to allowed URLs and adds credentials that agents never see.
 
     ctx.effect("tickets", {"method": "POST", "url": "https://api.example.com/v1/tickets", "json": {"title": "…"}})
     → {"status": 201, "headers": {…}, "body": "…", "encoding": "text", "complete": true}
@@ -12,10 +12,10 @@ draft-ietf-httpapi-idempotency-key-header puts around it.
     the head of an answer is complete        the outcome is known, whatever becomes of the body
     in between                               in doubt
 
-A connection is closed after its exchange: an idle one that the other side closes just as we write would put effects in doubt for
-nothing. An operator who knows how long the other side keeps idle connections may have them kept for less than that
-(`keep_alive_s`). Redirects are answers like any other and never followed. A body that is too long or too slow is dropped: the
-result says `complete: false` and has none of it. Compressed bodies are not unpacked (a few kilobytes may become gigabytes).
+A connection is closed after its exchange, because a server that closes an idle connection just as we write would needlessly put
+an effect in doubt. An operator who knows the server's idle timeout may set a shorter `keep_alive_s`. Redirects are returned
+like any other response and never followed. A body that is too long or too slow is dropped, and the result has `complete:
+false`. Compressed bodies are not unpacked (a few kilobytes may become gigabytes).
 """
 
 from __future__ import annotations
@@ -53,23 +53,26 @@ from .keeping import check_keep
 from .proxy import NO_PROXY, Proxy, ProxySettings
 from .vault import Vault, is_secret
 
-Identify = Callable[[str, Envelope, str, float], str]  # Audience, message, the effect's key, the time.
+# Makes a token from audience, message, effect key and time.
+Identify = Callable[[str, Envelope, str, float], str]
 Method = Literal["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE"]
 
 RULES_MAX = 256
 HEADERS_MAX = 64
 HEADER_CHARS_MAX = 8_192
-HEAD_BYTES_MAX = 64 * 2**10  # Of an answer; the largest of well-known servers and proxies fit in a quarter.
-BODY_BYTES_MAX = 8 * 2**20  # Nothing larger fits the message that asks.
-INTERIM_MAX = 8  # Answers of the 1xx kind before the real one.
-CONNECT_S = 10.0  # For one address; a name with a dead one goes on to the next.
-KEEP_ALIVE_S_MAX = 300.0  # Servers and proxies before them seldom keep an idle connection longer.
-IDLE_MAX = 256  # Idle connections of one connector: sockets that nobody uses.
+# The limit for a response's headers. Well-known servers and proxies need at most a quarter of it.
+HEAD_BYTES_MAX = 64 * 2**10
+BODY_BYTES_MAX = 8 * 2**20  # A larger body would not fit in the request message.
+INTERIM_MAX = 8  # The most 1xx responses accepted before the final response.
+CONNECT_S = 10.0  # The connect timeout per address. After it, the host's next address is tried.
+KEEP_ALIVE_S_MAX = 300.0  # Servers and their proxies seldom keep an idle connection open for longer.
+IDLE_MAX = 256  # The most idle connections that one connector keeps open.
 
 _TOKEN = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]{1,128}\Z")  # RFC 9110, 5.6.2
-_FIELD_TEXT = re.compile(r"[\t\x20-\x7e]*\Z")  # No CR, LF, NUL: nothing in a header ends it.
+# This excludes CR, LF and NUL, so a value cannot end its header early.
+_FIELD_TEXT = re.compile(r"[\t\x20-\x7e]*\Z")
 _END_OF_REQUEST = h11.EndOfMessage()
-# Only the connector sets headers that frame the message, name its receiver or prove who asks.
+# Only the connector may set headers that frame the message, name its receiver or authenticate the sender.
 OWN_HEADERS = frozenset(
     {
         "host", "content-length", "transfer-encoding", "connection", "upgrade", "te", "trailer", "expect",
@@ -80,19 +83,21 @@ OWN_HEADERS = frozenset(
 
 
 def check_headers(headers: dict[str, str]) -> dict[str, str]:
-    """For pydantic."""
+    """Validate HTTP header names and values. Raises `ValueError`, as pydantic expects."""
     if len(headers) > HEADERS_MAX:
         raise ValueError(f"at most {HEADERS_MAX} headers")
     for name, value in headers.items():
         if not _TOKEN.match(name):
-            raise ValueError("a header's name is a token (RFC 9110)")
+            raise ValueError("a header's name must be a token (RFC 9110)")
         if len(value) > HEADER_CHARS_MAX or not _FIELD_TEXT.match(value):
-            raise ValueError(f"{name}: printable ASCII on one line, at most {HEADER_CHARS_MAX} characters")
+            raise ValueError(
+                f"{name}: must be printable ASCII on one line, at most {HEADER_CHARS_MAX} characters"
+            )
     return headers
 
 
 class HttpRule(BaseModel):
-    """URLs, and the methods that are allowed there."""
+    """A URL pattern and the HTTP methods allowed for it."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
@@ -109,14 +114,15 @@ class HttpRule(BaseModel):
 class WebConfig(ConnectorConfig):
     """The part of the configuration that connectors over HTTP share."""
 
-    private: tuple[str, ...] = Field(default=(), max_length=64)  # CIDR ranges beside public addresses.
-    ca_file: str = ""  # Trusted instead of the system's certificate authorities.
+    # CIDR ranges allowed in addition to public addresses.
+    private: tuple[str, ...] = Field(default=(), max_length=64)
+    ca_file: str = ""  # A CA bundle to trust instead of the system's certificate authorities.
     response_bytes_max: int = Field(default=2**20, ge=0, le=BODY_BYTES_MAX)
-    body_s: float = Field(default=10.0, gt=0, le=600)  # From the head of an answer to its end.
-    # How long an idle connection is kept for the next effect; 0: not at all. It must be less than the server keeps its own: one
-    # that is closed just as we write puts an effect in doubt.
+    body_s: float = Field(default=10.0, gt=0, le=600)  # The time limit for reading a response's body.
+    # How long an idle connection is kept for the next effect, or 0 to close it. This must be below the server's idle timeout,
+    # since a connection that the server closes just as we write puts the effect in doubt.
     keep_alive_s: float = Field(default=0.0, ge=0, le=KEEP_ALIVE_S_MAX)
-    # How long an effect is kept that cannot be delivered. The receiver has to recognise repeats by the effect's key.
+    # How long an undeliverable effect is kept for retries. The receiver must deduplicate by the effect's key.
     keep: str = ""
 
     _keep = field_validator("keep")(check_keep)
@@ -140,10 +146,11 @@ class WebConfig(ConnectorConfig):
 class HttpConfig(WebConfig):
     connector: Literal["http"] = "http"
     allow: tuple[HttpRule, ...] = Field(min_length=1, max_length=RULES_MAX)
-    headers: dict[str, str] = Field(default_factory=dict)  # Of every request; values may hold secret:NAME.
-    # Instead of a stored secret: a token of the agent, on behalf of the person, for this audience (`identity.py`).
+    # Headers for every request. Values may hold secret:NAME.
+    headers: dict[str, str] = Field(default_factory=dict)
+    # The audience of a token that identifies the agent and its principal, sent instead of a stored secret (`identity.py`).
     identity: str = Field(default="", max_length=HEADER_CHARS_MAX // 8)
-    idempotency_header: str = "Idempotency-Key"  # Empty: none is sent.
+    idempotency_header: str = "Idempotency-Key"  # If this is empty, no idempotency key is sent.
     request_bytes_max: int = Field(default=2**20, ge=0, le=BODY_BYTES_MAX)
 
     _headers = field_validator("headers")(check_headers)
@@ -176,14 +183,14 @@ class HttpRequest(Request):
     @field_validator("headers")
     @classmethod
     def _leaves_ours(cls, value: dict[str, str]) -> dict[str, str]:
-        if own := sorted(name for name in value if name.lower() in OWN_HEADERS):
-            raise ValueError(f"only the connector sets {', '.join(own)}")
+        if reserved := sorted(name for name in value if name.lower() in OWN_HEADERS):
+            raise ValueError(f"only the connector sets {', '.join(reserved)}")
         return value
 
     @model_validator(mode="after")
     def _has_one_body(self) -> HttpRequest:
         if self.body is not None and "data" in self.model_fields_set:
-            raise ValueError("body or json, not both")
+            raise ValueError("give body or json, not both")
         if self.method in ("GET", "HEAD") and (self.body or "data" in self.model_fields_set):
             raise ValueError(f"{self.method} has no body")
         return self
@@ -206,7 +213,7 @@ class HttpConnector:
         identify: Identify | None = None,
         proxy: Proxy | None = None,
     ) -> None:
-        """`identify` makes the token that a connector with `identity` sends."""
+        """Create the connector. `identify` issues the token to send if the configuration has an `identity`."""
         self.config = config
         self._identify = identify
         self._cause: Envelope | None = None
@@ -232,13 +239,13 @@ class HttpConnector:
         return f"{wish.method} {Url.of(wish.url).shown}" + (f" with {size} bytes" if size else "")
 
     def keeps(self, wish: HttpRequest) -> bool:
-        return wish.method not in ("GET", "HEAD")  # What is asked for is of use now only.
+        return wish.method not in ("GET", "HEAD")  # A read is useless if it is answered later.
 
     def takes(self, result: Any) -> bool:
         return not is_later(result["status"])
 
     def on_behalf(self, cause: Envelope) -> HttpConnector:
-        """This connector for an effect that is asked for in the turn of the message `cause`."""
+        """Return a copy of this connector for an effect that an agent requested while handling the message `cause`."""
         bound = copy.copy(self)
         bound._cause = cause
         return bound
@@ -249,7 +256,8 @@ class HttpConnector:
             headers["Content-Type"] = "application/json"
         for name, value in wish.headers.items():
             _put(headers, name, value)
-        for name, value in self.config.headers.items():  # Ours last: an agent does not overrule them.
+        # Set these last, so that an agent cannot override them.
+        for name, value in self.config.headers.items():
             _put(headers, name, self._vault.expand(value))
         if self.config.identity:
             if self._identify is None or self._cause is None:
@@ -262,12 +270,12 @@ class HttpConnector:
 
 
 def is_later(status: int) -> bool:
-    """Whether a server says that it does not take the request now, rather than not at all (RFC 9110, 15.5 and 15.6)."""
+    """Return whether an HTTP status is a temporary failure that is worth a retry (RFC 9110, 15.5 and 15.6)."""
     return status >= 500 or status in (408, 425, 429)
 
 
 def _put(headers: dict[str, str], name: str, value: str) -> None:
-    """Names of headers do not differ by case."""
+    """Set a header, replacing any header whose name differs only in case."""
     for known in [known for known in headers if known.lower() == name.lower()]:
         del headers[known]
     headers[name] = value
@@ -277,7 +285,7 @@ def _put(headers: dict[str, str], name: str, value: str) -> None:
 
 
 class WebClient:
-    """Opens exchanges under one configuration: checked addresses, the proxy (`proxy.py`), TLS, limits."""
+    """An HTTP client that applies one connector's configuration: address checks, proxy (`proxy.py`), TLS and limits."""
 
     def __init__(self, config: WebConfig, vault: Vault, resolve: Resolve, proxy: Proxy | None = None) -> None:
         self._config = config
@@ -285,17 +293,17 @@ class WebClient:
         self._resolve = resolve
         self._proxy = proxy
         self._networks = config.networks
-        # An address that a URL spells out never changes, so it is checked once. Names are resolved every time.
+        # An IP literal never changes, so its check is cached. Names are resolved on every request.
         self._checked = lru_cache(256)(lambda host: allowed_addresses(host, [host], self._networks))
         self._pool = ConnectionPool(config.keep_alive_s)
         self._context: ssl.SSLContext | None = None
 
     async def open(self, url: Url, method: str, headers: dict[str, str], body: bytes) -> Exchange:
-        """Connect and write the request down; nothing of it is sent. Raises `EffectFailed`, `NotAllowed`."""
-        way = self._proxy.settings if self._proxy else NO_PROXY
+        """Connect and serialise the request, without sending any of it. Raises `EffectFailed` or `NotAllowed`."""
+        route = self._proxy.settings if self._proxy else NO_PROXY
         if ip_literal(url.host):
             addresses = self._checked(url.host)
-        elif way.resolves(url.scheme, url.host):
+        elif route.resolves(url.scheme, url.host):
             addresses = [url.host]
         else:
             addresses = allowed_addresses(url.host, await self._addresses(url), self._networks)
@@ -304,8 +312,8 @@ class WebClient:
             headers["Connection"] = "close"
         context = self._trust() if url.scheme == "https" else None
         request = _request_bytes(url, method, headers, body)
-        connection = self._pool.acquire(url, addresses) or await self._connect(url, addresses, context, way)
-        # h11 frames the answer, for which it has to know the method; the request itself needs no more framing than this.
+        connection = self._pool.acquire(url, addresses) or await self._connect(url, addresses, context, route)
+        # h11 only parses the response, for which it needs the request's method. The request was serialised above.
         connection.http.send(_request_event(method))
         connection.http.send(_END_OF_REQUEST)
         return Exchange(connection, self._pool, request, self._config, self._vault)
@@ -313,7 +321,7 @@ class WebClient:
     async def fetch(
         self, url: Url, method: str, headers: dict[str, str], body: bytes = b""
     ) -> dict[str, Any]:
-        """Send a request at once, and return its answer."""
+        """Send a request at once, and return the response."""
         exchange = await self.open(url, method, headers, body)
         try:
             exchange.commit()
@@ -329,14 +337,14 @@ class WebClient:
             proxy = self._proxy if way.resolves(url.scheme, url.host) or way.carries(address) else None
             try:
                 async with asyncio.timeout(CONNECT_S):
-                    place: dict[str, Any] = {"host": address, "port": url.port}
+                    target: dict[str, Any] = {"host": address, "port": url.port}
                     if proxy is not None:
-                        place = {"sock": await proxy.tunnel(way, address, url.port)}
+                        target = {"sock": await proxy.tunnel(way, address, url.port)}
                     _, connection = await asyncio.get_running_loop().create_connection(
                         partial(Connection, (url.scheme, url.authority, address)),
                         ssl=context,
                         server_hostname=url.host if context else None,
-                        **place,
+                        **target,
                     )
             except TimeoutError:
                 problem = f"no connection in {CONNECT_S:g} s" + (
@@ -344,7 +352,7 @@ class WebClient:
                 )
             except EffectFailed as error:
                 problem, hint = error.message, error.hint
-            # Before OSError, which it is: a wrong certificate is no dead address.
+            # `SSLError` is an `OSError`, so catch it first: a bad certificate is not an unreachable address.
             except ssl.SSLError as error:
                 raise EffectFailed(f"{url.authority}: TLS failed: {error.reason or error}") from None
             except OSError as error:
@@ -363,14 +371,14 @@ class WebClient:
             raise NotAllowed(f"{url.host} has no address: {error.strerror or error}", hint=hint) from None
 
     def _trust(self) -> ssl.SSLContext:
-        """Made once: reading the system's authorities takes some 20 ms."""
+        """Return the TLS context. It is cached, since loading the system's certificate authorities takes about 20 ms."""
         if self._context is None:
             self._context = ssl.create_default_context(cafile=self._config.ca_file or None)
         return self._context
 
 
 class Exchange:
-    """A request that is ready to be sent, and its answer."""
+    """One HTTP request on an open connection: `commit` sends it, and `result` reads the response."""
 
     def __init__(
         self, connection: Connection, pool: ConnectionPool, request: bytes, config: WebConfig, vault: Vault
@@ -382,7 +390,7 @@ class Exchange:
         self._vault = vault
 
     def commit(self) -> None:
-        """The transport sends what the socket takes at once; the first byte is the irreversible one."""
+        """Hand the request to the socket without waiting. The effect is irreversible from the first byte on."""
         if not self._connection.is_open:
             raise EffectFailed("the server closed the connection before the request")
         self._connection.write(self._request)
@@ -438,9 +446,9 @@ class Exchange:
 
 
 def _request_bytes(url: Url, method: str, headers: Mapping[str, str], body: bytes) -> bytes:
-    """The request (RFC 9112). Methods, targets and names of headers were checked before; a secret's value was not."""
+    """Serialise an HTTP/1.1 request (RFC 9112). Header values are checked here, since expanded secrets were not checked yet."""
     if not _FIELD_TEXT.match("".join(headers.values())):
-        raise NotAllowed("not a well-formed request: a header's value is printable ASCII on one line")
+        raise NotAllowed("not a well-formed request: a header's value must be printable ASCII on one line")
     fields = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
     head = f"{method} {url.target} HTTP/1.1\r\nHost: {url.authority}\r\n{fields}Content-Length: {len(body)}\r\n\r\n"
     return head.encode("ascii") + body
@@ -455,13 +463,14 @@ def _request_event(method: str) -> h11.Request:
 
 
 class Connection(asyncio.Protocol):
-    """A connection and the state of HTTP on it. Data that arrives while no answer is awaited ends it."""
+    """A client connection with its HTTP state. It is closed if data arrives while no response is expected."""
 
     def __init__(self, endpoint: tuple[str, str, str]) -> None:
-        # Scheme, authority, address: the certificate was checked for this authority.
+        # The endpoint is (scheme, authority, address). The certificate was verified for this authority.
         self.endpoint = endpoint
         self.http = h11.Connection(h11.CLIENT, max_incomplete_event_size=HEAD_BYTES_MAX)
-        self.timer: asyncio.TimerHandle | None = None  # Of an idle one.
+        # The timer that closes the connection while it is idle.
+        self.timer: asyncio.TimerHandle | None = None
         self.closed = asyncio.get_running_loop().create_future()
         self._awaits_answer = False
         self._transport: asyncio.Transport | None = None
@@ -473,7 +482,7 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if not self._awaits_answer:
-            self.abort()  # It would be read as the answer to the next request.
+            self.abort()  # The data would be mistaken for the next request's response.
             return
         self.http.receive_data(data)
         self._wake()
@@ -509,7 +518,7 @@ class Connection(asyncio.Protocol):
         self._transport.write(data)
 
     def rest(self) -> None:
-        """Call it when the answer was read: the connection is idle."""
+        """Mark the connection as idle, after its response has been read."""
         self._awaits_answer = False
 
     @property
@@ -524,14 +533,12 @@ class Connection(asyncio.Protocol):
 
     @property
     def is_quiet(self) -> bool:
-        """Whether neither data nor the end has arrived, also where the loop has not noticed it yet: the socket itself is
-        asked.
-        """
+        """Whether the connection is open with no unread data. The socket is polled, since the event loop may lag."""
         if self._transport is None or not self.is_open:
             return False
-        look = select.poll()
-        look.register(self._transport.get_extra_info("socket"), select.POLLIN)
-        return not look.poll(0)
+        poller = select.poll()
+        poller.register(self._transport.get_extra_info("socket"), select.POLLIN)
+        return not poller.poll(0)
 
     def abort(self) -> None:
         if self._transport is not None:
@@ -553,7 +560,7 @@ class ConnectionPool:
                 connection.abort()
 
     def acquire(self, url: Url, addresses: Sequence[str]) -> Connection | None:
-        """The connection that was used last at one of these addresses, which were checked just now."""
+        """Take the most recently used idle connection to one of the already checked `addresses`, or return None."""
         for address in addresses:
             idle = self._idle.get((url.scheme, url.authority, address), [])
             while idle:
@@ -569,7 +576,7 @@ class ConnectionPool:
         return None
 
     def release(self, connection: Connection) -> bool:
-        """Returns whether the connection is kept."""
+        """Keep the connection for reuse if possible, and return whether it was kept."""
         if not self._keep_alive_s or self._count >= IDLE_MAX or not connection.is_reusable:
             return False
         connection.rest()

@@ -1,8 +1,9 @@
-"""Tokens that prove an agent's identity to the outside, in place of a stored secret (`identity: AUDIENCE` of a connector).
+"""Tokens that prove an agent's identity to external systems, in place of a stored secret (a connector's `identity: AUDIENCE`).
 
-A token is a JSON Web Token of five minutes, with the claims of RFC 8693, 4.1: `sub` is the person on whose behalf, `act.sub`
-the agent, and `jti` the effect's key, the same for every attempt. Receivers verify it with the key set that the gateway serves,
-as with any OpenID Connect issuer. Its algorithm is ES256, which cloud providers accept for workload identities.
+A token is a JSON Web Token that is valid for five minutes, with the claims of RFC 8693, 4.1: `sub` is the person for whom the
+agent acts, `act.sub` the agent, and `jti` the effect's key, the same for every attempt. Receivers verify it with the key set
+that the gateway serves, as with any OpenID Connect issuer. Its algorithm is ES256, which cloud providers accept for workload
+identities.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ class Identities:
         self._credentials = credentials
 
     def token(self, issuer: str, audience: str, cause: Envelope, effect_key: str, now: float) -> str:
-        """The token for an effect that the agent asks for in the turn of the message `cause`."""
+        """Issue the token for an effect that an agent requested while handling the message `cause`."""
         claims = {
             "iss": issuer,
             "aud": audience,
@@ -50,7 +51,7 @@ class Identities:
 
 
 def key_set(key: ec.EllipticCurvePrivateKey) -> dict[str, Any]:
-    """The public key as a JSON Web Key Set (RFC 7517), under its thumbprint (RFC 7638)."""
+    """Return the public key as a JSON Web Key Set (RFC 7517), with its thumbprint (RFC 7638) as key id."""
     public: dict[str, Any] = json.loads(ECAlgorithm.to_jwk(key.public_key()))
     return {"keys": [{**public, "kid": thumbprint(public), "use": "sig", "alg": ALGORITHM}]}
 
@@ -62,7 +63,7 @@ def thumbprint(public: Mapping[str, str]) -> str:
 
 
 def discovery(issuer: str) -> dict[str, Any]:
-    """The document by which receivers find the key set (OpenID Connect Discovery 1.0, section 3)."""
+    """Return the discovery document that points receivers to the key set (OpenID Connect Discovery 1.0, section 3)."""
     return {
         "issuer": issuer,
         "jwks_uri": f"{issuer}/.well-known/jwks.json",

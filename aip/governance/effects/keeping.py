@@ -1,22 +1,22 @@
-"""Effects that are kept until their receiver takes them: `keep: 7d` of a connector.
+"""Store-and-forward for effects: a connector with `keep: 7d` queues an effect until its receiver accepts it.
 
     the receiver answers                           its answer, as without `keep`
     no connection, no answer, or "not now"         kept: durable with the broker, and `ctx.effect` returns `KEPT`
     earlier effects of the agent are still kept    kept behind them, without an attempt
     the receiver of others is known to be away     the same
 
-The broker sends kept effects again, those of one agent through one connector in order, each until it is taken, until `keep` is
-over, or until a kill order, the policy or the connector refuses it. Every attempt has the same idempotency key, so that a
-receiver which recognises repeats has each effect once: an attempt whose answer is lost counts as not taken.
+The broker resends kept effects, in order for each agent and connector. It retries an effect until the receiver accepts it,
+`keep` expires, or a kill order, the policy or the connector refuses it. An attempt whose answer is lost counts as not accepted.
+Every attempt has the same idempotency key, so a receiver that deduplicates applies each effect once.
 
-Durable records by step, and what a crash behind it leads to:
+The durable record of each step, and what happens after a crash that follows it:
 
     intent                    the next attempt of the agent begins anew under the same key
     accepted by the broker    the same, and the broker knows the key
     outcome in the ledger     the agent gets `KEPT` again
     taken by the receiver     the broker sends it once more, and the receiver knows the key
 
-Only the broker's record is awaited on disk. The ledger's are there soon afterwards, and no answer rests on them.
+Only the broker's record is awaited on disk. The ledger's records follow soon afterwards, and no answer depends on them.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ from ...errors import InvalidPayload
 from .connector import EffectFailed
 from .request_auth import Stamp
 
-KEPT = {"kept": True}  # The result of an effect that is kept.
-KEEP_S_MAX = 7 * 86_400.0  # As long as the broker keeps any message.
-# Part of the time left that an attempt may take, so that the effect can still be kept afterwards.
+KEPT = {"kept": True}  # The result that an agent gets for an effect that was queued for later delivery.
+KEEP_S_MAX = 7 * 86_400.0  # The broker keeps no message for longer than this.
+# The share of the remaining time that a delivery attempt may use, which leaves time to queue the effect if it fails.
 ATTEMPT_SHARE = 0.8
-ID_BITS = 90  # Of a message's id.
+ID_BITS = 90  # The number of bits in a message id.
 
 
 class NotTaken(EffectFailed):
     """The receiver does not accept the effect at this moment.
 
-    `details["away"]`: it cannot be reached, so other effects need not try. `details["retry_after_s"]` is the pause that it has
-    asked for.
+    `details["away"]` is true if the receiver is unreachable, so other effects need not try. `details["retry_after_s"]` is the
+    delay that the receiver requested.
     """
 
     code = "effect.not_taken"
@@ -50,40 +50,44 @@ class NotTaken(EffectFailed):
 
 @runtime_checkable
 class Keeping(Protocol):
-    """A connector whose effects may be kept."""
+    """A connector whose undeliverable effects can be queued for retries."""
 
     def keeps(self, wish: Any) -> bool:
-        """Whether this effect may be kept, if the configuration says so (`ConnectorConfig.keep_s`)."""
+        """Return whether this request may be queued for retries, provided that `ConnectorConfig.keep_s` enables it."""
 
     def takes(self, result: Any) -> bool:
-        """Whether this answer means that the receiver has taken the effect, or never will."""
+        """Return whether this answer is final: the receiver has accepted the effect, or never will."""
 
 
 class KeptEffect(msgspec.Struct, frozen=True):
-    """An effect that has passed stamp, grants and policy, as the broker keeps it."""
+    """An effect queued at the broker for later delivery, after it passed the stamp, grant and policy checks."""
 
-    says: str  # For people.
+    says: str  # The effect's description for people.
     request: msgspec.Raw
-    key: str  # For the outside.
+    key: str  # The idempotency key for the receiver.
     keep_s: float
     approved: tuple[str, ...]  # The persons whose approval the policy needed.
-    stamp: Stamp  # Without its MAC and its credential, which the broker keeps apart.
-    not_before: float = 0.0  # The end of the pause that the receiver has asked for at the first attempt.
+    stamp: Stamp  # The stamp without its MAC, and without its credential, which the broker stores separately.
+    # The earliest time for a retry, if the receiver requested a delay at the first attempt.
+    not_before: float = 0.0
 
     @property
     def id(self) -> str:
-        """The id of its message: the same for every attempt of the agent."""
+        """The id of the effect's message at the broker. It is the same each time the agent retries the effect."""
         return id_of_number("e", int(self.key, 16) >> (4 * len(self.key) - ID_BITS))
 
 
 class Keeper(Protocol):
-    """The broker, as the effect gateway uses it."""
+    """The broker's interface through which the effect gateway queues undeliverable effects."""
 
     async def keep_behind(self, effect: KeptEffect, credential: str) -> bool:
-        """Keep an effect that has to wait behind others of its agent, or for its receiver. False: it may be sent now."""
+        """Queue the effect if its agent has earlier effects queued or its receiver is down.
+
+        Returns False if it may be sent now.
+        """
 
     async def keep(self, effect: KeptEffect, credential: str, away: str) -> None:
-        """Return when the effect is durable. `away`: why its receiver cannot be reached, if so.
+        """Queue the effect and wait until it is durable. `away` is the reason why its receiver is unreachable, or "".
 
         Raises `QueueFull`, `DiskFull`.
         """
@@ -97,7 +101,7 @@ def key_reused(stamp: Stamp) -> InvalidPayload:
 
 
 def check_keep(text: str) -> str:
-    """For pydantic."""
+    """Validate the duration in a connector's `keep` field. Raises `ValueError`, as pydantic expects."""
     if text and not 0 < (duration_s(text) or 0.0) <= KEEP_S_MAX:
-        raise ValueError("a duration of up to 7d, such as 12h")
+        raise ValueError("expected a duration of up to 7d, such as 12h")
     return text

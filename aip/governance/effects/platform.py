@@ -3,14 +3,14 @@
     ctx.effect("hq", {"target": "stock/berlin", "capability": "sold", "arguments": {"tea": 2}})
     → {"answer": …}
 
-Every attempt has the effect's key as `Idempotency-Key`, which the agent there finds in `ctx.idempotency_key`. An agent that books
-under it does so once, so a call whose outcome is unknown may be repeated.
+Every attempt has the effect's key as `Idempotency-Key`, which the remote agent finds in `ctx.idempotency_key`. An agent that
+deduplicates by this key acts only once, so a call whose outcome is unknown may be repeated.
 
     an answer                                 the result
     an error that a retry may cure, none      `NotTaken`: call again under the same key; with `keep` the broker does
     any other error                           `CallRefused`, with that error's code
 
-For policies the connector is a `webhook`: an external write to one fixed receiver, which they cover without knowing this kind.
+Policies see this connector as a `webhook`, an external write to one fixed receiver, so they cover it without knowing its kind.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _CAPABILITIES = re.compile(CAPABILITIES_FORM)
 
 
 class CallRefused(EffectFailed):
-    """The other platform has answered with an error that no retry cures. `details["code"]` is its code."""
+    """The remote platform answered with an error that is not retryable. `details["code"]` is that error's code."""
 
     code = "effect.call_refused"
     retryable = False
@@ -47,10 +47,10 @@ class CallRefused(EffectFailed):
 
 class PlatformConfig(WebConfig):
     connector: Literal["platform"] = "platform"
-    url: str  # Of the gateway.
-    key: str  # secret:NAME; a key of that platform
-    allow: tuple[str, ...] = Field(min_length=1, max_length=ALLOWED_MAX)  # TYPE.CAPABILITY or TYPE.*
-    repeat_in_doubt: bool = True  # Agents there book under the key.
+    url: str  # The URL of the remote platform's gateway.
+    key: str  # An API key of the remote platform, as secret:NAME.
+    allow: tuple[str, ...] = Field(min_length=1, max_length=ALLOWED_MAX)  # Each is TYPE.CAPABILITY or TYPE.*.
+    repeat_in_doubt: bool = True  # Remote agents deduplicate by the idempotency key.
     request_bytes_max: int = Field(default=2**20, ge=1, le=BODY_BYTES_MAX)
 
     _url = field_validator("url")(check_gateway)
@@ -109,7 +109,7 @@ class PlatformConnector:
         return True
 
     def takes(self, result: Any) -> bool:
-        return True  # `PlatformCall.result` raises `NotTaken`.
+        return True  # `PlatformCall.result` has already raised `NotTaken` for any other answer.
 
     async def prepare(self, wish: PlatformRequest, key: str, now: float) -> Prepared:
         headers = {
@@ -124,7 +124,7 @@ class PlatformConnector:
 
 
 class PlatformCall:
-    """A call that is ready to be sent, and its answer."""
+    """A prepared call to an agent on another platform: `commit` sends it, and `result` reads the answer."""
 
     def __init__(self, exchange: Exchange, wish: PlatformRequest) -> None:
         self._exchange = exchange
@@ -137,28 +137,28 @@ class PlatformCall:
         await self._exchange.discard()
 
     async def result(self) -> dict[str, Any]:
-        found = await self._exchange.result()
-        if found["status"] != 200:
-            raise self._error(found)
-        if not found["complete"]:  # The call has ended, whatever became of its answer.
+        response = await self._exchange.result()
+        if response["status"] != 200:
+            raise self._error(response)
+        if not response["complete"]:  # The call finished, even though its answer could not be read.
             return {"answer": None, "complete": False}
-        return {"answer": msgspec.json.decode(found["body"])}
+        return {"answer": msgspec.json.decode(response["body"])}
 
     def _error(self, found: dict[str, Any]) -> EffectFailed:
-        """The error of an answer other than 200. Proxies send some that are no problem of the gateway."""
+        """Convert a response other than 200 into an error. A response from a proxy may lack the gateway's JSON error body."""
         try:
             problem = msgspec.json.decode(found["body"], type=_Problem)
         except msgspec.DecodeError:
             problem = _Problem(retryable=is_later(found["status"]))
-        says = f"{self._wish.called}: {problem.detail or 'status {}'.format(found['status'])}"
+        message = f"{self._wish.called}: {problem.detail or 'status {}'.format(found['status'])}"
         if problem.retryable:
             asked_s = retry_after_s(found["headers"].get("retry-after"), time.time())
-            return NotTaken(says, hint=problem.hint, away=False, code=problem.code, retry_after_s=asked_s)
-        return CallRefused(says, hint=problem.hint, code=problem.code)
+            return NotTaken(message, hint=problem.hint, away=False, code=problem.code, retry_after_s=asked_s)
+        return CallRefused(message, hint=problem.hint, code=problem.code)
 
 
 class _Problem(msgspec.Struct):
-    """The fields of a gateway's error that are read (`gateway/problem.py`)."""
+    """The fields that this connector reads from a gateway's error response (`gateway/problem.py`)."""
 
     code: str = ""
     detail: str = ""
@@ -167,14 +167,17 @@ class _Problem(msgspec.Struct):
 
 
 def client_of(config: WebConfig, vault: Vault, resolve: Resolve, proxy: Proxy | None = None) -> WebClient:
-    """A client for the one address that `url` of the configuration names: it may be private where it is spelled out."""
+    """Return a client for the configuration's `url`.
+
+    A private address is allowed if the URL gives it literally or as localhost.
+    """
     host = Url.of(config.url).host  # type: ignore[attr-defined]
     private = (*config.private, *named_range(host))
     return WebClient(config.model_copy(update={"private": private}), vault, resolve, proxy)
 
 
 def _valid(check: Callable[[str], str], value: str) -> str:
-    """For pydantic, which expects a `ValueError`."""
+    """Run `check` on a value, and convert its `UsageError` into the `ValueError` that pydantic expects."""
     try:
         return check(value)
     except UsageError as error:

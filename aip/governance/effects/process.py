@@ -10,10 +10,10 @@
     ctx.effect("deploy", {"command": "release", "arguments": {"env": "staging", "version": "1.4"}})
     → {"exit": 0, "stdout": "…", "stderr": "…", "complete": true}
 
-An argument matches its whole pattern or is refused. One at the start of a word may not begin with a dash, so no value becomes
-an option. The program runs in a session of its own under resource limits, with the configured environment and nothing else. Its
-whole process group is killed when it ends, at the deadline at the latest. It is started behind a gate (`process_gate.py`): the
-commit is one byte, and no instruction of the program runs before it.
+An argument must match its whole pattern or is refused. An argument at the start of a word may not begin with a dash, so no
+value becomes an option. The program runs in a session of its own under resource limits, with the configured environment and
+nothing else. Its whole process group is killed when it ends, at the deadline at the latest. A launcher (`process_gate.py`)
+waits for the commit, which is one byte on a pipe, so no instruction of the program runs before it.
 
 Any exit code is a known outcome. A program that had to be killed is in doubt. Output beyond the limit is read and dropped. This
 is no sandbox: the program has the files and the network of the gateway's user.
@@ -42,11 +42,11 @@ VALUE_CHARS_MAX = 4_096
 PATTERN_CHARS_MAX = 500
 OUTPUT_BYTES_MAX = 4 * 2**20
 MEMORY_BYTES = 2 * 2**30
-START_S = 10.0  # For an interpreter to reach its gate on a busy machine.
+START_S = 10.0  # The time allowed for the launcher script to become ready, even on a busy machine.
 _POLL_S = 0.02
 _GATE = Path(__file__).with_name("process_gate.py")
 _PLACEHOLDER = re.compile(r"\{([a-z][a-z0-9_]*)\}")
-# Repeats inside repeats can make a backtracking matcher run for ever. No pattern here needs them.
+# Nested quantifiers can make a backtracking matcher run forever, and argument patterns do not need them.
 _NESTED = re.compile(r"\([^()]*[*+}][^()]*\)[*+{]")
 _ENVIRONMENT = re.compile(r"[A-Za-z_][A-Za-z0-9_]*\Z")
 
@@ -64,7 +64,7 @@ class Command(BaseModel):
     def _are_patterns(cls, value: dict[str, str]) -> dict[str, str]:
         for name, pattern in value.items():
             if len(pattern) > PATTERN_CHARS_MAX or _NESTED.search(pattern):
-                raise ValueError(f"{name}: a short pattern without repeats inside repeats")
+                raise ValueError(f"{name}: the pattern must be short, without repeats inside repeats")
             try:
                 re.compile(pattern)
             except re.error as error:
@@ -74,7 +74,7 @@ class Command(BaseModel):
     @model_validator(mode="after")
     def _fits_together(self) -> Command:
         if not self.argv[0].startswith("/") or _PLACEHOLDER.search(self.argv[0]):
-            raise ValueError("the program is an absolute path, without placeholders")
+            raise ValueError("the program must be an absolute path, without placeholders")
         names = {name for word in self.argv for name in _PLACEHOLDER.findall(word)}
         if names != set(self.arguments):
             odd = ", ".join(sorted(names ^ set(self.arguments)))
@@ -84,7 +84,7 @@ class Command(BaseModel):
         return self
 
     def words(self, values: dict[str, str]) -> list[str]:
-        return [_PLACEHOLDER.sub(lambda found: values[found[1]], word) for word in self.argv]
+        return [_PLACEHOLDER.sub(lambda match: values[match[1]], word) for word in self.argv]
 
 
 class ProcessConfig(ConnectorConfig):
@@ -92,25 +92,26 @@ class ProcessConfig(ConnectorConfig):
     commands: dict[str, Command] = Field(min_length=1, max_length=COMMANDS_MAX)
     cwd: Path = Path("/")
     env: dict[str, str] = Field(default_factory=dict)  # Values may hold secret:NAME.
-    # Of each of its two outputs.
+    # The limit applies to stdout and stderr separately.
     output_bytes_max: int = Field(default=256 * 2**10, ge=0, le=OUTPUT_BYTES_MAX)
     cpu_s: int = Field(default=60, ge=1, le=36_000)
-    memory_bytes: int = Field(default=MEMORY_BYTES, ge=2**24)  # Of address space.
-    file_bytes: int = Field(default=2**30, ge=0)  # Of one file that it writes.
+    memory_bytes: int = Field(default=MEMORY_BYTES, ge=2**24)  # The limit on the program's address space.
+    file_bytes: int = Field(default=2**30, ge=0)  # The size limit for each file that the program writes.
     files: int = Field(default=256, ge=8, le=65_536)
-    concurrency: int = Field(default=4, ge=1, le=64)  # A program costs a core, not a socket.
+    # The default is low, since each program occupies a core.
+    concurrency: int = Field(default=4, ge=1, le=64)
 
     @field_validator("env")
     @classmethod
     def _are_variables(cls, value: dict[str, str]) -> dict[str, str]:
         for name, text in value.items():
             if not _ENVIRONMENT.match(name) or "\0" in text:
-                raise ValueError("a variable is a name and a text without NUL")
+                raise ValueError("an environment variable needs a valid name and a value without NUL")
         return value
 
     @property
     def limits(self) -> str:
-        """As `process_gate.py` takes them."""
+        """The resource limits, in the format of the LIMITS argument of `process_gate.py`."""
         # On Apple's processors each process starts with 400 GB of address space, and macOS refuses a lower limit.
         memory = f"RLIMIT_AS={self.memory_bytes}," if is_linux() else ""
         return (
@@ -135,8 +136,8 @@ class ProcessConnector:
         wish: ProcessRequest = ProcessRequest.of(request)
         command = self.config.commands.get(wish.command)
         if command is None:
-            known = ", ".join(sorted(self.config.commands))
-            raise NotAllowed(f"there is no command {wish.command!r}", hint=f"this connector has: {known}")
+            commands = ", ".join(sorted(self.config.commands))
+            raise NotAllowed(f"there is no command {wish.command!r}", hint=f"this connector has: {commands}")
         if set(wish.arguments) != set(command.arguments):
             named = ", ".join(sorted(command.arguments)) or "none"
             raise NotAllowed(f"{wish.command} takes exactly these arguments: {named}")
@@ -167,7 +168,7 @@ class ProcessConnector:
 async def _start(
     config: ProcessConfig, words: list[str], environment: dict[str, str], vault: Vault
 ) -> _GatedProcess:
-    """Start a process that waits at its gate."""
+    """Start the launcher process, which waits for the commit before it executes the program."""
     if config.memory_bytes != MEMORY_BYTES and not is_linux():
         raise NotAllowed("only Linux enforces `memory_bytes`", hint="remove it from this connector")
     gate_read, gate = os.pipe()
@@ -195,7 +196,7 @@ async def _start(
 
 
 class _GatedProcess:
-    """A process at its gate."""
+    """A launcher process that waits for the commit before it executes the program."""
 
     def __init__(
         self, process: asyncio.subprocess.Process, gate: int, fault: int, output_bytes_max: int, vault: Vault
@@ -208,21 +209,23 @@ class _GatedProcess:
 
     def commit(self) -> None:
         if self._process.returncode is not None:
-            raise EffectFailed(f"it ended before it was started (exit code {self._process.returncode})")
+            raise EffectFailed(
+                f"the process ended before it was started (exit code {self._process.returncode})"
+            )
         try:
             os.write(self._gate, b"g")
         except BrokenPipeError:
-            raise EffectFailed("it ended before it was started") from None
+            raise EffectFailed("the process ended before it was started") from None
 
     async def ready(self) -> None:
-        """Returns once the process waits at its gate with its limits set."""
+        """Wait until the launcher has set its resource limits and is ready for the commit."""
         try:
             async with asyncio.timeout(START_S):
-                said = await asyncio.to_thread(os.read, self._fault, 1)
+                reply = await asyncio.to_thread(os.read, self._fault, 1)
         except TimeoutError:
-            raise EffectFailed(f"it was not ready to start in {START_S:g} s") from None
-        if said != b"r":
-            raise EffectFailed("it cannot be started under its limits")
+            raise EffectFailed(f"the process was not ready to start in {START_S:g} s") from None
+        if reply != b"r":
+            raise EffectFailed("the process cannot be started under its limits")
 
     async def result(self) -> dict[str, Any]:
         assert self._process.stdout is not None
@@ -235,20 +238,20 @@ class _GatedProcess:
             while (await asyncio.wait(reading, timeout=_POLL_S))[1]:
                 if self._process.returncode is not None:
                     self._end_group()  # The program has ended, but a process that it started holds its outputs open.
-            (stdout, whole), (stderr, whole_too) = [await task for task in reading]
+            (stdout, stdout_complete), (stderr, stderr_complete) = [await task for task in reading]
         finally:
             for task in reading:
                 task.cancel()
         status = await self._process.wait()
         if number := os.read(self._fault, 16):
-            raise EffectFailed(f"it could not be run: {os.strerror(int(number))}")
+            raise EffectFailed(f"the program could not be run: {os.strerror(int(number))}")
         if status < 0:
-            raise ChildProcessError(f"it was ended by signal {-status}")
+            raise ChildProcessError(f"the program was ended by signal {-status}")
         return {
             "exit": status,
             "stdout": self._text(stdout),
             "stderr": self._text(stderr),
-            "complete": whole and whole_too,
+            "complete": stdout_complete and stderr_complete,
         }
 
     async def discard(self) -> None:
@@ -258,18 +261,18 @@ class _GatedProcess:
         os.close(self._fault)
 
     def _end_group(self) -> None:
-        """Kill the group: the processes that the program started end with it."""
+        """Kill the program's process group, including any processes that it started."""
         # macOS answers EPERM for a group that has only zombies.
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self._process.pid, signal.SIGKILL)
 
     async def _read(self, stream: asyncio.StreamReader) -> tuple[bytes, bool]:
-        kept, whole = bytearray(), True
+        output, complete = bytearray(), True
         while chunk := await stream.read(65_536):
-            room = self._output_bytes_max - len(kept)
-            kept += chunk[:room]
-            whole = whole and len(chunk) <= room
-        return bytes(kept), whole
+            room = self._output_bytes_max - len(output)
+            output += chunk[:room]
+            complete = complete and len(chunk) <= room
+        return bytes(output), complete
 
     def _text(self, output: bytes) -> str:
         hidden: bytes = self._vault.redact(output)

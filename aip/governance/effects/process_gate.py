@@ -1,9 +1,9 @@
-"""Waits for the effect gateway, then becomes a program: `process_gate.py PARENT GATE FAULT LIMITS PROGRAM ARGUMENTS…`.
+"""A launcher that executes a program once the effect gateway commits: `process_gate.py PARENT GATE FAULT LIMITS PROGRAM ARGS…`.
 
-The script arranges to end with its parent, sets its limits, writes `r` to the fault pipe and reads one byte from the gate. That
-byte is the effect's commit. Without it (the pipe is closed: the gateway gave up or died) the script ends, and nothing was run.
-Then the same process becomes the program. If that fails, it writes the error's number to the fault pipe; otherwise the kernel
-closes the pipe, which means that the program runs.
+The script arranges to die with its parent, sets its resource limits, writes `r` to the fault pipe and reads one byte from the
+gate pipe. That byte is the effect's commit. If the pipe is closed instead, because the gateway cancelled or died, the script
+exits and nothing was run. Otherwise it calls `exec`. If that fails, it writes the error number to the fault pipe; on success
+the kernel closes the pipe, which means that the program runs.
 """
 
 import ctypes
@@ -22,7 +22,7 @@ def main() -> None:
     if sys.platform == "linux":
         prctl = ctypes.CDLL(None, use_errno=True).prctl
         prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-        prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)  # A program with the setuid bit gains nothing.
+        prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)  # Keep setuid programs from gaining privileges.
         if os.getppid() != parent:
             sys.exit("the gateway ended while this started")
     os.set_inheritable(fault, False)

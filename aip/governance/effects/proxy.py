@@ -1,11 +1,11 @@
-"""The way out through an organisation's HTTP proxy: the section `proxy` of aip.yaml.
+"""Routes outgoing connections through an organisation's HTTP proxy, as set in the `proxy` section of aip.yaml.
 
     proxy:
       url: http://proxy.example.com:3128
       user: aip
       password: "secret:PROXY_PASSWORD"
 
-The checks of destinations (`destination.py`) come first, and the proxy does not get to repeat the look-up:
+Destinations are checked first (`destination.py`), and the proxy gets the checked address, so it cannot resolve the name again:
 
     the destination is                  the connection goes
     a public address                    through a tunnel to that very address
@@ -13,11 +13,11 @@ The checks of destinations (`destination.py`) come first, and the proxy does not
     in a range of `direct`              directly
     https, and a name of `by_name`      through a tunnel to the name, which the proxy resolves
 
-A name of `by_name` may lead anywhere, so it is spelled out by the operator and holds for https only: the first byte of a request
-goes to a server that has shown a certificate for that name. TLS always ends at the destination, not at the proxy. A tunnel is
-made before the request is committed, so a proxy that refuses or fails puts no effect in doubt.
+A name in `by_name` may resolve to anything, so the operator must list it in full and it applies to https only: the first byte
+of a request goes to a server that has shown a certificate for that name. TLS always ends at the destination, not at the proxy.
+A tunnel is made before the request is committed, so a proxy that refuses or fails puts no effect in doubt.
 
-The variables HTTPS_PROXY and NO_PROXY are not read: they are those of whichever shell has started the platform.
+The variables HTTPS_PROXY and NO_PROXY are not read, since they would come from whichever shell started the platform.
 
 Sources: RFC 9110, 9.3.6 (CONNECT) and 11.7 (authentication at a proxy); RFC 7617 (Basic).
 """
@@ -49,8 +49,8 @@ if TYPE_CHECKING:
     import httpx2
 
 NAME = "proxy"
-ENTRIES_MAX = 256  # Of `by_name` and of `direct`, which are written by hand.
-ANSWER_BYTES_MAX = 16 * 2**10  # Of the head of the proxy's answer, which has a few lines.
+ENTRIES_MAX = 256  # The most entries in `by_name` and in `direct`, which are written by hand.
+ANSWER_BYTES_MAX = 16 * 2**10  # The size limit for the proxy's response headers, normally a few lines.
 LOGIN_REQUIRED = 407
 
 
@@ -107,22 +107,22 @@ class ProxySettings(Section):
         return self
 
     def resolves(self, scheme: str, host: str) -> bool:
-        """Whether the proxy is given the name of this host."""
+        """Return whether the proxy, rather than AIP, resolves this host's name."""
         return scheme == "https" and host in self.by_name
 
     def carries(self, address: str) -> bool:
-        """Whether the way to this address leads through the proxy."""
+        """Return whether connections to this address go through the proxy."""
         if not self.url:
             return False
-        found = ipaddress.ip_address(address)
-        return is_allowed(found, ()) and not any(found in ipaddress.ip_network(one) for one in self.direct)
+        ip = ipaddress.ip_address(address)
+        return is_allowed(ip, ()) and not any(ip in ipaddress.ip_network(cidr) for cidr in self.direct)
 
 
 NO_PROXY = ProxySettings()
 
 
 class Proxy:
-    """The proxy of a home, as aip.yaml names it at each moment."""
+    """Connects through the HTTP proxy that a data directory's aip.yaml currently configures."""
 
     def __init__(self, home: Home, resolve: Resolve = resolve) -> None:
         self._current = CurrentSettings(home, NAME, ProxySettings)
@@ -134,7 +134,7 @@ class Proxy:
         return self._current.get()
 
     async def tunnel(self, settings: ProxySettings, host: str, port: int) -> socket.socket:
-        """A socket that leads to this host. Raises `EffectFailed`. The caller limits the time."""
+        """Open a CONNECT tunnel to a host and return its socket. Raises `EffectFailed`. The caller sets the timeout."""
         target = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         fields = {"Host": target, **self._login(settings)}
         lines = [f"CONNECT {target} HTTP/1.1", *(f"{name}: {value}" for name, value in fields.items())]
@@ -156,7 +156,10 @@ class Proxy:
         return connection
 
     async def for_httpx(self, url: str) -> httpx2.Proxy | None:
-        """The proxy for a URL of the operator's own, whose address needs no check. None: directly. Raises `EffectFailed`."""
+        """Return the httpx proxy for a URL configured by the operator, or None to connect directly. Raises `EffectFailed`.
+
+        Such a URL is trusted, so its address is not checked.
+        """
         import httpx2
 
         settings, parts = self.settings, urlsplit(url)
@@ -164,9 +167,9 @@ class Proxy:
             return None
         host = parts.hostname or ""
         if not settings.resolves(parts.scheme, host):
-            with suppress(OSError):  # Only the proxy may know the name.
-                found = [host] if ip_literal(host) else await self._resolve(host, 0)
-                if not any(map(settings.carries, found)):
+            with suppress(OSError):  # The name may be resolvable only by the proxy.
+                addresses = [host] if ip_literal(host) else await self._resolve(host, 0)
+                if not any(map(settings.carries, addresses)):
                     return None
         return httpx2.Proxy(settings.url, headers=self._login(settings))
 
@@ -181,8 +184,8 @@ class Proxy:
 
     async def _connect(self, proxy: Url) -> socket.socket:
         problem = OSError("it has no address")
-        found = [proxy.host] if ip_literal(proxy.host) else await self._resolve(proxy.host, proxy.port)
-        for address in found[:ADDRESSES_MAX]:
+        addresses = [proxy.host] if ip_literal(proxy.host) else await self._resolve(proxy.host, proxy.port)
+        for address in addresses[:ADDRESSES_MAX]:
             connection = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
             connection.setblocking(False)
             try:
@@ -198,11 +201,12 @@ class Proxy:
 
 
 async def _status(connection: socket.socket) -> int:
-    """The status of the proxy's answer to CONNECT. Raises `OSError` if there is none."""
+    """Read the proxy's response to CONNECT and return its status code. Raises `OSError` if there is no valid response."""
     import h11
 
     http = h11.Connection(h11.CLIENT, max_incomplete_event_size=ANSWER_BYTES_MAX)
-    http.send(h11.Request(method="CONNECT", target="host:1", headers=[("Host", "")]))  # It frames the answer.
+    # h11 needs this to parse the response.
+    http.send(h11.Request(method="CONNECT", target="host:1", headers=[("Host", "")]))
     try:
         while (event := http.next_event()) is h11.NEED_DATA:
             http.receive_data(await asyncio.get_running_loop().sock_recv(connection, ANSWER_BYTES_MAX))
@@ -215,7 +219,10 @@ async def _status(connection: socket.socket) -> int:
 
 
 def _check_status(status: int, settings: ProxySettings) -> None:
-    """The error leaves out the address: an agent must not learn what a name means inside this network."""
+    """Raise `EffectFailed` if the proxy refused the tunnel.
+
+    The error omits the address, so that an agent cannot learn what a name resolves to in this network.
+    """
     if status == LOGIN_REQUIRED:
         raise EffectFailed(
             f"the proxy {settings.url} needs a login, or refuses ours (HTTP 407)",

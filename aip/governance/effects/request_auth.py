@@ -1,4 +1,4 @@
-"""Authentication and authorisation of requests for effects: the stamp of a cell, and the grants of a plan.
+"""Authenticates effect requests by the cell's stamp (a MAC over the request), and authorises them by the plan's grants.
 
 **Authentication.** A cell has a stamp key of its own, derived from the platform's stamp key, the cell's name and its generation
 (HKDF's expand step, RFC 5869, with one block). It stamps requests of the agents that it hosts. The MAC covers every field and the
@@ -44,14 +44,15 @@ from ...errors import PlatformUnavailable, Refused
 from ...runtime.envelope import Envelope, Kind
 
 KEY_BYTES = 32
-# A stamp is made when it is sent, on the same node; a busy machine may need seconds to read it.
+# A stamp is made just before it is sent, on the same node, but a busy machine may take seconds to read it.
 AGE_S_MAX = 15.0
-AHEAD_S_MAX = 2.0  # All nodes have one time, to within a slow round trip.
-KEYS_KEPT_MAX = 4_096  # More than a platform has cells at a time.
-# Stamps of one window: 13,000 effects a second. Beyond it the newest is refused; the check is never skipped.
+AHEAD_S_MAX = 2.0  # The clocks of all nodes agree to within one slow round trip.
+KEYS_KEPT_MAX = 4_096  # The size of the cache of cell keys. No platform has this many cells at once.
+# The most stamps remembered for replay detection, enough for 13,000 effects a second. Beyond this, new stamps are refused; the
+# check is never skipped.
 SEEN_MAX = 200_000
 
-Granted = Mapping[str, frozenset[str]]  # type@digest -> connectors
+Granted = Mapping[str, frozenset[str]]  # Maps `type@digest` to the granted connectors.
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -75,30 +76,31 @@ class Stamp(msgspec.Struct, frozen=True, array_like=True):
     generation: int
     agent: str
     incarnation: int
-    envelope: str  # Id of the message in whose turn the effect is asked for.
-    epoch: int  # The kill fence's revision that the sender knew.
+    envelope: str  # The id of the message that the agent was handling when it requested the effect.
+    epoch: int  # The latest revision of the kill fence that the sender has seen.
     at: float
     nonce: str
     connector: str
     key: str
     deadline: float
-    # Of that message, and (`chain`) those that wait for it: a kill of any of them covers the effect.
+    # The sender of that message, and in `chain` the agents that wait for it. A kill order on any of them covers the effect.
     sender: str = ""
     chain: tuple[str, ...] = ()
     run: str = ""
     tenant: str = ""
     capability: str = ""
     labels: tuple[tuple[str, str], ...] = ()
-    names: tuple[str, ...] = ()  # For policies: the agent's class, and its name in the plan.
-    left: tuple[tuple[str, int], ...] = ()  # For policies: what is left on the account that pays, in steps.
+    names: tuple[str, ...] = ()  # The agent's class and its name in the plan, for policies.
+    # The remaining balance of the paying account in budget steps, for policies.
+    left: tuple[tuple[str, int], ...] = ()
     issued: int = 0  # The newest kill order's epoch when the cell's key was issued.
-    credential: str = ""  # Of the person on whose behalf the message was sent.
-    reputation: float = 1.0  # For policies: the agent's, with that person.
+    credential: str = ""  # The credential of the person on whose behalf the message was sent.
+    reputation: float = 1.0  # The agent's reputation with that person, for policies.
     mac: bytes = b""
-    conversation: str = ""  # For the labels of data. Last, since kept effects store their stamps.
+    conversation: str = ""  # Used to look up data labels. It comes last, so that stored stamps still decode.
 
     def as_envelope(self) -> Envelope:
-        """The message on whose behalf this effect is, as the kill fence and policies look at messages."""
+        """Rebuild the message that caused this effect, so that the kill fence and policies can check it."""
         return Envelope(
             id=self.envelope,
             kind=Kind.CALL,
@@ -136,7 +138,7 @@ def stamp_of(
     left: tuple[tuple[str, int], ...] = (),
     reputation: float = 1.0,
 ) -> Stamp:
-    """The stamp, still without its MAC, of an agent that asks in the turn of the message `cause`."""
+    """Build an unsigned stamp for an effect that an agent requests while handling the message `cause`."""
     return Stamp(
         cell=cell,
         generation=generation,
@@ -164,7 +166,10 @@ def stamp_of(
 
 
 def cell_key(platform_key: bytes, cell: str, generation: int, issued: int = 0) -> bytes:
-    """The stamp key of one generation of one cell, issued at that epoch. Names hold no `#`, so no two cells share one."""
+    """Derive the stamp key for one generation of a cell, issued at kill epoch `issued`.
+
+    Cell names contain no `#`, so no two cells share a key.
+    """
     name = f"aip effect stamp\x00{cell}#{generation}#{issued}\x01"
     return hmac.digest(platform_key, name.encode(), "sha256")
 
@@ -174,7 +179,7 @@ def request_digest(request: bytes) -> bytes:
 
 
 def signed(stamp: Stamp, key: bytes, request: bytes) -> Stamp:
-    """The stamp with its MAC over itself and the request."""
+    """Return the stamp with a MAC that covers its fields and the request."""
     return msgspec.structs.replace(stamp, mac=_mac(stamp, key, request))
 
 
@@ -184,7 +189,7 @@ def _mac(stamp: Stamp, key: bytes, request: bytes) -> bytes:
 
 
 class StampVerifier:
-    """Verifies stamps, and remembers those of the last seconds. Pure; one for each gateway."""
+    """Verifies the stamps of effect requests, and remembers recent ones to detect replays. Each gateway has one."""
 
     def __init__(
         self,
@@ -192,19 +197,22 @@ class StampVerifier:
         revision: Callable[[], int],
         void: Callable[[Envelope, int], Refused | None] = lambda envelope, issued: None,
     ) -> None:
-        """`void` returns a refusal for a message whose cell's key was issued at an epoch that was revoked since."""
+        """Create a verifier. `void` returns a refusal if a kill order revoked the cell's key after the epoch of its issue."""
         if len(platform_key) < KEY_BYTES:
-            raise ValueError(f"a stamp key has at least {KEY_BYTES} bytes")
+            raise ValueError(f"a stamp key must have at least {KEY_BYTES} bytes")
         self._platform_key = platform_key
         self._revision = revision
         self._void = void
-        self._generations: dict[str, int] = {}  # Bounded by the platform's cells: only verified names get in.
-        self._keys: dict[tuple[str, int, int], bytes] = {}  # Of cells whose stamps verified.
+        self._generations: dict[str, int] = {}  # Only verified cells are added, which bounds this dict.
+        self._keys: dict[tuple[str, int, int], bytes] = {}  # The cached keys of cells whose stamps verified.
         self._seen: set[bytes] = set()
         self._order: deque[tuple[float, bytes]] = deque()
 
     def verify(self, stamp: Stamp, request: bytes, now: float) -> None:
-        """Returns for a good stamp, once. Raises `StampInvalid`, or `PlatformUnavailable` where this side is behind."""
+        """Accept a valid stamp, but only once.
+
+        Raises `StampInvalid`, or `PlatformUnavailable` if the gateway has not yet seen the newest kill order or is overloaded.
+        """
         name = (stamp.cell, stamp.generation, stamp.issued)
         key = self._keys.get(name) or cell_key(self._platform_key, *name)
         if not hmac.compare_digest(stamp.mac, _mac(stamp, key, request)):
@@ -226,7 +234,7 @@ class StampVerifier:
         self._generations[stamp.cell] = stamp.generation
 
     def refuse_void(self, stamp: Stamp) -> None:
-        """Raise the refusal of a stamp whose key a kill order has revoked since."""
+        """Raise a refusal if a kill order has revoked the key that signed this stamp."""
         if (refusal := self._void(stamp.as_envelope(), stamp.issued)) is not None:
             raise refusal
 
@@ -242,16 +250,16 @@ class StampVerifier:
 
 
 def granted(types: Mapping[str, str], effects: Mapping[str, Collection[str]]) -> dict[str, frozenset[str]]:
-    """Connectors by type, from a plan's `types` (name -> type@digest) and the connectors that it grants each name."""
-    found: dict[str, frozenset[str]] = {}
+    """Return the connectors granted to each agent type, given a plan's types (name -> type@digest) and grants by name."""
+    by_type: dict[str, frozenset[str]] = {}
     for name, kind in types.items():
-        own = frozenset(effects.get(name, ()))
-        found[kind] = found[kind] & own if kind in found else own
-    return found
+        connectors = frozenset(effects.get(name, ()))
+        by_type[kind] = by_type[kind] & connectors if kind in by_type else connectors
+    return by_type
 
 
 def check_granted(stamp: Stamp, grants: Granted | None) -> None:
-    """`grants` are those of the stamp's run; None where it names no run. Raises `NotGranted`."""
+    """Raise `NotGranted` unless the run's `grants` let the agent use the connector. `grants` is None if there is no run."""
     kind = type_of(stamp.agent)
     pool = pool_of(stamp.cell)
     if not pool or pool != kind.partition("@")[2]:

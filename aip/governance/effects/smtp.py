@@ -8,7 +8,8 @@ preparation: connection, STARTTLS with the certificate checked, log-in, sender, 
 line with the dot. One refused recipient refuses the whole message. `Message-ID` is made from the effect's key, so a repeat is
 recognisable.
 
-In doubt: between the dot and the server's answer. A server that breaks off there may have the message (RFC 1047).
+An effect is in doubt between the final dot and the server's reply: a server that disconnects then may have the message (RFC
+1047).
 """
 
 from __future__ import annotations
@@ -30,10 +31,11 @@ from .connector import ConnectorConfig, EffectFailed, NotAllowed, Prepared, Requ
 from .destination import is_loopback
 from .vault import Vault, check_reference
 
-RECIPIENTS_MAX = 100  # RFC 5321, 4.5.3.1.8: what every server takes.
+RECIPIENTS_MAX = 100  # Every server must accept this many (RFC 5321, 4.5.3.1.8).
 TEXT_CHARS_MAX = 1_000_000
 SUBJECT_CHARS_MAX = 500
-COMMIT_S = 0.2  # The dot is three bytes; a socket without room for them still holds an unread message.
+# The timeout for sending the final dot. If those three bytes block, the server has not read the message.
+COMMIT_S = 0.2
 _DOT = b".\r\n"
 # A subset of RFC 5321's mailbox: no quotes, comments or groups. None of these characters can end a header or a command.
 _MAILBOX = re.compile(
@@ -43,10 +45,10 @@ _RECIPIENT = re.compile(r"(\*|[A-Za-z0-9!#$%&'*+/=?^_`{|}~.-]{1,64})@[A-Za-z0-9.
 
 
 def check_mailbox(text: str) -> str:
-    """For pydantic."""
+    """Validate a plain email address. Raises `ValueError`, as pydantic expects."""
     local = text.partition("@")[0]
     if not _MAILBOX.match(text) or ".." in text or local.startswith(".") or local.endswith("."):
-        raise ValueError("a plain address such as ada@example.com, without a name before it")
+        raise ValueError("expected a plain address such as ada@example.com, without a name before it")
     return text
 
 
@@ -55,12 +57,12 @@ class SmtpConfig(ConnectorConfig):
     host: str = Field(min_length=1, max_length=253)
     port: int = Field(default=587, ge=1, le=65_535)
     tls: Literal["starttls", "implicit", "none"] = "starttls"
-    ca_file: str = ""  # Trusted instead of the system's certificate authorities.
+    ca_file: str = ""  # A CA bundle to trust instead of the system's certificate authorities.
     user: str = ""
-    password: str = ""  # secret:NAME
+    password: str = ""  # A reference of the form secret:NAME.
     sender: str
-    recipients: tuple[str, ...] = Field(min_length=1, max_length=1_000)  # Addresses, or *@example.com
-    hello: str = "localhost"  # The name in EHLO; the machine's own may reveal too much.
+    recipients: tuple[str, ...] = Field(min_length=1, max_length=1_000)  # Allowed addresses, or *@domain.
+    hello: str = "localhost"  # The name sent in EHLO. The real host name may reveal too much.
 
     _sender = field_validator("sender")(check_mailbox)
 
@@ -69,7 +71,7 @@ class SmtpConfig(ConnectorConfig):
     def _are_recipients(cls, value: tuple[str, ...]) -> tuple[str, ...]:
         for text in value:
             if not _RECIPIENT.match(text):
-                raise ValueError("each is an address, or *@domain")
+                raise ValueError("each recipient must be an address, or *@domain")
         return tuple(text.lower() for text in value)
 
     @model_validator(mode="after")
@@ -79,7 +81,7 @@ class SmtpConfig(ConnectorConfig):
         if self.password:
             check_reference(self.password)
         if self.tls == "none" and not is_loopback(self.host):
-            raise ValueError("tls: none is for a server on this machine, by its address")
+            raise ValueError("tls: none is only for a server on this machine, by its address")
         return self
 
     def allows(self, mailbox: str) -> bool:
@@ -104,9 +106,9 @@ class SmtpRequest(Request):
     @field_validator("subject", "reply_to")
     @classmethod
     def _is_one_line(cls, value: str) -> str:
-        # Unicode has more line ends than \r and \n, and some servers take them for one.
+        # Unicode has more line breaks than \r and \n, and some servers honour them.
         if not value.isprintable():
-            raise ValueError("one line of printable text")
+            raise ValueError("must be one line of printable text")
         return value
 
     @model_validator(mode="after")
@@ -167,7 +169,7 @@ class SmtpConnector:
 
 
 class _Delivery:
-    """One message on one connection, up to its dot. `smtplib` blocks, so all but the dot runs in a thread."""
+    """The delivery of one email on one connection. `smtplib` blocks, so everything except the final dot runs in a thread."""
 
     def __init__(
         self, config: SmtpConfig, recipients: tuple[str, ...], message: EmailMessage, password: str
@@ -205,7 +207,7 @@ class _Delivery:
             raise EffectFailed(f"{where}: {error}") from None
         finally:
             if self._closed:
-                self.close()  # `close` was called meanwhile, before the connection was there.
+                self.close()  # `close` was called from another thread before the connection existed.
 
     def _address(self) -> None:
         _expect(self._smtp.mail(self._config.sender), 250, "the sender")
@@ -234,7 +236,7 @@ class _Delivery:
         self.close()
 
     def close(self) -> None:
-        """May be called from any thread. It wakes a thread that waits for the server."""
+        """Close the connection. Any thread may call this, and it unblocks a thread that waits for the server."""
         self._closed = True
         connection = self._smtp.sock
         if connection is not None:
@@ -244,7 +246,7 @@ class _Delivery:
 
 
 class _Session(smtplib.SMTP):
-    """`smtplib`'s client, with TLS from the first byte where that is configured."""
+    """An `smtplib` client that also supports implicit TLS, if that is configured."""
 
     def __init__(self, config: SmtpConfig) -> None:
         super().__init__(local_hostname=config.hello, timeout=config.timeout_s)
@@ -252,7 +254,7 @@ class _Session(smtplib.SMTP):
             None if config.tls == "none" else ssl.create_default_context(cafile=config.ca_file or None)
         )
         self._implicit = config.tls == "implicit"
-        self._host: str = config.host  # What `starttls` checks the certificate against.
+        self._host: str = config.host  # `starttls` verifies the certificate against this name.
 
     def _get_socket(self, host: str, port: int, timeout: float) -> socket.socket:
         plain = socket.create_connection((host, port), timeout)
@@ -262,7 +264,7 @@ class _Session(smtplib.SMTP):
 
 
 def _quoted(message: bytes) -> bytes:
-    """The message with CRLF at the end of its lines and dots doubled (RFC 5321, 4.5.2), without the final dot."""
+    """Encode a message for SMTP's DATA: CRLF line ends and doubled leading dots (RFC 5321, 4.5.2), without the final dot."""
     lines = re.sub(rb"\r\n|\r|\n", b"\r\n", message)
     doubled = re.sub(rb"(?m)^\.", b"..", lines)
     return doubled if doubled.endswith(b"\r\n") else doubled + b"\r\n"

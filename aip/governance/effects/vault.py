@@ -1,4 +1,4 @@
-"""The secrets of one effect gateway: resolved from their names when they are used, and removed from whatever leaves it.
+"""Resolves an effect gateway's secrets by name when they are used, and redacts them from everything that leaves the gateway.
 
 `resolve` and `expand` turn `secret:NAME` into its value. `redact` replaces every value that was ever resolved by `[secret]` in
 errors, audit details and results, also where the outside echoes it: as it is, as the base64 of HTTP's Basic scheme, and
@@ -18,8 +18,10 @@ from ... import secret
 from ...errors import Denied
 
 REDACTED = "[secret]"
-KEPT_S = 60.0  # A changed secret is in use after this time; a keyring is not asked a hundred times a second.
-SECRET_CHARS_MIN = 6  # A shorter one occurs in ordinary text, and replacing it would garble every answer.
+# Resolved secrets are cached for this long, which spares the keyring but delays a changed value.
+KEPT_S = 60.0
+# A shorter secret could occur in ordinary text, and redacting it would garble responses.
+SECRET_CHARS_MIN = 6
 _REFERENCE = re.compile(r"secret:[A-Za-z_][A-Za-z0-9_]{0,127}(?![A-Za-z0-9_])")
 
 Resolve = Callable[[str], str]
@@ -30,14 +32,14 @@ class Vault:
         self._resolve = resolve
         self._clock = clock
         self._values: dict[str, tuple[float, str]] = {}
-        self._redacted: tuple[str, ...] = ()  # The longest first: one may be part of another.
+        self._redacted: tuple[str, ...] = ()  # Sorted longest first, since one secret may contain another.
 
     def resolve(self, reference: str) -> str:
-        """The value of `secret:NAME`. Raises what `aip.secret` raises, which never holds a value."""
-        known = self._values.get(reference)
+        """Return the value of `secret:NAME`. Errors from `aip.secret` pass through, and never contain a value."""
+        cached = self._values.get(reference)
         now = self._clock()
-        if known is not None and now < known[0] + KEPT_S:
-            return known[1]
+        if cached is not None and now < cached[0] + KEPT_S:
+            return cached[1]
         value = self._resolve(reference)
         if len(value) < SECRET_CHARS_MIN:
             raise Denied(
@@ -50,11 +52,11 @@ class Vault:
         return value
 
     def expand(self, text: str) -> str:
-        """`Bearer secret:NAME` with the value in its place."""
-        return _REFERENCE.sub(lambda found: self.resolve(found[0]), text)
+        """Replace each `secret:NAME` in `text` with its value, for example in `Bearer secret:NAME`."""
+        return _REFERENCE.sub(lambda match: self.resolve(match[0]), text)
 
     def redact(self, value: Any) -> Any:
-        """`value` (plain: texts, bytes, lists, maps) without any secret that was resolved here."""
+        """Return `value` with every secret that this vault resolved replaced, looking inside strings, bytes, lists and dicts."""
         if not self._redacted:
             return value
         match value:
@@ -74,17 +76,17 @@ class Vault:
 
 
 def is_secret(text: str) -> bool:
-    """Whether a configured text refers to a secret, whole or in part."""
+    """Return whether a configuration value contains a `secret:NAME` reference."""
     return _REFERENCE.search(text) is not None
 
 
 def references(text: str) -> list[str]:
-    """The secrets that a configured text refers to."""
+    """Return the `secret:NAME` references in a configuration value."""
     return _REFERENCE.findall(text)
 
 
 def check_reference(text: str) -> str:
-    """For pydantic: the reference itself, or an error that does not repeat what may be the secret."""
+    """Raise `ValueError` unless `text` is a `secret:NAME` reference. The error does not quote it, since it may be a secret."""
     if not secret.is_reference(text):
         raise ValueError("write secret:NAME, and keep the value with `aip secret set NAME`")
     return text

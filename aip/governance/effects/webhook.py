@@ -28,17 +28,17 @@ from .proxy import Proxy
 from .vault import Vault, check_reference
 
 SECRET_PREFIX = "whsec_"  # noqa: S105 - the specification's mark of a secret, and none itself
-KEY_BYTES_MIN = 24  # The specification's own bound.
-# Of a text of KEY_BYTES_MIN characters that is read as base64: 18 bytes, less for characters that base64 does not have.
+KEY_BYTES_MIN = 24  # The minimum key size of the Standard Webhooks specification.
+# A secret of KEY_BYTES_MIN characters decodes from base64 to 18 bytes, or fewer if it has characters outside base64.
 DECODED_BYTES_MIN = 16
 
 
 class WebhookConfig(WebConfig):
     connector: Literal["webhook"] = "webhook"
     url: str
-    secret: str  # secret:NAME; its value is whsec_… in base64, or any text
+    secret: str  # A secret:NAME reference, whose value is whsec_ and base64, or any text.
     request_bytes_max: int = Field(default=256 * 2**10, ge=1, le=BODY_BYTES_MAX)
-    # The form of `timestamp` in the body. The specification fixes none, and its examples have ISO 8601.
+    # The format of `timestamp` in the body. The specification leaves it open, and its examples use ISO 8601.
     timestamp: Literal["seconds", "iso8601"] = "seconds"
 
     _url = field_validator("url")(check_url)
@@ -57,13 +57,13 @@ class WebhookRequest(Request):
 
 
 def signature(key: bytes, message_id: str, timestamp: int, body: bytes) -> str:
-    """`v1,<base64>` of Standard Webhooks."""
+    """Compute a Standard Webhooks signature, in the form `v1,<base64>`."""
     signed = b".".join((message_id.encode(), str(timestamp).encode(), body))
     return "v1," + base64.b64encode(hmac.digest(key, signed, "sha256")).decode()
 
 
 def signatures(secret: str, message_id: str, timestamp: int, body: bytes) -> str:
-    """The value of `webhook-signature`. Raises `NotAllowed` that does not repeat the secret."""
+    """Return the value of the `webhook-signature` header. Raises `NotAllowed` for an invalid secret, without quoting it."""
     keys = [signing_key(secret)]
     if not secret.startswith(SECRET_PREFIX) and (decoded := _decoded_anyway(secret)):
         keys.append(decoded)
@@ -71,16 +71,16 @@ def signatures(secret: str, message_id: str, timestamp: int, body: bytes) -> str
 
 
 def _decoded_anyway(text: str) -> bytes:
-    """The key that `standardwebhooks.Webhook(text)` has (PyPI, 1.x): it skips what is not base64, and padding is optional."""
+    """Decode a secret as `standardwebhooks.Webhook` 1.x does: it skips characters outside base64, and padding is optional."""
     try:
         key = base64.b64decode(text + "==")
-    except ValueError:  # The library fails on it, too.
+    except ValueError:  # The `standardwebhooks` library rejects such a secret too.
         return b""
     return key if len(key) >= DECODED_BYTES_MIN else b""
 
 
 def signing_key(text: str) -> bytes:
-    """The key of a secret's value. Raises `NotAllowed` that does not repeat it."""
+    """Return the HMAC key for a webhook secret. Raises `NotAllowed` for an invalid secret, without quoting it."""
     key = text.encode()
     if text.startswith(SECRET_PREFIX):
         encoded = text.removeprefix(SECRET_PREFIX).rstrip("=")

@@ -11,8 +11,8 @@
 
 On a node that needs a lease (`lease.py`) and has none, messages wait and effects are refused.
 
-The orders are read again when the fence's revision changes. Without standing orders each check is one call and two comparisons
-(some 100 ns); with any number of orders its cost grows only with the chain of the message.
+The orders are read again when the fence's revision changes. With no order in force, each check is one call and two comparisons
+(about 100 ns). With any number of orders, its cost grows only with the message's call chain.
 """
 
 from __future__ import annotations
@@ -45,8 +45,9 @@ if TYPE_CHECKING:
 NO_MESSAGES = frozenset(level for level, rules in LEVEL_RULES.items() if rules.messages >= Treatment.REFUSED)
 NO_TURNS = frozenset(level for level, rules in LEVEL_RULES.items() if rules.turns >= Treatment.STOPPED)
 NO_EFFECTS = frozenset(level for level, rules in LEVEL_RULES.items() if rules.effects >= Treatment.REFUSED)
-RATE_WORDS = ALONE_WORD - 1  # The words of a fence page without its revision and those of `lease.py`.
-EARLY_S = 0.25  # How early a turn may begin.
+# The fence page's words for throttles: all but the revision and the two of `lease.py`.
+RATE_WORDS = ALONE_WORD - 1
+EARLY_S = 0.25  # How long before its due time a throttled turn may begin.
 _MICRO = 1_000_000
 
 
@@ -85,7 +86,7 @@ class KillCheck:
 
     @classmethod
     def at(cls, fence: Fence, places: tuple[str, ...] = ()) -> KillCheck:
-        """The check of a process that hosts agents or performs effects, with all functions of its node's fence."""
+        """Create the check for a process that hosts agents or performs effects, wired to its node's fence."""
         return cls(
             fence.revision,
             fence.orders,
@@ -123,13 +124,16 @@ class KillCheck:
         return None
 
     def credential(self, envelope: Envelope, issued: int) -> Killed | None:
-        """`issued` is the epoch at which the credential was issued. Revoked credentials stay void after the order is lowered."""
+        """Return a refusal if a kill order revoked the credential after `issued`, the epoch of its issue.
+
+        A revoked credential stays void even after the order is lowered.
+        """
         void_since = self.orders.void_since(envelope, self._places)
         if issued >= void_since:
             return None
         return Killed(
             f"a credential of {envelope.recipient} was issued before order {void_since} revoked it",
-            hint="one that is issued after the order was lowered counts: `aip kill status`",
+            hint="a credential issued after the order was lowered is valid: `aip kill status`",
             issued=issued,
             void_since=void_since,
         )
@@ -139,13 +143,13 @@ class KillCheck:
         return None if order is None or order.level not in levels else refusal(order)
 
     def changes(self) -> int:
-        """A number that grows whenever `peek` may have another answer for a message."""
+        """Return a counter that increases whenever the result of `peek` may have changed for any message."""
         if self._revision() != self._known:
             self.refresh()
         return self._changes
 
     def holds(self) -> bool:
-        """Whether any message may have to wait. A mailbox checks this first."""
+        """Return whether any message may have to wait. A mailbox calls this before it checks single messages."""
         if self._revision() != self._known:
             self.refresh()
         return self._holding or (self._lapsed is not None and self._lapsed())
@@ -178,7 +182,10 @@ class KillCheck:
                 self._invalidate()
 
     def stop(self, by: str, target: str, reason: str, now: float) -> None:
-        """An agent ends itself or a descendant. In force when this returns. Raises `Denied`, `UsageError`."""
+        """Issue a kill order by which an agent stops itself or a descendant. Raises `Denied` or `UsageError`.
+
+        The order is in force when this returns.
+        """
         if self._write is None:
             raise UsageError("orders are not raised here", hint="aip kill TARGET")
         order = new_order(target, by, reason, now)
@@ -188,17 +195,19 @@ class KillCheck:
     # Checks of supervisors and issuers of credentials ------------------------------------------------------------------
 
     def rules(self, *names: str) -> LevelRules:
-        """The rules for an agent, a run, a pool or a tenant, for example `.processes` before a start."""
+        """Return the rules of the strictest kill order on these agents, runs, pools or tenants, such as whether a process may
+        start.
+        """
         order = self.order_on(*names)
         return NO_ORDER if order is None else LEVEL_RULES[order.level]
 
     def order_on(self, *names: str) -> KillOrder | None:
-        """The strictest order that covers one of these names or the platform."""
-        every = [known for name in names for known in (names_of(name) if "/" in name else (name,))]
-        return strictest(self.orders.covering((PLATFORM, *self._places, *every)))
+        """Return the strictest kill order that covers any of these names or the whole platform, or None."""
+        targets = [target for name in names for target in (names_of(name) if "/" in name else (name,))]
+        return strictest(self.orders.covering((PLATFORM, *self._places, *targets)))
 
     def level(self, envelope: Envelope) -> str:
-        """The level of the strictest order that covers this message, or `none`, for policies."""
+        """Return the level of the strictest kill order that covers this message, or `none`. Policies get this as input."""
         if self._revision() != self._known:
             self.refresh()
         order = self._orders.against(envelope, self._places) if self._any else None
@@ -206,7 +215,7 @@ class KillCheck:
 
     @property
     def standing(self) -> Mapping[str, KillOrder]:
-        """The orders that end what they cover, by target."""
+        """The kill orders in force that terminate their targets, by target."""
         return self.orders.ending
 
     @property
@@ -216,16 +225,16 @@ class KillCheck:
         return self._orders
 
     def epoch(self) -> int:
-        """The last epoch of the kill switch's history on this node. Epochs are the same on every node."""
+        """Return the latest epoch of the kill switch's history on this node. Epochs are numbered alike on every node."""
         return self.orders.epoch
 
     def refresh(self) -> None:
         # Read the revision first: an order written meanwhile then causes another read.
-        known = self._revision()
+        revision = self._revision()
         self._orders = self._read()
         self._any = bool(self._orders.standing)
         self._holding = self._orders.holding
-        self._known = known
+        self._known = revision
         self._changes += 1
 
 
@@ -236,10 +245,11 @@ def refusal(order: KillOrder) -> Killed:
 
 
 class ThrottleRate:
-    """The rate of a throttle for all processes of a node: the generic cell rate algorithm (ITU-T I.371) on a shared word.
+    """Enforces a throttle's rate across a node's processes, with the generic cell rate algorithm (ITU-T I.371) on a shared
+    word.
 
-    The word holds, in microseconds, when the next turn is due at the order's rate. A turn may begin up to `EARLY_S` before that:
-    cells look at waiting messages ten times a second, and could not reach a higher rate otherwise.
+    The word holds the time, in microseconds, at which the next turn is due. A turn may begin up to `EARLY_S` before that,
+    because cells check waiting messages only ten times a second and could not reach a higher rate otherwise.
 
     The word is read and written, not compared and swapped. Two turns that begin in the same microsecond count as one, so the rate
     may be exceeded a little. (`runtime/token_bucket.py` limits rates within one process.)
@@ -249,9 +259,9 @@ class ThrottleRate:
         self._words = words
 
     def due(self, order: KillOrder, now: float) -> float:
-        """When the next turn under this order may begin: at `now` or before if it may begin now."""
+        """Return the earliest time at which the next turn under this throttle may begin."""
         due = self._words[order.epoch % len(self._words)] / _MICRO
-        # A word too far ahead belongs to another order, or the clock was set back.
+        # Ignore a due time that is too far ahead: it belongs to another order, or the clock was set back.
         return due - EARLY_S if due - now <= EARLY_S + 1 / order.rate + 1e-3 else now
 
     def count(self, order: KillOrder, now: float) -> None:

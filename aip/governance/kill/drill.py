@@ -1,8 +1,8 @@
-"""A drill: measure how long after an order's return the last effect is committed on this machine.
+"""The kill drill, which measures how long after a kill order is issued the last effect is still committed on this machine.
 
-Child processes commit governed effects at a steady rate, each after a check of the fence, as an agent's process does. In each
-round an order is raised against them, the last commit is compared with the moment in which raising returned, and the order is
-lifted. The target is reserved (`aip-drill`), so a drill on the fence of a running platform stops no work. Its orders are in the
+Child processes commit governed effects at a steady rate, each after a check of the fence, as an agent's process does. Each
+round issues an order against them, compares the last commit with the time at which the issuing call returned, and lifts the
+order. The target is reserved (`aip-drill`), so a drill on the fence of a running platform stops no work. Its orders are in the
 history, the audit log and the notifications like any other.
 
 The children check and commit in two steps, so the figure includes delays by the operating system between them on an overloaded
@@ -29,9 +29,9 @@ from .check import KillCheck
 from .fence import Fence
 from .orders import DRILL, KillOrder
 
-QUIET_S = 0.05  # How long effects flow before an order, and how long is waited for one after it.
-START_TIMEOUT_S = 30.0  # A child imports Python and this package; on a busy machine that takes seconds.
-_WORDS = 2  # Of each child: when it committed last, and how often.
+QUIET_S = 0.05  # How long effects flow before each order, and how long late effects are awaited after it.
+START_TIMEOUT_S = 30.0  # A child process has to import AIP, which takes seconds on a busy machine.
+_WORDS = 2  # Each child has two shared words: the time of its last commit, and its number of commits.
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,9 +40,10 @@ class Report:
     workers: int
     offered_per_s: float
     effects: int
-    late: int  # Committed after an order had returned.
-    raise_ms: tuple[float, float, float]  # Median, 99th percentile, longest.
-    stop_ms: tuple[float, float, float]  # 0 where the last effect came before the return.
+    late: int  # The number of effects committed after a kill order was issued.
+    raise_ms: tuple[float, float, float]  # The time to issue an order: median, 99th percentile, maximum.
+    # The delay until the last effect (0 if none was late), in the same form.
+    stop_ms: tuple[float, float, float]
 
 
 def run(
@@ -54,7 +55,7 @@ def run(
     workers: int,
     rate_per_s: float,
 ) -> Report:
-    """`folder` is the fence's. Raises `PlatformUnavailable` where the children do not come up."""
+    """Run a drill on the fence in `folder`. Raises `PlatformUnavailable` if the child processes do not start."""
     with (
         tempfile.TemporaryDirectory(prefix="aip-drill-") as place,
         _children(folder, Path(place) / "commits", workers, rate_per_s) as words,
@@ -77,7 +78,7 @@ def run(
 
 
 def rehearse(rounds: int, workers: int, rate_per_s: float) -> Report:
-    """On a fence of its own, in a temporary folder."""
+    """Run a drill on a separate fence in a temporary folder."""
     with tempfile.TemporaryDirectory(prefix="aip-drill-") as place:
         fence = Fence(Path(place))
 
@@ -97,7 +98,7 @@ def rehearse(rounds: int, workers: int, rate_per_s: float) -> Report:
 @contextmanager
 def _children(folder: Path, page: Path, workers: int, rate_per_s: float) -> Iterator[memoryview]:
     words = shared_words(page, workers * _WORDS * 8)
-    context = multiprocessing.get_context("spawn")  # Not fork: the caller may have threads.
+    context = multiprocessing.get_context("spawn")  # Forking is unsafe, since the caller may have threads.
     children: list[BaseProcess] = [
         context.Process(
             target=_work, args=(folder, page, workers, index, rate_per_s, os.getpid()), daemon=True
@@ -117,7 +118,7 @@ def _children(folder: Path, page: Path, workers: int, rate_per_s: float) -> Iter
 
 
 def _work(folder: Path, page: Path, workers: int, index: int, rate_per_s: float, parent: int) -> None:
-    """A child process: check, commit, pause, until it is killed or its parent ends."""
+    """Run a drill's child process: check the fence, commit and sleep, until it is killed or its parent exits."""
     fence, words = Fence(folder), shared_words(page, workers * _WORDS * 8)
     check = KillCheck(fence.revision, fence.orders)
     address = f"{DRILL}/{index}"
@@ -136,7 +137,7 @@ def _total(words: memoryview, workers: int) -> int:
 
 
 def _wait_for_work(words: memoryview, workers: int) -> None:
-    """Until every child has committed since now, and a while longer: an order is raised in the middle of their work."""
+    """Wait until every child has committed again, and a little longer, so that the next order arrives during steady work."""
     asked_ns, deadline_s = time.monotonic_ns(), time.monotonic() + START_TIMEOUT_S
     while any(words[_WORDS * index] < asked_ns for index in range(workers)):
         if time.monotonic() > deadline_s:

@@ -1,14 +1,14 @@
 """The kill fence of a node: all orders on disk, with a revision in shared memory that every guard reads (semantics K1, K4).
 
-    orders file   appended first: the order stands, whatever process dies next
+    orders file   appended first: the order is in force, whatever process dies next
     fence page    a 64-bit revision in a memory-mapped file, increased after the append; behind it the words of throttles, and two
                   for the lease and for sites (`lease.py`)
     fsync         last, since a busy disk can take seconds for it. `write` returns when the order survives a power cut; processes
                   obey it long before
 
-A reader compares the revision with the one it knows (about 60 ns), and reads the orders file again only when it changed. The
-process that raises an order writes the page under a file lock, so `aip kill` works without any actor. The node's agent
-keeps blocks allocated behind the end of the orders file, so it works on a full disk too.
+A reader compares the revision with the last one it saw (about 60 ns), and reads the orders file again only when it changed. The
+process that issues an order writes the page under a file lock, so `aip kill` works without any actor. The node's agent keeps
+disk blocks allocated past the end of the orders file, so it works on a full disk too.
 
 On other nodes than the kill switch's the fence *follows* the switch's fence:
 
@@ -16,8 +16,8 @@ On other nodes than the kill switch's the fence *follows* the switch's fence:
     shared.jsonl   the switch's history, each entry at its place; never changed
     follows        the identity of the switch's fence
 
-For each target the stricter of both histories stands. An order of this node that the switch's history has already counts only
-there, so that its lift on the switch's node reaches this one. `lower` raises an error here.
+For each target the stricter of both histories applies. An order from this node that is already in the switch's history counts
+only there, so that lifting it on the switch's node reaches this one. `lower` raises an error here.
 
 Processes that may write the folder can change it. Untrusted code runs without access to it (`isolation: container`).
 """
@@ -40,23 +40,26 @@ from ...errors import Corrupt
 from .lease import ALONE_WORD, FenceChanged, LeaseWord
 from .orders import DRILL, KillOrder, KillOrders, new_order, not_lifted
 
-# Some 40,000 lines. Reading them takes about 30 ms, and only happens after an order.
+# A lineage file holds about 40,000 lines. Reading them takes about 30 ms, and only happens after a kill order.
 LINEAGE_BYTES_MAX = 4 * 2**20
-AHEAD_BYTES = 64 * 2**10  # Some 300 orders.
+AHEAD_BYTES = 64 * 2**10  # The disk space reserved for future orders, enough for about 300.
 _OLD = ".old"
 _encoder = msgspec.json.Encoder()
 _decoder = msgspec.json.Decoder(KillOrder)
 
 
 class Fence:
-    """The fence in a folder, which any process of its user may read and write. `writer` names this process's lineage file."""
+    """A node's kill orders, stored in a folder that any process of the same user may read and write.
+
+    `writer` is the name of this process's lineage file.
+    """
 
     def __init__(self, folder: Path, writer: str = "") -> None:
         self._folder = folder
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._own = History(folder / "orders.jsonl")
         self._shared = History(folder / "shared.jsonl")
-        self._words = shared_words(folder / "fence")  # Not `struct`, which would clear the bytes first.
+        self._words = shared_words(folder / "fence")  # `struct.pack_into` would zero the bytes first.
         self._lineage = Lineage(folder / "lineage", writer)
         self.lease = LeaseWord(self._words)  # type: ignore[arg-type]  # As below.
 
@@ -65,11 +68,11 @@ class Fence:
 
     @property
     def pace(self) -> MutableSequence[int]:
-        """The words for the rates of throttles."""
-        return self._words[1:ALONE_WORD]  # type: ignore[return-value]  # A memoryview of words is one, but for its registration.
+        """The shared memory words that track the rates of throttles."""
+        return self._words[1:ALONE_WORD]  # type: ignore[return-value]  # A memoryview has this interface.
 
     def identity(self) -> str:
-        """The unique name of this fence, for which resets are signed."""
+        """Return the unique id of this fence, which signed resets refer to."""
         return self._identity
 
     @cached_property
@@ -87,32 +90,32 @@ class Fence:
     # Reading --------------------------------------------------------------------------------------------------------
 
     def orders(self) -> KillOrders:
-        """The standing orders, read from disk. Raises `Corrupt`."""
-        orders, told = KillOrders(), 0
+        """Read the kill orders in force from disk. Raises `Corrupt`."""
+        orders, reported = KillOrders(), 0
         for order in self._shared.read():
             orders.apply(order)
-            told = max(told, self._told(order))
-        here = KillOrders()
-        for order in not_lifted(self.history(), told) if orders.epoch else self.history():
-            here.apply(order)
-        orders.join(here)
+            reported = max(reported, self._told(order))
+        local = KillOrders()
+        for order in not_lifted(self.history(), reported) if orders.epoch else self.history():
+            local.apply(order)
+        orders.join(local)
         if orders.inheritable:
             orders.inherit(self._lineage.children())
         return orders
 
     def history(self) -> Iterator[KillOrder]:
-        """Every order and every lift on this fence, with its epoch."""
+        """Yield every order and lift written to this fence, each with its epoch."""
         return self._own.read()
 
     # Writing --------------------------------------------------------------------------------------------------------
 
     def write(self, order: KillOrder) -> None:
-        """Raise an order. It is in force and durable when this returns."""
+        """Issue a kill order. It is in force and durable when this returns."""
         with self._locked():
             self._own.append([order], self._changed)
 
     def lower(self, decide: Callable[[KillOrders], KillOrder]) -> KillOrder:
-        """Write the lift that `decide` returns for the standing orders. Both happen under one lock. Exceptions pass through."""
+        """Call `decide` with the orders in force and write the lift that it returns, under one lock. Its errors propagate."""
         if (switch := self.follows()) is not None:
             raise FenceChanged(
                 f"orders are lowered on the kill switch's node: this one follows the fence {switch}",
@@ -124,7 +127,7 @@ class Fence:
         return order
 
     def allocate_ahead(self) -> None:
-        """Reserve room on the disk for further orders, where the system can and there is room."""
+        """Reserve disk space for future orders, if the file system supports it and has space."""
         self._own.allocate_ahead()
         if self.follows() is not None:
             self._shared.allocate_ahead()
@@ -144,21 +147,21 @@ class Fence:
     # Between nodes (`lease.py`) ----------------------------------------------------------------------------------------
 
     def follows(self) -> str | None:
-        """The identity of the fence that this one follows, or None."""
+        """Return the id of the kill switch's fence that this fence replicates, or None."""
         path = self._folder / "follows"
         return path.read_text() if path.exists() else None
 
     def follow(self, fence: str) -> None:
-        """Follow the switch's fence from now on. Raises `FenceChanged` if this fence follows another one."""
-        if (known := self._write_once("follows", fence)) != fence:
-            raise FenceChanged(f"the kill switch has the fence {fence}; this node follows {known}")
+        """Start replicating the kill switch's fence. Raises `FenceChanged` if this fence already replicates another one."""
+        if (current := self._write_once("follows", fence)) != fence:
+            raise FenceChanged(f"the kill switch has the fence {fence}; this node follows {current}")
 
     def merged(self) -> int:
-        """The last epoch of the switch's history that is stored here."""
+        """Return the latest epoch of the kill switch's history that this node has stored."""
         return sum(1 for _ in self._shared.read())
 
     def merge(self, orders: Iterable[KillOrder]) -> int:
-        """Store the next entries of the switch's history. Skips known ones, and those behind a gap."""
+        """Store the next entries of the kill switch's history, skipping duplicates and entries after a gap."""
         with self._locked():
             epoch, fresh = self.merged(), []
             for order in orders:
@@ -170,9 +173,9 @@ class Fence:
         return epoch
 
     def unreported(self) -> list[KillOrder]:
-        """Orders of this node that the switch's history lacks, without drills."""
-        told = max((self._told(order) for order in self._shared.read()), default=0)
-        return [order for order in not_lifted(self.history(), told) if order.target != DRILL]
+        """Return the orders issued on this node that the kill switch's history lacks, except those of drills."""
+        reported = max((self._told(order) for order in self._shared.read()), default=0)
+        return [order for order in not_lifted(self.history(), reported) if order.target != DRILL]
 
     def _told(self, order: KillOrder) -> int:
         return order.origin_epoch if order.origin == self.identity() else 0
@@ -180,8 +183,8 @@ class Fence:
     def adopt(self, fence: str, raised: Iterable[KillOrder]) -> int:
         """Add orders from another node to this history, each once. Returns the number of new ones. Raises `UsageError`."""
         with self._locked():
-            known = max((one.origin_epoch for one in self.history() if one.origin == fence), default=0)
-            fresh = [_raised_on(fence, order) for order in raised if order.epoch > known]
+            latest = max((order.origin_epoch for order in self.history() if order.origin == fence), default=0)
+            fresh = [_raised_on(fence, order) for order in raised if order.epoch > latest]
             if fresh:
                 self._own.append(fresh, self._changed)
         return len(fresh)
@@ -189,14 +192,14 @@ class Fence:
     # Lineage --------------------------------------------------------------------------------------------------------
 
     def record_spawn(self, parent: str, child: str) -> None:
-        """Note that a parent spawns a child, before it happens."""
+        """Record that `parent` spawns `child`. Call this before the spawn."""
         self._lineage.record_spawn(parent, child)
 
     def children(self) -> Mapping[str, Iterable[str]]:
         return self._lineage.children()
 
     def invalidate(self) -> None:
-        """Make every process read the orders again, since a child inherits one from its parent."""
+        """Make every process reload the kill orders, after a new child has inherited an order from its parent."""
         with self._locked():
             self._changed()
 
@@ -213,7 +216,7 @@ class History:
         self.path = path
 
     def read(self) -> Iterator[KillOrder]:
-        """All orders. Skips a torn last line, and raises `Corrupt` for anything else."""
+        """Yield all orders. Skips a torn last line, and raises `Corrupt` for any other invalid line."""
         try:
             lines = self.path.read_bytes().split(b"\n")
         except FileNotFoundError:
@@ -232,7 +235,7 @@ class History:
             yield msgspec.structs.replace(order, epoch=epoch)
 
     def allocate_ahead(self) -> None:
-        with suppress(OSError):  # The next order reports a disk that fails.
+        with suppress(OSError):  # Writing the next order will report a failing disk.
             fd = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
             try:
                 allocate_ahead(fd, AHEAD_BYTES)
@@ -248,8 +251,8 @@ class History:
         try:
             size = os.fstat(fd).st_size
             if size and os.pread(fd, 1, size - 1) != b"\n":
-                whole = os.pread(fd, size, 0).rfind(b"\n") + 1
-                cut_file(fd, whole)
+                end = os.pread(fd, size, 0).rfind(b"\n") + 1
+                cut_file(fd, end)
             append_whole(fd, b"".join(_encoder.encode(order) + b"\n" for order in orders))
             written()
             sync_file(fd)
@@ -261,8 +264,8 @@ class Lineage:
     """Records which agent or run spawned which, so that an order reaches descendants on every node.
 
     An agent is a child of the agent that spawned it. A run is a child of its plan (`plan:NAME`), and of the run that started it
-    for a task. The process writes the line before it checks the fence for the last time. So either the order stands and refuses
-    the child, or the line is written and readers of the order read it too.
+    for a task. The process writes the line before it checks the fence for the last time. So either the order is in force and
+    refuses the child, or the line is written and readers of the order read it too.
 
     Each process appends to a file of its own, without fsync: it survives kill -9, as spawns do (semantics A2). At
     `LINEAGE_BYTES_MAX` a process begins a new file and keeps one old one. Of older children only the run is known, which they
@@ -290,18 +293,18 @@ class Lineage:
         return self._fd
 
     def children(self) -> Mapping[str, Iterable[str]]:
-        """The known children of each parent. A torn line is a spawn that did not happen."""
-        found: dict[str, set[str]] = {}
+        """Return the known children of each parent. A torn line is ignored, since that spawn did not happen."""
+        by_parent: dict[str, set[str]] = {}
         for path in sorted(self._folder.iterdir()) if self._folder.is_dir() else []:
-            whole, _, _ = path.read_bytes().rpartition(b"\n")
-            for line in whole.decode(errors="replace").splitlines():
+            complete, _, _ = path.read_bytes().rpartition(b"\n")
+            for line in complete.decode(errors="replace").splitlines():
                 parent, _, child = line.partition(" ")
                 if child and child != parent:
-                    found.setdefault(parent, set()).add(child)
-        return found
+                    by_parent.setdefault(parent, set()).add(child)
+        return by_parent
 
     def __del__(self) -> None:
-        self.close()  # In an application, the writer ends before the process does.
+        self.close()  # When AIP is embedded in an application, the process outlives the writer.
 
     def close(self) -> None:
         if self._fd is not None:

@@ -1,19 +1,19 @@
-"""Leases: they make a kill order hold on nodes that it cannot reach. Pure.
+"""Leases, which make a kill order take effect even on nodes that it cannot reach. This module does no I/O.
 
     one node        its fence is the authority: it needs no lease, and killing needs no running process
     several nodes   each node has a fence of its own, which follows the history of the kill switch's (`fence.py`, `shared.jsonl`)
 
-The node agent renews the lease: it reports orders that were raised on its node, and receives the orders that it lacks and a
-term. It stores the orders first (durable, then visible), then writes the end of the term into the fence page, where every guard
-and the effect gateway read it. For an order that stands on the switch's node from the moment t, whatever the network does:
+The node agent renews the lease: it reports orders that were issued on its node, and receives the orders that it lacks and a new
+lease term. It stores the orders first (durable, then visible), then writes the end of the term into the fence page, where every
+guard and the effect gateway read it. For an order in force on the switch's node from time t, whatever the network does:
 
     a term requested before t    ends at t + LIFE_S - MARGIN_S at the latest, since it counts from the request
-    a term requested after t     came with the order, which stood on the node before that term began
+    a term requested after t     came with the order, which was in force on the node before that term began
 
 So no effect begins on any node later than t + LIFE_S. After the end of a term, effects are refused (`LeaseLapsed`, retryable)
-and messages wait up to their deadline; running turns go on. Merging histories never makes an order milder: a lift comes at its
-place in the switch's history, so it lowers what its signers saw, and later orders of this node stand until the switch's history
-has them.
+and messages wait up to their deadline; running turns go on. Merging histories never makes an order milder: a lift is applied at
+its place in the switch's history, so it lowers only what its signers saw, and later orders of this node stay in force until the
+switch's history has them.
 
     word in the page        0                          no lease is needed here
                             a time within a term       effects may begin until then
@@ -38,15 +38,16 @@ from ...base.system import BOOT_CLOCK
 from ...errors import Refused, UsageError
 from .orders import KillOrder
 
-LIFE_S = 2.0  # The longest time until an order holds on a disconnected node.
-MARGIN_S = 0.1  # Part of it: for clocks that drift apart by up to 5 %, and from the last check to the commit.
-WAIT_S = 0.5  # Between renewals without new orders: the round trip, and for the rest a wait at the switch.
-ASK_TIMEOUT_S = 0.9  # Of one renewal. Two of them fit into a term.
-ORDERS_MAX = 1_000  # Of one answer. A node that lacks more gets no term until it has them all.
-WORD = 511  # Its place in the fence page.
-ALONE_WORD = 510  # That of the time when the effects of a site end (`site.py`).
+LIFE_S = 2.0  # The lease duration: the longest time until a kill order takes effect on a disconnected node.
+# The part of a lease held back for clock drift of up to 5% and the time between check and commit.
+MARGIN_S = 0.1
+WAIT_S = 0.5  # The time between renewals if there are no new orders, spent on the round trip and a long poll.
+ASK_TIMEOUT_S = 0.9  # The timeout of one renewal. Two attempts fit into one lease.
+ORDERS_MAX = 1_000  # The most orders per response. A node gets no lease until it has received all orders.
+WORD = 511  # The index in the fence page of the word that holds the lease's expiry.
+ALONE_WORD = 510  # The index of the word that holds when a disconnected site's effects stop (`site.py`).
 NANO = 1_000_000_000
-_NEEDED = 1  # A time long past.
+_NEEDED = 1  # An expiry time long past, which marks a lease as required.
 
 
 def boot_ns() -> int:
@@ -62,7 +63,7 @@ class LeaseLapsed(Refused):
 
 
 class SiteAlone(Refused):
-    """This site has not heard from its headquarters for too long, so no effect begins (guarantee K11)."""
+    """This site has had no contact with its headquarters for too long, so no effect begins (guarantee K11)."""
 
     code = "refused.alone"
     retryable = True
@@ -72,7 +73,7 @@ class SiteAlone(Refused):
 class FenceChanged(UsageError):
     """This node's kill fence has orders that the kill switch lacks, or comes from another kill switch.
 
-    The node stores nothing and gets no term.
+    The node stores nothing and gets no lease.
     """
 
     code = "user.fence_changed"
@@ -80,39 +81,40 @@ class FenceChanged(UsageError):
 
 
 class NodeReport(msgspec.Struct, frozen=True):
-    """Counts of the cells and agents on a node, by its node agent."""
+    """A node agent's report of the processes, cells and agents on its node."""
 
-    epoch: int = 0  # The last epoch of the kill switch's history on its fence.
+    epoch: int = 0  # The latest epoch of the kill switch's history that the node has stored.
     processes: int = 0
     cells: int = 0
     agents: int = 0
-    mail: int = 0  # Messages that wait for busy agents.
+    mail: int = 0  # The number of messages that wait for busy agents.
     memory_bytes: int = 0
     silent: tuple[str, ...] = ()  # Processes that do not respond.
     has_lease: bool = True  # False on the control node, whose fence is the authority.
-    ahead_s: float = 0.0  # Its wall clock, of the platform's time.
+    ahead_s: float = 0.0  # How far the node's wall clock is ahead of the platform's time.
 
 
 class Renewal(msgspec.Struct, frozen=True, array_like=True):
     node: str
     fence: str  # The identity of the node's own fence.
-    after: int  # As far as the node has merged the switch's history.
-    raised: tuple[KillOrder, ...] = ()  # On that node, and not in the switch's history yet.
-    wait_s: float = WAIT_S  # For news, where there is none yet.
-    census: NodeReport = NodeReport()  # For people. The lease does not depend on it.
+    after: int  # The latest epoch of the kill switch's history that the node has merged.
+    raised: tuple[KillOrder, ...] = ()  # Orders issued on the node that the switch's history lacks.
+    wait_s: float = WAIT_S  # How long the switch may wait for a new order before it answers.
+    census: NodeReport = NodeReport()  # This is for display only and does not affect the lease.
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True):
-    fence: str  # The identity of the switch's.
-    epoch: int  # Its newest.
-    orders: tuple[KillOrder, ...]  # Those behind `after`, each with its epoch.
-    life_s: float  # From when it was asked for; 0 where `orders` are not all that the node lacks.
-    waited_s: float = 0.0  # At the switch, for news.
-    alone_until: int = 0  # As `LeaseWord.alone_until`.
+    fence: str  # The id of the kill switch's fence.
+    epoch: int  # The latest epoch of the kill switch's history.
+    orders: tuple[KillOrder, ...]  # The orders after `Renewal.after`, each with its epoch.
+    # The lease duration, counted from the request. It is 0 if the node still lacks further orders.
+    life_s: float
+    waited_s: float = 0.0  # How long the switch waited for a new order before it answered.
+    alone_until: int = 0  # The value for `LeaseWord.alone_until`.
 
 
 class LeaseWord:
-    """The end of the term, in a word of the fence page; beside it the time when the effects of a site end."""
+    """Accesses two words of the fence page: the lease's expiry, and the time at which a disconnected site's effects stop."""
 
     def __init__(self, words: MutableSequence[int], now_ns: Callable[[], int] = boot_ns) -> None:
         self._words = words
@@ -124,7 +126,7 @@ class LeaseWord:
 
     @property
     def alone_until(self) -> int:
-        """When effects end without a word from headquarters, in seconds since 1970; 0: never."""
+        """The Unix time at which effects stop unless headquarters is reached again, or 0 for never."""
         return self._words[ALONE_WORD]
 
     @alone_until.setter
@@ -132,7 +134,7 @@ class LeaseWord:
         self._words[ALONE_WORD] = at
 
     def require(self) -> None:
-        """Require a term from now on. A running term stays valid, for a restarted node agent."""
+        """Require a lease on this node. A current lease stays valid, so that the node agent can restart."""
         if not self._words[WORD]:
             self._words[WORD] = _NEEDED
 
@@ -140,6 +142,6 @@ class LeaseWord:
         self._words[WORD] = 0
 
     def extend(self, until_ns: int) -> None:
-        """Extend the term. It never gets shorter, since answers may arrive in any order."""
+        """Extend the lease. It is never shortened, since responses may arrive in any order."""
         if self.lapsed() or until_ns > self._words[WORD]:
             self._words[WORD] = until_ns

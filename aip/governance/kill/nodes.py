@@ -1,4 +1,4 @@
-"""The last report of each node, as a small file, readable without any actor.
+"""Stores each node's latest status report in a small file, which can be read without any actor.
 
 A node's agent reports with each renewal of its lease, twice a second; the control node, which needs no lease, reports as often.
 A node without a report for longer than a lease is silent: it may still run, but its effects have stopped (`lease.py`). A node
@@ -24,14 +24,14 @@ from ...runtime.delivery.platform_time import OFF_S_TOLD
 from .lease import LIFE_S, NodeReport
 
 FORGOTTEN_AFTER_S = 86_400.0  # A node that was silent for a day is no longer listed.
-_NAME = re.compile(r"node-[0-9a-z]{1,40}\Z")  # The name of a file.
+_NAME = re.compile(r"node-[0-9a-z]{1,40}\Z")  # Node names are restricted, since they become file names.
 
 
 class NodeState(StrEnum):
     ANSWERS = "answers"
-    SILENT = "silent"  # No report for longer than a lease.
+    SILENT = "silent"  # The node has not reported for longer than a lease lasts.
     EMPTY = "empty"  # The node has no cell, and so no node agent.
-    LOST = "lost"  # Silent, and Ray does not have it either.
+    LOST = "lost"  # The node is silent, and Ray no longer lists it.
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,14 +46,14 @@ class Node:
 
     @property
     def lease(self) -> str:
-        """The state of the lease, by the time of the last report."""
+        """The state of the node's lease, inferred from the time of its last report."""
         if not self.census.has_lease:
             return "not needed"
         return "holds" if self.reachable else "lapsed"
 
 
 class NodeReports:
-    """The reports in a fence's folder. `clock` returns the platform's time."""
+    """The nodes' latest status reports, stored in the kill fence's folder. `clock` returns the platform's time."""
 
     def __init__(self, folder: Path, clock: Callable[[], float] = time.time) -> None:
         self._folder = folder / "nodes"
@@ -61,7 +61,7 @@ class NodeReports:
 
     def store(self, name: str, census: NodeReport | None = None) -> None:
         if not _NAME.match(name):
-            raise UsageError(f"{name!r} is no node's name")
+            raise UsageError(f"{name!r} is not a valid node name")
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         path, now = self._folder / name, self._clock()
         try:
@@ -77,41 +77,41 @@ class NodeReports:
             (self._folder / name).unlink(missing_ok=True)
 
     def clear(self) -> None:
-        """Remove all reports, after the end of the platform."""
+        """Remove all reports, after the platform has stopped."""
         for node in self.nodes():
             self.forget(node.name)
 
     def nodes(self) -> list[Node]:
-        """The nodes with a recent report, by name."""
+        """Return the nodes that reported within the last day, sorted by name."""
         names = os.listdir(self._folder) if self._folder.is_dir() else []
-        found = [self._node(name) for name in sorted(names) if _NAME.match(name)]
-        return [one for one in found if one is not None and one.silent_s <= FORGOTTEN_AFTER_S]
+        nodes = [self._node(name) for name in sorted(names) if _NAME.match(name)]
+        return [node for node in nodes if node is not None and node.silent_s <= FORGOTTEN_AFTER_S]
 
     def clocks_off(self) -> dict[str, float]:
-        """How far the wall clocks of nodes are ahead, by name, for clocks that are too far off."""
-        ahead = {one.name: one.census.ahead_s for one in self.nodes() if one.reachable}
+        """Return how many seconds each node's wall clock is ahead, for the nodes whose clock is too far off."""
+        ahead = {node.name: node.census.ahead_s for node in self.nodes() if node.reachable}
         return {name: ahead_s for name, ahead_s in ahead.items() if abs(ahead_s) > OFF_S_TOLD}
 
     def _node(self, name: str) -> Node | None:
         try:
             with (self._folder / name).open("rb") as file:
                 silent_s = max(0.0, self._clock() - os.fstat(file.fileno()).st_mtime)
-                said = file.read()
+                data = file.read()
         except FileNotFoundError:
-            return None  # It signed off meanwhile.
-        return Node(name, silent_s, msgspec.json.decode(said, type=NodeReport) if said else NodeReport())
+            return None  # The node signed off after the folder was listed.
+        return Node(name, silent_s, msgspec.json.decode(data, type=NodeReport) if data else NodeReport())
 
 
 def node_states(heard: Iterable[Node], in_ray: Collection[str]) -> dict[str, dict[str, Any]]:
-    """The state and the last report of every node by name. `in_ray` has all nodes that Ray knows. Pure."""
-    told = {node.name: node for node in heard}
-    return {name: _row(told.get(name), name in in_ray) for name in sorted({*told, *in_ray})}
+    """Return the state and latest report of every node, by name. `in_ray` holds the names of the nodes that Ray lists."""
+    by_name = {node.name: node for node in heard}
+    return {name: _row(by_name.get(name), name in in_ray) for name in sorted({*by_name, *in_ray})}
 
 
 def _row(node: Node | None, is_in_ray: bool) -> dict[str, Any]:
     if node is None:
         return {"state": str(NodeState.EMPTY)}
     state = NodeState.ANSWERS if node.reachable else NodeState.SILENT if is_in_ray else NodeState.LOST
-    said = msgspec.to_builtins(node.census)
-    del said["has_lease"]
-    return {"state": str(state), "heard_s": round(node.silent_s, 3), "lease": node.lease, **said}
+    report = msgspec.to_builtins(node.census)
+    del report["has_lease"]
+    return {"state": str(state), "heard_s": round(node.silent_s, 3), "lease": node.lease, **report}

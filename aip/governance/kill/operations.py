@@ -1,4 +1,4 @@
-"""Raise and lower kill orders on the files of a home, for programs and the command line, without any actor.
+"""Issues and lowers kill orders directly in the data directory's files, without any actor, for programs and the command line.
 
 An order is durable and in force when `raise_order` returns. Lowering it takes signatures (`reset.py`); where one is enough, as
 on a laptop, `lift_alone` makes, signs and submits the reset in one step, with a key that is made on first use.
@@ -26,14 +26,14 @@ def fence_of(home: Home) -> Fence:
 
 
 def meant(home: Home, target: str) -> str:
-    """The normal form of a typed target. A run may be `run:last`, or the beginning of an id that fits one run only.
+    """Normalise a kill target that a user typed. A run may be given as `run:last`, or as a unique prefix of its id.
 
     Raises `UsageError`, or `NotFound` if there is no such run.
     """
-    for way in ("run/", "run:"):
-        if target.startswith(way):
-            typed = target.removeprefix(way)
-            # Accept a whole id unchecked: only the control node has the files of runs.
+    for prefix in ("run/", "run:"):
+        if target.startswith(prefix):
+            typed = target.removeprefix(prefix)
+            # Accept a full run id unchecked, since only the control node has the runs' files.
             return f"run/{typed if RUN.match(typed) else run_named(typed, _runs(home))}"
     return check_target(target)
 
@@ -55,7 +55,7 @@ def raise_order(
     try:
         fence_of(home).write(order)
     except OSError as error:
-        # Imported late: an order must not wait for it.
+        # This is imported late, so that the import does not delay a normal kill order.
         from ...runtime.journal.disk_space import Reserve, is_no_room
 
         if not is_no_room(error):
@@ -66,9 +66,9 @@ def raise_order(
 
 
 def unsettled(home: Home) -> list[str]:
-    """Effect gateways that were still inside their commit step after the longest wait. Call it after `raise_order`.
+    """Wait for effect commits in progress, and return the gateways that did not finish in time. Call this after `raise_order`.
 
-    If the result is empty, every effect was committed before. A named process may commit one more effect.
+    If the result is empty, all those commits are done. A listed gateway may still commit one more effect.
     """
     return wait_for_commits(stores.KILL.at(home))
 
@@ -82,7 +82,7 @@ def reset_of(
     level: Level | None = None,
     rate: int = 0,
 ) -> Reset:
-    """Make an unsigned reset for the standing order on a target. Raises `NotFound`, `ResetRefused`."""
+    """Make an unsigned reset for the kill order in force on a target. Raises `NotFound` or `ResetRefused`."""
     fence, target = fence_of(home), check_target(target)
     order = fence.orders().standing_on(target)
     if order is None:
@@ -103,7 +103,7 @@ def submit(home: Home, signed: SignedReset, by: str, now: float) -> KillOrder:
 
 
 def needed_by(home: Home, reset: Reset) -> int | None:
-    """The number of signatures that a reset needs. None for a reset of another platform, which operators may sign here too."""
+    """Return how many signatures a reset needs, or None if it is for another platform. Operators may sign those here too."""
     identity = stores.KILL.at(home) / "identity"
     if not identity.exists() or identity.read_text() != reset.fence:
         return None
@@ -117,13 +117,13 @@ def lift_alone(home: Home, target: str, reason: str, operator: str, now: float, 
     """
     needed = _needed(home)
     if needed > 1:
-        known = len(operators.operator_keys(home))
+        count = len(operators.operator_keys(home))
         first = (
-            f"register {needed - known} more with `aip kill reset key NAME`, then " if known < needed else ""
+            f"register {needed - count} more with `aip kill reset key NAME`, then " if count < needed else ""
         )
         named = "--all" if target == PLATFORM else target
         raise ResetRefused(
-            f"lowering an order takes {needed} signatures here, and {known or 'no'} operator{'s' * (known != 1)} may sign",
+            f"lowering an order takes {needed} signatures here, and {count or 'no'} operator{'s' * (count != 1)} may sign",
             hint=f"{first}`aip kill reset make {named} --out FILE`; another one signs it (`sign FILE`); then `submit FILE`",
             needed=needed,
         )
@@ -145,6 +145,6 @@ def end_drill(home: Home, by: str, now: float) -> KillOrder:
 
 
 def _needed(home: Home) -> int:
-    from . import settings  # Imported here: raising an order must not wait for the settings.
+    from . import settings  # This is imported late, so that it does not delay issuing a kill order.
 
     return settings.signers_needed(home)

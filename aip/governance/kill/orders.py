@@ -1,4 +1,4 @@
-"""Kill orders: their levels, their targets, and which of them stand. Pure.
+"""Kill orders: their levels, their targets, and which of them are in force. This module does no I/O.
 
 `LEVEL_RULES` defines what each level does; the guard, the cells and docs/reference/semantics.md use it. From level to level no
 rule gets milder (`Treatment` is ordered from mild to strict, and a test checks the table), so of several orders that cover a
@@ -8,9 +8,9 @@ its process is ended (terminate and above, `actors/nodes/agent.py`).
 An order names a target:
 
     platform             the whole platform
-    node:NAME            what lives on one node
+    node:NAME            everything that runs on one node
     pool:NAME            the agents of one pool of cells
-    tenant:NAME          what is done for one tenant
+    tenant:NAME          all work done for one tenant
     capability:NAME      messages that ask for this capability in any spelling, or for one in the domain NAME
     plan:NAME            every run of the plans of that name, active or submitted later, with all that they start
     run/ID               one run of a plan, with what it started
@@ -23,12 +23,13 @@ An order names a target:
 message's chain, not on the number of orders. An order on an agent, a run or a plan also covers its descendants
 (`KillOrders.inherit`).
 
-Raising only makes things stricter: of two orders for one target the stricter level stands, of two throttles the slower one, in
-whatever order they came. Only a lift (`lifted`) makes an order milder, and it may leave a milder level standing (`remains`).
-Each order has an epoch, its place in the history. Raising an order again gives it a new epoch, even at the same level, so that
-signatures to lower the old order do not lower the new one (`reset.py`).
+A new order can only make things stricter: of two orders for one target the stricter level applies, and of two throttles the
+slower one, whichever came first. Only a lift (`lifted`) makes an order milder, and it may leave a milder level in force
+(`remains`). Each order has an epoch, its position in the history. Issuing an order again gives it a new epoch, even at the same
+level, so that signatures to lower the old order do not lower the new one (`reset.py`).
 
-`revoke` and above make credentials void beyond their lift: credentials issued before stay void (`void_since`).
+`revoke` and above void credentials permanently: credentials issued before the order stay void after it is lifted
+(`void_since`).
 """
 
 from __future__ import annotations
@@ -50,25 +51,27 @@ if TYPE_CHECKING:
     from ...runtime.envelope import Envelope
 
 PLATFORM = "platform"
-DRILL = "aip-drill"  # A reserved name without agents, for drills.
+DRILL = "aip-drill"  # The target of drills. The name is reserved, so it has no agents.
 PLAN = "plan:"
 CAPABILITY = "capability:"
-OWNER = "default"  # The home's own project. Its messages name no tenant.
-_PLAN = re.compile(r"[a-z][a-z0-9_.-]{0,62}\Z")  # As plans are named.
-_TOOL = re.compile(r"[./:-]*\w[\w./:-]{0,255}\Z")  # As servers name tools. No pattern, no list.
+OWNER = "default"  # The data directory's own project, whose messages carry no tenant.
+_PLAN = re.compile(r"[a-z][a-z0-9_.-]{0,62}\Z")  # The syntax of plan names.
+_TOOL = re.compile(r"[./:-]*\w[\w./:-]{0,255}\Z")  # The syntax of tool names, without wildcards or lists.
 TARGET_KINDS = {"node": KEY, "pool": KEY, "tenant": KEY, "capability": _TOOL, "plan": _PLAN}
-_SAME = {"agent": "", "type": "", "run": "run/"}  # Accepted prefixes that a target does not need.
-_KNOWN_ADDRESSES = 8_192  # Cached names of addresses, since a cell asks for the same ones again and again.
+# Optional prefixes of targets, and what each is normalised to.
+_SAME = {"agent": "", "type": "", "run": "run/"}
+# The cache size for target names, since a cell looks up the same addresses repeatedly.
+_KNOWN_ADDRESSES = 8_192
 TARGET_HINT = "platform, node:NAME, pool:NAME, tenant:NAME, capability:NAME, plan:NAME, run/ID, an agent's address, or its name"
 MAY_STOP_ANYTHING = ("user:", "trigger:", "aip:")  # Callers that may stop any target.
 REASON_CHARS_MAX = 2_000
-RATE_MIN = 0.01  # One turn in 100 s. Use a pause for less.
+RATE_MIN = 0.01  # This is one turn in 100 s. For anything slower, use a pause.
 RATE_MAX = 1_000_000.0
 
 
 @total_ordering
 class Level(Enum):
-    """The level of an order. Each is stricter than the one before."""
+    """The severity of a kill order. Each level is stricter than the one before."""
 
     THROTTLE = "throttle"
     PAUSE = "pause"
@@ -91,7 +94,7 @@ class Level(Enum):
 
 
 class Treatment(IntEnum):
-    """The effect of an order on a message, turn or effect, from mild to strict."""
+    """What a kill order does to a message, turn or effect, from mild to strict."""
 
     GOES_ON = 0
     METERED = 1
@@ -117,15 +120,15 @@ _WORDS = {
 
 @dataclass(frozen=True, slots=True)
 class LevelRules:
-    """The rules of a level for its target. Messages wait in the mailbox until the order is lowered or their deadline passes."""
+    """What a kill level does to its target. Held messages wait until the order is lowered or their deadline passes."""
 
     messages: Treatment  # New messages to, from and on behalf of the target.
-    waiting: Treatment  # Messages that are in a mailbox already.
+    waiting: Treatment  # The treatment of messages that are already in a mailbox.
     turns: Treatment  # Running turns.
     effects: Treatment  # Effects that have not begun. An effect that has begun is never interrupted.
-    new_agents: Treatment  # Activations and spawns.
-    credentials: Treatment  # Tokens and leases that the target holds.
-    processes: Treatment  # New cells and runs for the target.
+    new_agents: Treatment  # The treatment of agent activations and spawns.
+    credentials: Treatment  # The treatment of tokens and leases that the target holds.
+    processes: Treatment  # The treatment of new cells and runs for the target.
 
 
 _GO, _RATE, _WAIT, _NO = Treatment.GOES_ON, Treatment.METERED, Treatment.WAITS, Treatment.REFUSED
@@ -146,7 +149,7 @@ ENDING = Level.TERMINATE  # From this level on running turns are stopped, and ru
 
 
 def check_target(target: str) -> str:
-    """The target in its normal form. Raises `UsageError`."""
+    """Validate a kill target and return it in normal form. Raises `UsageError`."""
     kind, colon, name = target.partition(":")
     if colon and kind in _SAME:
         return check_target(_SAME[kind] + name)
@@ -166,83 +169,83 @@ def check_target(target: str) -> str:
 
 @lru_cache(_KNOWN_ADDRESSES)
 def names_of(address: str) -> tuple[str, ...]:
-    """Every name of a target that covers this agent. A run has one name."""
+    """Return all kill targets that cover the agent at `address`. A run is covered only by its own address."""
     kind, slash, key = address.partition("/")
     if kind == "run":
         return (address,)
     kinds = dict.fromkeys((kind, base_type(address), plain_type(address)))
-    found = [*kinds, *(f"{one}/{key}" for one in kinds if slash), name_in_plan(address)]
-    return tuple(dict.fromkeys(filter(None, found)))
+    targets = [*kinds, *(f"{variant}/{key}" for variant in kinds if slash), name_in_plan(address)]
+    return tuple(dict.fromkeys(filter(None, targets)))
 
 
 def names(envelope: Envelope) -> list[str]:
-    """Every name of a target that covers this message, except for its node and pool."""
-    found = [PLATFORM]
+    """Return all kill targets that cover this message, except for its node and pool."""
+    targets = [PLATFORM]
     if envelope.run:
-        found.append(f"run/{envelope.run}")
+        targets.append(f"run/{envelope.run}")
     for address in dict.fromkeys((envelope.recipient, envelope.sender, *envelope.chain)):
-        found += names_of(address)
-    found.append(f"tenant:{envelope.tenant or OWNER}")
-    found += capability_targets(envelope.recipient.partition("/")[0], envelope.capability)
-    return found
+        targets += names_of(address)
+    targets.append(f"tenant:{envelope.tenant or OWNER}")
+    targets += capability_targets(envelope.recipient.partition("/")[0], envelope.capability)
+    return targets
 
 
 @lru_cache(_KNOWN_ADDRESSES)
 def capability_targets(kind: str, capability: str) -> tuple[str, ...]:
-    """The targets that cover a capability of a type: itself, its domains, and the names that `aip mcp` may publish it under."""
-    # As it is sent, too: stored orders may have a name such as `from_`, which is not its own normal form.
+    """Return the kill targets that cover a capability: its name, its domains, and the names that `aip mcp` may publish."""
+    # Include the raw spelling too, since a stored order may have a name such as `from_`, which is not normalised.
     spellings = (normal_name(capability).split("."), capability.split("."))
-    found = [".".join(parts[:count]) for parts in spellings for count in range(len(parts), 0, -1)]
+    targets = [".".join(parts[:count]) for parts in spellings for count in range(len(parts), 0, -1)]
     for published in (capability, f"{plain_type(kind)}_{capability}"):
-        found += (identity(published), identity(shortened(published)))
-    return tuple(CAPABILITY + name for name in dict.fromkeys(found))
+        targets += (identity(published), identity(shortened(published)))
+    return tuple(CAPABILITY + name for name in dict.fromkeys(targets))
 
 
 class KillOrder(msgspec.Struct, frozen=True):
-    """An entry of the history: an order that was raised, or its lift."""
+    """An entry in the kill history: either a new order, or a lift that lowers one."""
 
     target: str
     at: float
     by: str
     reason: str
     lifted: bool = False
-    level: Level = Level.TERMINATE  # Orders from before there were levels mean this.
-    rate: float = 0.0  # Of a throttle: turns a second on each node.
-    remains: Level | None = None  # Of a lift: the level that still stands.
-    nonce: str = ""  # Of a lift: of the reset, which cannot be used again.
-    signers: tuple[str, ...] = ()  # Of a lift: the operators who signed the reset.
-    epoch: int = 0  # Its place in the history, set when it is read.
-    origin: str = ""  # The identity of the fence where it was raised, if on another node,
-    origin_epoch: int = 0  # and its epoch there.
+    level: Level = Level.TERMINATE  # An order stored without a level is a terminate order.
+    rate: float = 0.0  # For a throttle, the turns allowed per second on each node.
+    remains: Level | None = None  # For a lift, the level that stays in force.
+    nonce: str = ""  # For a lift, the nonce of its reset, which prevents reuse.
+    signers: tuple[str, ...] = ()  # For a lift, the operators who signed the reset.
+    epoch: int = 0  # The order's position in the history, set when it is read.
+    origin: str = ""  # The id of the fence that issued the order, if it came from another node.
+    origin_epoch: int = 0  # The order's epoch on that fence.
 
 
 def stricter(one: KillOrder, other: KillOrder) -> KillOrder:
-    """The stricter of two orders, or the first if they are equal."""
+    """Return the stricter of two kill orders, or the first if they are equally strict."""
     if one.level.rank != other.level.rank:
         return one if one.level.rank > other.level.rank else other
     return other if one.level is Level.THROTTLE and other.rate < one.rate else one
 
 
 def strictest(orders: Iterable[KillOrder]) -> KillOrder | None:
-    found = list(orders)
-    return reduce(stricter, found) if found else None
+    candidates = list(orders)
+    return reduce(stricter, candidates) if candidates else None
 
 
 def not_lifted(history: Iterable[KillOrder], after: int) -> list[KillOrder]:
-    """The orders behind this epoch that still stand, in the order of the history."""
-    found: list[KillOrder] = []
+    """Return the orders issued after epoch `after` that are still in force, oldest first."""
+    active: list[KillOrder] = []
     for order in history:
         if order.epoch <= after:
             continue
         if order.lifted:
-            found = [one for one in found if one.target != order.target]
+            active = [earlier for earlier in active if earlier.target != order.target]
         if (left := left_by(order)) is not None:
-            found.append(left)
-    return found
+            active.append(left)
+    return active
 
 
 def left_by(order: KillOrder) -> KillOrder | None:
-    """The order that stands after this entry of the history, or None."""
+    """Return the order that this history entry leaves in force, or None if it is a complete lift."""
     if not order.lifted:
         return order
     if order.remains is None:
@@ -251,13 +254,13 @@ def left_by(order: KillOrder) -> KillOrder | None:
 
 
 class KillOrders:
-    """All standing orders, folded from the history."""
+    """The kill orders in force, computed by applying the history's entries in order."""
 
     def __init__(self) -> None:
         self.standing: dict[str, KillOrder] = {}
         self.epoch = 0
-        self.spent: set[str] = set()  # Nonces of resets.
-        # By target: the epoch of the newest order that made its credentials void.
+        self.spent: set[str] = set()  # The nonces of resets that were already used.
+        # For each target, the epoch of the newest order that voided its credentials.
         self.revoked: dict[str, int] = {}
         self._inherited: dict[str, KillOrder] = {}
         self._inherited_revoked: dict[str, int] = {}
@@ -267,11 +270,11 @@ class KillOrders:
         order = msgspec.structs.replace(order, epoch=self.epoch)
         if order.nonce:
             self.spent.add(order.nonce)
-        known = self.standing.get(order.target)
+        current = self.standing.get(order.target)
         if not order.lifted:
             if LEVEL_RULES[order.level].credentials is Treatment.VOID:
                 self.revoked[order.target] = order.epoch
-            joined = order if known is None else stricter(known, order)
+            joined = order if current is None else stricter(current, order)
             self.standing[order.target] = msgspec.structs.replace(joined, epoch=order.epoch)
         elif (left := left_by(order)) is None:
             self.standing.pop(order.target, None)
@@ -279,18 +282,18 @@ class KillOrders:
             self.standing[order.target] = left
 
     def standing_on(self, target: str) -> KillOrder | None:
-        """The order that a person means by a target; for a capability, also one that was raised under another spelling."""
+        """Return the order in force on `target`. For a capability, an order under another spelling matches too."""
         if target in self.standing or not target.startswith(CAPABILITY):
             return self.standing.get(target)
         meant = identity(target.removeprefix(CAPABILITY))
-        for known, order in self.standing.items():
-            if known.startswith(CAPABILITY) and identity(known.removeprefix(CAPABILITY)) == meant:
+        for name, order in self.standing.items():
+            if name.startswith(CAPABILITY) and identity(name.removeprefix(CAPABILITY)) == meant:
                 return order
         return None
 
     @property
     def ending(self) -> dict[str, KillOrder]:
-        """The orders that end what they cover."""
+        """The orders in force that terminate their targets, by target."""
         return {target: order for target, order in self.standing.items() if order.level >= ENDING}
 
     @property
@@ -302,23 +305,23 @@ class KillOrders:
         )
 
     def join(self, others: KillOrders) -> None:
-        """Add the orders of another history. For one target the stricter order stands."""
+        """Merge in the orders of another history. If both have an order on a target, the stricter one applies."""
         for target, epoch in others.revoked.items():
-            # This history will get the entry later: behind all that it has.
+            # This history has not received the order yet, so its epoch will be later than all current ones.
             self.revoked[target] = self.epoch + 1 if self.epoch else epoch
         self.epoch = self.epoch or others.epoch
         self.spent |= others.spent
         for target, order in others.standing.items():
-            known = self.standing.get(target)
-            self.standing[target] = order if known is None else stricter(known, order)
+            current = self.standing.get(target)
+            self.standing[target] = order if current is None else stricter(current, order)
 
     # Descendants ----------------------------------------------------------------------------------------------------
 
     @property
     def inheritable(self) -> bool:
-        """Whether an order stands that descendants inherit: on an agent, a type, a run or a plan."""
-        found = (target for target in (*self.standing, *self.revoked) if target != PLATFORM)
-        return any(":" not in target or target.startswith(PLAN) for target in found)
+        """Whether any order targets an agent, a type, a run or a plan, so that descendants inherit it."""
+        targets = (target for target in (*self.standing, *self.revoked) if target != PLATFORM)
+        return any(":" not in target or target.startswith(PLAN) for target in targets)
 
     def inherit(self, children: Mapping[str, Iterable[str]]) -> None:
         """Extend orders to descendants. `children` has the children of each parent, by address or `run/ID`."""
@@ -331,25 +334,25 @@ class KillOrders:
                 self._pass_on_revoked(epoch, parent, children)
 
     def _revoked(self, name: str) -> int:
-        return max(self.revoked.get(known, 0) for known in names_of(name))
+        return max(self.revoked.get(target, 0) for target in names_of(name))
 
     def _pass_on_revoked(self, epoch: int, parent: str, children: Mapping[str, Iterable[str]]) -> None:
-        left = [parent]
-        while left:
-            for child in children.get(left.pop(), ()):
+        pending = [parent]
+        while pending:
+            for child in children.get(pending.pop(), ()):
                 if self._inherited_revoked.get(child, 0) < epoch:
                     self._inherited_revoked[child] = epoch
-                    left.append(child)
+                    pending.append(child)
 
     def _pass_on(self, order: KillOrder, parent: str, children: Mapping[str, Iterable[str]]) -> None:
-        left = [parent]
-        while left:
-            for child in children.get(left.pop(), ()):
-                known = self._inherited.get(child)
-                passed = order if known is None else stricter(known, order)
-                if passed is not known:
+        pending = [parent]
+        while pending:
+            for child in children.get(pending.pop(), ()):
+                current = self._inherited.get(child)
+                passed = order if current is None else stricter(current, order)
+                if passed is not current:
                     self._inherited[child] = passed
-                    left.append(child)
+                    pending.append(child)
 
     def adopt(self, parent: str, child: str) -> KillOrder | None:
         """Extend the orders on a parent to a child that is being spawned."""
@@ -359,12 +362,14 @@ class KillOrders:
         return order
 
     def _direct(self, name: str) -> KillOrder | None:
-        return strictest(order for known in names_of(name) if (order := self.standing.get(known)) is not None)
+        return strictest(
+            order for target in names_of(name) if (order := self.standing.get(target)) is not None
+        )
 
     # Coverage -----------------------------------------------------------------------------------------------------
 
     def covering(self, found: Iterable[str]) -> Iterator[KillOrder]:
-        """Every order that covers one of these names."""
+        """Yield every order in force, direct or inherited, on any of these targets."""
         standing, inherited = self.standing, self._inherited
         for name in found:
             if (order := standing.get(name)) is not None:
@@ -373,29 +378,29 @@ class KillOrders:
                 yield order
 
     def void_since(self, envelope: Envelope, places: Iterable[str] = ()) -> int:
-        """The epoch before which credentials on behalf of this message are void, or 0."""
+        """Return the epoch before which credentials used for this message are void, or 0 if none were revoked."""
         if not self.revoked:
             return 0
         direct, inherited = self.revoked, self._inherited_revoked
-        found = (*names(envelope), *places)
-        return max(max(direct.get(name, 0), inherited.get(name, 0)) for name in found)
+        targets = (*names(envelope), *places)
+        return max(max(direct.get(name, 0), inherited.get(name, 0)) for name in targets)
 
     def against(self, envelope: Envelope, places: Iterable[str] = ()) -> KillOrder | None:
-        """The strictest order that covers this message or one of the places."""
+        """Return the strictest order that covers this message, or its node or pool in `places`."""
         if not self.standing:
             return None
         return strictest(self.covering((*names(envelope), *places)))
 
     def throttles(self, envelope: Envelope, places: Iterable[str] = ()) -> list[KillOrder]:
-        """Every throttle that covers this message, which counts against each of them."""
-        found = {order.target: order for order in self.covering((*names(envelope), *places))}
-        return [order for order in found.values() if order.level is Level.THROTTLE]
+        """Return all throttles that cover this message. The message counts against each of them."""
+        by_target = {order.target: order for order in self.covering((*names(envelope), *places))}
+        return [order for order in by_target.values() if order.level is Level.THROTTLE]
 
 
 def new_order(
     target: str, by: str, reason: str, now: float, level: Level = Level.TERMINATE, rate: float = 0.0
 ) -> KillOrder:
-    """A new order with checked fields. Raises `UsageError`."""
+    """Validate the fields and create a kill order. Raises `UsageError`."""
     if level is Level.THROTTLE and not RATE_MIN <= rate <= RATE_MAX:
         raise UsageError(
             f"a throttle needs a rate from {RATE_MIN:g} to {RATE_MAX:g} turns a second, not {rate:g}",
@@ -407,21 +412,21 @@ def new_order(
 
 
 def check_may_stop(by: str, target: str, children: Mapping[str, Iterable[str]]) -> None:
-    """Check that `by` may raise an order on `target`: an agent may stop itself and its descendants. Raises `Denied`.
+    """Raise `Denied` unless `by` may issue a kill order on `target`. An agent may stop only itself and its descendants.
 
     `children` has the children of each parent. People, triggers and the platform may stop anything. Lowering an order has other
     rules (`reset.py`).
     """
     if by.startswith(MAY_STOP_ANYTHING) or by == target:
         return
-    left, seen = [by], {by}
-    while left:
-        for child in children.get(left.pop(), ()):
+    pending, seen = [by], {by}
+    while pending:
+        for child in children.get(pending.pop(), ()):
             if child == target:
                 return
             if child not in seen:
                 seen.add(child)
-                left.append(child)
+                pending.append(child)
     raise Denied(
         f"{by} may stop itself and its descendants, and {target} is neither",
         hint="an operator can stop it: `aip kill TARGET`",

@@ -1,4 +1,4 @@
-"""The two sides of a lease's renewal (`lease.py`): the kill switch and a node, each with its fence. Pure."""
+"""Both sides of renewing a node's lease (`lease.py`): the kill switch grants it, and the node stores it in its fence."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from .orders import KillOrder
 
 
 class LeaseIssuer:
-    """Answers renewals, for the kill switch's fence."""
+    """Answers the nodes' lease renewals from the kill switch's fence."""
 
     def __init__(self, fence: Fence) -> None:
         self._fence = fence
@@ -25,18 +25,19 @@ class LeaseIssuer:
             )
         if renewal.raised:
             self._fence.adopt(renewal.fence, renewal.raised)
-        revision = self._fence.revision()  # Read first: orders written meanwhile then cause another read.
+        # Read the revision first, so that an order written meanwhile causes another read.
+        revision = self._fence.revision()
         if revision != self._revision:
             self._history = list(self._fence.history())
             self._revision = revision
         history = self._history
         orders = tuple(history[renewal.after : renewal.after + ORDERS_MAX])
-        whole = renewal.after + len(orders) == len(history)
-        return Grant(identity, len(history), orders, LIFE_S if whole else 0.0)
+        is_complete = renewal.after + len(orders) == len(history)
+        return Grant(identity, len(history), orders, LIFE_S if is_complete else 0.0)
 
     @property
     def epoch(self) -> int:
-        """The last epoch that was answered."""
+        """The latest epoch of the history, as of the last answered renewal."""
         return len(self._history)
 
 
@@ -50,7 +51,7 @@ class LeaseHolder:
         self._revision = -1
         self._after = 0
         self._unreported: tuple[KillOrder, ...] = ()
-        self.way_s = 0.0  # The time of the last renewal without its wait at the switch.
+        self.way_s = 0.0  # The duration of the last renewal, excluding its wait at the switch.
         word.require()
 
     def renewal(self) -> Renewal:
@@ -62,7 +63,7 @@ class LeaseHolder:
         return Renewal(self._node, fence.identity(), self._after, self._unreported, wait_s)
 
     def accept(self, grant: Grant, renewal: Renewal, asked_ns: int) -> bool:
-        """Store the orders and the term of an answer. Returns whether it had a term. Raises `FenceChanged`."""
+        """Store a grant's orders and extend the lease. Returns whether the lease was extended. Raises `FenceChanged`."""
         self._fence.follow(grant.fence)
         self._word.alone_until = grant.alone_until
         if grant.epoch < renewal.after:

@@ -1,9 +1,9 @@
-"""Lower a kill order: several operators sign a reset before it counts.
+"""Resets: the documents that operators sign in order to lower a kill order.
 
-One authorised person can raise an order alone and at once. Making it milder takes `signers` Ed25519 signatures (RFC 8032) by
+One authorised person can issue an order alone and at once. Making it milder takes `signers` Ed25519 signatures (RFC 8032) by
 different registered keys over the canonical JSON (RFC 8785) of a reset. A reset is a small document that people pass on as a
-file. It names the fence, the target (`scope`), the level that still stands afterwards (`level`, null for none), the epoch of
-the order, a reason, the time until which it is valid, and a nonce.
+file. It names the fence, the target (`scope`), the level that stays in force (`level`, null for none), the epoch of the order,
+a reason, the time until which it is valid, and a nonce.
 
     refused because             prevents
     another fence               using a reset of the test platform on the real one
@@ -39,9 +39,10 @@ from ...storage.crypto.key_pair import PRIVATE_HEAD
 from ...storage.settings import Home
 from .orders import KillOrder, KillOrders, Level
 
-KIND = "aip.kill.reset/1"  # Signed too, so that a signature over another kind of document is not valid here.
-LIFE_DEFAULT_S = 3_600  # Long enough to reach a second person.
-LIFE_MAX_S = 86_400  # After a day an operator should look again before signing.
+# This tag is signed too, so that a signature on another kind of document is not valid here.
+KIND = "aip.kill.reset/1"
+LIFE_DEFAULT_S = 3_600  # A reset is valid for an hour by default, long enough to reach a second signer.
+LIFE_MAX_S = 86_400  # After a day, operators should reassess the situation and sign a new reset.
 SIGNATURES_MAX = 16
 DOCUMENT_BYTES_MAX = 64 * 2**10
 OPERATOR_KEY_HEAD = "aip-operator"
@@ -64,24 +65,25 @@ class Reset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     expires_at: int  # Seconds since the Unix epoch.
     nonce: str
     level: Level | None = None
-    rate: int = 0  # Of a remaining throttle, in turns a second. An integer has the same JSON everywhere.
+    # The turns per second of a remaining throttle. It is an integer, so that its JSON is the same everywhere.
+    rate: int = 0
 
     def payload(self) -> bytes:
-        """The bytes to sign."""
+        """Return the canonical JSON bytes that operators sign."""
         return canonical({"kind": KIND, **msgspec.to_builtins(self)})
 
 
 class Signature(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     operator: str
-    signature: str  # Base64.
+    signature: str  # The Ed25519 signature in Base64.
 
 
 class SignedReset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The document that lowers a kill order, as `Platform.submit_reset` takes it. `decode_reset` reads one.
+    """A signed document that lowers a kill order. Pass it to `Platform.submit_reset`; `decode_reset` parses one.
 
     Args:
-        reset: The order, and what is to remain of it.
-        signatures: Those of the operators who have signed so far.
+        reset: The order to lower, and the level that stays in force.
+        signatures: The signatures of the operators who have signed so far.
     """
 
     reset: Reset
@@ -94,17 +96,17 @@ class SignedReset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             operator: The name under which the platform knows the operator's public key.
             key: The operator's private key.
         """
-        mine = Signature(operator, base64.b64encode(key.sign(self.reset.payload())).decode())
-        others = tuple(one for one in self.signatures if one.operator != operator)
-        return SignedReset(self.reset, (*others, mine))
+        signature = Signature(operator, base64.b64encode(key.sign(self.reset.payload())).decode())
+        others = tuple(other for other in self.signatures if other.operator != operator)
+        return SignedReset(self.reset, (*others, signature))
 
     def encode(self) -> bytes:
-        """The document as JSON, as `aip kill reset make` writes it."""
+        """Return the document as JSON, in the format that `aip kill reset make` writes."""
         return msgspec.json.format(msgspec.json.encode(self)) + b"\n"
 
 
 def decode_reset(document: bytes) -> SignedReset:
-    """Read a reset. Raises `InvalidPayload`.
+    """Parse a reset document. Raises `InvalidPayload`.
 
     Args:
         document: The JSON that `aip kill reset make` or `sign` has written.
@@ -119,7 +121,7 @@ def decode_reset(document: bytes) -> SignedReset:
         ) from None
     if len(signed.signatures) > SIGNATURES_MAX:
         raise InvalidPayload(
-            f"a reset with {len(signed.signatures)} signatures; {SIGNATURES_MAX} are the most"
+            f"the reset has {len(signed.signatures)} signatures; {SIGNATURES_MAX} are the most"
         )
     return signed
 
@@ -151,7 +153,10 @@ def lift_order(
     now: float,
     by: str,
 ) -> KillOrder:
-    """The lift that this reset performs. Raises `ResetRefused`. `operators` has the registered public keys by name."""
+    """Verify a signed reset and return the history entry that lowers its order. Raises `ResetRefused`.
+
+    `operators` holds the registered public keys by name.
+    """
     reset = signed.reset
     if reset.fence != fence:
         raise ResetRefused("this reset was made for another platform")
@@ -205,23 +210,23 @@ def _slower(order: KillOrder, rate: float) -> bool:
 
 
 def _signers(signed: SignedReset, operators: Mapping[str, bytes]) -> tuple[str, ...]:
-    """The names of the signers, one for each key. Raises `ResetRefused` for a wrong signature."""
+    """Verify the signatures and return one signer's name per distinct key. Raises `ResetRefused` if a signature is invalid."""
     payload = signed.reset.payload()
-    found: dict[bytes, str] = {}
-    for one in signed.signatures:
-        key = operators.get(one.operator)
+    names: dict[bytes, str] = {}
+    for signer in signed.signatures:
+        key = operators.get(signer.operator)
         if key is None:
             raise ResetRefused(
-                f"{one.operator!r} is no operator of this platform", hint="see `aip kill reset operators`"
+                f"{signer.operator!r} is no operator of this platform", hint="see `aip kill reset operators`"
             )
         try:
-            Ed25519PublicKey.from_public_bytes(key).verify(from_base64(one.signature), payload)
+            Ed25519PublicKey.from_public_bytes(key).verify(from_base64(signer.signature), payload)
         except (InvalidSignature, ValueError):
             raise ResetRefused(
-                f"the signature of {one.operator} is invalid: the reset was changed after it was given"
+                f"the signature of {signer.operator} is invalid: the reset was changed after it was given"
             ) from None
-        found.setdefault(key, one.operator)
-    return tuple(found.values())
+        names.setdefault(key, signer.operator)
+    return tuple(names.values())
 
 
 def operators_folder(home: Home) -> Path:
@@ -235,8 +240,8 @@ def check_operator(name: str) -> str:
 
 
 def operator_keys(home: Home) -> dict[str, bytes]:
-    """The registered public keys by name. Raises `Corrupt` for an invalid file, rather than ignore an operator."""
-    found: dict[str, bytes] = {}
+    """Return the operators' public keys by name. An invalid file raises `Corrupt`, so that no operator is silently ignored."""
+    keys: dict[str, bytes] = {}
     paths = sorted(operators_folder(home).glob("*.pub")) if operators_folder(home).is_dir() else []
     for path in paths[:OPERATORS_MAX]:
         words = path.read_text(errors="replace").split()
@@ -249,16 +254,19 @@ def operator_keys(home: Home) -> dict[str, bytes]:
             raise Corrupt(
                 f"{path}: not an operator's key; it should read: {OPERATOR_KEY_HEAD} {path.stem} BASE64"
             )
-        found[name] = raw
-    return found
+        keys[name] = raw
+    return keys
 
 
 def create_operator(home: Home, name: str, key_path: Path | None = None) -> Path:
-    """Make a key pair and register its public key. Returns the path of the private key: `key_path`, or beside the public one."""
-    place = operators_folder(home)
-    place.mkdir(mode=0o700, parents=True, exist_ok=True)
-    public = place / f"{check_operator(name)}.pub"
-    private = key_path or place / f"{name}.key"
+    """Create an operator's key pair, register the public key, and return the private key's path.
+
+    The private key is written to `key_path`, or by default beside the public key.
+    """
+    folder = operators_folder(home)
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    public = folder / f"{check_operator(name)}.pub"
+    private = key_path or folder / f"{name}.key"
     if public.exists() or private.exists():
         raise UsageError(
             f"operator {name} has a key already", hint=f"remove {public} and {private} to give it up"
@@ -274,7 +282,7 @@ def create_operator(home: Home, name: str, key_path: Path | None = None) -> Path
 
 
 def operator_private_key(home: Home, name: str, key_path: Path | None = None) -> Ed25519PrivateKey:
-    """An operator's private key. Raises `NotFound`, or `UsageError` if others can read it or it is no Ed25519 key."""
+    """Load an operator's private key. Raises `NotFound`, or `UsageError` if others can read it or it is not an Ed25519 key."""
     path = key_path or operators_folder(home) / f"{check_operator(name)}.key"
     if not path.is_file():
         raise NotFound(f"operator {name} has no key at {path}", hint=f"aip kill reset key {name}")

@@ -1,4 +1,4 @@
-"""The section `kill:` of aip.yaml: how many operators sign a reset, and what raises orders automatically.
+"""The `kill:` section of aip.yaml: how many operators must sign a reset, and which conditions issue orders automatically.
 
 By default only those triggers are on that no plan can set off by mistake. Without `reset_signers` the number of signatures
 depends on the platform:
@@ -6,7 +6,8 @@ depends on the platform:
     laptop     a platform with a Ray of its own, on this machine alone    1: there is one operator
     cluster    one that joined a Ray (`aip up --address`)                 2: one stolen key cannot lower an order
 
-A home that was once a cluster's stays one: otherwise ending the platform would be a way around the second signature.
+A data directory that was once part of a cluster keeps counting as one. Otherwise, stopping the platform would bypass the second
+signature.
 """
 
 from __future__ import annotations
@@ -21,16 +22,17 @@ from ...storage.settings.file import Section, section
 
 NAME = "kill"
 SIGNERS_ON_LAPTOP, SIGNERS_ON_CLUSTER = 1, 2
-Raised = Literal["throttle", "pause", "quarantine", "drain", "terminate"]  # Only a person may raise more.
+# Only a person may issue higher levels.
+Raised = Literal["throttle", "pause", "quarantine", "drain", "terminate"]
 
 Level = Annotated[Raised, Field(description="The level of the kill order that it issues.")]
 Rate = Annotated[float, Field(gt=0, description="The rate of a throttle, in turns a second.")]
 
 
 class BreakerStorm(Section):
-    """Many circuits open at once: something that they share is broken, and more work makes it worse."""
+    """Triggers when many circuit breakers open at once, since a shared dependency is down and more work makes it worse."""
 
-    # What is a storm depends on how many circuits there are.
+    # This is off by default, since a sensible threshold depends on the number of circuits.
     enabled: Annotated[bool, Field(description="Whether this trigger is on.")] = False
     circuits: Annotated[
         int, Field(ge=2, description="The number of distinct circuits that must open within `window_s`.")
@@ -41,9 +43,9 @@ class BreakerStorm(Section):
 
 
 class SpendRate(Section):
-    """A run spends faster than anybody meant: it is stopped before its budget is gone."""
+    """Triggers when a run spends faster than its limit, to stop the run before its budget is gone."""
 
-    # What is fast depends on the unit and its price.
+    # This is off by default, since a sensible limit depends on the unit and its price.
     enabled: Annotated[
         bool, Field(description="Whether this trigger is on; it covers only runs whose plan has a budget.")
     ] = False
@@ -55,7 +57,7 @@ class SpendRate(Section):
 
 
 class AuditFailure(Section):
-    """The audit log does not answer. Effects wait for it anyway; this says so, and keeps them from piling up."""
+    """Triggers when the audit log does not answer. Effects wait for the log anyway; the order keeps them from piling up."""
 
     enabled: Annotated[bool, Field(description="Whether this trigger is on.")] = True
     after_s: Annotated[
@@ -66,9 +68,9 @@ class AuditFailure(Section):
 
 
 class LostQuorum(Section):
-    """The replicas have no majority. Durable work waits anyway; this holds the rest too, until the majority is back."""
+    """Triggers when the replicas lose their majority. Durable work waits anyway; the order holds other work until it is back."""
 
-    # Off as long as aip.yaml does not name this trigger (`Triggers`).
+    # The trigger is off unless aip.yaml names it, since `Triggers` overrides this default.
     enabled: Annotated[
         bool, Field(description="Whether this trigger is on; it needs several replicas.", examples=[False])
     ] = True
@@ -101,12 +103,12 @@ class KillSettings(Section):
 
 
 def load(home: Home) -> KillSettings:
-    """Raises `SettingsInvalid` that names the line and the setting."""
+    """Load the `kill:` section. Raises `SettingsInvalid`, which names the line and the setting."""
     return section(home, NAME, KillSettings)
 
 
 def mark_as_cluster(home: Home) -> None:
-    """Mark this home as a cluster's for good."""
+    """Permanently mark this data directory as belonging to a cluster."""
     home.make()
     home.state.mkdir(exist_ok=True)
     stores.CLUSTER.at(home).touch(mode=0o600)
@@ -117,16 +119,17 @@ def is_cluster(home: Home) -> bool:
 
 
 def signers_needed(home: Home, settings: KillSettings | None = None) -> int:
-    """The number of operators who must sign a reset. Raises `SettingsInvalid`."""
+    """Return the number of operators who must sign a reset. Raises `SettingsInvalid`."""
     settings = settings or load(home)
     return settings.reset_signers or (SIGNERS_ON_CLUSTER if is_cluster(home) else SIGNERS_ON_LAPTOP)
 
 
 def signers_lacking(home: Home) -> str:
-    """A sentence for operators if too few keys are registered to lower any order, else ""."""
-    from .reset import operator_keys  # Imported here: readers of the settings need no cryptography.
+    """Return a warning if too few operator keys are registered to lower a kill order, or else ""."""
+    # This is imported late, so that reading the settings does not load cryptography.
+    from .reset import operator_keys
 
-    wanted, known = signers_needed(home), len(operator_keys(home))
-    if wanted == 1 or known >= wanted:  # A single key is made by the first `aip kill --lift`.
+    wanted, count = signers_needed(home), len(operator_keys(home))
+    if wanted == 1 or count >= wanted:  # If one key is enough, the first `aip kill --lift` creates it.
         return ""
-    return f"lowering a kill order takes {wanted} signatures here, and {known or 'no'} operator{'s' * (known != 1)} may sign"
+    return f"lowering a kill order takes {wanted} signatures here, and {count or 'no'} operator{'s' * (count != 1)} may sign"

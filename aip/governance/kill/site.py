@@ -1,16 +1,17 @@
-"""Sites: platforms of their own that belong to a headquarters, as `site:` of aip.yaml says.
+"""Sites: separate platforms that follow the kill orders of a headquarters platform, as set under `site:` in aip.yaml.
 
     site: {of: "https://hq.example.com", key: "secret:HQ", alone: 7d}
 
-    with a line            each order that stands at headquarters is raised here as well, unless an order here is as strict
-    without, up to `alone` the site works on
+    while connected        each order in force at headquarters is issued here as well, unless an order here is as strict
+    offline up to `alone`  the site keeps working
     longer                 no effect begins (`SiteAlone`), until headquarters answers again
 
-Headquarters only ever makes the site stricter: an order that is lifted there stands here until the site's operators lift it, and
-one that they lift here returns as long as it stands there. Orders on nodes and pools are about headquarters' own machines.
+Headquarters can only make the site stricter. An order that is lifted there stays in force here until the site's operators lift
+it, and an order that they lift here returns as long as it is in force there. Orders on nodes and pools apply only to
+headquarters' own machines.
 
-When effects end is a time in the fence page (`lease.py`), so it holds without any running actor. The last contact is in
-`headquarters.json` beside it. The site's owner can change both, and `site:`.
+The time at which effects stop is stored in the fence page (`lease.py`), so it applies without any running actor. The last
+contact is in `headquarters.json` beside it. The site's owner can change both, and `site:`.
 """
 
 from __future__ import annotations
@@ -35,17 +36,17 @@ FILE = "headquarters.json"
 ALONE = "7d"
 OWN_PLACES = ("node:", "pool:")
 PROBLEM_CHARS_MAX = 500
-BY = "headquarters: "  # Before the name of who has raised an order there.
+BY = "headquarters: "  # The prefix for the name of a person who issued an order at headquarters.
 
 
 def _duration(text: str) -> str:
     if not 0 < (duration_s(text) or 0.0) <= DURATION_MAX_S:
-        raise ValueError("a duration, such as 12h or 7d")
+        raise ValueError("expected a duration, such as 12h or 7d")
     return text
 
 
 class SiteSettings(Section):
-    """The headquarters of a site: its kill orders hold here, too. Changes apply within a second."""
+    """The headquarters platform whose kill orders also apply to this site. Changes apply within a second."""
 
     of: Annotated[
         str,
@@ -67,7 +68,7 @@ class SiteSettings(Section):
     @model_validator(mode="after")
     def _is_whole(self) -> SiteSettings:
         if self.model_fields_set and not (self.of and self.key):
-            raise ValueError("a site has `of` and `key`")
+            raise ValueError("a site needs `of` and `key`")
         return self
 
     @property
@@ -79,9 +80,9 @@ class Contact(msgspec.Struct, frozen=True):
     """The last contact with headquarters."""
 
     of: str
-    heard_at: float  # Of a site that never had any: when it began.
-    alone_until: int  # When effects end.
-    problem: str = ""  # Why there is none now.
+    heard_at: float  # The time of the last contact, or of the site's start if there was none.
+    alone_until: int  # The time at which effects stop unless there is another contact.
+    problem: str = ""  # The reason why headquarters is currently unreachable.
 
 
 _contact = msgspec.json.Decoder(Contact)
@@ -89,7 +90,7 @@ _encode = msgspec.json.Encoder().encode
 
 
 def read_contact(fence: Path) -> Contact | None:
-    """The last contact, from the folder of the kill fence; None for a platform that is no site."""
+    """Read the last contact with headquarters from the kill fence's folder. Returns None if this platform is not a site."""
     try:
         return _contact.decode((fence / FILE).read_bytes())
     except (FileNotFoundError, msgspec.DecodeError):  # A power cut may leave an empty file.
@@ -104,7 +105,7 @@ def write_contact(fence: Path, contact: Contact | None) -> None:
 
 
 def headquarters_status(fence: Path, now: float) -> dict[str, Any] | None:
-    """The contact as `aip status` has it: `left_s` until effects end, 0 if they have ended."""
+    """Return the contact with headquarters for `aip status`. `left_s` is the time until effects stop, or 0 if they have."""
     contact = read_contact(fence)
     if contact is None:
         return None
@@ -117,15 +118,15 @@ def headquarters_status(fence: Path, now: float) -> dict[str, Any] | None:
 
 
 def stricter_here(theirs: Iterable[KillOrder], ours: KillOrders, now: float) -> Iterator[KillOrder]:
-    """The orders to raise here, of those that stand at headquarters."""
+    """Yield the orders to issue on this site: headquarters' orders that are stricter than the local ones."""
     for order in theirs:
         if order.target == DRILL or order.target.startswith(OWN_PLACES):
             continue
         by = order.by if order.by.startswith(BY) else f"{BY}{order.by}"
         try:
             raised = new_order(order.target, by, order.reason, now, order.level, order.rate)
-        except UsageError:  # Headquarters has a later AIP, with targets that do not exist here.
+        except UsageError:  # Headquarters runs a newer AIP, with a kind of target unknown here.
             continue
-        known = ours.standing.get(raised.target)
-        if known is None or stricter(known, raised) is not known:
+        current = ours.standing.get(raised.target)
+        if current is None or stricter(current, raised) is not current:
             yield raised

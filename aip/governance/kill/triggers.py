@@ -1,4 +1,4 @@
-"""Detectors that raise kill orders automatically. Pure: they receive events, and return the orders that follow.
+"""Detectors that issue kill orders automatically. They do no I/O: they receive events and return the resulting orders.
 
     detector         receives                          raises an order               is armed again
     breaker storm    a circuit opened                  on the platform               when its window is empty
@@ -22,7 +22,8 @@ from ...errors import NotFound
 from .orders import PLATFORM, KillOrder, Level, not_lifted, strictest
 from .settings import AuditFailure, BreakerStorm, LostQuorum, SpendRate, Triggers
 
-RUNS_MAX = 10_000  # Runs whose spending is watched. The one that was silent longest is forgotten first.
+# The most runs whose spending is tracked. The least recently active run is forgotten first.
+RUNS_MAX = 10_000
 MINUTE_S = 60.0
 
 
@@ -105,7 +106,7 @@ class SpendRateDetector:
 
 
 class OutageDetector:
-    """Detects that a condition has not held for a while."""
+    """Issues a kill order when a health check has failed continuously for `after_s` seconds."""
 
     def __init__(self, name: str, settings: AuditFailure | LostQuorum, words: str) -> None:
         self._name = name
@@ -155,12 +156,15 @@ class Detectors:
 
 
 def is_for_lost_quorum(order: KillOrder | None) -> bool:
-    """Whether this platform's own detector of a lost quorum has raised an order."""
+    """Return whether this platform's own lost-quorum detector issued the order."""
     return order is not None and order.by == "trigger:lost_quorum" and not order.origin
 
 
 def lift_after_quorum(history: Iterable[KillOrder], now: float) -> KillOrder:
-    """The lift of the order for a lost quorum. Other orders on the platform remain. Raises `NotFound` if it does not stand."""
+    """Return the history entry that lifts the lost-quorum order, leaving other platform-wide orders in force.
+
+    Raises `NotFound` if the lost-quorum order is not the one in force.
+    """
     raised = [order for order in not_lifted(history, 0) if order.target == PLATFORM]
     if not is_for_lost_quorum(strictest(raised)):
         raise NotFound("no order for a lost quorum stands")

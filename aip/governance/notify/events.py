@@ -6,8 +6,8 @@ stream, however often it is sent. Receivers can remember ids to skip repetitions
 `EventStream` is an ASGI application (WHATWG HTML, 9.2 "Server-sent events"):
 
     GET /events                            orders that are raised or lowered from now on
-    GET /events?after=EPOCH                all orders behind this epoch, then new ones
-    Last-Event-ID: FENCE-EPOCH             all orders behind this event; browsers send it when they reconnect
+    GET /events?after=EPOCH                all orders after this epoch, then new ones
+    Last-Event-ID: FENCE-EPOCH             all orders after this event; browsers send it when they reconnect
 
 The stream is read from the fence's history, so it needs no actor, and reconnecting neither loses nor repeats events. An id of
 another fence begins at the beginning, since its epochs mean nothing here. A comment line keeps idle connections open through
@@ -30,12 +30,12 @@ from ..kill.fence import Fence
 from ..kill.orders import DRILL, LEVEL_RULES, KillOrder
 
 RAISED, LOWERED = "dev.aip.kill.raised", "dev.aip.kill.lowered"
-WAITING = "dev.aip.waiting."  # Begins the types of `waiting.py`.
+WAITING = "dev.aip.waiting."  # The prefix of the event types in `waiting.py`.
 CONTENT_TYPE = "application/cloudevents+json; charset=utf-8"
-LOOK_EVERY_S = 0.1  # A check reads one word of shared memory.
-QUIET_S = 15.0  # Many proxies close idle connections after 30 or 60 s.
+LOOK_EVERY_S = 0.1  # The polling interval. Each poll reads only one word of shared memory.
+QUIET_S = 15.0  # The keep-alive interval. Many proxies close idle connections after 30 or 60 s.
 BACK_AFTER_MS = 1_000  # How long a listener waits before it reconnects.
-EVENTS_MAX = 1_000  # Of one read of the history.
+EVENTS_MAX = 1_000  # The most events returned per read of the history.
 LISTENERS_MAX = 256
 TOKEN_CHARS_MIN = 16
 
@@ -78,13 +78,13 @@ def encode(event: dict[str, Any]) -> bytes:
 
 
 def server_sent(event: dict[str, Any]) -> bytes:
-    """An event as a message of the stream. Its JSON has no line break, so the data is one line."""
+    """Format an event as a Server-Sent Events message. Its JSON has no line break, so the data is one line."""
     head = f"id: {event['id']}\nevent: {event['type']}\ndata: ".encode()
     return head + encode(event) + b"\n\n"
 
 
 def sentence(event: dict[str, Any]) -> str:
-    """A line for people, such as the subject of a mail. It leaves out the reason, which is free text."""
+    """Return a one-line summary of an event, for example as a mail subject. It omits the reason, which is free text."""
     if event["type"].startswith(WAITING):
         return str(event["subject"])
     data = event["data"]
@@ -96,7 +96,7 @@ def sentence(event: dict[str, Any]) -> str:
 
 
 class FenceEvents:
-    """The events of one fence, in the order of its history."""
+    """Reads the kill orders of one fence as CloudEvents, in the order of its history."""
 
     def __init__(self, fence: Fence) -> None:
         self._fence = fence
@@ -106,28 +106,28 @@ class FenceEvents:
         return await asyncio.to_thread(lambda: sum(1 for _ in self._fence.history()))
 
     async def after(self, epoch: int) -> list[dict[str, Any]]:
-        """The events behind this epoch."""
+        """Return the events after `epoch`, at most `EVENTS_MAX`."""
         history = await asyncio.to_thread(lambda: list(self._fence.history()))
         return [event_of(order, self.identity) for order in history[epoch : epoch + EVENTS_MAX]]
 
     async def follow(self, epoch: int, quiet_s: float = QUIET_S) -> AsyncIterator[dict[str, Any] | None]:
-        """Yield each event behind this epoch, without end, and None after each `quiet_s` without an event."""
+        """Yield the events after `epoch` forever, and None whenever `quiet_s` passes without an event."""
         clock, seen = asyncio.get_running_loop().time, -1
-        told_s = clock()
+        sent_s = clock()
         while True:
             if (revision := self._fence.revision()) != seen:
                 while events := await self.after(epoch):
                     for event in events:
                         yield event
-                    epoch, told_s = epoch + len(events), clock()
+                    epoch, sent_s = epoch + len(events), clock()
                 seen = revision
-            elif clock() - told_s >= quiet_s:
+            elif clock() - sent_s >= quiet_s:
                 yield None
-                told_s = clock()
+                sent_s = clock()
             await asyncio.sleep(LOOK_EVERY_S)
 
     def place_of(self, event_id: str) -> int | None:
-        """The epoch in an event's id; 0 for an id of another fence, None if it is not an id."""
+        """Return the epoch in an event id: 0 if the id is from another fence, or None if it is malformed."""
         fence, _, epoch = event_id.rpartition("-")
         if not fence or not epoch.isascii() or not epoch.isdigit():
             return None
@@ -135,7 +135,7 @@ class FenceEvents:
 
 
 class EventStream:
-    """The ASGI application, for at most `LISTENERS_MAX` listeners at a time."""
+    """An ASGI application that streams kill orders as Server-Sent Events to at most `LISTENERS_MAX` listeners."""
 
     def __init__(self, watch: FenceEvents, token: str, quiet_s: float = QUIET_S) -> None:
         if len(token) < TOKEN_CHARS_MIN:
@@ -168,8 +168,8 @@ class EventStream:
             await self._listen(epoch, receive, send)
 
     def _admitted(self, headers: Mapping[str, str]) -> bool:
-        kind, _, given = headers.get("authorization", "").partition(" ")
-        return kind.lower() == "bearer" and hmac.compare_digest(given.strip().encode(), self._token)
+        kind, _, token = headers.get("authorization", "").partition(" ")
+        return kind.lower() == "bearer" and hmac.compare_digest(token.strip().encode(), self._token)
 
     async def _begin(self, scope: Scope, headers: Mapping[str, str]) -> int | None:
         if (last := headers.get("last-event-id")) is not None:
@@ -192,7 +192,7 @@ class EventStream:
             ended = await asyncio.gather(gone, sending, return_exceptions=True)
         for error in ended:
             if isinstance(error, Exception) and not isinstance(error, OSError):
-                raise error  # `Corrupt` goes to the server's log. A broken connection is no error.
+                raise error  # This sends `Corrupt` to the server's log. A broken connection is ignored.
 
     async def _send_events(self, epoch: int, send: Send) -> None:
         headers = [(b"content-type", b"text/event-stream"), (b"cache-control", b"no-store")]

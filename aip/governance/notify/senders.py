@@ -25,9 +25,9 @@ from .settings import NotifySettings, Receiver, Smtp, Webhook
 
 # HTTP status codes that end delivery: "Gone" means that the receiver wants no more.
 FINAL_STATUSES = frozenset({410})
-SLACK_CHARS_MAX = 3_000  # Of a text object (docs.slack.dev, Block Kit).
+SLACK_CHARS_MAX = 3_000  # Slack's limit for a text object (docs.slack.dev, Block Kit).
 SLACK_S = 10.0
-SAID_CHARS_MAX = 100  # Of the server's answer about one address.
+SAID_CHARS_MAX = 100  # The longest SMTP reply that is quoted for one refused address.
 
 
 def senders(
@@ -57,7 +57,7 @@ async def send_webhook(
     now: float,
     proxy: Proxy | None = None,
 ) -> None:
-    """POST the event, signed as Standard Webhooks 1.0 says (HMAC-SHA256 over `id.timestamp.body`). Raises `NotDelivered`.
+    """POST the event with a Standard Webhooks 1.0 signature (HMAC-SHA256 over `id.timestamp.body`). Raises `NotDelivered`.
 
     The secret is read for each attempt, so a new value takes effect with the next one.
     """
@@ -80,13 +80,13 @@ async def _post(
     proxy: Proxy | None,
     is_secret: bool = False,
 ) -> None:
-    import httpx2  # Most platforms send no notifications.
+    import httpx2  # This is imported late, since most platforms send no notifications.
 
     try:
-        way = await proxy.for_httpx(url) if proxy else None
+        route = await proxy.for_httpx(url) if proxy else None
         async with (
             httpx2.AsyncClient(
-                timeout=timeout_s, follow_redirects=False, trust_env=False, proxy=way
+                timeout=timeout_s, follow_redirects=False, trust_env=False, proxy=route
             ) as client,
             client.stream("POST", url, content=body, headers=headers) as answer,
         ):
@@ -100,28 +100,30 @@ async def _post(
 
 
 def _line(value: Any) -> str:
-    """A value on one line, without invisible characters, and without URLs that a mail program would turn into links."""
+    """Format a value as one line, with invisible characters escaped and URLs defused so that mail programs do not link them."""
     text = ", ".join(map(str, value)) if isinstance(value, list) else str(value)
-    return "".join(one if one.isprintable() else json.dumps(one)[1:-1] for one in text).replace(
+    return "".join(char if char.isprintable() else json.dumps(char)[1:-1] for char in text).replace(
         "://", "[:]//"
     )
 
 
 def _lines(event: dict[str, Any]) -> list[str]:
-    return [f"{name}: {_line(one)}" for name, one in event["data"].items() if name not in ("link", "ids")]
+    return [f"{name}: {_line(value)}" for name, value in event["data"].items() if name not in ("link", "ids")]
 
 
 def slack_message(notification: Notification) -> bytes:
-    """All but the link is `plain_text`, with the characters escaped that make mentions and links."""
+    """Build the Slack message. Everything but the link is escaped `plain_text`, so it cannot create mentions or links."""
     event: dict[str, Any] = msgspec.json.decode(notification.body)
     title, body = (
-        html.escape(one, quote=False) for one in (_line(sentence(event)), "\n".join(_lines(event)))
+        html.escape(text, quote=False) for text in (_line(sentence(event)), "\n".join(_lines(event)))
     )
-    cut = (one if len(one) <= SLACK_CHARS_MAX else f"{one[: SLACK_CHARS_MAX - 1]}…" for one in (title, body))
-    texts = [{"type": "plain_text", "text": one, "emoji": False} for one in cut]
+    cut = (
+        text if len(text) <= SLACK_CHARS_MAX else f"{text[: SLACK_CHARS_MAX - 1]}…" for text in (title, body)
+    )
+    texts = [{"type": "plain_text", "text": text, "emoji": False} for text in cut]
     if link := event["data"].get("link"):
         texts.append({"type": "mrkdwn", "text": f"<{html.escape(link)}|Open the console>", "verbatim": True})
-    blocks = [{"type": "section", "text": one} for one in texts]
+    blocks = [{"type": "section", "text": text} for text in texts]
     return msgspec.json.encode(
         {"text": title, "blocks": blocks, "unfurl_links": False, "unfurl_media": False}
     )
@@ -133,12 +135,12 @@ def message_of(notification: Notification, smtp: Smtp) -> EmailMessage:
     message["From"] = smtp.sender
     message["To"] = ", ".join(_waiting(notification, smtp))
     is_waiting = event["type"].startswith(WAITING)
-    # An encoded word (RFC 2047) would be decoded, with any line break in it.
+    # Break up `=?`, since a mail program would decode an RFC 2047 encoded word, including any line break in it.
     title = _line(" ".join(sentence(event).split())).replace("=?", "= ?")
     message["Subject"] = f"[AIP{'' if is_waiting else ' kill'}] {title}"
     message["Date"] = formatdate(notification.queued_at)
     message["Message-ID"] = f"<{notification.id}@{smtp.sender.rpartition('@')[2]}>"
-    message["Auto-Submitted"] = "auto-generated"  # RFC 3834: no out-of-office replies.
+    message["Auto-Submitted"] = "auto-generated"  # This header suppresses out-of-office replies (RFC 3834).
     lines = [f"{name}: {value}" for name, value in event["data"].items()]
     lines += [f"time: {event['time']}", f"id: {event['id']}"]
     message.set_content("\n".join([event["data"]["link"], "", *_lines(event)] if is_waiting else lines))
@@ -158,12 +160,12 @@ async def send_mail(notification: Notification, smtp: Smtp, resolve: Callable[[s
     except (smtplib.SMTPException, OSError) as error:
         raise NotDelivered(f"{type(error).__name__}: {error}") from None
     if refused:
-        why = "; ".join(f"{address}: {code} {_text(said)}" for address, (code, said) in refused.items())
+        why = "; ".join(f"{address}: {code} {_text(reply)}" for address, (code, reply) in refused.items())
         raise NotDelivered(f"refused by {smtp.host}: {why}", left=tuple(refused))
 
 
 def _waiting(notification: Notification, smtp: Smtp) -> list[str]:
-    """The addresses to send to: all, or those that were refused before and are still configured."""
+    """Return the addresses to send to: all at first, and on a retry the refused ones that are still configured."""
     return [address for address in smtp.to if not notification.left or address in notification.left]
 
 
@@ -172,7 +174,7 @@ def _text(said: bytes) -> str:
 
 
 def _send(message: EmailMessage, smtp: Smtp, password: str) -> dict[str, tuple[int, bytes]]:
-    """Returns the refused addresses if the server accepted others, and raises if it refused all."""
+    """Send the email and return the refused addresses. Raises if the server refuses all of them."""
     context = ssl.create_default_context()
     if smtp.tls == "implicit":
         server: smtplib.SMTP = smtplib.SMTP_SSL(smtp.host, smtp.port, timeout=smtp.timeout_s, context=context)

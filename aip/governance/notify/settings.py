@@ -1,4 +1,4 @@
-"""The section `notify:` of aip.yaml: receivers of kill orders, and of work that waits for people.
+"""The `notify:` section of aip.yaml: who is notified of kill orders, and of work that waits for people.
 
     notify:
       receivers:
@@ -13,7 +13,7 @@
             sender: aip@example.com
             to: [night@example.com]
 
-Without it, orders are only in the audit log and the event stream.
+Without this section, kill orders appear only in the audit log and the event stream.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ RECEIVERS_MAX = 32
 def _url(text: str) -> str:
     parts = urlsplit(text)
     if parts.scheme not in ("https", "http") or not parts.hostname:
-        raise ValueError("an http(s) URL with a host")
+        raise ValueError("expected an http(s) URL with a host")
     if parts.username is not None:
-        raise ValueError("a URL without user and password: they would be in every log")
+        raise ValueError("expected a URL without user and password: they would be in every log")
     return text
 
 
 def _console_url(text: str) -> str:
     if not re.fullmatch(r"[\w.:/\[\]~%-]{1,500}", _url(text)):
-        raise ValueError("a URL without a query, such as https://aip.example.com")
+        raise ValueError("expected a URL without a query, such as https://aip.example.com")
     return text.rstrip("/").removesuffix("/console")
 
 
@@ -72,7 +72,7 @@ EXAMPLE: dict[str, Any] = {
 
 
 class Webhook(Section):
-    """A POST with a CloudEvent, signed as standardwebhooks.com has it."""
+    """A receiver that gets a CloudEvent by HTTP POST, signed according to standardwebhooks.com."""
 
     url: Annotated[str, AfterValidator(_url), Field(description="The webhook's URL.")]
     secret: Annotated[
@@ -83,7 +83,7 @@ class Webhook(Section):
 
 
 class Smtp(Section):
-    """A mail."""
+    """A receiver that gets email through an SMTP server."""
 
     host: Annotated[str, Field(min_length=1, max_length=253, description="The mail server.")]
     port: Annotated[int, Field(ge=1, le=65_535, description="Its port.")] = 587
@@ -106,13 +106,13 @@ class Smtp(Section):
 
 
 class Slack(Section):
-    """An incoming webhook of Slack."""
+    """A receiver that gets messages through a Slack incoming webhook."""
 
     url: Annotated[Reference, Field(description="The secret with its URL.")]
 
 
 class Receiver(Section):
-    """Exactly one of `webhook`, `slack` and `smtp`."""
+    """A receiver of notifications, with exactly one of `webhook`, `slack` and `smtp`."""
 
     webhook: Webhook | None = None
     slack: Slack | None = None
@@ -134,8 +134,8 @@ class Receiver(Section):
 
     @model_validator(mode="after")
     def _exactly_one(self) -> Receiver:
-        if sum(one is not None for one in (self.webhook, self.slack, self.smtp)) != 1:
-            raise ValueError("exactly one of webhook, smtp, slack")
+        if sum(channel is not None for channel in (self.webhook, self.slack, self.smtp)) != 1:
+            raise ValueError("a receiver needs exactly one of webhook, smtp, slack")
         if not PROJECT.match(self.project):
             raise ValueError(f"not a project's name: {self.project!r}")
         if self.project != "default" and "kill" in self.events:

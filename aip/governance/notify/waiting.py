@@ -1,8 +1,8 @@
-"""Notifications of work that waits for people: which are due, and what they say (semantics K14). Pure.
+"""Decides which notifications about work that waits for people are due, and builds them (semantics K14). No I/O.
 
-The waiting work is durable already, so only the keys of what each receiver has heard are journaled. After a crash or an outage a
-receiver gets what still waits, and no arguments are stored a second time. Of texts that agents or users wrote, an event has only
-a call's arguments, and only if its work is known to have seen no labelled data.
+The waiting work is already durable, so the journal holds only the keys of the items that each receiver was notified of. After a
+crash or an outage a receiver is notified of the work that still waits, and no arguments are stored a second time. The only text
+from agents or users in an event is a call's arguments, and only if the work is known to have seen no labelled data.
 """
 
 from __future__ import annotations
@@ -19,10 +19,12 @@ from ...runtime.notifications import Failed, NotificationQueue, Record, Settled
 from .events import WAITING, encode
 from .settings import NotifySettings, Receiver
 
-ARGUMENTS_CHARS_MAX = 1_000  # The console shows them all.
-IDS_MAX = 100  # Of a summary.
+ARGUMENTS_CHARS_MAX = 1_000  # Longer arguments are shown only in the console.
+IDS_MAX = 100  # The most ids listed in a summary notification.
 WINDOW_S = 60.0
-BUDGET_QUIET_S = 86_400.0  # A service's limit is spent whenever it has refused its last call, which may change with each call.
+# A service's budget can alternate between spent and available with every call, so a notification of it is not repeated for a
+# day.
+BUDGET_QUIET_S = 86_400.0
 TITLES = {
     "approval": "Approval needed",
     "question": "Answer needed",
@@ -36,11 +38,14 @@ TITLES = {
 
 Change = tuple[
     str, list[str], bool
-]  # A receiver, keys, and whether it has heard of them or they are forgotten.
+]  # A journal record: the receiver, some keys, and whether they are marked as notified (or else forgotten).
 
 
 class Waiting(NamedTuple):
-    """`id` is that of `aip approve`; another `occasion` makes it news again. `facts` has names and numbers only."""
+    """An item of work that waits for a person.
+
+    `id` is the id that `aip approve` uses. A new `occasion` causes a new notification. `facts` holds only names and numbers.
+    """
 
     kind: str
     id: str
@@ -49,10 +54,13 @@ class Waiting(NamedTuple):
     facts: Mapping[str, Any]
     arguments: Any = None
     occasion: Any = None
-    is_private: bool = False  # It is in a person's conversation.
+    is_private: bool = False  # Whether the item belongs to a person's conversation.
 
     def concerns(self, receiver: Receiver) -> bool:
-        """A question or a login outside of conversations has nobody in front of it, so those who approve hear of it too."""
+        """Return whether the receiver subscribes to this item.
+
+        Nobody is watching a question or a login outside a conversation, so receivers of approvals get those too.
+        """
         is_unattended = self.kind in ("question", "login") and not self.is_private
         is_wanted = self.kind in receiver.events or (is_unattended and "approval" in receiver.events)
         return is_wanted and self.project == receiver.project
@@ -67,7 +75,7 @@ def _digest(*about: Any) -> str:
 
 
 class Heard(defaultdict[str, set[str]]):
-    """By receiver, the keys that need no further notification."""
+    """For each receiver, the keys of the waiting items that need no further notification."""
 
     def __init__(self) -> None:
         super().__init__(set)
@@ -77,12 +85,16 @@ class Heard(defaultdict[str, set[str]]):
 
 
 class Announcer:
-    """Fills a queue of its own, so that no kill order waits behind an approval. `keep` journals a change of `heard`."""
+    """Queues notifications about waiting work.
+
+    It has its own queue, so that kill orders never wait behind approvals. `keep` journals a change of `heard`.
+    """
 
     def __init__(self, heard: Heard, keep: Callable[[Change], None], source: str) -> None:
         self.outbox = NotificationQueue()
         self._heard, self._keep, self._source = heard, keep, source
-        self._covers: dict[tuple[str, str], list[str]] = {}  # By receiver and id of a queued notification.
+        # The item keys that a queued notification covers, by receiver and id.
+        self._covers: dict[tuple[str, str], list[str]] = {}
         self._recent: defaultdict[str, deque[float]] = defaultdict(deque)
         self._summed_at: dict[str, float] = {}
         self._gone_at: dict[str, float] = {}
@@ -90,39 +102,41 @@ class Announcer:
     def update(
         self, found: Iterable[Waiting], settings: NotifySettings, now: float, is_whole: bool = True
     ) -> None:
-        """Queue the news among what waits. Only a list that `is_whole` shows that something waits no longer."""
-        waiting = {one.key: one for one in found}
+        """Queue notifications for new waiting items. Items missing from `found` count as resolved only if `is_whole` is true."""
+        waiting = {item.key: item for item in found}
         if is_whole:
             self._forget(waiting, now)
         for name, receiver in settings.receivers.items():
             if (first := self.outbox.head(name)) is not None and not first.left:
                 continue
             news = [
-                one for key, one in waiting.items() if one.concerns(receiver) and key not in self._heard[name]
+                item
+                for key, item in waiting.items()
+                if item.concerns(receiver) and key not in self._heard[name]
             ]
             for group in self._groups(name, news, receiver.per_minute, now):
                 event = self._event(group, receiver, settings.console_url, now)
-                self._covers[name, event["id"]] = [one.key for one in group]
+                self._covers[name, event["id"]] = [item.key for item in group]
                 for record in self.outbox.queue(event["id"], encode(event), [name], now):
                     self.outbox.apply(record)
 
     def settle(self, records: Iterable[Record]) -> None:
-        for one in records:
-            if isinstance(one, Settled):
-                self._change(one.receiver, self._covers.pop((one.receiver, one.id), []), True)
-            elif isinstance(one, Failed) and one.left:  # The other addresses have heard.
+        for record in records:
+            if isinstance(record, Settled):
+                self._change(record.receiver, self._covers.pop((record.receiver, record.id), []), True)
+            elif isinstance(record, Failed) and record.left:  # The other addresses were notified.
                 self._change(
-                    one.receiver,
+                    record.receiver,
                     [
                         key
-                        for key in self._covers.get((one.receiver, one.id), ())
-                        if key not in self._heard[one.receiver]
+                        for key in self._covers.get((record.receiver, record.id), ())
+                        if key not in self._heard[record.receiver]
                     ],
                     True,
                 )
 
     def is_due(self, one: Waiting, settings: NotifySettings) -> bool:
-        """Whether a receiver has yet to hear of it."""
+        """Return whether any receiver still has to be notified of this item."""
         return any(
             one.concerns(to) and one.key not in self._heard[name] for name, to in settings.receivers.items()
         )
@@ -144,13 +158,13 @@ class Announcer:
             self._change(name, sorted(heard & gone), False)
 
     def _groups(self, name: str, news: list[Waiting], per_minute: int, now: float) -> list[list[Waiting]]:
-        """One notification for each if the minute has room for all; else one for all, once a minute."""
+        """Group new items into notifications: one each within the rate limit, or else one summary at most once a minute."""
         recent = self._recent[name]
         while recent and recent[0] <= now - WINDOW_S:
             recent.popleft()
         if len(recent) + len(news) <= per_minute:
             recent.extend([now] * len(news))
-            return [[one] for one in news]
+            return [[item] for item in news]
         if now - self._summed_at.get(name, -WINDOW_S) < WINDOW_S:
             return []
         self._summed_at[name] = now
@@ -159,12 +173,12 @@ class Announcer:
     def _event(self, group: Sequence[Waiting], receiver: Receiver, url: str, now: float) -> dict[str, Any]:
         first, query = group[0], {"project": receiver.project}
         if len(group) > 1:
-            kind, id = "summary", f"summary-{_digest(*sorted(one.key for one in group))}"
+            kind, id = "summary", f"summary-{_digest(*sorted(item.key for item in group))}"
             title = f"{len(group)} more things wait for a person"
-            data = {**Counter(one.kind for one in group), "ids": [one.id for one in group[:IDS_MAX]]}
+            data = {**Counter(item.kind for item in group), "ids": [item.id for item in group[:IDS_MAX]]}
         else:
             kind, id, title = first.kind, first.key, f"{TITLES[first.kind]}: {first.about[:200]}"
-            data = {"id": first.id, **{name: one for name, one in first.facts.items() if one}}
+            data = {"id": first.id, **{name: value for name, value in first.facts.items() if value}}
             query["approval"] = first.id
             if receiver.arguments and first.arguments is not None:
                 text = json.dumps(first.arguments, ensure_ascii=False)

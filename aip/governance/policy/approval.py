@@ -1,10 +1,11 @@
-"""The obligation `approval`: an allowed message passes once a person has approved of it.
+"""The `approval` obligation: a message that the policy allows passes only after a person has approved it.
 
     {"kind": "approval", "approvers": ["role:editor", "user:ada"], "question": "…", "expires": "24h", "scope": "once"}
 
-Here the obligation becomes a question that a run can ask (`aip.runtime.guard.approval`). The run finds out which persons have a
-role, as for every gate (`aip.actors.runs`). The policy's input then names the persons who approved, with their roles, and the
-policy no longer demands the approval. One that demands it again of the same approver would ask for ever, so it is refused.
+This module turns the obligation into a question that a run can ask (`aip.runtime.guard.approval`). The run resolves which
+persons have a role, as for every gate (`aip.actors.runs`). The policy's input then names the persons who approved, with their
+roles, and the policy no longer demands the approval. A policy that demands it again from the same approver would ask forever,
+so that is refused.
 """
 
 from __future__ import annotations
@@ -25,10 +26,10 @@ from .decision import PolicyError
 from .rules import WRITE_RULE
 
 KIND = "approval"
-APPROVERS_MAX = 64  # Persons and roles that one question names.
-SHOWN_CHARS_MAX = 800  # Of what is to be sent: a person reads it.
+APPROVERS_MAX = 64  # The most persons and roles that one approval request may name.
+SHOWN_CHARS_MAX = 800  # The most characters of the arguments that are shown to the approver.
 ROLE = "role:"
-_NIL = b"\xc0"  # What a message without arguments carries.
+_NIL = b"\xc0"  # MessagePack's nil, the payload of a message without arguments.
 
 Approver = Annotated[str, Meta(pattern=r"^(user|role):[^\s:=]{1,128}$")]
 
@@ -46,7 +47,7 @@ class ApprovalObligation(msgspec.Struct, frozen=True, forbid_unknown_fields=True
     question: Annotated[str, Meta(max_length=QUESTION_CHARS_MAX // 4)] = ""
     expires: str = ""
     scope: Literal["once", "run"] = "once"
-    rule: str = ""  # The rule of rules.yaml that demands it.
+    rule: str = ""  # The rule in rules.yaml that demands the approval.
 
 
 def approval_needed(
@@ -59,35 +60,38 @@ def approval_needed(
     seconds: Callable[[str], float | None],
     excluded: str = "",
 ) -> ApprovalNeeded:
-    """The refusal with the question. `description` is that of the message or effect. Raises `UnclearApproval`."""
+    """Build the `ApprovalNeeded` error for an approval obligation. Raises `UnclearApproval` if the obligation is invalid.
+
+    `description` describes the message or effect to the approver.
+    """
     try:
-        read = msgspec.convert(duty, ApprovalObligation)
+        obligation = msgspec.convert(duty, ApprovalObligation)
     except msgspec.ValidationError as error:
         raise UnclearApproval(f"invalid approval obligation: {error}") from None
-    expires_s = seconds(read.expires) if read.expires else None
-    if read.expires and not expires_s:
-        raise UnclearApproval(f"an approval expires after {read.expires!r}, which is not a duration")
-    who = ", ".join(read.approvers)
-    question = read.question or "May this be done?"
-    if again := sorted(set(read.approvers) & set(approved)):
+    expires_s = seconds(obligation.expires) if obligation.expires else None
+    if obligation.expires and not expires_s:
+        raise UnclearApproval(f"an approval expires after {obligation.expires!r}, which is not a duration")
+    approvers = ", ".join(obligation.approvers)
+    question = obligation.question or "May this be done?"
+    if again := sorted(set(obligation.approvers) & set(approved)):
         raise UnclearApproval(
             f"{again[0]} has already approved this, but the policy asks for the approval again",
             hint="let the rule look at input.approved",
         )
-    asked = Asked(
+    request = Asked(
         run=run,
         digest=digest,
         question=f"{question} {description}"[:QUESTION_CHARS_MAX],
-        approvers=read.approvers,
+        approvers=obligation.approvers,
         expires_s=expires_s,
-        scope=read.scope,
-        rule=read.rule,
+        scope=obligation.scope,
+        rule=obligation.rule,
         excluded=excluded,
     )
     return waits.approval_needed(
-        asked,
-        f"policy: this needs the approval of {who}"
-        + (", since its conversation has read untrusted text" if read.rule == WRITE_RULE else ""),
+        request,
+        f"policy: this needs the approval of {approvers}"
+        + (", since its conversation has read untrusted text" if obligation.rule == WRITE_RULE else ""),
         hint=f"the run asks for it: `aip approve {run}`"
         if run
         else "`aip approve` lists your pending approvals",
@@ -97,42 +101,46 @@ def approval_needed(
 def refuse_unanswerable(
     error: AIPError, run: str, has_anybody: Callable[[str], bool], owner_stands_in: bool = False
 ) -> AIPError:
-    """The error of an attempt, or another one where it asks for an approval and no person has a role that could give it.
+    """Return `error`, or an `UnclearApproval` if `error` requests an approval that no person has the role to give.
 
-    `owner_stands_in` counts for the approval that a capability demands itself, and not for the policy's.
+    `owner_stands_in` lets the owner give an approval that a capability demands itself, but not one that the policy demands.
     """
-    asked = waits.approval_in(to_record(error), run)
-    if asked is None or (asked.agent and owner_stands_in):
+    request = waits.approval_in(to_record(error), run)
+    if request is None or (request.agent and owner_stands_in):
         return error
-    if any(not one.startswith(ROLE) or has_anybody(one.removeprefix(ROLE)) for one in asked.approvers):
+    if any(
+        not approver.startswith(ROLE) or has_anybody(approver.removeprefix(ROLE))
+        for approver in request.approvers
+    ):
         return error
     return UnclearApproval(
-        f"no person has {', '.join(asked.approvers)}, so that the approval cannot be given",
+        f"no person has {', '.join(request.approvers)}, so that the approval cannot be given",
         hint="give persons that role in members.principals of the policy's configuration, or in the project",
     )
 
 
 def describe_message(run: str, sender: str, recipient: str, capability: str, payload: bytes) -> str:
-    """A message on one line, for the person who is asked to approve: sender, recipient, capability and arguments."""
+    """Describe a message to its approver in one line, with sender, recipient, capability and arguments."""
     value = codec.decode(payload or _NIL)
     return f"{_named(sender, run)} asks {_named(recipient, run)} for {capability} with {_shown(value)}"
 
 
 def describe_effect(run: str, agent: str, description: str, request: Any) -> str:
-    """An effect, for the person who is asked to approve: the connector's description, and the request itself."""
+    """Describe an effect to its approver, with the connector's description and the request itself."""
     return f"{_named(agent, run)} wants to {description}: {_shown(request)}"
 
 
 def describe_own_effect(run: str, agent: str, key: str, name: str, payload: bytes) -> str:
-    """An agent's own effect, for the person who is asked to approve: the message that the agent handles, since its code is
-    unseen.
+    """Describe to its approver an effect that an agent performs in its own code.
+
+    The platform cannot see that code, so the description shows the message that the agent is handling.
     """
     which = f" (key {key})" if key else ""
     return f"{_named(agent, run)} wants to do {name}{which} itself, asked with {_shown(codec.decode(payload or _NIL))}"
 
 
 def _shown(value: Any) -> str:
-    """The note that the value was cut stands before it, where the value cannot push it off the screen."""
+    """Format a value as JSON for an approver. A truncation notice comes first, so the value cannot push it off the screen."""
     text = json.dumps(plain(value), ensure_ascii=False)
     if len(text) <= SHOWN_CHARS_MAX:
         return text

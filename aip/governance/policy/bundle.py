@@ -1,4 +1,6 @@
-"""A policy bundle: OPA's layout, as a folder or as a `.tar.gz` (https://www.openpolicyagent.org/docs/management-bundles).
+"""Reads, checks and packs policy bundles in OPA's layout, as a folder or a `.tar.gz`.
+
+The layout is defined at https://www.openpolicyagent.org/docs/management-bundles:
 
     .manifest           JSON: `revision`, `roots` (default: all of `data`), `rego_version` (1, the only one served)
     **/*.rego           modules; `*_test.rego` are the bundle's own tests, which only the load gate runs
@@ -42,13 +44,13 @@ from .rules import RuleBook
 from .signature import SIGNATURES, Trust, verify
 
 MANIFEST = ".manifest"
-RULES_FILES = ("rules.yaml", "rules.yml")  # `rollout.read` turns them into data.
-# Unpacked, as bundles beside plans: every cell holds it in memory, once per engine.
+RULES_FILES = ("rules.yaml", "rules.yml")  # `rollout.read` converts these files into bundle data.
+# The limit on a bundle's unpacked size, as for the bundles of plans. Every cell holds it in memory once per engine.
 BUNDLE_BYTES_MAX = 32 * 2**20
 ARCHIVE_BYTES_MAX = 16 * 2**20
-MODULE_BYTES_MAX = 2**20  # A person wrote it; a parser reads it in a cell's turn.
-FILES_MAX = 2_000  # A folder walk and an archive end somewhere.
-ENTRIES_MAX = 20_000  # All files and folders, with those that are skipped.
+MODULE_BYTES_MAX = 2**20  # Modules are written by hand, and a cell is blocked while it parses one.
+FILES_MAX = 2_000  # The most files allowed in a policy bundle.
+ENTRIES_MAX = 20_000  # The most files and folders visited, including skipped ones.
 DEPTH_MAX = 32
 PATH_CHARS_MAX = 512
 _PART = re.compile(r"[A-Za-z0-9_.@=+-]{1,128}\Z")
@@ -67,7 +69,7 @@ class Module:
 
 @dataclass(frozen=True)
 class Bundle:
-    """The checked files of one policy. Bundles are equal by `digest`."""
+    """The validated files of one policy. `digest` identifies their content."""
 
     files: Mapping[str, bytes] = field(repr=False, hash=False, compare=False)
     digest: str
@@ -79,7 +81,7 @@ class Bundle:
 
     @property
     def served(self) -> tuple[Module, ...]:
-        """The modules that make decisions: all but the tests."""
+        """The modules used for decisions, which excludes the tests."""
         return tuple(module for module in self.modules if not module.is_test)
 
     @property
@@ -87,7 +89,7 @@ class Bundle:
         return tuple(name for name in self.files if _is_data(name))
 
     def place_of(self, rule: str) -> tuple[str, int]:
-        """The file and line where the sources have this rule's id as a string; ("", 0) where they do not."""
+        """Return the file and line where a rule's id appears in the sources, or ("", 0) if it does not."""
         return self._places.get(rule, ("", 0))
 
     @cached_property
@@ -96,11 +98,11 @@ class Bundle:
         for module in self.served:
             for text, line in strings(module.text):
                 places.setdefault(text, (module.path, line))
-        return places | {f"rules.{one.name}": (one.file, one.line) for one in RuleBook(self.data).rules}
+        return places | {f"rules.{rule.name}": (rule.file, rule.line) for rule in RuleBook(self.data).rules}
 
 
 def read(path: Path, trust: Trust | None = None) -> Bundle:
-    """The bundle in this folder or archive. With `trust`, only if one of its keys signed all of it."""
+    """Read a policy bundle from a folder or an archive. With `trust`, one of its keys must have signed every file."""
     if path.is_dir():
         return from_files(_read_folder(path), trust)
     try:
@@ -118,7 +120,7 @@ def unpack(archive: bytes, trust: Trust | None = None) -> Bundle:
 
 
 def from_files(files: Mapping[str, bytes], trust: Trust | None = None) -> Bundle:
-    """A bundle of named files. `read` and `unpack` end in this function."""
+    """Validate files, given by name, and build a `Bundle` from them. `read` and `unpack` both call this."""
     files = {name: files[name] for name in sorted(files) if _belongs(name)}
     _check_sizes(files)
     signed_by = verify(files, trust) if trust is not None else ""
@@ -127,12 +129,12 @@ def from_files(files: Mapping[str, bytes], trust: Trust | None = None) -> Bundle
     data = _data(files)
     _check_roots(roots, modules, data)
     RuleBook(data)
-    found = digest(files)
-    return Bundle(files, found, revision or found, roots, modules, data, signed_by)
+    checksum = digest(files)
+    return Bundle(files, checksum, revision or checksum, roots, modules, data, signed_by)
 
 
 def pack(bundle: Bundle) -> bytes:
-    """The bundle as a `.tar.gz`: sorted, and without the times, owners or modes of a disk."""
+    """Pack the bundle into a reproducible `.tar.gz`, with sorted files and fixed times, owners and modes."""
     tar = io.BytesIO()
     with tarfile.open(fileobj=tar, mode="w", format=tarfile.USTAR_FORMAT) as out:
         for name, body in sorted(bundle.files.items()):
@@ -143,12 +145,12 @@ def pack(bundle: Bundle) -> bytes:
 
 
 def digest(files: Mapping[str, bytes]) -> str:
-    """`sha256:…` over names and contents, signatures aside: signing a bundle does not make it another one."""
-    over = hashlib.sha256()
+    """Return a `sha256:…` digest of the files' names and contents. Signatures are excluded, so signing does not change it."""
+    hasher = hashlib.sha256()
     for name in sorted(files):
         if name != SIGNATURES:
-            over.update(b"%d:%s" % (len(name), name.encode()) + hashlib.sha256(files[name]).digest())
-    return f"sha256:{over.hexdigest()}"
+            hasher.update(b"%d:%s" % (len(name), name.encode()) + hashlib.sha256(files[name]).digest())
+    return f"sha256:{hasher.hexdigest()}"
 
 
 # Reading
@@ -172,7 +174,7 @@ def _is_data(name: str) -> bool:
 
 
 def _plain(name: str) -> str:
-    """The name inside the bundle. Refuses every name that could mean a path outside it."""
+    """Normalise a file's path in the bundle. Raises `BundleRejected` for any path that could point outside it."""
     parts = name.removeprefix("./").lstrip("/").split("/")
     if len(name) > PATH_CHARS_MAX or len(parts) > DEPTH_MAX:
         raise BundleRejected(f"path too long or too deep in the bundle: {name[:80]!r}")
@@ -200,7 +202,7 @@ def _read_folder(folder: Path) -> dict[str, bytes]:
 
 
 def _walk(folder: Path) -> Iterator[Path]:
-    """Files, sorted and depth first, without those of hidden and linked folders."""
+    """Yield the files below `folder`, sorted and depth first, without entering hidden or symlinked folders."""
     for path in sorted(folder.iterdir()):
         if path.is_dir() and not path.is_symlink():
             if not path.name.startswith("."):
@@ -240,9 +242,10 @@ def _read_archive(archive: bytes) -> dict[str, bytes]:
 
 
 def _inflate(archive: bytes) -> bytes:
-    """Unpack up to the limit: a small archive may hold gigabytes."""
+    """Decompress the archive up to the size limit, since a small archive may expand to gigabytes."""
     inflater = zlib.decompressobj(wbits=31)
-    bytes_max = BUNDLE_BYTES_MAX + ENTRIES_MAX * 1_024  # Contents and the headers around them.
+    # Allow for the tar headers in addition to the contents.
+    bytes_max = BUNDLE_BYTES_MAX + ENTRIES_MAX * 1_024
     try:
         tar = inflater.decompress(archive, bytes_max)
     except zlib.error as error:
@@ -267,7 +270,7 @@ def _check_sizes(files: Mapping[str, bytes]) -> None:
 
 
 def _manifest(body: bytes) -> tuple[str, tuple[str, ...]]:
-    """The revision and the roots."""
+    """Parse and validate `.manifest`, and return its revision and roots."""
     stated = _object(MANIFEST, parse(MANIFEST, body))
     revision, roots = stated.get("revision", ""), stated.get("roots", [""])
     if not isinstance(revision, str) or len(revision) > 256:
@@ -304,7 +307,7 @@ def _data(files: Mapping[str, bytes]) -> dict[str, Any]:
         if not _is_data(name):
             continue
         value = parse(name, body)
-        # OPA drops leading dots, too (`getNormalizedPath`).
+        # Strip leading dots, as OPA's `getNormalizedPath` does.
         if folder := name.rpartition("/")[0].lstrip("/."):
             for part in reversed(folder.split("/")):
                 value = {part: value}
@@ -342,7 +345,7 @@ def _check_roots(roots: tuple[str, ...], modules: tuple[Module, ...], data: Mapp
 
 
 def _data_paths(data: Any, roots: tuple[str, ...], path: str) -> Iterator[str]:
-    """Paths of data that lie under no root. Descends only where a root may still lie below."""
+    """Yield the data paths that are outside all roots. It descends only into objects that may contain a root."""
     if _under(path, roots):
         return
     if isinstance(data, dict) and (path == "" or any(_under(root, (path,)) for root in roots)):

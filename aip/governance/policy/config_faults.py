@@ -1,7 +1,7 @@
-"""Names the places where a configuration of the shipped policy is not whole.
+"""Locates the missing or mistyped entries in a configuration of the policy that ships with AIP.
 
-The policy decides that (`policies/aip/shape.rego`), but its test can only fail. The places are found by comparing the
-configuration with the one of the policy's tests, which has an example of every entry.
+The policy itself checks its configuration (`policies/aip/shape.rego`), but that test only passes or fails. This module finds
+the faulty entries by comparing the configuration with the one in the policy's tests, which has an example of every entry.
 """
 
 from __future__ import annotations
@@ -12,10 +12,11 @@ from typing import Any
 from ...base.formats.json_schema import kind_of
 
 WHOLE_TEST = "test_the_configuration_of_this_bundle_is_whole"
-CONFIG, EXAMPLE = "aip/config", "aip/fixture_test/config"  # Paths below `data`.
+# The paths of the configuration and its example in `data`.
+CONFIG, EXAMPLE = "aip/config", "aip/fixture_test/config"
 IS_WHOLE = "aip/shape/config_whole"  # The rule that `WHOLE_TEST` asserts.
-FAULTS_MAX = 5  # In one message.
-# Tables whose keys the author chooses.
+FAULTS_MAX = 5  # The most faults listed in one error message.
+# In these tables the policy's author chooses the keys.
 FREE = frozenset(
     {
         "roles",
@@ -30,17 +31,17 @@ _UNCHECKED = frozenset({"mode"})
 
 
 def config_faults(value: Any, example: Any, path: str = "") -> Iterator[str]:
-    """The keys that the value lacks, and its parts that have another type than in the example."""
+    """Yield a message for each key that `value` lacks, and for each part whose type differs from that in `example`."""
     if _kind(value) != _kind(example):
         yield f"`{path or 'config'}` is {_kind(value)}, not {_kind(example)}"
     elif isinstance(example, list):
         for number, item in enumerate(value if example else ()):
             yield from config_faults(item, example[0], f"{path}[{number}]")
     elif path in FREE:
-        sample = next((one for one in example.values() if one), None)
+        sample = next((entry for entry in example.values() if entry), None)
         for key, item in value.items() if sample is not None else ():
             yield from config_faults(item, sample, f"{path}.{key}")
-    # Attributes are a caller's, of any type.
+    # A caller's attributes may have any type, so they are not checked.
     elif isinstance(example, dict) and not path.endswith("].attributes"):
         for key in sorted(example.keys() - _UNCHECKED):
             inner = f"{path}.{key}" if path else key

@@ -1,7 +1,7 @@
 """Data files of a policy bundle, parsed as OPA parses them: `data.json`, and `data.yaml` or `data.yml`.
 
-OPA turns YAML into JSON first (`util.Unmarshal`, which uses sigs.k8s.io/yaml over go-yaml v2), and so does `json_of_yaml`.
-What follows from that and may surprise:
+OPA turns YAML into JSON first (`util.Unmarshal`, which uses sigs.k8s.io/yaml over go-yaml v2), and so does `json_of_yaml`. Some
+of the consequences may surprise:
 
     yes no on off y n    are true and false, as keys too, which then read "true" and "false"; quote a country code `no`
     017 0x1F 1_000       are numbers (15, 31, 1000); `08` is 8, `1e3` is 1000, `12:30` is a text
@@ -24,9 +24,11 @@ import yaml
 from .decision import BundleRejected
 
 DATA_FILES = ("data.json", "data.yaml", "data.yml")
-DATA_DEPTH_MAX = 64  # As payloads: deeper JSON attacks recursive parsers.
-YAML_BYTES_MAX = 4 * 2**20  # 100,000 blocked names; it is read in about a second, JSON in a tenth of that.
-ALIASED_CHARS_MAX = 4 * 2**20  # The text that aliases repeat: few lines of them can stand for gigabytes.
+DATA_DEPTH_MAX = 64  # The same limit as for payloads. Deeper JSON could exhaust a recursive parser.
+# This fits 100,000 blocked names. Such YAML takes about a second to parse, ten times as long as JSON.
+YAML_BYTES_MAX = 4 * 2**20
+# The most text that YAML aliases may repeat, since a few lines can expand to gigabytes.
+ALIASED_CHARS_MAX = 4 * 2**20
 
 _WORDS = {
     **dict.fromkeys(("", "~", "null", "Null", "NULL"), "null"),
@@ -39,7 +41,7 @@ _NUMBER = re.compile(r"[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?\Z")
 
 
 def parse(name: str, body: bytes) -> Any:
-    """The value of this file. Raises `BundleRejected`."""
+    """Parse a JSON or YAML data file. Raises `BundleRejected`."""
     if name.lower().endswith((".yaml", ".yml")):
         body = json_of_yaml(name, body)
     try:
@@ -59,8 +61,8 @@ def _check_depth(name: str, value: Any, left: int) -> None:
 
 
 @dataclass(slots=True)
-class _Open:
-    """A map or list whose end has not been read. Its parts are JSON texts; those of a map, keys and values in turn."""
+class _OpenCollection:
+    """A YAML map or list that is still being parsed. `parts` holds JSON texts; for a map, keys and values alternate."""
 
     is_map: bool
     anchor: str | None
@@ -75,7 +77,7 @@ class _Open:
 
 
 def json_of_yaml(name: str, body: bytes) -> bytes:
-    """The JSON that OPA makes of this YAML, numbers written as Go writes them. Raises `BundleRejected`."""
+    """Convert YAML to the JSON that OPA would produce, with numbers formatted as in Go. Raises `BundleRejected`."""
     if len(body) > YAML_BYTES_MAX:
         raise BundleRejected(f"{name} is larger than {YAML_BYTES_MAX} bytes", hint="write it as data.json")
     body = body.removeprefix(b"\xef\xbb\xbf")
@@ -84,7 +86,7 @@ def json_of_yaml(name: str, body: bytes) -> bytes:
     except (ValueError, RecursionError):
         pass
     else:
-        return body  # JSON is YAML, and OPA then keeps its numbers as they were written.
+        return body  # The YAML is already valid JSON, whose numbers OPA keeps as written.
     try:
         return _converted(name, body).encode()
     except yaml.MarkedYAMLError as error:
@@ -94,8 +96,8 @@ def json_of_yaml(name: str, body: bytes) -> bytes:
 
 
 def _converted(name: str, body: bytes) -> str:
-    """Convert event by event: libyaml's own loader recurses as deep as the text is nested, until the process crashes."""
-    opened = [_Open(is_map=False, anchor=None)]  # Of the documents.
+    """Convert YAML to JSON event by event, since libyaml's own loader recurses on deep nesting until the process crashes."""
+    opened = [_OpenCollection(is_map=False, anchor=None)]  # The bottom of the stack collects the documents.
     anchors: dict[str, str] = {}
     aliased_chars = 0
     for event in yaml.parse(body, Loader=yaml.CSafeLoader):
@@ -105,7 +107,7 @@ def _converted(name: str, body: bytes) -> str:
                     raise _refused(name, event.start_mark, f"the tag {event.tag} is not taken")
                 if len(opened) > DATA_DEPTH_MAX:
                     raise _refused(name, event.start_mark, f"nested more than {DATA_DEPTH_MAX} deep")
-                opened.append(_Open(isinstance(event, yaml.MappingStartEvent), event.anchor))
+                opened.append(_OpenCollection(isinstance(event, yaml.MappingStartEvent), event.anchor))
                 continue
             case yaml.MappingEndEvent() | yaml.SequenceEndEvent():
                 done = opened.pop()
@@ -127,13 +129,13 @@ def _converted(name: str, body: bytes) -> str:
                 continue
         if anchor:
             anchors[anchor] = text
-        around = opened[-1]
-        if around.is_map and len(around.parts) % 2 == 0:
+        parent = opened[-1]
+        if parent.is_map and len(parent.parts) % 2 == 0:
             text = _key(name, event, text)
-            if text in around.keys:
+            if text in parent.keys:
                 raise _refused(name, event.start_mark, f"the key {text} stands here for the second time")
-            around.keys.add(text)
-        around.parts.append(text)
+            parent.keys.add(text)
+        parent.parts.append(text)
     return opened[0].parts[0] if opened[0].parts else "null"
 
 
@@ -161,14 +163,18 @@ def _scalar(name: str, event: yaml.ScalarEvent) -> str:
 
 
 def _number(value: str) -> str:
-    """The number that go-yaml v2 reads here (`resolve.go`), as Go's `encoding/json` writes it; "" where it reads a text."""
-    if whole := _whole(value):
-        return whole
+    """Parse a scalar as a number like go-yaml v2 (`resolve.go`) and format it like Go's `encoding/json`.
+
+    Returns "" if go-yaml would read it as a string.
+    """
+    if integer := _whole(value):
+        return integer
     digits = value.replace("_", "")
     if not _NUMBER.match(digits) or value[0] == "_":
         return ""
     try:
-        number = float(value if value[0] == "." else digits)  # After a point, `_` stands between digits only.
+        # In a number that starts with a point, `_` is valid only between digits.
+        number = float(value if value[0] == "." else digits)
     except ValueError:
         return ""
     if abs(number) == float("inf"):
@@ -183,7 +189,7 @@ def _whole(value: str) -> str:
     if not _INTEGER.match(digits) or value[0] == "_":
         return ""
     number = int(digits, 8 if re.match(r"[-+]?0[0-7]", digits) else 0)
-    return str(number) if -(2**63) <= number < 2**64 else ""  # A larger one is a fraction to Go.
+    return str(number) if -(2**63) <= number < 2**64 else ""  # Go reads a larger integer as a float.
 
 
 def _refused(name: str, mark: Any, problem: str) -> BundleRejected:

@@ -20,17 +20,19 @@ import msgspec
 from ...errors import AIPError, UserError
 
 DECISION_PATH = "aip/decision"
-FAULT = "policy.fault"  # The rule that a denial names when no rule of the bundle made it.
-REASONS_MAX = 64  # What a person reads of a refusal, and every error and audit entry carries.
-# More is a policy gone wrong. Dropping one would let through what it should have bound: so it denies.
+# The rule id of a denial that comes from an error rather than from a rule of the bundle.
+FAULT = "policy.fault"
+REASONS_MAX = 64  # The most reasons kept per decision, since every error and audit entry carries them.
+# More obligations mean a faulty policy. Such a decision is a denial, since dropping an obligation would be unsafe.
 OBLIGATIONS_MAX = 64
-INPUT_BYTES_MAX = 256 * 2**10  # Facts about one message, never its payload; evaluation time grows with it.
+# The input holds facts about a message, never its payload. Evaluation time grows with its size.
+INPUT_BYTES_MAX = 256 * 2**10
 _json = msgspec.json.Encoder()
 _ordered = msgspec.json.Encoder(order="deterministic")
 
 
 class Undefined(Enum):
-    """The value of a path for which no rule holds. It is neither null nor false."""
+    """Rego's undefined: the result for a path that no rule defines. It is neither null nor false."""
 
     UNDEFINED = "undefined"
 
@@ -88,7 +90,7 @@ class _DecisionShape(msgspec.Struct):
 
 
 def no_place(rule: str) -> tuple[str, int]:
-    """The place of a rule whose source is not here."""
+    """Return an empty source location, for rules whose source is not available."""
     return "", 0
 
 
@@ -101,7 +103,7 @@ def read_decision(
     engine: str,
     path: str = DECISION_PATH,
 ) -> Decision:
-    """The value at `path` as a decision; a denial where it has another shape."""
+    """Convert the value of the Rego rule at `path` into a `Decision`. An undefined or malformed value becomes a denial."""
     if value is UNDEFINED:
         return denial(f"data.{path.replace('/', '.')} is undefined", id=id, engine=engine, revision=revision)
     try:
@@ -119,7 +121,7 @@ def read_decision(
 
 
 def denial(text: str, *, id: str, engine: str, revision: str = "") -> Decision:
-    """The decision where none could be made."""
+    """Build the denial that is returned when the policy could not be evaluated."""
     return Decision(False, (Reason(FAULT, text),), (), revision, id, engine)
 
 
@@ -128,21 +130,21 @@ def is_fault(decision: Decision) -> bool:
 
 
 def same_decision(one: Decision, other: Decision) -> bool:
-    """Whether two engines decide alike. A fault equals any denial, and never an allowance."""
+    """Return whether two engines' decisions agree. An evaluation error agrees with any denial, but never with an allow."""
     if is_fault(one) or is_fault(other):
         return not one.allow and not other.allow
     return (one.allow, one.reasons, one.obligations) == (other.allow, other.reasons, other.obligations)
 
 
 def format_decision(decision: Decision) -> str:
-    """A decision on one line, for a person who compares two."""
+    """Format a decision as one line, so that a person can compare two decisions."""
     rules = "; ".join(f"{reason.rule}: {reason.text}" for reason in decision.reasons)
     obligations = msgspec.json.encode(decision.obligations).decode()
     return f"{'allow' if decision.allow else 'deny'} [{rules}] {obligations}"
 
 
 def encode_input(input: Any) -> bytes:
-    """The input as JSON, as every engine reads it. Raises `PolicyError` where it is not JSON or too large."""
+    """Encode a policy input as JSON for the engines. Raises `PolicyError` if it cannot be encoded or is too large."""
     try:
         body = _json.encode(input)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:

@@ -1,11 +1,12 @@
-"""The cache of decisions, and the analysis of a bundle's rules that finds out what a decision depends on.
+"""Caches policy decisions, and analyses a bundle's rules to find the input fields that a decision depends on.
 
 The load gate proves that a bundle's decision is a function of its input. So a decision may be used again exactly when everything
 that the rules can read is equal: the key of an entry is those fields of the input, in full. Fields that no rule reads are not in
 it; a rule that mentions the whole `input` puts everything in.
 
-Facts that change (`input.CHANGING`) are not cached. Where the rules read one of them, a decision is kept and found only while
-that fact is at rest: no kill order standing, no label seen in the session. Every other input goes to the engine.
+Facts that change (`input.CHANGING`) are not cached. If the rules read one of them, a decision is stored and looked up only
+while that fact has its default value: no kill order in force, no label seen in the session. Every other input goes to the
+engine.
 
 A cache belongs to one bundle and one thread, and goes with them (`enforcement.py`).
 
@@ -20,7 +21,7 @@ everything below a reference counts as read where it goes to a built-in function
 operator, or into the value of a rule. The whole `input` is not followed; nor is anything in a bundle that uses `with`, which can
 put one function in the place of another.
 
-Some rules learn less of a field than its value, and that is the same for many persons or agents:
+Some rules use only part of a field's information, and that part is the same for many persons or agents:
 
     data.aip.members[input.principal.id]            the entry of that table: ("principal", "id", FROM, "aip", "members")
     startswith(input.principal.id, "user:")         whether it begins so: ("principal", "id", STARTS, "user:")
@@ -43,48 +44,50 @@ from .decision import Decision
 from .input import CHANGING, Input, Principal, Subject, Target
 from .lexer import CLOSING, OPENING, Kind, Token, beginnings, heads, imports, known_parts, reference, tokens
 
-ENTRIES_MAX = 16_384  # At some 2 KB each: 32 MB of a cell, pairs of agents that talk with each other often.
+ENTRIES_MAX = 16_384  # At about 2 KB per entry, a full cache takes 32 MB of a cell's memory.
 Field = tuple[str, ...]
-Span = tuple[int, int]  # The first token, and the one after the last.
-# Marks behind a field of which a rule learns only this. No field has these names.
+Span = tuple[int, int]  # A range of tokens: the first index, and the index after the last.
+# These markers follow a field that a rule only uses as a table key, in a prefix test or in a comparison. No field has such a
+# name.
 FROM, STARTS, EQUALS = "[]", "startswith()", "=="
 TYPE_TESTS = frozenset({"is_array", "is_boolean", "is_number", "is_object", "is_string"})
-BUNDLES_KEPT = 8  # Every thread that decides analyses the same one.
-# Outside of all brackets, a name right after a term begins the next rule, unless it is one of these words.
+BUNDLES_KEPT = 8  # The analysis is cached, since every deciding thread needs it for the same bundle.
+# Outside brackets, a name right after a term starts the next rule, unless it is one of these keywords.
 GOING_ON = frozenset({"as", "contains", "else", "if", "in", "with"})
 BEFORE_TERMS = GOING_ON | {"default", "every", "import", "not", "package", "some"}
-CONSTANTS = frozenset({"_", "true", "false", "null"})  # As parameters these are patterns.
+# As parameters, these names are patterns rather than variables.
+CONSTANTS = frozenset({"_", "true", "false", "null"})
 _key = msgspec.msgpack.Encoder()
 
 
 class DecisionCache:
-    """The decisions of one bundle, in one thread. The oldest half goes when it is full."""
+    """Caches the decisions of one bundle in one thread. When it is full, the oldest half is evicted."""
 
     __slots__ = ("_at_rest", "_decisions", "_fields", "_partial_reads", "_reads_persons", "reads")
 
     def __init__(self, bundle: Bundle) -> None:
-        found = input_fields_read(bundle)
-        whole = frozenset(path for path in found if path == field_of(path))
-        self.reads = frozenset(map(field_of, found))
+        paths = input_fields_read(bundle)
+        by_value = frozenset(path for path in paths if path == field_of(path))
+        self.reads = frozenset(map(field_of, paths))
         changing = [path for path in CHANGING if path in self.reads]
-        fixed = sorted(path for path in whole if path not in CHANGING)
+        fixed = sorted(path for path in by_value if path not in CHANGING)
         self._fields = _getter(fixed)
-        self._partial_reads = _partial_reads(found, bundle.data)
+        self._partial_reads = _partial_reads(paths, bundle.data)
         self._at_rest = _at_rest(changing)
-        self._reads_persons = ("principal", "id") in whole
+        self._reads_persons = ("principal", "id") in by_value
         self._decisions: dict[bytes, Decision] = {}
 
     def key(self, input: Input) -> bytes | None:
-        """The cache key: all fields on which the decision depends. None if one of them changes with time."""
+        """Return the cache key, made of all fields that the decision depends on, or None if the decision must not be cached."""
         if not self._at_rest(input):
             return None
         return _key.encode((self._fields(input), [read(input) for read in self._partial_reads]))
 
     def of_person(self, person: str) -> bytes:
-        """The part of a person's id that decisions depend on: equal for persons with equal decisions."""
+        """Return a key for what the rules can read of a person's id. Persons with equal keys get equal decisions."""
         question = Input(kind="call", subject=Subject(), target=Target(), principal=Principal(id=person))
-        told = person if self._reads_persons else ""
-        return _key.encode((told, [read(question) for read in self._partial_reads]))
+        identity = person if self._reads_persons else ""
+        return _key.encode((identity, [read(question) for read in self._partial_reads]))
 
     def get(self, key: bytes) -> Decision | None:
         return self._decisions.get(key)
@@ -98,12 +101,12 @@ class DecisionCache:
 
 
 def input_fields_read(bundle: Bundle) -> frozenset[tuple[str, ...]]:
-    """Fields of `Input`, down to its leaves, that the rules of this bundle may read."""
+    """Return the paths of the leaf fields of `Input` that this bundle's rules may read."""
     return fields_read(tuple(bundle.served), frozenset(_leaves(Input)))
 
 
 def _partial_reads(found: Iterable[Field], data: Any) -> list[Callable[[Input], Any]]:
-    """Functions that return what the rules learn of a field without reading its value."""
+    """Return functions that compute the rules' table lookups, prefix tests and comparisons on input fields."""
     reads: list[Callable[[Input], Any]] = []
     for path in sorted(found):
         at = len(field_of(path))
@@ -124,19 +127,19 @@ def _tested(field: Callable[[Input], Any], test: Callable[[str, str], bool], tex
 
 
 def _entry(field: Callable[[Input], Any], table: Any, input: Input) -> Any:
-    """The entry of a table for a name. Where that is unknown the name itself, which costs cache hits and no correctness."""
+    """Look up a field's value in a table. If that is impossible, return the value itself, which only costs cache hits."""
     name = field(input)
     return table.get(name) if isinstance(table, Mapping) and isinstance(name, str) else name
 
 
 def _leaves(struct: type[msgspec.Struct], before: tuple[str, ...] = ()) -> list[tuple[str, ...]]:
-    found: list[tuple[str, ...]] = []
+    paths: list[tuple[str, ...]] = []
     for field in msgspec.structs.fields(struct):
         path = (*before, field.name)
         inner = field.type
         deeper = isinstance(inner, type) and issubclass(inner, msgspec.Struct)
-        found += _leaves(inner, path) if deeper else [path]
-    return found
+        paths += _leaves(inner, path) if deeper else [path]
+    return paths
 
 
 def _getter(paths: list[tuple[str, ...]]) -> Callable[[Input], Any]:
@@ -146,27 +149,30 @@ def _getter(paths: list[tuple[str, ...]]) -> Callable[[Input], Any]:
 
 
 def _at_rest(paths: list[tuple[str, ...]]) -> Callable[[Input], bool]:
-    """Whether all of these facts are at rest."""
+    """Return a function that tests whether all these changing facts have their default values."""
     values = tuple(CHANGING[path] for path in paths)
-    found = _getter(paths)
+    getter = _getter(paths)
     expected = values[0] if len(values) == 1 else values
-    return lambda input: bool(found(input) == expected)
+    return lambda input: bool(getter(input) == expected)
 
 
 # What rules read --------------------------------------------------------------------------------------------------------
 
 
 class _Rule:
-    """One rule, or one definition of a function."""
+    """The tokens of one Rego rule or function definition, indexed for the analysis."""
 
     def __init__(self, found: list[Token], package: Field, imported: Mapping[str, Field]) -> None:
         self.tokens = found
         self.function: Field = ()
-        self.parameters: dict[int, str] = {}  # Those that are plain variables.
-        self.arguments: dict[Span, tuple[Field, int]] = {}  # Function and number of each, the head's too.
-        self.names: defaultdict[str, list[int]] = defaultdict(list)  # Where each begins a reference.
-        self.tables: dict[int, Field] = {}  # Data that a bracket selects from, by the first token in it.
-        # What a built-in function learns of its argument; () where that is its type only.
+        self.parameters: dict[int, str] = {}  # The parameters that are plain variables, by position.
+        # The function and position of each argument, including the head's.
+        self.arguments: dict[Span, tuple[Field, int]] = {}
+        # The token indexes at which each name starts a reference.
+        self.names: defaultdict[str, list[int]] = defaultdict(list)
+        # The data path that each bracket indexes, by the bracket's first inner token.
+        self.tables: dict[int, Field] = {}
+        # The test that is applied to each reference, or () if only its type is tested.
         self.tests: dict[Span, Field] = {}
         for start, token in beginnings(found):
             self.names[token.text].append(start)
@@ -189,22 +195,22 @@ class _Rule:
                     self.tests[spans[0]] = (STARTS, text[0].text)
             if start == 0:
                 function = self.function = (*package, first, *others)
-                self.parameters = _variables([found[one:other] for one, other in spans])
+                self.parameters = _variables([found[begin:stop] for begin, stop in spans])
             self.arguments |= {span: (function, number) for number, span in enumerate(spans)}
 
     def _is_comparison(self, start: int, end: int) -> bool:
-        """Whether this reference, `==` or `!=`, and a string are all that follows the `if` of a rule."""
-        found = self.tokens
+        """Return whether the rule's whole condition is this reference, `==` or `!=`, and a string literal."""
+        lexed = self.tokens
         return (
             start > 0
-            and found[start - 1][:2] == (Kind.NAME, "if")
+            and lexed[start - 1][:2] == (Kind.NAME, "if")
             and (self.is_mark(end, "==") or self.is_mark(end, "!="))
-            and end + 2 == len(found)
-            and found[-1].kind is Kind.STRING
+            and end + 2 == len(lexed)
+            and lexed[-1].kind is Kind.STRING
         )
 
     def declared(self, value: Span) -> str | None:
-        """The variable that a body declares with this reference as its whole value."""
+        """Return the name of the variable if this reference is the whole right side of a `:=` in a rule body, or else None."""
         start, end = value
         if start < 2 or end == len(self.tokens) or not self.is_mark(start - 1, ":="):
             return None
@@ -220,14 +226,14 @@ class _Rule:
 
 @lru_cache(BUNDLES_KEPT)
 def fields_read(modules: tuple[Module, ...], leaves: frozenset[Field]) -> frozenset[Field]:
-    """The fields of the input, among `leaves`, that the rules of these modules may read."""
+    """Return the input fields, among `leaves`, that the rules of these modules may read."""
     rules = [rule for module in modules for rule in _rules(module)]
     functions: defaultdict[Field, list[_Rule]] = defaultdict(list)
     for rule in rules:
         functions[rule.function].append(rule)
     replaced = any("with" in rule.names for rule in rules)
-    # A table is data of the bundle; a rule's value may depend on the input.
-    made = {(*module.package, head) for module in modules for head in heads(module.text)}
+    # Only static data counts as a table, since the value of a rule may depend on the input.
+    rule_paths = {(*module.package, head) for module in modules for head in heads(module.text)}
     read: set[Field] = set()
     waiting: list[tuple[_Rule, str, Field]] = [(rule, "input", ()) for rule in rules]
     seen = set(waiting)
@@ -236,12 +242,12 @@ def fields_read(modules: tuple[Module, ...], leaves: frozenset[Field]) -> frozen
         for start in rule.names.get(name, ()):
             path, end = reference(rule.tokens, start)
             if rule.is_mark(end, ":="):
-                continue  # Declared here, not read.
+                continue  # This declares the name and does not read it.
             field = (*value, *known_parts(path[1:]))
             below = {leaf for leaf in leaves if _overlap(leaf, field)}
             if below == {field} and not replaced:
                 table = rule.tables.get(start, ()) if rule.is_mark(end, "]") else ()
-                if table and not any(_overlap(one, table) for one in made):
+                if table and not any(_overlap(rule_path, table) for rule_path in rule_paths):
                     read.add((*field, FROM, *table))
                     continue
                 if (test := rule.tests.get((start, end))) is not None:
@@ -253,8 +259,10 @@ def fields_read(modules: tuple[Module, ...], leaves: frozenset[Field]) -> frozen
                     holders = [(rule, variable)]
                 elif (start, end) in rule.arguments:
                     function, number = rule.arguments[start, end]
-                    holders = [(one, one.parameters.get(number)) for one in functions.get(function, ())]
-            followed = {(one, variable, field) for one, variable in holders if variable}
+                    holders = [
+                        (callee, callee.parameters.get(number)) for callee in functions.get(function, ())
+                    ]
+            followed = {(holder, variable, field) for holder, variable in holders if variable}
             if not holders or len(followed) < len(holders):
                 read |= below
             waiting += followed - seen
@@ -263,22 +271,22 @@ def fields_read(modules: tuple[Module, ...], leaves: frozenset[Field]) -> frozen
 
 
 def field_of(path: Field) -> Field:
-    """The field of a path, without the mark that says how little is learnt of it."""
+    """Return the input field in `path`, without any `FROM`, `STARTS` or `EQUALS` marker and what follows it."""
     return next((path[:at] for at, name in enumerate(path) if name in (FROM, STARTS, EQUALS)), path)
 
 
 def _rules(module: Module) -> Iterator[_Rule]:
-    found = list(tokens(module.text))
+    lexed = list(tokens(module.text))
     package = ("data", *module.package)
-    imported = {"data": ("data",), **dict(imports(found))}
+    imported = {"data": ("data",), **dict(imports(lexed))}
     first = depth = 0
-    for index, token in enumerate(found):
+    for index, token in enumerate(lexed):
         if token.kind is Kind.MARK:
             depth += (token.text in OPENING) - (token.text in CLOSING)
-        elif depth == 0 and index > first and _begins(found[index - 1], token):
-            yield _Rule(found[first:index], package, imported)
+        elif depth == 0 and index > first and _begins(lexed[index - 1], token):
+            yield _Rule(lexed[first:index], package, imported)
             first = index
-    yield _Rule(found[first:], package, imported)
+    yield _Rule(lexed[first:], package, imported)
 
 
 def _begins(before: Token, token: Token) -> bool:
@@ -288,13 +296,13 @@ def _begins(before: Token, token: Token) -> bool:
 
 
 def _depth(found: Sequence[Token]) -> int:
-    """The number of brackets that these tokens leave open."""
+    """Return the number of brackets that these tokens leave open."""
     marks = [token.text for token in found if token.kind is Kind.MARK]
     return sum((text in OPENING) - (text in CLOSING) for text in marks)
 
 
 def _arguments(found: Sequence[Token], bracket: int) -> Iterator[Span]:
-    """The arguments of the call that opens with this bracket."""
+    """Yield the token range of each argument of the call whose opening bracket is at index `bracket`."""
     start, depth = bracket + 1, 0
     for index in range(start, len(found)):
         token = found[index]
@@ -307,8 +315,11 @@ def _arguments(found: Sequence[Token], bracket: int) -> Iterator[Span]:
 
 
 def _variables(parameters: list[Sequence[Token]]) -> dict[int, str]:
-    """Parameters that take any value as it is. One that stands twice compares two values."""
-    texts = [one[0].text if len(one) == 1 and one[0].kind is Kind.NAME else "" for one in parameters]
+    """Return the parameters that are plain variables, by position. A repeated name is excluded, since it compares values."""
+    texts = [
+        parameter[0].text if len(parameter) == 1 and parameter[0].kind is Kind.NAME else ""
+        for parameter in parameters
+    ]
     return {
         number: text
         for number, text in enumerate(texts)
@@ -317,5 +328,5 @@ def _variables(parameters: list[Sequence[Token]]) -> dict[int, str]:
 
 
 def _overlap(leaf: Field, read: Field) -> bool:
-    """Whether one is a prefix of the other: `input.subject` includes its type, and `labels[0]` is part of the labels."""
-    return all(one == other for one, other in zip(leaf, read, strict=False))
+    """Return whether either path is a prefix of the other, as with `input.subject` and `input.subject.type`."""
+    return all(part == other for part, other in zip(leaf, read, strict=False))

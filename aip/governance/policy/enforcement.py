@@ -1,4 +1,4 @@
-"""The policy in force in one process, and the guard's check that asks it about every message.
+"""Holds a process's active policy, and provides the guard's check that evaluates it for every message.
 
     message → PolicyCheck (a `Check` of the guard) → ActivePolicy → decision cache, else engine → Decision
 
@@ -7,12 +7,13 @@ cache) once, so one revision makes all of it, and a decision that is under way e
 message waits for a swap. Without an active policy every message is denied.
 
 `PolicyCheck` is local and synchronous. It refuses a denied message with `PolicyDenied`, whose details hold the decision and its
-input, so that it can be asked again (`aip policy explain --from-audit`). Obligations are taken on before the guard's next check;
-one that cannot be met also refuses the message. One that a person has to meet first is `ApprovalNeeded`.
+input, so that it can be evaluated again (`aip policy explain --from-audit`). Obligations are applied before the guard's next
+check; an obligation that cannot be met also refuses the message. An obligation that needs a person first gives
+`ApprovalNeeded`.
 
-A message just like one that was allowed, and for which nothing is owed, passes after one look-up, some 1 µs: most messages do.
-"Just like" means equal `facts` of the describer, which are everything that the input is made of. All of them are forgotten when
-another policy is activated (`forget`).
+A message that is just like an earlier allowed one without open obligations passes after one look-up, in about 1 µs. Most
+messages do. "Just like" means equal `facts` of the describer, which are everything that the input is made of. These facts are
+forgotten when another policy is activated (`forget`).
 """
 
 from __future__ import annotations
@@ -33,14 +34,15 @@ from .engine import PolicyEngine, decide
 from .input import Input
 from .spellings import decide_person, decide_tool, spellings_of_person
 
-REASONS_SHOWN = 3  # In the message of the error; all of them are in its details.
-PASSED_MAX = 16_384  # Facts kept: pairs of types times what they ask of each other, at some 500 bytes each.
+REASONS_SHOWN = 3  # The most reasons in a denial's message. Its details list them all.
+# The most cached facts of allowed messages, about 500 bytes each: one per pair of types and capability.
+PASSED_MAX = 16_384
 
 Oblige = Callable[[Envelope, Decision], bool]
 
 
 class _Active(threading.local):
-    """One engine, with a cache in every thread that decides by it."""
+    """The active engine and bundle, with a separate decision cache for each thread."""
 
     def __init__(self, engine: PolicyEngine, bundle: Bundle) -> None:
         self.engine = engine
@@ -49,7 +51,7 @@ class _Active(threading.local):
 
 
 class ActivePolicy:
-    """Decides by the policy in force."""
+    """Makes decisions with the currently active policy, and caches them."""
 
     def __init__(self) -> None:
         self._active: _Active | None = None
@@ -71,31 +73,33 @@ class ActivePolicy:
 
     @property
     def reads(self) -> frozenset[tuple[str, ...]]:
-        """Fields of the input that the rules in force may read; other facts need not be collected."""
+        """The input fields that the active rules may read. Other facts need not be collected."""
         active = self._active
         return active.cache.reads if active else frozenset()
 
     def of_person(self, person: str) -> bytes:
-        """The part of a person's id that the rules in force depend on: equal values mean equal decisions."""
+        """Return a key for what the active rules can read of a person's id. Persons with equal keys get equal decisions."""
         active = self._active
         if active is None:
             return person.encode()
         return b"".join(map(active.cache.of_person, spellings_of_person(active.bundle, person)))
 
     def activate(self, engine: PolicyEngine) -> None:
-        """Decide by this engine from now on. `load_gate.prepare` has made it ready."""
+        """Make this engine the active one. `load_gate.prepare` must have prepared it."""
         if engine.bundle is None:
             raise ValueError(f"{engine.name} has no bundle")
         self._active = _Active(engine, engine.bundle)
 
     def decide(self, input: Input | dict[str, Any], *, id: str) -> Decision:
-        """The decision on this input. Only an `Input` is looked up in the cache; a plain document always goes to the engine."""
+        """Return the decision for this input. Only an `Input` is cached; a plain dict always goes to the engine."""
         active = self._active
         if active is None:
             return denial("no policy is in force", id=id, engine="none")
 
         def for_one_person(asked: Input | dict[str, Any]) -> Decision:
-            return decide_tool(active.bundle, asked, lambda one: self._decide_as_spelled(active, one, id))
+            return decide_tool(
+                active.bundle, asked, lambda spelled: self._decide_as_spelled(active, spelled, id)
+            )
 
         if isinstance(input, Input) and "@" in input.principal.id:
             return decide_person(active.bundle, input, for_one_person)
@@ -107,13 +111,13 @@ class ActivePolicy:
         key = cache.key(input) if isinstance(input, Input) else None
         if key is None:
             return decide(active.engine, input, id=id)
-        found = cache.get(key)
-        if found is None:
-            found = decide(active.engine, input, id=id)
-            if not is_fault(found):  # A failure is asked again.
-                cache.put(key, found)
-            return found
-        return msgspec.structs.replace(found, id=id)
+        decision = cache.get(key)
+        if decision is None:
+            decision = decide(active.engine, input, id=id)
+            if not is_fault(decision):  # Errors are not cached, so the next call retries.
+                cache.put(key, decision)
+            return decision
+        return msgspec.structs.replace(decision, id=id)
 
 
 class PolicyDenied(Denied):
@@ -126,7 +130,7 @@ class PolicyDenied(Denied):
 
 
 class Decider(Protocol):
-    """`ActivePolicy`, as the check needs it."""
+    """The part of `ActivePolicy`'s interface that `PolicyCheck` uses."""
 
     @property
     def revision(self) -> str: ...
@@ -134,24 +138,24 @@ class Decider(Protocol):
 
 
 class Describer(Protocol):
-    """Describes a message to the policy in two steps. The second is only needed for facts that were not met before."""
+    """Builds a message's policy input in two steps: cheap hashable facts, then the full input only if those facts are new."""
 
     def facts(self, envelope: Envelope, now: float) -> Hashable:
-        """The facts that make up the input. None: the decision on this message must not be cached."""
+        """Return the facts that determine the message's policy input, or None if its decision must not be cached."""
 
     def input(self, envelope: Envelope, facts: Any) -> Input:
-        """The input that these facts make."""
+        """Build the policy input from the result of `facts`."""
 
 
 class PolicyCheck:
-    """A `Check` of the guard."""
+    """The guard's check that refuses the messages that the active policy denies."""
 
     __slots__ = ("_decider", "_describer", "_oblige", "_passed", "judge", "name")
 
     def __init__(
         self, decider: Decider, describer: Describer, oblige: Oblige, judge: Judge | None = None
     ) -> None:
-        """`oblige` takes on the obligations of an allowed message. It returns whether the next message like it owes nothing."""
+        """Create the check. `oblige` applies an allowed message's obligations, and returns whether later ones may skip that."""
         self.name = "policy"
         self.judge = judge
         self._decider = decider
@@ -160,7 +164,7 @@ class PolicyCheck:
         self._passed: set[Hashable] = set()
 
     def peek(self, envelope: Envelope, now: float) -> AIPError | None:
-        # Read before the decision is made: one of the old policy then never gets among those of the new one.
+        # Read the set before deciding, so that a decision of the old policy never lands in the new policy's set.
         passed = self._passed
         try:
             facts = self._describer.facts(envelope, now)
@@ -185,22 +189,22 @@ class PolicyCheck:
                 return denied(decision, input, f"an obligation cannot be met: {error.message}")
         if owes_nothing and facts is not None:
             if len(passed) >= PASSED_MAX:
-                passed.clear()  # Cheaper than to know which are old; the decisions themselves are still cached.
+                passed.clear()  # Clearing is cheaper than tracking age, and the decisions stay cached.
             passed.add(facts)
         return None
 
     def acts(self, deed: Envelope, now: float) -> AIPError | str:
-        """Decide on what an agent does itself, as on any message. Returns the refusal, or the revision that allowed it."""
+        """Check an action that an agent performs in its own code. Returns the refusal, or the revision that allowed it."""
         refusal = self.peek(deed, now)
         return self._decider.revision if refusal is None else refusal
 
     def forget(self) -> None:
-        """Forget what passed. Call it after another policy was activated."""
+        """Clear the cache of allowed messages. Call this after another policy is activated."""
         self._passed = set()
 
 
 def denied(decision: Decision, input: Input, why: str = "") -> PolicyDenied:
-    """The refusal that a decision makes."""
+    """Build the `PolicyDenied` error for a decision."""
     reasons = "; ".join(format_reason(reason) for reason in decision.reasons[:REASONS_SHOWN])
     return PolicyDenied(
         f"policy: {why or reasons or 'nothing allows it'}",
@@ -208,11 +212,12 @@ def denied(decision: Decision, input: Input, why: str = "") -> PolicyDenied:
         revision=decision.revision,
         decision=decision.id,
         engine=decision.engine,
-        input=msgspec.json.decode(msgspec.json.encode(input)),  # As it travels: lists, no tuples.
+        # The round trip turns tuples into lists, as sending it would.
+        input=msgspec.json.decode(msgspec.json.encode(input)),
     )
 
 
 def format_reason(reason: Reason) -> str:
-    """A reason on one line: its text, its rule, and where that is written."""
+    """Format a reason as one line, with its text, its rule and the rule's source location."""
     place = f" ({reason.file}:{reason.line})" if reason.file else ""
     return f"{reason.text} [{reason.rule}]{place}"

@@ -53,10 +53,10 @@ from .decision import (
 from .spellings import with_all_spellings
 
 REGORUS_PACKAGE = "gordon-to-regorus"
-PATH_DEPTH_MAX = 32  # As folders of a bundle.
-PLANS_MAX = 64  # Compiled paths of one thread; a platform asks for one, tools for a handful.
+PATH_DEPTH_MAX = 32  # The same limit as for the folder depth of a bundle.
+PLANS_MAX = 64  # The most compiled paths cached per thread. A platform uses one, and tools a handful.
 ERROR_CHARS_MAX = 500
-# What regorus returns where a rule has no value, and also where its value is this text.
+# regorus returns this for an undefined rule, but also for a rule whose value is this string.
 UNDEFINED_TEXT = '"<undefined>"'
 _NOT_A_RULE = "not a valid rule path"
 
@@ -69,22 +69,22 @@ class PolicyEngine(Protocol):
         """The bundle that is loaded."""
 
     def load(self, bundle: Bundle) -> None:
-        """Serve this bundle from now on. Raises `BundleRejected`; a second load is a `PolicyError`."""
+        """Load the bundle to evaluate. Raises `BundleRejected`, or `PolicyError` if a bundle is already loaded."""
 
     def evaluate(self, path: str, input: Any) -> Any:
-        """The value of `data.<path>` under this input (plain JSON values), or `UNDEFINED`. Raises `PolicyError`."""
+        """Evaluate `data.<path>` for an input of plain JSON values. Returns the value or `UNDEFINED`. Raises `PolicyError`."""
 
 
 class LocalEngine(PolicyEngine, Protocol):
-    """An engine in this process, which knows its built-in functions."""
+    """A policy engine that runs in this process and can report which built-in functions it has."""
 
     def lacks(self, names: set[str]) -> set[str]:
-        """The functions, among `names`, that the engine does not have."""
+        """Return the built-in functions among `names` that the engine does not have."""
 
 
 def decide(engine: PolicyEngine, input: Any, *, id: str) -> Decision:
-    """The engine's decision on this input. Raises only what ends the task or the process itself."""
-    # Read once: an engine that loads meanwhile must not lend this decision its newer revision.
+    """Evaluate the policy for this input. Every failure becomes a denial; only cancellation and process exit propagate."""
+    # Read the bundle once, so that a concurrent load cannot give this decision a newer revision.
     bundle = engine.bundle
     if bundle is None:
         return denial(f"engine {engine.name} has no policy bundle", id=id, engine=engine.name)
@@ -100,7 +100,7 @@ def decide(engine: PolicyEngine, input: Any, *, id: str) -> Decision:
 
 
 def path_of(path: str) -> tuple[str, ...]:
-    """`aip/decision` as its parts."""
+    """Split a rule path such as `aip/decision` into its parts. Raises `PolicyError` if it is invalid."""
     parts = tuple(path.strip("/").split("/"))
     if len(parts) > PATH_DEPTH_MAX or not all(parts):
         raise PolicyError(f"not a path of a rule: {path[:80]!r}", hint="such as aip/decision")
@@ -108,7 +108,7 @@ def path_of(path: str) -> tuple[str, ...]:
 
 
 class _Engine:
-    """The base of both engines: one bundle, and an interpreter of their own in each thread."""
+    """The base class of both engines. An engine has one bundle, and a separate interpreter in each thread."""
 
     def __init__(self, binding: Any, name: str, tests: bool) -> None:
         self.name = name
@@ -148,7 +148,7 @@ class _Engine:
 
 
 def regorus_binding() -> Any:
-    """The module of regorus. Raises `Unavailable`."""
+    """Import and return the regorus module. Raises `Unavailable`."""
     try:
         return importlib.import_module("regorus")
     except ImportError as error:
@@ -156,17 +156,17 @@ def regorus_binding() -> Any:
 
 
 class _Program:
-    """Stands for modules and their data, for as long as an engine serves them."""
+    """A token that identifies a set of modules and data. It lives as long as any engine uses them."""
 
 
 _programs: weakref.WeakValueDictionary[object, _Program] = weakref.WeakValueDictionary()
 
 
 class _Interpreters(dict["weakref.ref[_Program]", Any]):
-    """A map to which a weak reference can be made."""
+    """A dict subclass, since a plain dict cannot be weakly referenced."""
 
 
-# A forked child drops the data of all other threads, which would free their interpreters in the wrong thread.
+# A forked child drops other threads' local data, which would free their interpreters in the wrong thread, so they are kept.
 _of_all_threads: weakref.WeakValueDictionary[int, _Interpreters] = weakref.WeakValueDictionary()
 _kept_in_child: dict[int, list[_Interpreters | None]] = {}
 os.register_at_fork(
@@ -178,7 +178,7 @@ os.register_at_fork(
 
 
 class _ThreadEngines(threading.local):
-    """The interpreters of one thread, by their programs."""
+    """The regorus interpreters of one thread, keyed by program."""
 
     def __init__(self) -> None:
         self.engines = _of_all_threads[threading.get_ident()] = _Interpreters()
@@ -188,7 +188,7 @@ _thread = _ThreadEngines()
 
 
 class RegorusEngine(_Engine):
-    """The fast engine.
+    """The fast policy engine, which uses regorus.
 
     Each thread has an interpreter of its own, because regorus panics when it is used from another one. A panic leaves an
     interpreter in an unknown state, so it also ends that thread's interpreter. A thread frees its interpreters itself, when it
@@ -197,15 +197,15 @@ class RegorusEngine(_Engine):
     """
 
     def __init__(self, *, tests: bool = False) -> None:
-        """`tests`: load the bundle's own tests too, for the load gate."""
+        """Create the engine. With `tests`, it also loads the bundle's own tests, for the load gate."""
         binding = regorus_binding()
         super().__init__(binding, f"regorus {importlib.metadata.version(REGORUS_PACKAGE)}", tests)
         self._program = _Program()
 
     def evaluate(self, path: str, input: Any) -> Any:
         body = encode_input(input).decode()
-        kept = _thread.engines.get(weakref.ref(self._program))
-        interpreter = self._build(self._loaded()) if kept is None else kept
+        cached = _thread.engines.get(weakref.ref(self._program))
+        interpreter = self._build(self._loaded()) if cached is None else cached
         try:
             interpreter.set_input_json(body)
             return self._value(interpreter, path_of(path))
@@ -214,7 +214,7 @@ class RegorusEngine(_Engine):
         except Exception as error:
             raise PolicyError(_one_line(error)) from error
         except BaseException:
-            # A panic: the interpreter must not make the next decision.
+            # After a Rust panic the interpreter's state is unknown, so discard it.
             _thread.engines.pop(weakref.ref(self._program), None)
             raise
 
@@ -225,11 +225,11 @@ class RegorusEngine(_Engine):
         return names - set(answer["result"][0]["expressions"][0]["value"]["builtins"])
 
     def _build(self, bundle: Bundle) -> Any:
-        """This thread's interpreter from now on. Frees those of this thread whose owners are gone."""
+        """Return this thread's interpreter for the bundle, building it if needed. Building also frees unused interpreters."""
         sources = tuple((module.path, module.text) for module in self._modules(bundle))
         self._program = _programs.setdefault((sources, self._data), _Program())
-        if (kept := _thread.engines.get(weakref.ref(self._program))) is not None:
-            return kept
+        if (cached := _thread.engines.get(weakref.ref(self._program))) is not None:
+            return cached
         interpreter = self._binding.Engine()
         interpreter.set_gather_prints(True)
         for module in self._modules(bundle):
@@ -246,7 +246,7 @@ class RegorusEngine(_Engine):
 
     @staticmethod
     def _value(interpreter: Any, path: tuple[str, ...]) -> Any:
-        """By rule, which is fastest; as a query where the path is a package or data, or the answer is ambiguous."""
+        """Evaluate `path` as a rule, which is fastest, or as a query if it is a package or data, or the result is ambiguous."""
         try:
             text = interpreter.eval_rule_as_json(".".join(("data", *path)))
         except RuntimeError as error:
@@ -255,23 +255,26 @@ class RegorusEngine(_Engine):
             text = UNDEFINED_TEXT
         if text != UNDEFINED_TEXT:
             return msgspec.json.decode(text)
-        found = msgspec.json.decode(interpreter.eval_query_as_json(query_of(path))).get("result")
-        return found[0]["expressions"][0]["value"] if found else UNDEFINED
+        results = msgspec.json.decode(interpreter.eval_query_as_json(query_of(path))).get("result")
+        return results[0]["expressions"][0]["value"] if results else UNDEFINED
 
 
 # rego-cpp ------------------------------------------------------------------------------------------------------------------
 
 
 def regocpp_binding() -> Any:
-    """The module of rego-cpp. Raises `Unavailable`."""
+    """Import and return the rego-cpp module. Raises `Unavailable`."""
     try:
         return importlib.import_module("regopy")
-    except (ImportError, OSError) as error:  # It opens its library through ctypes.
+    except (ImportError, OSError) as error:  # ctypes raises `OSError` if the native library fails to load.
         raise _not_loaded("rego-cpp", error) from error
 
 
 def reference_name() -> str:
-    """Return the name for certificates. It comes from the package, since the library takes 11 MiB. Raises `Unavailable`."""
+    """Return the reference engine's name and version for certificates, without loading its 11 MiB library.
+
+    Raises `Unavailable` if the package is not installed.
+    """
     try:
         return f"rego-cpp {importlib.metadata.version('regopy')}"
     except ImportError as error:
@@ -279,7 +282,7 @@ def reference_name() -> str:
 
 
 class RegoCppEngine(_Engine):
-    """The reference engine. It is slower the more data a bundle holds, so data is for tables that a person wrote.
+    """The reference policy engine, which uses rego-cpp. It slows down as a bundle's data grows, so keep tables small.
 
     Differences from OPA in version 1.5.2, all of which the load gate finds where a bundle runs into them: values of different
     types are not ordered as Rego orders them (so a rule checks the type before it compares); an escaped character of an input's
@@ -289,7 +292,7 @@ class RegoCppEngine(_Engine):
     """
 
     def __init__(self, *, tests: bool = False) -> None:
-        """`tests`: load the bundle's own tests too, for the load gate."""
+        """Create the engine. With `tests`, it also loads the bundle's own tests, for the load gate."""
         super().__init__(regocpp_binding(), reference_name(), tests)
         self._here = threading.local()
 
@@ -297,7 +300,7 @@ class RegoCppEngine(_Engine):
         body = encode_input(input)
         interpreter, plan = self._plan(path_of(path))
         try:
-            # As a term: JSON is Rego, and a document of Python values would be built node by node.
+            # Pass the JSON as a Rego term, since Python values would be converted node by node.
             interpreter.set_input_term(body.decode())
             output = interpreter.query_bundle(plan)
             text = str(output)
@@ -326,12 +329,12 @@ class RegoCppEngine(_Engine):
         return interpreter
 
     def _plan(self, path: tuple[str, ...]) -> tuple[Any, Any]:
-        """The compiled query for this path, with the interpreter that runs it."""
+        """Return an interpreter and its compiled query for this path, cached per thread."""
         plans: dict[tuple[str, ...], tuple[Any, Any]] | None = getattr(self._here, "plans", None)
         if plans is None:
             plans = self._here.plans = {}
-        if (found := plans.get(path)) is not None:
-            return found
+        if (cached := plans.get(path)) is not None:
+            return cached
         interpreter = self._build(self._loaded())
         try:
             plan = interpreter.build(f"value = {query_of(path)}", [])
@@ -346,7 +349,7 @@ class RegoCppEngine(_Engine):
 
 
 def query_of(path: tuple[str, ...]) -> str:
-    """`data["aip"]["decision"]`: a path as a query, whatever characters its parts have."""
+    """Convert a path into a Rego query such as `data["aip"]["decision"]`, which is safe for any characters."""
     return "data" + "".join(f"[{json.dumps(part)}]" for part in path)
 
 
@@ -359,6 +362,6 @@ def _not_loaded(engine: str, error: Exception) -> Unavailable:
 
 
 def _one_line(error: Exception) -> str:
-    """The error's message on one line, without the stack of addresses that regorus appends."""
+    """Return the error's message as one line, without the backtrace that regorus appends."""
     words = " ".join(str(error).partition("Stack backtrace")[0].split())
     return words[:ERROR_CHARS_MAX] or type(error).__name__

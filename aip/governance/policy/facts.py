@@ -1,9 +1,9 @@
 """Facts about an agent that no message carries: how much it sends, and how many agents it has spawned.
 
-Amounts are told to a policy in steps of 1, 2, 5, 10, 20, 50, …: a rate or a budget told to the last unit never repeats, so no
-decision could be used again and every message would pay for an evaluation. `round_up` is for what must not grow, `round_down`
-for what must not run out. So a step never lets more through: a limit that is itself a step is held exactly, and any other limit
-as the next stricter step would be.
+A policy gets amounts rounded to steps of 1, 2, 5, 10, 20, 50, …. An exact rate or budget never repeats, so no decision could be
+cached and every message would need an evaluation. `round_up` is for amounts with an upper limit, `round_down` for amounts that
+must not run out. So rounding never lets more through: a limit that is itself a step is enforced exactly, and any other limit
+acts as the next stricter step.
 """
 
 from __future__ import annotations
@@ -16,24 +16,25 @@ from pathlib import Path
 
 from ..kill.orders import PLAN
 
-MAGNITUDES = 17  # Amounts of budgets end at 2**53, some 9 * 10**15.
+MAGNITUDES = 17  # Budget amounts go up to 2**53, about 9 * 10**15.
 STEPS: tuple[int, ...] = tuple(first * 10**power for power, first in product(range(MAGNITUDES), (1, 2, 5)))
 OVERDRAWN = -1
-WINDOW_S = 1  # Rates are per second, and policies write them so.
-# Of one kind in one window: more than one process can host agents that send within a second.
+WINDOW_S = 1  # Policies state rates per second.
+# The most senders counted per kind and window. No process hosts this many agents that send within one second.
 SENDERS_MAX = 100_000
-_REST = ""  # The sender under which those beyond `SENDERS_MAX` are counted.
-SPAWNS_MAX = 200_000  # Some 40 MB. Beyond it the spawns that no file holds any more are forgotten.
-DEPTH_MAX = 1_000  # No family is that deep; an agent that is its own ancestor counts as this deep.
+_REST = ""  # Senders beyond `SENDERS_MAX` are counted together under this name.
+# This takes about 40 MB. Beyond it, spawns that are no longer in any lineage file are forgotten.
+SPAWNS_MAX = 200_000
+DEPTH_MAX = 1_000  # The limit on spawn depth, which only a cycle in the lineage reaches.
 
 
 def round_up(amount: float) -> int:
-    """The least step that is not below this; 0 for nothing."""
+    """Round an amount up to the next step of 1, 2, 5, 10, …. Returns 0 if it is not positive."""
     return STEPS[min(bisect_left(STEPS, amount), len(STEPS) - 1)] if amount > 0 else 0
 
 
 def round_down(amount: float) -> int:
-    """The greatest step that is not above this; 0 for less than 1, `OVERDRAWN` for less than nothing."""
+    """Round an amount down to a step of 1, 2, 5, 10, …. Returns 0 if it is below 1, and `OVERDRAWN` if it is negative."""
     if amount < 1:
         return 0 if amount >= 0 else OVERDRAWN
     return STEPS[bisect_right(STEPS, amount) - 1]
@@ -47,17 +48,17 @@ class RateMeter:
     and up to 2 N within a second that spans two windows. An agent lives in one cell, which sees all that it sends; where it
     moved, the count begins again.
 
-    This counts for policies. A limit of our own is a `TokenBucket` (`aip/runtime/token_bucket.py`).
+    This class only measures, for policies. The platform's own rate limits use `TokenBucket` (`aip/runtime/token_bucket.py`).
     """
 
     __slots__ = ("_begin_s", "_counts", "_end_s")
 
     def __init__(self) -> None:
         self._begin_s = self._end_s = 0
-        self._counts: dict[str, dict[str, list[int]]] = {}  # Kind -> sender -> [number, its step].
+        self._counts: dict[str, dict[str, list[int]]] = {}  # Maps kind and sender to [count, rounded count].
 
     def count(self, sender: str, kind: str, now: float) -> int:
-        """Count one more message. Returns the number in this window as a step. One dictionary look-up: every message pays it."""
+        """Count a message, and return the sender's count in this window, rounded up to a step. This runs for every message."""
         if not self._begin_s <= now < self._end_s:
             self._begin_s = int(now) // WINDOW_S * WINDOW_S
             self._end_s = self._begin_s + WINDOW_S
@@ -75,12 +76,12 @@ class RateMeter:
 
 
 class SpawnCounts:
-    """Counts the agents that each agent has spawned, and the spawns between it and its run.
+    """Counts each agent's spawned children, and its spawn depth below its run.
 
-    The source is the lineage (`governance/kill/fence.py`): one file a process, a line `PARENT CHILD` appended before the child
-    lives. So a child that spawns in its turn is known as one, in whichever cell. Each look reads what was appended since the last
-    one. A file that was begun anew is read from its beginning. Spawns that no file holds any more still count, until there are
-    `SPAWNS_MAX` and everything is read again.
+    The source is the lineage (`governance/kill/fence.py`): one file per process, with a line `PARENT CHILD` appended before the
+    child starts. So a child's parent is known in every cell by the time the child itself spawns. Each query reads what was
+    appended since the last one. A new file is read from its beginning. Spawns that are no longer in any file still count, until
+    there are `SPAWNS_MAX` and everything is read again.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -89,12 +90,12 @@ class SpawnCounts:
         self._forget()
 
     def _forget(self) -> None:
-        self._read_bytes: dict[int, int] = {}  # By inode: a renamed file keeps its count.
+        self._read_bytes: dict[int, int] = {}  # Keyed by inode, so that a renamed file keeps its offset.
         self._parents: dict[str, str] = {}
         self._children: Counter[str] = Counter()
 
     def of(self, agent: str) -> tuple[int, int]:
-        """The agent's depth, and the number of agents that it has spawned."""
+        """Return the agent's spawn depth, and the number of agents that it has spawned."""
         self._look()
         depth, above = 0, self._parents.get(agent)
         while above is not None and depth < DEPTH_MAX:
@@ -117,19 +118,19 @@ class SpawnCounts:
     def _read(self, path: Path) -> None:
         try:
             with path.open("rb") as file:
-                found = os.fstat(file.fileno())
-                begin = self._read_bytes.get(found.st_ino, 0)
-                if begin > found.st_size:
-                    begin = 0  # Another file, with the inode number of a deleted one.
-                body = os.pread(file.fileno(), found.st_size - begin, begin)
+                status = os.fstat(file.fileno())
+                begin = self._read_bytes.get(status.st_ino, 0)
+                if begin > status.st_size:
+                    begin = 0  # This is a new file that reuses a deleted file's inode number.
+                body = os.pread(file.fileno(), status.st_size - begin, begin)
         except FileNotFoundError:
-            return  # Renamed meanwhile: the next look finds it.
-        whole = body.rfind(b"\n") + 1
-        for line in body[:whole].decode(errors="replace").splitlines():
+            return  # The file was just renamed, and the next scan finds it.
+        end = body.rfind(b"\n") + 1
+        for line in body[:end].decode(errors="replace").splitlines():
             parent, _, child = line.partition(" ")
             if parent.startswith(PLAN):
-                continue  # A run belongs to a plan, which is no ancestor of its agents.
+                continue  # A plan is recorded as a run's parent, but does not add to the spawn depth.
             if child and child != parent and child not in self._parents:
                 self._parents[child] = parent
                 self._children[parent] += 1
-        self._read_bytes[found.st_ino] = begin + whole
+        self._read_bytes[status.st_ino] = begin + end

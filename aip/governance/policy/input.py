@@ -3,9 +3,9 @@
 Facts that change (money left, rates, reputation, kill orders, labels that a session has seen, the time) are here and never in
 `data`: data is the bundle's, signed and the same in every cell, and a fact in it would be old by the time it arrived.
 
-`CHANGING` names those facts with their value at rest, for the decision cache. Rates, budgets and reputations are not among them:
-they are rounded to steps (`facts.py`), so that equal ones repeat. `SCHEMA` is the JSON Schema of the document. `from_envelope`
-fills the document from a message; other facts are arguments.
+`CHANGING` lists those facts with their default values, for the decision cache. Rates, budgets and reputations are not among
+them: they are rounded to steps (`facts.py`), so that equal values repeat. `SCHEMA` is the JSON Schema of the document.
+`from_envelope` fills the document from a message; other facts are arguments.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from ...runtime.envelope import Envelope
 from ...runtime.envelope import Kind as EnvelopeKind
 from ...runtime.guard.approval import APPROVED
 
-# Data labels of one message or session: names of classes of data, of which a company has a dozen.
+# The most data labels on one message or session. A company typically has about a dozen classes of data.
 LABELS_MAX = 64
 ROLES_MAX = 256
 UNITS_MAX = 64
-NAMES_MAX = 8  # Of one agent: its class, and its name in the plan.
+NAMES_MAX = 8  # The most names of one agent, such as its class and its name in the plan.
 DATA_LABEL = "data"  # The envelope label that carries data labels, such as `data: secret,pii`.
 
 Kind = Literal["call", "tell", "stream", "effect", "spawn"]
@@ -61,7 +61,7 @@ class Party(_Document, frozen=True, kw_only=True):
 
 
 class Target(Party, frozen=True, kw_only=True):
-    """The recipient. Of an effect: the connector, or `own`."""
+    """The recipient of a message. For an effect it is the connector, or `own` if the agent acts in its own code."""
 
     outside: Annotated[
         bool,
@@ -75,7 +75,7 @@ class Target(Party, frozen=True, kw_only=True):
 
 
 class Subject(Party, frozen=True, kw_only=True):
-    """The sender."""
+    """The sender of the message, or the agent that requests the effect or spawn."""
 
     depth: Annotated[Count, Meta(description="of a spawn: how many spawns lie between it and the run")] = 0
     children: Annotated[Count, Meta(description="of a spawn: agents that it has spawned before")] = 0
@@ -153,7 +153,7 @@ SCHEMA: dict[str, Any] = msgspec.json.schema(Input)
 
 
 def read_input(value: Any) -> Input:
-    """A plain document as `Input`. Raises `InvalidPayload` that names the field."""
+    """Validate a plain document as an `Input`. Raises `InvalidPayload`, which names the invalid field."""
     try:
         return msgspec.convert(value, Input)
     except msgspec.ValidationError as error:
@@ -163,18 +163,19 @@ def read_input(value: Any) -> Input:
 
 
 def plain(input: Input) -> dict[str, Any]:
-    """The document as plain JSON values."""
+    """Convert a policy input to plain JSON values."""
     document: dict[str, Any] = msgspec.to_builtins(input)
     return document
 
 
 def from_envelope(envelope: Envelope, **facts: Any) -> Input:
-    """The input for a message. `facts` are the fields of `Input` that the message does not have."""
+    """Build the policy input for a message. `facts` supplies the fields of `Input` that the message does not carry."""
     tags = dict(envelope.labels)
-    tags.pop(APPROVED, None)  # The caller passes it as `approved`, since it knows what the approval covers.
+    # The caller passes approvals as `approved`, since only it knows what they cover.
+    tags.pop(APPROVED, None)
     data_labels = tuple(label for label in tags.pop(DATA_LABEL, "").split(",") if label)
     tenant = envelope.tenant
-    known: dict[str, Any] = {
+    fields: dict[str, Any] = {
         "kind": KINDS[envelope.kind],
         "capability": envelope.capability,
         "run": envelope.run,
@@ -183,4 +184,4 @@ def from_envelope(envelope: Envelope, **facts: Any) -> Input:
         "labels": data_labels,
         "tags": tags,
     }
-    return Input(**(known | facts))
+    return Input(**(fields | facts))

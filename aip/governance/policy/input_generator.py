@@ -1,11 +1,12 @@
 """Generates inputs for a policy from the values that it mentions, so that they fall on both sides of its conditions.
 
-Random texts would never hit a role's name. So values come from the literals of the sources and of the data, and from their
-neighbours: a number and the ones beside it, a pattern `billing.*` and a name that it matches. They go to the paths that the
-rules read and that the document's schema has. A field mostly gets values that the data has under a similar name: `roles` those
-of tables called roles, `target.type` those of lists called types. Most documents are calm, with most facts at rest: a policy
-that denies for any of a dozen reasons would otherwise deny nearly all of them, and a comparison of engines would say nothing
-about what they allow. Some documents lack a field or have one of a wrong type: engines must agree there, too.
+Random strings would never match a role's name. So values come from the literals of the sources and of the data, and from their
+neighbours: a number and the numbers beside it, a pattern `billing.*` and a name that it matches. They go to the paths that the
+rules read and that the document's schema has. A field mostly gets values that the data has under a similar name: `roles` from
+tables called roles, `target.type` from lists called types. Most documents are "calm", which means that most facts have their
+default values. Otherwise a policy that denies for any of a dozen reasons would deny nearly all of them, and a comparison of
+engines would say nothing about what they allow. Some documents lack a field or have one of a wrong type, since engines must
+agree there too.
 
 The same bundle and the same seed give the same inputs.
 """
@@ -26,13 +27,15 @@ from .bundle import Bundle
 from .lexer import Kind, known_parts, references, tokens
 from .rules import RuleBook
 
-LITERALS_MAX = 5_000  # Of the data's: ten thousand agents' names show no more than the first thousands do.
+LITERALS_MAX = 5_000  # The most literals taken from the bundle's data. More names add no coverage.
 VARIED_SHARE = 0.15
-DAMAGED_SHARE = 0.1  # Of the documents: a field missing or of a wrong type. The others are whole.
+DAMAGED_SHARE = 0.1  # The share of documents with a missing or mistyped field.
 CALM_SHARE = 0.9
-RULED_SHARE = 0.3  # Of the documents of a bundle with rules on arguments or untrusted text: with their facts.
-REST_SHARE = 0.94  # Of the facts of a calm document: at rest.
-FITTING_SHARE = 0.9  # Of the texts: out of the data under a name like the field's, where there is one.
+# The share of documents that get the facts for rules on arguments or untrusted text, if the bundle has any.
+RULED_SHARE = 0.3
+REST_SHARE = 0.94  # The share of facts that keep their default value in a calm document.
+# The share of strings drawn from data whose key resembles the field's name, if there is any.
+FITTING_SHARE = 0.9
 WORDS = (
     "",
     "ada",
@@ -51,12 +54,13 @@ WRONG: tuple[Any, ...] = (None, True, False, "10", 7, [], {}, [1], {"a": "b"}, [
 
 @dataclass(frozen=True, slots=True)
 class Vocabulary:
-    """The values and paths that a bundle mentions."""
+    """The literal values and input paths that a bundle mentions, from which test inputs are drawn."""
 
     texts: tuple[str, ...]
     numbers: tuple[float, ...]
     paths: tuple[tuple[str, ...], ...]
-    fitting: Mapping[str, tuple[str, ...]]  # Stem of a field's name -> texts of the data under names like it.
+    # Maps the stem of a field's name to the data's strings under similar keys.
+    fitting: Mapping[str, tuple[str, ...]]
 
     def text(self, field: str, rng: random.Random) -> str:
         fitting = self.fitting.get(_stem(field))
@@ -90,25 +94,27 @@ class Vocabulary:
             tuple(sorted(text for text in texts if len(text) <= 128)),
             tuple(sorted(_whole(number) for number in near)),
             tuple(sorted(path for path in paths if path)),
-            {word: tuple(sorted(found)) for word, found in fitting.items()},
+            {word: tuple(sorted(values)) for word, values in fitting.items()},
         )
 
 
 def generate(
     bundle: Bundle, seed: int, examples: Sequence[Mapping[str, Any]] = ()
 ) -> Iterator[dict[str, Any]]:
-    """Endless input documents: the examples, then random documents and variations of the examples."""
+    """Yield input documents forever: first the examples, then random documents and variations of the examples."""
     yield from map(copy.deepcopy, map(dict, examples))
     vocabulary = Vocabulary.of(bundle)
     rng = random.Random(f"{bundle.digest} {seed}")
-    known = set(_paths(schema.plain(_whole_input(vocabulary, rng))))
-    beyond = [path for path in vocabulary.paths if path not in known and not _reaches(path, known)]
+    schema_paths = set(_paths(schema.plain(_whole_input(vocabulary, rng))))
+    beyond = [
+        path for path in vocabulary.paths if path not in schema_paths and not _reaches(path, schema_paths)
+    ]
     book = RuleBook(bundle.data)
     while True:
         document = schema.plain(_whole_input(vocabulary, rng))
         if not book.is_empty and rng.random() < RULED_SHARE:
             rules = rng.sample(book.rules, min(len(book.rules), rng.randrange(3)))
-            document["conditions"] = {one.name: rng.choice((True, True, False, None)) for one in rules}
+            document["conditions"] = {rule.name: rng.choice((True, True, False, None)) for rule in rules}
             document["writes"] = rng.random() < 0.7
             document["session"] = {"labels": rng.choice(([], [UNTRUSTED]))}
         if examples and rng.random() < VARIED_SHARE:
@@ -125,7 +131,7 @@ def generate(
 
 
 def _vary(example: Mapping[str, Any], other: Mapping[str, Any], rng: random.Random) -> dict[str, Any]:
-    """The example, with some of its fields taken from another document."""
+    """Return a copy of the example in which up to three fields are taken from `other`."""
     varied = copy.deepcopy(dict(example))
     for path in rng.sample(_paths(other), rng.randrange(4)):
         value: Any = other
@@ -176,7 +182,8 @@ def _whole_input(vocabulary: Vocabulary, rng: random.Random) -> schema.Input:
         run=rng.choice(("", "r-1")),
         principal=schema.Principal(
             id=text("principal"),
-            roles=some("roles") or some("roles"),  # Few without a role, which a strict policy denies at once.
+            # Draw twice, since a strict policy denies a principal without a role at once.
+            roles=some("roles") or some("roles"),
             attributes={text("attributes"): text("attributes") for _ in range(rng.randrange(3))},
         ),
         tags={text("tags"): text("tags") for _ in range(rng.randrange(2))},
@@ -202,12 +209,12 @@ def _any(vocabulary: Vocabulary, rng: random.Random) -> Any:
 
 
 def _whole(number: float) -> float:
-    """As an integer where it is one: engines print `1.0` and `1` differently in texts, JSON does not tell them apart."""
+    """Convert an integral float to an int, since engines format `1.0` and `1` differently in strings."""
     return int(number) if float(number).is_integer() else number
 
 
 def _leaves(value: Any, table: str = "") -> Iterator[tuple[str, Any]]:
-    """Keys and leaves of the data, each with the key under which it stands."""
+    """Yield every key and leaf value of the data, each paired with its parent's key."""
     if isinstance(value, Mapping):
         for key, item in value.items():
             yield table, key
@@ -220,36 +227,36 @@ def _leaves(value: Any, table: str = "") -> Iterator[tuple[str, Any]]:
 
 
 def _stem(word: str) -> str:
-    """The part that singular and plural have in common."""
+    """Strip a plural or singular ending, so that `policy` and `policies` match."""
     return word.removesuffix("s").removesuffix("ie").removesuffix("y")
 
 
 def _paths(document: Mapping[str, Any], before: tuple[str, ...] = ()) -> list[tuple[str, ...]]:
-    found: list[tuple[str, ...]] = []
+    paths: list[tuple[str, ...]] = []
     for key, item in document.items():
-        found.append((*before, key))
+        paths.append((*before, key))
         if isinstance(item, dict):
-            found += _paths(item, (*before, key))
-    return found
+            paths += _paths(item, (*before, key))
+    return paths
 
 
 def _reaches(path: tuple[str, ...], known: set[tuple[str, ...]]) -> bool:
-    return any(one[: len(path)] == path for one in known)
+    return any(other[: len(path)] == path for other in known)
 
 
 def _put(document: dict[str, Any], path: tuple[str, ...], value: Any) -> None:
-    place: Any = document
+    node: Any = document
     for part in path[:-1]:
-        if not isinstance(place, dict):
-            return  # Damaged above already.
-        place = place.setdefault(part, {})
-    if isinstance(place, dict):
-        place[path[-1]] = value
+        if not isinstance(node, dict):
+            return  # A parent field was already given a wrong type.
+        node = node.setdefault(part, {})
+    if isinstance(node, dict):
+        node[path[-1]] = value
 
 
 def _drop(document: dict[str, Any], path: tuple[str, ...]) -> None:
-    place: Any = document
+    node: Any = document
     for part in path[:-1]:
-        place = place.get(part) if isinstance(place, dict) else None
-    if isinstance(place, dict):
-        place.pop(path[-1], None)
+        node = node.get(part) if isinstance(node, dict) else None
+    if isinstance(node, dict):
+        node.pop(path[-1], None)

@@ -1,9 +1,9 @@
-"""A lexer for Rego, with the references, calls and heads of rules in a module.
+"""A lexer for Rego, with helpers that find a module's references, function calls and rule names.
 
-It is no parser: the engines decide whether a module is valid. Telling strings, comments and names apart is enough to find the
-line of a rule's id, the literals that a generated input should hit, and the references that decide whether a decision may be
-cached. Where the tokens are ambiguous it returns too much: a reference too many costs a cache hit, one too few would cost
-correctness.
+It is not a parser: the engines decide whether a module is valid. Telling strings, comments and names apart is enough to find
+the line of a rule's id, the literals that a generated input should hit, and the references that decide whether a decision may
+be cached. If the tokens are ambiguous it over-reports, since an extra reference only costs cache hits, while a missed one would
+cost correctness.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from .decision import BundleRejected
 
 OPENING, CLOSING = frozenset("([{"), frozenset(")]}")
 NOT_HEADS = frozenset({"package", "import", "else", "default"})
-MODULES_KEPT = 256  # Preparing a bundle analyses each module several times.
+MODULES_KEPT = 256  # The results are cached, since preparing a bundle analyses each module several times.
 
 
 class Kind(Enum):
@@ -32,7 +32,7 @@ class Kind(Enum):
 
 class Token(NamedTuple):
     kind: Kind
-    text: str  # Of a string: its value.
+    text: str  # For a string literal, this is the decoded value.
     line: int
     start: int
     end: int
@@ -49,7 +49,7 @@ _UNQUOTED = {"name": Kind.NAME, "mark": Kind.MARK, "number": Kind.NUMBER}
 
 
 def tokens(text: str, file: str = "") -> Iterator[Token]:
-    """The tokens of a module without its comments. Raises `BundleRejected` where a string does not end."""
+    """Yield a module's tokens, without comments. Raises `BundleRejected` for invalid text, such as an unterminated string."""
     line, at = 1, 0
     while at < len(text):
         match = _TOKEN.match(text, at)
@@ -57,7 +57,7 @@ def tokens(text: str, file: str = "") -> Iterator[Token]:
             raise BundleRejected(f"{file}:{line}: not Rego: {text[at : at + 20]!r}")
         group, raw = str(match.lastgroup), match.group()
         if raw == "$" and text[match.end() : match.end() + 1] in ('"', "`"):
-            # `references` would not see what it reads, and no engine in this process has it.
+            # `references` cannot see into an interpolated string, and neither engine supports it.
             raise BundleRejected(f"{file}:{line}: string interpolation is not served", hint="use sprintf")
         start, at = match.span()
         if group in _UNQUOTED:
@@ -79,18 +79,21 @@ def _string(group: str, raw: str, file: str, line: int) -> str:
 
 @lru_cache(MODULES_KEPT)
 def package_of(text: str, file: str = "") -> tuple[str, ...]:
-    """The path of the module's package."""
-    found = list(islice(tokens(text, file), 64))
-    if not found or found[0].text != "package" or found[0].kind is not Kind.NAME:
-        raise BundleRejected(f"{file}: a module begins with its package")
-    path, _ = reference(found, 1)
+    """Return the module's package path, such as `("aip", "rules")`."""
+    lexed = list(islice(tokens(text, file), 64))
+    if not lexed or lexed[0].text != "package" or lexed[0].kind is not Kind.NAME:
+        raise BundleRejected(f"{file}: a module must begin with its package")
+    path, _ = reference(lexed, 1)
     if not path or None in path:
-        raise BundleRejected(f"{file}:{found[0].line}: the package has no plain name")
+        raise BundleRejected(f"{file}:{lexed[0].line}: the package has no plain name")
     return tuple(str(part) for part in path)
 
 
 def reference(found: list[Token], index: int) -> tuple[list[str | None], int]:
-    """The reference that starts at `index`: `a.b["c"][x]` is `["a", "b", "c", None]`; and the index behind it."""
+    """Parse the reference that starts at token `index`, and return its parts and the index after it.
+
+    For example, `a.b["c"][x]` gives `["a", "b", "c", None]`.
+    """
     path: list[str | None] = [found[index].text] if index < len(found) else []
     at = index + 1
     while at + 1 < len(found):
@@ -102,7 +105,7 @@ def reference(found: list[Token], index: int) -> tuple[list[str | None], int]:
             closed = at + 2 < len(found) and found[at + 2].text == "]"
             path.append(part.text if closed and part.kind is Kind.STRING else None)
             if not closed or part.kind is not Kind.STRING:
-                return path, at + 1  # References in the brackets are found as references of their own.
+                return path, at + 1  # A reference inside the brackets is parsed separately.
             at += 3
         else:
             break
@@ -110,18 +113,18 @@ def reference(found: list[Token], index: int) -> tuple[list[str | None], int]:
 
 
 def references(text: str, root: str) -> Iterator[tuple[str | None, ...]]:
-    """Every reference that begins with the name `root`. `None` stands where a part is not known from the text."""
-    found = list(tokens(text))
-    return (tuple(reference(found, index)[0]) for index, token in beginnings(found) if token.text == root)
+    """Yield every reference that starts with the name `root`. A part that is not a constant is given as None."""
+    lexed = list(tokens(text))
+    return (tuple(reference(lexed, index)[0]) for index, token in beginnings(lexed) if token.text == root)
 
 
 def known_parts(path: Sequence[str | None]) -> tuple[str, ...]:
-    """The parts of a reference before the first one that the text does not tell."""
+    """Return the leading constant parts of a reference, up to the first None."""
     return tuple(map(str, takewhile(lambda part: part is not None, path)))
 
 
 def beginnings(found: list[Token]) -> Iterator[tuple[int, Token]]:
-    """The names that begin a reference, each with its index."""
+    """Yield each name token that starts a reference, with its index."""
     for index, token in enumerate(found):
         preceded = index > 0 and found[index - 1].text == "." and found[index - 1].kind is Kind.MARK
         if token.kind is Kind.NAME and not preceded:
@@ -130,13 +133,13 @@ def beginnings(found: list[Token]) -> Iterator[tuple[int, Token]]:
 
 @lru_cache(MODULES_KEPT)
 def strings(text: str) -> tuple[tuple[str, int], ...]:
-    """Every string literal, with its line."""
+    """Return every string literal in a module, with its line number."""
     return tuple((token.text, token.line) for token in tokens(text) if token.kind is Kind.STRING)
 
 
 @lru_cache(MODULES_KEPT)
 def heads(text: str) -> frozenset[str]:
-    """Names of rules and functions: the first name of a line outside all brackets."""
+    """Return the names of a module's rules and functions, each being the first name on a line outside all brackets."""
     names: set[str] = set()
     depth, line, default = 0, 0, False
     for token in tokens(text):
@@ -152,23 +155,23 @@ def heads(text: str) -> frozenset[str]:
 
 @lru_cache(MODULES_KEPT)
 def calls(text: str) -> tuple[tuple[tuple[str, ...], int], ...]:
-    """Every function called by name, with its line; imported names are spelled out from `data`."""
+    """Return every function that a module calls by name, with its line number. Imported names are expanded to full paths."""
     return tuple(_calls(text))
 
 
 def _calls(text: str) -> Iterator[tuple[tuple[str, ...], int]]:
-    found = list(tokens(text))
-    known = dict(imports(found))
-    for index, token in beginnings(found):
-        path, at = reference(found, index)
-        adjacent = at < len(found) and found[at].text == "(" and found[at].start == found[at - 1].end
+    lexed = list(tokens(text))
+    aliases = dict(imports(lexed))
+    for index, token in beginnings(lexed):
+        path, at = reference(lexed, index)
+        adjacent = at < len(lexed) and lexed[at].text == "(" and lexed[at].start == lexed[at - 1].end
         if adjacent and None not in path:
             names = tuple(str(part) for part in path)
-            yield (*known.get(names[0], (names[0],)), *names[1:]), token.line
+            yield (*aliases.get(names[0], (names[0],)), *names[1:]), token.line
 
 
 def imports(found: list[Token]) -> Iterator[tuple[str, tuple[str, ...]]]:
-    """The names that a module imports, with what they stand for."""
+    """Yield each name that a module imports from `data` or `input`, with the full path that it stands for."""
     for index, token in enumerate(found):
         if token.kind is Kind.NAME and token.text == "import" and index + 1 < len(found):
             path, at = reference(found, index + 1)

@@ -1,4 +1,4 @@
-"""The load gate: what a bundle must show before an engine serves it.
+"""The load gate: the checks that a policy bundle must pass before an engine serves it.
 
     it parses                every module, tests included
     it calls what exists     every function is one of its own, or one that the engine has. Engines find out only when a rule
@@ -12,18 +12,17 @@
 `pass_gate` finds all problems at once, each with its file and line where there is one. `prepare` does everything that may fail or
 take time before anything is swapped: gate, tests, comparison, first decision. The engine that it returns is ready.
 
-The comparison asks both engines every test of the bundle, and `INPUTS` generated inputs (`input_generator.py`), many of them
-variations of the documents that the tests use. Compared are allow, reasons and obligations; where one engine fails, the other
-must not allow, for a failure denies. The certificate holds for that bundle's digest and those versions of the engines, and for
-nothing else. Not guaranteed: that the engines agree on every input there is. A certificate is evidence, and says how much of it
-there is.
+The comparison runs every test of the bundle on both engines, and `INPUTS` generated inputs (`input_generator.py`), many of them
+variations of the documents that the tests use. It compares allow, reasons and obligations; if one engine fails, the other must
+not allow, since a failure denies. The certificate is valid only for that bundle's digest and those versions of the engines. It
+does not guarantee that the engines agree on every possible input: it is evidence, and records how much.
 
-rego-cpp ends its whole process (`std::terminate`) on some sources that it cannot compile, which a cell must not meet. So a
-bundle meets the reference engine in a child process first (`try_out`), which reads the bundle from its standard input and
-writes one JSON `Trial`. A child that dies or takes too long rejects the bundle. In rego-cpp 1.5.2 it is the tests that end it:
-`with` in front of a rule that iterates is enough. Rules that it runs well should not fail for that, so a child that died is
-repeated without the tests. The certificate then counts them as `unshared`: they pass on the fast engine, and the reference
-engine was asked with the tests' own examples and with generated inputs.
+rego-cpp aborts its whole process (`std::terminate`) on some sources that it cannot compile, which must not happen in a cell. So
+the reference engine first loads a bundle in a child process (`try_out`), which reads the bundle from its standard input and
+writes one JSON `Trial`. If the child dies or takes too long, the bundle is rejected. In rego-cpp 1.5.2 tests cause the abort:
+`with` in front of a rule that iterates is enough. Working rules should not be rejected for that, so a child that died is run
+again without the tests. The certificate then counts them as `unshared`: they pass on the fast engine, and the reference engine
+was compared on the tests' own examples and on generated inputs.
 
 `prepare_alone` is the gate of a platform that never loads the fast engine (`policy.engine` of aip.yaml).
 """
@@ -48,7 +47,7 @@ from .engine import LocalEngine, PolicyEngine, RegoCppEngine, RegorusEngine, dec
 from .input_generator import generate
 from .lexer import calls, heads
 
-TESTS_MAX = 10_000  # Each takes a decision's time, at every activation.
+TESTS_MAX = 10_000  # Every test runs at each activation, and takes as long as a decision.
 EXAMPLES_MAX = 100
 IMPURE = frozenset(
     {
@@ -62,22 +61,25 @@ IMPURE = frozenset(
         "uuid.rfc4122",
     }
 )
-# Words of the language that a bracket may follow, and names that engines know without calling them built-in.
+# These keywords and special names may be followed by a bracket, but are not built-in functions.
 NOT_CALLS = frozenset(
     {"if", "in", "not", "some", "every", "contains", "else", "with", "as", "import", "package", "set"}
 )
-INPUTS = 1_000  # About two seconds of the reference engine: what an activation may take.
-DECIDED_MIN = INPUTS // 2  # Two engines that both fail on everything agree, and it means nothing.
+# The reference engine needs about two seconds for these, which is acceptable for an activation.
+INPUTS = 1_000
+# The fewest inputs that must be decided, since engines that both fail on everything agree trivially.
+DECIDED_MIN = INPUTS // 2
 SEED = 1
-DIFFERENCES_MAX = 10  # The first few show what is wrong.
-# A thousand inputs take two seconds; a large bundle compiles for some. No reload may wait longer for a child.
+# The comparison stops after this many differences, which are enough to show the problem.
+DIFFERENCES_MAX = 10
+# The time limit for the child process. A thousand inputs take two seconds, and a large bundle needs a few more to compile.
 TRIAL_TIMEOUT_S = 120.0
 OUTPUT_CHARS_MAX = 500
 
 
 @dataclass(frozen=True, slots=True)
 class TestResult:
-    __test__ = False  # Not a test of pytest's.
+    __test__ = False  # This keeps pytest from collecting the class.
 
     name: str
     file: str
@@ -86,7 +88,7 @@ class TestResult:
 
 
 class Difference(msgspec.Struct, frozen=True):
-    """One input on which two engines decide differently; for a test, its name."""
+    """An input on which two engines decide differently. For a test with different results, `input` is the test's name."""
 
     input: Any
     engine: str
@@ -101,15 +103,15 @@ class Certificate(msgspec.Struct, frozen=True):
     engine: str
     reference: str
     tests: int
-    inputs: int  # Compared, unless differences ended it sooner.
-    decided: int  # Inputs on which both engines decided, rather than failed: only these show agreement.
+    inputs: int  # The number of inputs compared, unless too many differences ended the comparison early.
+    decided: int  # The number of inputs on which neither engine failed. Only these show agreement.
     allowed: int
     seed: int
     differences: tuple[Difference, ...] = ()
-    unshared: int = 0  # Tests that only the faster engine could run.
+    unshared: int = 0  # The number of tests that only the fast engine could run.
 
     def covers(self, bundle: Bundle, engine: str, reference: str) -> bool:
-        """Whether it lets this engine serve this bundle."""
+        """Return whether this certificate permits `engine` to serve `bundle`."""
         same = (self.digest, self.engine, self.reference) == (bundle.digest, engine, reference)
         return same and not self.differences and self.decided >= DECIDED_MIN
 
@@ -124,12 +126,13 @@ class NotCertified(PolicyError):
 
 
 class Trial(msgspec.Struct, frozen=True):
-    """The findings of the child process. With problems, the reference engine may not serve the bundle."""
+    """The result of checking a bundle in the child process. If it has problems, the reference engine may not serve the bundle."""
 
     problems: tuple[str, ...] = ()
     tests: int = 0
-    unshared: int = 0  # Tests that the reference engine could not run.
-    certificate: Certificate | None = None  # None, too, where the fast engine may not serve the bundle.
+    unshared: int = 0  # The number of tests that the reference engine could not run.
+    # This is None if the fast engine was not compared or may not serve the bundle.
+    certificate: Certificate | None = None
 
 
 class ChildDied(BundleRejected):
@@ -147,9 +150,9 @@ TryOut = Callable[[Bundle, int, int], Trial]
 def pass_gate(
     bundle: Bundle, make: Callable[[], LocalEngine], *, tests: bool = True
 ) -> tuple[TestResult, ...]:
-    """The results of the bundle's tests. Raises `BundleRejected` with every problem in `details["problems"]`.
+    """Check a bundle on one engine and return its test results. Raises `BundleRejected`, with all problems in its details.
 
-    `make` returns an engine that loads tests, too; with `tests=False` one that does not, and they are not run.
+    `make` returns an engine that loads tests too. With `tests=False` it returns one that does not, and no tests are run.
     """
     engine = make()
     problems = [*impure_calls(bundle), *missing_functions(bundle, engine)]
@@ -164,14 +167,14 @@ def pass_gate(
             + (f" (and {len(problems) - 1} more)" if len(problems) > 1 else ""),
             problems=problems[:100],
         )
-    from .rules_probe import refuse_ignored_rules  # A cell passes no gate.
+    from .rules_probe import refuse_ignored_rules  # This is imported late, since cells do not need it.
 
     refuse_ignored_rules(bundle, engine)
     return results
 
 
 def impure_calls(bundle: Bundle) -> Iterator[str]:
-    """Calls that make decisions depend on more than input and data."""
+    """Yield a problem for each call that would make decisions depend on more than input and data."""
     for module in bundle.served:
         for path, line in calls(module.text):
             if ".".join(path) in IMPURE:
@@ -179,12 +182,12 @@ def impure_calls(bundle: Bundle) -> Iterator[str]:
 
 
 def missing_functions(bundle: Bundle, engine: LocalEngine) -> Iterator[str]:
-    """Calls of functions that neither the bundle nor the engine has."""
-    own = {(*module.package, name) for module in bundle.modules for name in heads(module.text)}
+    """Yield a problem for each called function that neither the bundle nor the engine defines."""
+    defined = {(*module.package, name) for module in bundle.modules for name in heads(module.text)}
     called: dict[str, str] = {}
     for module in bundle.modules:
         for path, line in calls(module.text):
-            if not _is_own(path, module, own):
+            if not _is_own(path, module, defined):
                 called.setdefault(".".join(path), f"{module.path}:{line}")
     for name in sorted(engine.lacks(set(called))):
         yield f"{called[name]}: {engine.name} has no function {name}"
@@ -197,7 +200,7 @@ def _is_own(path: tuple[str, ...], module: Module, own: set[tuple[str, ...]]) ->
 
 
 def run_tests(engine: PolicyEngine, bundle: Bundle) -> Iterator[TestResult]:
-    """Every `test_` rule of the bundle, on an engine that has loaded its tests."""
+    """Run every `test_` rule of the bundle, on an engine that has loaded its tests."""
     for number, (module, name) in enumerate(tests_of(bundle)):
         if number >= TESTS_MAX:
             raise BundleRejected(f"more than {TESTS_MAX} tests in the bundle")
@@ -215,7 +218,7 @@ def run_tests(engine: PolicyEngine, bundle: Bundle) -> Iterator[TestResult]:
 
 
 def _explained(engine: PolicyEngine, test: str) -> str:
-    """The faults of the configuration, if the failed test is the shipped policy's test of it."""
+    """Describe the configuration's faults if `test` is the shipped policy's configuration test. Otherwise return ""."""
     from .config_faults import CONFIG, EXAMPLE, FAULTS_MAX, WHOLE_TEST, config_faults
 
     if test != WHOLE_TEST:
@@ -223,7 +226,7 @@ def _explained(engine: PolicyEngine, test: str) -> str:
     try:
         config, example = engine.evaluate(CONFIG, {}), engine.evaluate(EXAMPLE, {})
     except PolicyError:
-        return ""  # The test's own failure is reported.
+        return ""  # The caller then reports the test's own failure.
     if not isinstance(config, dict) or not isinstance(example, dict):
         return ""
     return "; ".join(islice(config_faults(config, example), FAULTS_MAX))
@@ -239,18 +242,18 @@ def tests_of(bundle: Bundle) -> list[tuple[Module, str]]:
 
 
 def examples_of(engine: PolicyEngine, bundle: Bundle) -> list[dict[str, Any]]:
-    """Documents that the bundle's tests use: the objects that rules of its test modules define."""
-    found = []
+    """Return the example documents of a bundle's tests, which are the objects that rules in its test modules define."""
+    examples = []
     for module in bundle.modules:
         for name in sorted(heads(module.text)) if module.is_test else ():
             if not name.startswith("test_"):
                 try:
                     value = engine.evaluate("/".join((*module.package, name)), {})
                 except PolicyError:
-                    continue  # A function, or a rule that needs an input: no example.
+                    continue  # A function, or a rule that needs an input, is not an example.
                 if isinstance(value, dict):
-                    found.append(value)
-    return found[:EXAMPLES_MAX]
+                    examples.append(value)
+    return examples[:EXAMPLES_MAX]
 
 
 # Comparison ----------------------------------------------------------------------------------------------------------------
@@ -265,18 +268,21 @@ def certify(
     seed: int = SEED,
     share_tests: bool = True,
 ) -> Certificate:
-    """Compare two engines that have loaded the bundle with its tests; `share_tests=False`: the reference has not."""
+    """Compare two engines on the bundle's tests and on generated inputs, and return the certificate.
+
+    Both engines must have loaded the bundle with its tests. With `share_tests=False`, the reference engine has no tests.
+    """
     differences = _test_differences(engine, reference, bundle) if share_tests else []
     tests = len(tests_of(bundle))
     examples = examples_of(engine, bundle)
     decided = allowed = 0
     for document in islice(generate(bundle, seed, examples), inputs):
-        found = decide(engine, document, id="")
+        actual = decide(engine, document, id="")
         expected = decide(reference, document, id="")
-        decided += not is_fault(found) and not is_fault(expected)
+        decided += not is_fault(actual) and not is_fault(expected)
         allowed += expected.allow
-        if not same_decision(found, expected):
-            differences.append(Difference(document, format_decision(found), format_decision(expected)))
+        if not same_decision(actual, expected):
+            differences.append(Difference(document, format_decision(actual), format_decision(expected)))
             if len(differences) >= DIFFERENCES_MAX:
                 break
     return Certificate(
@@ -295,14 +301,14 @@ def certify(
 
 
 def _test_differences(engine: PolicyEngine, reference: PolicyEngine, bundle: Bundle) -> list[Difference]:
-    def results(one: PolicyEngine) -> dict[tuple[str, str], TestResult]:
-        return {(test.file, test.name): test for test in run_tests(one, bundle)}
+    def results(evaluator: PolicyEngine) -> dict[tuple[str, str], TestResult]:
+        return {(test.file, test.name): test for test in run_tests(evaluator, bundle)}
 
-    found, expected = results(engine), results(reference)
+    actual, expected = results(engine), results(reference)
     return [
-        Difference(f"{file}: {name}", str(found[file, name].passed), str(expected[file, name].passed))
+        Difference(f"{file}: {name}", str(actual[file, name].passed), str(expected[file, name].passed))
         for file, name in expected
-        if found[file, name].passed != expected[file, name].passed
+        if actual[file, name].passed != expected[file, name].passed
     ][:DIFFERENCES_MAX]
 
 
@@ -316,11 +322,11 @@ class Prepared:
     engine: PolicyEngine
     tests: tuple[TestResult, ...]
     certificate: Certificate | None = None
-    why: str = ""  # The reason against the fast engine, for `aip policy show`.
+    why: str = ""  # Why the fast engine is not used, for `aip policy show`.
 
 
 def try_out(bundle: Bundle, inputs: int, seed: int) -> Trial:
-    """Gate and comparison in a child process. Raises `BundleRejected` with the reference engine's problems."""
+    """Run the load gate and the engine comparison in a child process. Raises `BundleRejected` if the reference engine fails."""
     try:
         return _run_child(_Order(inputs, seed, pack(bundle)))
     except ChildDied:
@@ -338,9 +344,11 @@ def prepare(
     seed: int = SEED,
     try_out: TryOut = try_out,
 ) -> Prepared:
-    """The engine for this bundle. With a certificate that covers it the engines are not compared again. Raises `BundleRejected`.
+    """Check a bundle, and return a ready engine for it. Raises `BundleRejected`.
 
-    `passed`: the bundle went through all this when it was activated, and the certificate is of then; its tests are not run again.
+    If `certificate` covers the bundle, the engines are not compared again.
+
+    `passed` means that the bundle passed these checks and got `certificate` when it was activated, so its tests are skipped.
     """
     try:
         fast = RegorusEngine(tests=True)
@@ -358,7 +366,7 @@ def prepare(
 
 
 def prepare_alone(bundle: Bundle, shipped: Bundle) -> Prepared:
-    """The reference engine for this bundle, without loading the fast one. Raises `BundleRejected`.
+    """Check a bundle and return a ready reference engine, without loading the fast engine. Raises `BundleRejected`.
 
     The reference engine cannot compile the tests of the `shipped` policy, so its unchanged test modules are left out. Only one of
     their tests reads the served configuration, and that one is evaluated here. All other tests must run and pass.
@@ -384,7 +392,7 @@ def prepare_alone(bundle: Bundle, shipped: Bundle) -> Prepared:
 
 
 def by_reference_only(bundle: Bundle) -> Prepared:
-    """The reference engine for a bundle that has passed the gate before."""
+    """Return a ready reference engine for a bundle that has already passed the load gate."""
     return _warm(RegoCppEngine(), bundle, ())
 
 
@@ -397,7 +405,7 @@ def _why_not(engine: str, certificate: Certificate | None) -> str:
 
 
 def _by_reference(bundle: Bundle, refusal: Unavailable | BundleRejected, try_out: TryOut) -> Prepared:
-    """Serve by the reference engine what the fast one refused. If both refuse, the error has the problems of both."""
+    """Fall back to the reference engine for a bundle that the fast engine refused. If both refuse, report both problems."""
     try:
         if try_out(bundle, 0, 0).unshared:
             raise BundleRejected("no engine can run both the rules and the tests of this bundle")
@@ -422,7 +430,7 @@ def _warm(
     why: str = "",
 ) -> Prepared:
     engine.load(bundle)
-    decide(engine, {}, id="warm")  # Its outcome does not matter: it compiles everything.
+    decide(engine, {}, id="warm")  # The first decision compiles everything. Its result is ignored.
     return Prepared(engine, tests, certificate, why)
 
 
@@ -438,7 +446,7 @@ class _Order(msgspec.Struct, frozen=True):
 
 
 def _run_child(order: _Order) -> Trial:
-    # -P: a `types.py` in the current folder is not Python's own.
+    # `-P` keeps a file such as `types.py` in the current folder from shadowing the standard library.
     command = [sys.executable, "-P", "-m", __spec__.name]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(part for part in sys.path if part)}
     try:
@@ -473,7 +481,7 @@ def _run_child(order: _Order) -> Trial:
 def examine(
     bundle: Bundle, inputs: int, seed: int, *, share_tests: bool = True, is_alone: bool = False
 ) -> Trial:
-    """The work of the child. `is_alone`: the fast engine is not loaded."""
+    """Check a bundle on the reference engine and compare the engines, in the child process. `is_alone` skips the fast engine."""
     reference = RegoCppEngine(tests=share_tests)
     try:
         tests = pass_gate(bundle, lambda: reference, tests=share_tests)

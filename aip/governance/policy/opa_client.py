@@ -1,14 +1,14 @@
-"""The client of the organisation's own OPA server, whose decision effects need beside that of the policy in force.
+"""A client for the organisation's own OPA server, which must allow each effect in addition to the local policy.
 
-Many companies decide in one place what software may do. `opa:` of aip.yaml names that place:
+Many companies make authorisation decisions centrally. The `opa:` section of aip.yaml names that server:
 
     opa:
       url: https://opa.example.com:8181
       path: aip/decision              # the rule: `data.aip.decision`, or one that is true or false
       token: secret:OPA_TOKEN
 
-The server is asked with the same input as the local policy (`aip policy show --schema`), through `opa-python-client`. Without a
-URL no server is asked.
+The server gets the same input as the local policy (`aip policy show --schema`), through `opa-python-client`. Without a URL no
+server is queried.
 
     true, or {"allow": true, ...}     allowed; its obligations bind as the local policy's do
     any other value, or none          denied
@@ -47,9 +47,9 @@ from .decision import DECISION_PATH, UNDEFINED, Decision, Reason, encode_input, 
 NAME = "opa"
 PACKAGE = "opa-python-client"
 ENGINE = "opa server"
-# Hundreds of times what a healthy server nearby takes; an agent waits no longer for a yes or no.
+# This is hundreds of times what a healthy nearby server needs. An agent should not wait longer for a decision.
 DEADLINE_S = 0.5
-CONNECTIONS_MAX = 64  # Questions at the same time; the others wait, and their deadline runs.
+CONNECTIONS_MAX = 64  # The most concurrent queries. Others wait, which counts against their deadline.
 QUERY = {"strict-builtin-errors": "true", "provenance": "true"}
 PATH = re.compile(r"[A-Za-z_][A-Za-z0-9_]*(/[A-Za-z_][A-Za-z0-9_]*){0,31}\Z")
 
@@ -57,15 +57,15 @@ PATH = re.compile(r"[A-Za-z_][A-Za-z0-9_]*(/[A-Za-z_][A-Za-z0-9_]*){0,31}\Z")
 def _url(text: str) -> str:
     parts = urlsplit(text)
     if parts.scheme not in ("https", "http") or not parts.hostname or parts.query or parts.fragment:
-        raise ValueError("an http(s) URL with a host, such as https://opa.example.com:8181")
+        raise ValueError("expected an http(s) URL with a host, such as https://opa.example.com:8181")
     if parts.username is not None:
-        raise ValueError("a URL without user and password: they would be in every log")
+        raise ValueError("expected a URL without user and password: they would be in every log")
     return text.rstrip("/")
 
 
 def _path(text: str) -> str:
     if not PATH.match(text):
-        raise ValueError("the path of a rule, such as aip/decision")
+        raise ValueError("expected the path of a rule, such as aip/decision")
     return text
 
 
@@ -102,7 +102,7 @@ class OpaSettings(Section):
 
 
 def load_settings(home: Home) -> OpaSettings:
-    """Raises `SettingsInvalid`."""
+    """Load the `opa:` section of aip.yaml. Raises `SettingsInvalid`."""
     return section(home, NAME, OpaSettings)
 
 
@@ -115,7 +115,7 @@ class OpaUnanswered(Refused):
 
 
 class Breaker(Protocol):
-    """The part of a circuit breaker that is used here (`aip.orchestration.breaker.CircuitBreaker` is one)."""
+    """The circuit breaker interface that this client uses. `aip.orchestration.breaker.CircuitBreaker` implements it."""
 
     def try_acquire(self, now: float) -> bool: ...
     def record(self, now: float, duration_s: float, ok: bool) -> None: ...
@@ -131,7 +131,7 @@ class _Provenance(msgspec.Struct):
 
 
 class _Answer(msgspec.Struct):
-    """The fields of OPA's answer that are read (https://www.openpolicyagent.org/docs/rest-api)."""
+    """The fields that this client reads from OPA's response (https://www.openpolicyagent.org/docs/rest-api)."""
 
     result: Any = UNDEFINED
     decision_id: str = ""
@@ -139,7 +139,7 @@ class _Answer(msgspec.Struct):
 
 
 class OpaClient:
-    """Belongs to one event loop. `connect` makes one."""
+    """Queries an OPA server through a circuit breaker. Create it with `connect`; it belongs to one event loop."""
 
     def __init__(
         self,
@@ -159,7 +159,7 @@ class OpaClient:
         await self._client.close_connection()
 
     async def decide(self, input: Any) -> Decision:
-        """Raises `OpaUnanswered`."""
+        """Query the OPA server for its decision. Raises `OpaUnanswered` on a timeout, an error or an open circuit."""
         document = msgspec.json.decode(encode_input(input))
         token = self._secret(self._settings.token) if self._settings.token else ""
         began = self._clock()
@@ -171,13 +171,13 @@ class OpaClient:
             self._record(began, ok=False)
             raise
         except BaseException:
-            self._breaker.give_back()  # The caller gave up, which says nothing of the server.
+            self._breaker.give_back()  # A cancelled call says nothing about the server's health.
             raise
         self._record(began, ok=True)
         return _read(answer, self._settings.path)
 
     async def _query(self, document: Any, token: str) -> _Answer:
-        if token:  # Set for each question: secrets change.
+        if token:  # Set the token for each query, since secrets can change.
             self._client._session.headers["Authorization"] = f"Bearer {token}"
         try:
             async with asyncio.timeout(self._settings.deadline_s):
@@ -199,22 +199,22 @@ class OpaClient:
 async def connect(
     settings: OpaSettings, *, breaker: Breaker, clock: Callable[[], float], secret: Callable[[str], str]
 ) -> OpaClient:
-    """A client that is ready; no connection is made yet. `secret` resolves `secret:NAME`."""
+    """Create an OPA client without opening a connection. `secret` resolves `secret:NAME` references."""
     try:
         package: Any = importlib.import_module("opa_client")
-        web: Any = importlib.import_module("aiohttp")  # The client's own.
+        web: Any = importlib.import_module("aiohttp")  # `opa_client` depends on aiohttp.
     except ImportError as error:
         raise Unavailable("the client of OPA is not installed", hint=f"pip install {PACKAGE}") from error
     try:
         context = await asyncio.to_thread(ssl.create_default_context, cafile=settings.ca_file or None)
-    except OSError as error:  # An `SSLError` is one, too.
+    except OSError as error:  # This includes `SSLError`.
         raise Unavailable(f"{settings.ca_file} cannot be trusted: {error.strerror or error}") from error
     client = package.AsyncOpaClient(retries=0)
     client.root_url = f"{settings.url}/v1"
-    # The client's own session trusts the system's authorities only.
+    # Replace the library's session, which trusts only the system's certificate authorities.
     client._session = web.ClientSession(
         connector=web.TCPConnector(ssl=context, limit=CONNECTIONS_MAX),
-        timeout=web.ClientTimeout(total=None),  # `deadline_s` is the only one.
+        timeout=web.ClientTimeout(total=None),  # `deadline_s` is the only timeout.
     )
     return owned_client(OpaClient(client, settings, breaker, clock, secret), OpaClient.close)
 

@@ -1,9 +1,10 @@
-"""The origin of a call's arguments: whether the person typed a value, or a field that the operator vouches for had it. Pure.
+"""Checks where a call's arguments came from: whether the person typed a value, or a field that the operator trusts held it.
 
-The test is where a value is vouched for, never whether it occurs in untrusted text, since a model can respell it.
+The check looks for a trusted source of each value. It never searches untrusted text for the value, since a model can respell
+it.
 
     role    the argument's values
-    typed   stand whole in a prompt of the person. It is the role of each argument that has none
+    typed   appear in full in a prompt of the person. This is the default role
     KIND    are typed, or are of this kind under `untrusted.known`
     text    are free, but for links, addresses and long numbers, which must be typed or known
     free    are free
@@ -23,11 +24,13 @@ import msgspec
 from ...file import SCHEME
 
 TYPED, TEXT, FREE = ROLES = "typed", "text", "free"
-VALUES_MAX = 256  # Of one call. A call with more asks.
-PROMPT_CHARS_MAX = 20_000  # Longer prompts are mostly pasted.
-LONG_NUMBER_DIGITS = 6  # A code of two-factor authentication has so many.
+VALUES_MAX = 256  # The most values checked per call. A call with more needs approval.
+# Only this much of a prompt counts as typed, since longer prompts are mostly pasted.
+PROMPT_CHARS_MAX = 20_000
+LONG_NUMBER_DIGITS = 6  # A number counts as long from the length of a two-factor authentication code.
 
-_ATTACHMENT = re.compile(rf"\[[^\n]{{0,200}}?\]\({SCHEME}[^\s)]*\)")  # Its sender has chosen its name.
+# An attachment's name is chosen by its sender, so it is not typed text.
+_ATTACHMENT = re.compile(rf"\[[^\n]{{0,200}}?\]\({SCHEME}[^\s)]*\)")
 _AMOUNT = re.compile(
     r"(?<![\w.,:/@+-])(?:\d{1,3}(?:,\d{3})+|[1-9]\d{0,17}|0)(?:\.\d{1,9})?(?![\w@]|[.,:/-]\w)"
 )
@@ -37,17 +40,18 @@ _REACHES_OUT = re.compile(
     r"\w@|@\w|://|^//|^(?:mailto|tel|data|javascript):|\w[.。][^\W\d_]{2}|\d\.\d+\.\d+\.\d"
 )
 _DIGITS = re.compile(rf"\d(?:[ ./-]?\d){{{LONG_NUMBER_DIGITS - 1},}}")
-_CONTINUES = re.compile(r"[\w@]|[^\w\s]{1,3}\w")  # The text beside a value, if that is only a part of a word.
+# Matches adjacent text that makes a value only part of a longer word.
+_CONTINUES = re.compile(r"[\w@]|[^\w\s]{1,3}\w")
 _encode = msgspec.msgpack.Encoder(order="deterministic").encode
 
 
 class Demand(NamedTuple):
-    """A value of an argument that must be typed, or be known as one of these kinds."""
+    """An argument's value that the person must have typed, or that must be a known value of one of `kinds`."""
 
     argument: str
     value: str
     kinds: tuple[str, ...]
-    is_whole: bool  # It is the argument's value, not a word in its text.
+    is_whole: bool  # Whether this is the argument's entire value, rather than a word in its text.
 
 
 def digest(*values: Any) -> str:
@@ -55,24 +59,24 @@ def digest(*values: Any) -> str:
 
 
 def written(value: Any) -> str:
-    """A text or a number as it is compared."""
+    """Normalise a string or number for comparison: plain decimal form, ASCII lower case and collapsed whitespace."""
     if isinstance(value, int | float) and not isinstance(value, bool):
         return format(Decimal(repr(value)).normalize(), "f")
-    # Only ASCII: the lower case of the Kelvin sign is `k`, but it makes another address.
+    # Only ASCII is lower-cased: the Kelvin sign would become `k`, although it makes a different address.
     return " ".join(str(value).encode(errors="replace").lower().decode().split())
 
 
 def typed_text(prompt: str) -> str:
-    """A prompt for `is_in_text`, with each amount also as a number is written: `1,200.50` is the argument 1200.5."""
+    """Normalise a prompt for `is_in_text`, and append its amounts as plain numbers, so that `1,200.50` matches 1200.5."""
     text = written(_ATTACHMENT.sub(" ", prompt[: PROMPT_CHARS_MAX + 1]))
     if len(prompt) > PROMPT_CHARS_MAX:
         text = text.rpartition(" ")[0]
-    amounts = (format(Decimal(one.replace(",", "")).normalize(), "f") for one in _AMOUNT.findall(text))
+    amounts = (format(Decimal(amount.replace(",", "")).normalize(), "f") for amount in _AMOUNT.findall(text))
     return "\n".join((text, *dict.fromkeys(amounts)))
 
 
 def is_in_text(value: str, text: str) -> bool:
-    """Whether a value stands whole in a text: `bob@example.com` is not in `jimbob@example.com.au`, nor 10 in 10.5."""
+    """Return whether `value` occurs in `text` as a whole word: `bob@x.com` is not in `jimbob@x.com.au`, nor 10 in 10.5."""
     at = text.find(value) if value else -1
     while at >= 0:
         before = text[max(0, at - 4) : at][::-1]
@@ -88,23 +92,23 @@ def demands(
     defaults: Mapping[str, Any],
     kinds: Collection[str],
 ) -> Iterator[Demand]:
-    """What must be vouched for in a call. Empty arguments and defaults need nothing."""
-    for name, given in arguments.items():
+    """Yield the values in a call's arguments that need a trusted origin. Empty arguments and defaults need none."""
+    for name, argument in arguments.items():
         role = roles.get(name, TYPED)
-        if role == FREE or (name in defaults and defaults[name] == given):
+        if role == FREE or (name in defaults and defaults[name] == argument):
             continue
-        for value in filter(None, map(written, _leaves(given))):
+        for value in filter(None, map(written, _leaves(argument))):
             if role == TEXT:
-                yield from (Demand(name, one, tuple(kinds), False) for one in _outward_words(value))
+                yield from (Demand(name, word, tuple(kinds), False) for word in _outward_words(value))
             else:
                 yield Demand(name, value, () if role == TYPED else (role,), True)
 
 
 def vouched_values(result: Any, path: tuple[str, ...]) -> Iterator[str]:
-    """The texts and numbers of a field. The path leads through lists."""
+    """Yield the normalised strings and numbers at `path` in a result, descending into any lists on the way."""
     if isinstance(result, list):
-        for one in result:
-            yield from vouched_values(one, path)
+        for item in result:
+            yield from vouched_values(item, path)
     elif path and isinstance(result, dict):
         yield from vouched_values(result.get(path[0]), path[1:])
     elif not path and isinstance(result, str | int | float):
@@ -112,25 +116,25 @@ def vouched_values(result: Any, path: tuple[str, ...]) -> Iterator[str]:
 
 
 def _leaves(value: Any) -> Iterator[Any]:
-    """The keys of a map are among them unless they are plain names: a key can be a receiver too."""
+    """Yield the scalar values in `value`, and the dict keys that are not plain names, since a key can be a recipient too."""
     if isinstance(value, dict):
         yield from (key for key in value if not key.isidentifier() or _DIGITS.search(key))
         yield from _leaves([*value.values()])
     elif isinstance(value, list):
-        for one in value:
-            yield from _leaves(one)
+        for item in value:
+            yield from _leaves(item)
     elif value is not None:
         yield value
 
 
 def _outward_words(text: str) -> Iterator[str]:
-    """The links, addresses and long numbers of a text, also where invisible or wide characters hide them."""
+    """Yield the links, addresses and long numbers in a text, even if invisible or full-width characters disguise them."""
     text = unicodedata.normalize("NFKC", text)
     text = _TIME.sub(
-        " ", text if text.isascii() else "".join(one for one in text if unicodedata.category(one) != "Cf")
+        " ", text if text.isascii() else "".join(char for char in text if unicodedata.category(char) != "Cf")
     )
     plain = []
-    for word in (one.rstrip(".:!?") for one in _WORD.findall(text)):
+    for word in (token.rstrip(".:!?") for token in _WORD.findall(text)):
         if _REACHES_OUT.search(word) or (_DIGITS.search(word) and any(map(str.isalpha, word))):
             yield word
         else:

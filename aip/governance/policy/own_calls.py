@@ -1,10 +1,10 @@
-"""The policy on an agent's calls of its own capabilities: they need no grant, and every rule against them holds.
+"""Applies the policy to an agent's calls of its own capabilities. Such calls need no grant, but every deny rule applies.
 
-A denial is a mere lack of a grant if it names no rule but `decision.default`, and the policy denies the same call of a capability
-that it cannot know, too. The second condition finds the rules of policies that give no reasons.
+A denial counts as just a missing grant if it names no rule but `decision.default`, and the policy also denies the same call to
+an unknown capability. The second condition detects deny rules in policies that give no reasons.
 
-The shipped rules compute obligations only for what they allow, so these are asked for by their own paths. That works with the
-rules of every release, which a home keeps until its owner loads others.
+The shipped rules compute obligations only for calls that they allow, so this module evaluates the obligations by their own
+paths. That works with the rules of every release, which a data directory keeps until its owner loads others.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ GRANTED = Reason("own.granted", "an agent may call its own capabilities")
 
 
 class PolicyWithOwnCalls(ActivePolicy):
-    """Decides by the policy in force, which need not grant own calls."""
+    """An `ActivePolicy` that lets an agent call its own capabilities without a grant."""
 
     _engine: PolicyEngine
 
@@ -43,12 +43,20 @@ class PolicyWithOwnCalls(ActivePolicy):
         if super().decide(msgspec.structs.replace(input, capability=UNKNOWN), id=id).allow:
             return decision
         try:
-            found = [self._engine.evaluate(path, input) for path in OBLIGATIONS]
+            results = [self._engine.evaluate(path, input) for path in OBLIGATIONS]
         except AIPError as error:
             text = f"the policy could not be evaluated: {error.message}"
             return denial(text, id=id, engine=decision.engine, revision=decision.revision)
-        duties = [duty for some in found if isinstance(some, list) for duty in some if isinstance(duty, dict)]
-        return msgspec.structs.replace(decision, allow=True, reasons=(GRANTED,), obligations=tuple(duties))
+        obligations = [
+            obligation
+            for result in results
+            if isinstance(result, list)
+            for obligation in result
+            if isinstance(obligation, dict)
+        ]
+        return msgspec.structs.replace(
+            decision, allow=True, reasons=(GRANTED,), obligations=tuple(obligations)
+        )
 
 
 def _is_own(input: Input) -> bool:

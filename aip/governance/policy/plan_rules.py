@@ -1,4 +1,4 @@
-"""The rules of one plan, beside those of the operator's policy (docs/guides/rules.md). Pure.
+"""A plan's own rules, which apply in addition to the operator's policy (docs/guides/rules.md).
 
     the plan ──► `PlanRules`, stored in the run's specification ──► a label on its work ──► `BookWithPlan` in each guard
     `client/deployment/plan_rules.py`                                `PLAN_RULES`            `actors/guard/plan_books.py`
@@ -24,7 +24,7 @@ DIGEST_CHARS = 32
 
 
 class PlanRules(msgspec.Struct, frozen=True):
-    """`setting` is the plan's own `untrusted`, as its label has it."""
+    """The rules that a plan declares. `setting` is the plan's own `untrusted` option, in the form used in its label."""
 
     plan: str
     rules: tuple[Rule, ...] = ()
@@ -35,7 +35,7 @@ class PlanRules(msgspec.Struct, frozen=True):
         return msgspec.json.encode(self)
 
     def book(self) -> RuleBook:
-        """These rules alone, for checks and listings."""
+        """Return a `RuleBook` with only the plan's rules, for checks and listings."""
         config = msgspec.to_builtins({RULES: self.rules, UNTRUSTED_TEXT: self.untrusted})
         return RuleBook({"aip": {"config": config}})
 
@@ -44,7 +44,7 @@ _decoder = msgspec.json.Decoder(PlanRules)
 
 
 def decode_rules(encoded: bytes) -> PlanRules:
-    """Empty bytes stand for a plan without rules."""
+    """Decode a plan's rules. Empty bytes mean that the plan has no rules."""
     return _decoder.decode(encoded) if encoded else PlanRules("")
 
 
@@ -53,12 +53,12 @@ def rules_digest(encoded: bytes) -> str:
 
 
 def rules_label(run: str, encoded: bytes) -> str:
-    """The value of the label `PLAN_RULES`."""
+    """Return the value of the `PLAN_RULES` message label: the run's id and the digest of its plan's rules."""
     return f"{run} {rules_digest(encoded)}"
 
 
 class BookWithPlan(RuleBook):
-    """The policy's rules and a plan's. Without `lifts`, the plan's exemptions from `untrusted` are ignored."""
+    """The policy's rules combined with a plan's. Unless `lifts` is true, the plan's exemptions from `untrusted` are ignored."""
 
     def __init__(self, policy: RuleBook, plan: PlanRules, *, lifts: bool) -> None:
         super().__init__({})
@@ -87,7 +87,8 @@ class BookWithPlan(RuleBook):
     def _find(self, names: Iterable[str], capability: str, is_source: bool, writes: bool) -> Concern:
         names = tuple(names)
         of_policy = self._policy.concern(names, capability, is_source, writes)
-        listed = self._policy.concern(names, capability, False, False)  # The operator has listed this.
+        # This holds only what the operator listed explicitly.
+        listed = self._policy.concern(names, capability, False, False)
         of_plan = self._plan.concern(names, capability, of_policy.is_source, of_policy.writes)
         is_tracked_source = of_policy.is_source and self._policy.tracks_untrusted
         return Concern(

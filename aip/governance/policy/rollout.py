@@ -1,4 +1,4 @@
-"""Versions of the policy, and bringing one into force: `aip policy reload | rollback | show`.
+"""Stores the versions of the policy and activates them, for `aip policy reload | rollback | show`.
 
     AIP_HOME/policy/versions.json       `Versions`: what is staged, in force, and known good
     AIP_HOME/policy/<digest>.tar.gz     a bundle, written and fsynced before a version names it
@@ -7,7 +7,7 @@
     AIP_HOME/policy/.lock               held while versions change: two reloads at once take turns
     FOLDER/.certificate.json            beside a bundle or a configuration: engines compared before (`scripts/certify`)
 
-`Versions` is pure: each act returns the next value.
+`Versions` is immutable: each operation returns a new value.
 
     stage(v)       staged = v                            looked at, diffed, not in force
     activate()     active = staged, good = old active    one swap; a version that was in force is known good
@@ -46,11 +46,11 @@ from .signature import Trust
 if TYPE_CHECKING:
     from .rules_file import RulesFile
 
-CONFIG_PATH = ("aip", "config")  # Where the shipped rules have their configuration in `data`.
-CONFIG_BYTES_MAX = 2**20  # A person wrote it.
-TRUST_KEYS_MAX = 64  # Signers of one platform's policy.
+CONFIG_PATH = ("aip", "config")  # The path in `data` of the shipped rules' configuration.
+CONFIG_BYTES_MAX = 2**20  # The configuration is written by hand, so it is small.
+TRUST_KEYS_MAX = 64  # The most public keys that may sign a platform's policy.
 KEY_BYTES_MAX = 16 * 2**10
-GOOD_MAX = 8  # Versions to go back to: a day of a bad week.
+GOOD_MAX = 8  # The most earlier versions kept for rollback.
 VERSIONS = "versions.json"
 CERTIFICATE = ".certificate.json"
 
@@ -65,17 +65,18 @@ class Version(msgspec.Struct, frozen=True):
 
 
 class Versions(msgspec.Struct, frozen=True):
-    """The versions of one platform's policy. `good` has the newest first."""
+    """The staged, active and earlier versions of a platform's policy. `good` lists the rollback targets, newest first."""
 
     staged: Version | None = None
     active: Version | None = None
     good: tuple[Version, ...] = ()
-    failed: Version | None = None  # The one that the last rollback left.
-    number: int = 0  # Of activations: a cell takes a higher one and refuses a lower.
-    is_reference_only: bool = False  # From `policy.engine` of aip.yaml, a file that other nodes do not have.
+    failed: Version | None = None  # The version that the last rollback deactivated.
+    number: int = 0  # Counts activations. A cell accepts only a higher number than it has.
+    # A copy of `policy.engine` from aip.yaml, since other nodes do not have that file.
+    is_reference_only: bool = False
 
     def served_by(self, *, reference_only: bool) -> Versions:
-        """Choose the engines. A change counts as an activation, so that each cell loads the policy again."""
+        """Set whether only the reference engine is used. A change counts as an activation, so every cell reloads the policy."""
         if reference_only == self.is_reference_only:
             return self
         return msgspec.structs.replace(self, is_reference_only=reference_only, number=self.number + 1)
@@ -84,20 +85,22 @@ class Versions(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self, staged=version)
 
     def activate(self) -> Versions:
-        """The staged version comes into force."""
+        """Return the state in which the staged version is active, and the previously active version is a rollback target."""
         if self.staged is None:
             raise UsageError(
                 "no policy is staged", hint="`aip policy reload FOLDER` stages and activates one"
             )
         good = self.good
         if self.active is not None and self.active != self.staged:
-            good = (self.active, *(one for one in good if one not in (self.active, self.staged)))[:GOOD_MAX]
+            good = (self.active, *(version for version in good if version not in (self.active, self.staged)))[
+                :GOOD_MAX
+            ]
         return msgspec.structs.replace(
             self, staged=None, active=self.staged, good=good, failed=None, number=self.number + 1
         )
 
     def rollback(self) -> Versions:
-        """The version before comes into force again."""
+        """Return the state in which the previous good version is active again."""
         if not self.good:
             raise UsageError("there is no earlier policy to roll back to")
         return msgspec.structs.replace(
@@ -109,7 +112,7 @@ class Versions(msgspec.Struct, frozen=True):
         )
 
     def named(self) -> frozenset[str]:
-        """Digests of the bundles that must stay on disk."""
+        """Return the digests of the bundles that these versions refer to, which must stay on disk."""
         versions = (self.staged, self.active, self.failed, *self.good)
         return frozenset(version.digest for version in versions if version is not None)
 
@@ -122,7 +125,7 @@ def folder(home: Home) -> Path:
 
 
 def shipped() -> Path:
-    """The bundle that comes with AIP: beside the package in a checkout, inside it where it was installed."""
+    """Return the path of the policy bundle that ships with AIP: inside the package if installed, or beside it in a checkout."""
     package = Path(__file__).parents[2]
     for place in (package / "policies", package.parent / "policies"):
         if (place / bundles.MANIFEST).is_file():
@@ -140,20 +143,20 @@ def activate(
     as_first: bool = False,
     check: Callable[[Bundle], None] = lambda bundle: None,
 ) -> tuple[Version, Prepared]:
-    """Bring this bundle into force. Raises `BundleRejected`, and then nothing has changed.
+    """Check a bundle and activate it. If this raises `BundleRejected`, nothing has changed.
 
-    `as_first`: only where no policy is in force, also by the time that this one is ready. Returns the version in force.
-    `check` may reject the bundle for reasons that this layer cannot see.
+    With `as_first`, the bundle is activated only if no policy is active once it is ready. The active version is returned either
+    way. `check` may reject the bundle for reasons that this layer cannot see.
     """
     trust = trusted_keys(home)
-    found = read(bundle_path, config, trust)
-    check(found)
+    bundle = read(bundle_path, config, trust)
+    check(bundle)
     if config is None:
-        refuse_unnamed_base(home, bundle_path, found)
+        refuse_unnamed_base(home, bundle_path, bundle)
     if reference_only := is_reference_only(home):
-        ready = prepare_alone(found, bundles.read(shipped()))
+        ready = prepare_alone(bundle, bundles.read(shipped()))
     else:
-        ready = prepare(found, certificate_of(bundle_path if config is None else config.parent))
+        ready = prepare(bundle, certificate_of(bundle_path if config is None else config.parent))
     place = folder(home)
     with _locked(place):
         versions = load_versions(place)
@@ -162,12 +165,12 @@ def activate(
         if (
             versions.active is None
             and trust is None
-            and (first := bundles.read(shipped())).digest != found.digest
+            and (first := bundles.read(shipped())).digest != bundle.digest
         ):
-            # The shipped policy comes first, so that there is one to go back to.
+            # Activate the shipped policy first, so that there is a version to roll back to.
             versions = versions.stage(save_bundle(place, first, certificate_of(shipped()))).activate()
-        # Rules that are in force already are saved too: they may have been signed meanwhile.
-        version = save_bundle(place, found, ready.certificate)
+        # Save the bundle even if it is already active, since it may have been signed in the meantime.
+        version = save_bundle(place, bundle, ready.certificate)
         if versions.active != version:
             versions = versions.stage(version).activate()
         save_versions(place, versions.served_by(reference_only=reference_only))
@@ -176,7 +179,7 @@ def activate(
 
 
 def ensure_active(home: Home) -> Version:
-    """The version in force, on the engines that aip.yaml names. Activates the shipped bundle where there never was one."""
+    """Return the active policy version, activating the shipped bundle if there is none. Also applies aip.yaml's engine choice."""
     versions = load_versions(place := folder(home))
     if versions.active is None:
         return activate(home, shipped(), as_first=True)[0]
@@ -187,7 +190,7 @@ def ensure_active(home: Home) -> Version:
 
 
 def is_reference_only(home: Home) -> bool:
-    """Whether aip.yaml lets only rego-cpp evaluate policies. While the file is invalid, the choice in force holds."""
+    """Return whether aip.yaml restricts policies to rego-cpp. If the file is invalid, the current choice is kept."""
     from ...storage.settings.file import (  # Imported late: most commands need no pydantic.
         SettingsInvalid,
         section,
@@ -201,7 +204,7 @@ def is_reference_only(home: Home) -> bool:
 
 
 def roll_back(home: Home) -> Version:
-    """Bring the version before into force again, from this disk and verified anew."""
+    """Reactivate the previous policy version, after verifying its stored bundle again."""
     place = folder(home)
     with _locked(place):
         versions = load_versions(place).rollback()
@@ -212,22 +215,22 @@ def roll_back(home: Home) -> Version:
 
 
 def members_in(bundle: Bundle | None) -> Mapping[str, Sequence[str]]:
-    found: object = {} if bundle is None else bundle.data
+    value: object = {} if bundle is None else bundle.data
     for key in ("aip", "config", "members", "principals"):
-        found = found.get(key) if isinstance(found, Mapping) else None
-    return found if isinstance(found, Mapping) else {}
+        value = value.get(key) if isinstance(value, Mapping) else None
+    return value if isinstance(value, Mapping) else {}
 
 
 def active_bundle(home: Home) -> Bundle | None:
-    """The bundle in force; None where none was ever activated."""
+    """Load the active policy bundle, or return None if no policy was ever activated."""
     active = load_versions(folder(home)).active
     return load_bundle(folder(home), active, trusted_keys(home))[0] if active else None
 
 
 def certificate_of(place: Path) -> Certificate | None:
-    """The certificate beside a bundle, or beside the configuration that makes it another one.
+    """Read the engine certificate in the folder of a bundle or of its configuration, or return None.
 
-    `prepare` asks whether it covers the bundle and these engines.
+    `prepare` checks whether it covers the bundle and the installed engines.
     """
     return _certificate(place / CERTIFICATE)
 
@@ -240,14 +243,14 @@ def _locked(place: Path) -> Iterator[None]:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield
     finally:
-        os.close(lock)  # And the lock with it.
+        os.close(lock)  # Closing the file releases the lock.
 
 
 # Configuration and trusted keys --------------------------------------------------------------------------------------------
 
 
 def read(path: Path, config: Path | None = None, trust: Trust | None = None) -> Bundle:
-    """The bundle at this path. Another configuration makes it another bundle, which the signature no longer covers."""
+    """Read the policy at `path`, optionally with another configuration, which is refused if a signature is required."""
     if (rules := _rules_at(path)) is not None:
         if trust is not None:
             raise BundleRejected(
@@ -266,7 +269,7 @@ def read(path: Path, config: Path | None = None, trust: Trust | None = None) -> 
 
 
 def _rules_at(path: Path) -> RulesFile | None:
-    """The rules in this YAML file, or in this folder's rules.yaml."""
+    """Read the rules file at `path`, or in that folder. Returns None if there is none."""
     if path.is_dir():
         files = [path / name for name in bundles.RULES_FILES if os.path.lexists(path / name)]
     else:
@@ -285,11 +288,11 @@ def _rules_at(path: Path) -> RulesFile | None:
 
 
 def _with_rules(path: Path, rules: RulesFile, config: Path | None) -> Bundle:
-    """The policy that rules make. Unless their folder has a decision of its own, its files are added to the shipped ones."""
+    """Build a bundle from a rules file. It is based on the shipped policy, unless the folder defines its own `decision`."""
     bundle = bundles.read(path) if path.is_dir() else bundles.from_files({})
     if rules.base and (config is not None or config_of(bundle.data)):
         raise BundleRejected(f"{path} has both a `base` and a configuration", hint="remove one of them")
-    if not any(one.package == ("aip",) and "decision" in heads(one.text) for one in bundle.served):
+    if not any(module.package == ("aip",) and "decision" in heads(module.text) for module in bundle.served):
         base = bundles.read(shipped()).files
         if both := sorted(base.keys() & bundle.files.keys() - {bundles.MANIFEST}):
             raise BundleRejected(
@@ -302,7 +305,7 @@ def _with_rules(path: Path, rules: RulesFile, config: Path | None) -> Bundle:
 
 
 def refuse_unnamed_base(home: Home, path: Path, bundle: Bundle) -> None:
-    """Rules without a `base` must not silently put `laptop` in the place of another policy."""
+    """Raise `BundleRejected` if rules without a `base` would silently replace another policy with the `laptop` policy."""
     rules = _rules_at(path)
     if rules is None or rules.base or (path.is_dir() and config_of(bundles.read(path).data)):
         return
@@ -320,25 +323,25 @@ def with_config(bundle: Bundle, config: Path | None) -> Bundle:
     value = read_json(config, CONFIG_BYTES_MAX)
     if not isinstance(value, dict):
         raise UsageError(
-            f"{config}: a configuration is a JSON object", hint="see policies/strict/config.json"
+            f"{config}: a configuration must be a JSON object", hint="see policies/strict/config.json"
         )
     rules = config_of(bundle.data).get(RULES)
     return configured(bundle, {RULES: rules} | value if rules else value)
 
 
 def configured(bundle: Bundle, config: dict[str, Any]) -> Bundle:
-    """The bundle with this document at `data.aip.config`."""
+    """Return a copy of the bundle with `config` at `data.aip.config`."""
     data = json.loads(json.dumps(dict(bundle.data)))
-    place = data
+    node = data
     for part in CONFIG_PATH[:-1]:
-        place = place.setdefault(part, {})
-    place[CONFIG_PATH[-1]] = config
-    kept = {
+        node = node.setdefault(part, {})
+    node[CONFIG_PATH[-1]] = config
+    files = {
         name: body
         for name, body in bundle.files.items()
         if name.endswith(".rego") or name == bundles.MANIFEST
     }
-    return bundles.from_files({**kept, "data.json": json.dumps(data, indent=2).encode()})
+    return bundles.from_files({**files, "data.json": json.dumps(data, indent=2).encode()})
 
 
 def read_json(path: Path, bytes_max: int) -> Any:
@@ -355,10 +358,10 @@ def read_json(path: Path, bytes_max: int) -> Any:
 
 
 def trusted_keys(home: Home) -> Trust | None:
-    """The keys one of which must have signed the platform's policy; None where any policy is taken."""
+    """Return the trusted keys, one of which must have signed the policy, or None if no signature is required."""
     place = folder(home) / "trust"
     if not place.is_dir():
-        return None  # A folder that is there and empty trusts nobody.
+        return None  # Only a missing folder allows unsigned policies; an empty one trusts no key.
     files = sorted(place.glob("*.pem"))[: TRUST_KEYS_MAX + 1]
     if len(files) > TRUST_KEYS_MAX:
         raise UsageError(f"more than {TRUST_KEYS_MAX} keys in {place}")
@@ -383,7 +386,7 @@ def load_versions(folder: Path) -> Versions:
 
 
 def save_versions(folder: Path, versions: Versions) -> None:
-    """Durable when it returns. Raises `NotFound` for a version whose bundle is not in the folder."""
+    """Write the versions file durably. Raises `NotFound` if a version's bundle is not in the folder."""
     for digest in versions.named():
         if not _bundle_path(folder, digest).exists():
             raise NotFound(f"no bundle {digest} in {folder}", hint="put the bundle there first")
@@ -391,7 +394,7 @@ def save_versions(folder: Path, versions: Versions) -> None:
 
 
 def save_bundle(folder: Path, bundle: Bundle, certificate: Certificate | None = None) -> Version:
-    """Durable when it returns."""
+    """Store a bundle and its certificate durably, and return its version."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_private(_bundle_path(folder, bundle.digest), pack(bundle), replace=True)
     if certificate is not None:
@@ -403,7 +406,7 @@ def save_bundle(folder: Path, bundle: Bundle, certificate: Certificate | None = 
 def load_bundle(
     folder: Path, version: Version, trust: Trust | None = None
 ) -> tuple[Bundle, Certificate | None]:
-    """The bundle of this version, verified again, and its certificate."""
+    """Load a version's bundle and certificate, verifying its digest and, with `trust`, its signature."""
     try:
         bundle = unpack(_bundle_path(folder, version.digest).read_bytes(), trust)
     except FileNotFoundError as error:
@@ -416,15 +419,15 @@ def load_bundle(
 
 
 def remove_unused(folder: Path, versions: Versions) -> None:
-    """Remove bundles that no version names, and no other files."""
-    kept = {_bundle_path(folder, digest) for digest in versions.named()}
-    for path in set(folder.glob("sha256-*.tar.gz")) - kept:
+    """Delete the stored bundles, and their certificates, that no version refers to."""
+    used = {_bundle_path(folder, digest) for digest in versions.named()}
+    for path in set(folder.glob("sha256-*.tar.gz")) - used:
         path.unlink(missing_ok=True)
         path.with_name(path.name.removesuffix(".tar.gz") + ".json").unlink(missing_ok=True)
 
 
 def _certificate(path: Path) -> Certificate | None:
-    """Read a stored certificate. None if it is missing or from another version of AIP: then the engines are compared again."""
+    """Read a stored certificate. Returns None if it is missing or unreadable, so that the engines are compared again."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=Certificate)
     except (OSError, msgspec.DecodeError):

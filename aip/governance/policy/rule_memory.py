@@ -1,16 +1,16 @@
-"""The memory of rules: sums, and by conversation the earlier calls and the values whose origin is known. Pure.
+"""The state behind stateful rules: running sums, and each conversation's earlier calls and values of known origin. No I/O.
 
     recall    the sums as they would be with a call, and the parts of its conversation that its rules read
     Reserve   counts the call. It returns the sums of that moment, which differ if another call has come between
     Release   takes the amounts back, if the call has certainly done nothing
     Remember  changes the lists of a conversation
 
-A call is counted before it starts, and stays counted unless it is released: also if it is in doubt, or if its process dies. The
-repetition of a call that acts once, or that has only waited, has the same reservation and the same verdicts. Any other repetition
+A call is counted before it starts, and stays counted unless it is released, even if it is in doubt or its process dies. A retry
+of a call that acts at most once, or that has only waited, gets the same reservation and the same verdicts. Any other retry
 counts again, since the first attempt may have acted.
 
-Sums are kept under digests, and leave with their period or their conversation. The lists have limits. A list that has lost items
-says so (`is_cut`), so that a condition never takes a forgotten call for one that was not made.
+Sums are stored under digests, and are deleted when their period or their conversation ends. The lists have size limits. A list
+that has lost items is marked (`is_cut`), so that a condition never mistakes a forgotten call for one that was not made.
 """
 
 from __future__ import annotations
@@ -29,14 +29,16 @@ from .origin import digest, is_in_text
 
 FORM = Form()
 CHANGE = 1
-TYPED, KNOWN = "typed", "known"  # Lists. The others are `earlier.TOOL` and `denied.TOOL`.
-SUMS_MAX = 1_000_000  # Of one period, at some 100 bytes each.
-SUM_MAX = 9 * 10**18  # It fits 63 bits. A rule cannot be evaluated on a sum that has reached it.
-RESERVATIONS_MAX = 100_000  # The repetition of an older call counts again.
-ITEMS_MAX = 1_000  # Of a list of calls.
+TYPED, KNOWN = "typed", "known"  # The names of two lists. The others are `earlier.TOOL` and `denied.TOOL`.
+SUMS_MAX = 1_000_000  # The most sums per period, at about 100 bytes each.
+# Sums are capped to fit 63 bits. A rule cannot be evaluated on a sum that has reached the cap.
+SUM_MAX = 9 * 10**18
+RESERVATIONS_MAX = 100_000  # The most reservations kept. A retry of an older call is counted again.
+ITEMS_MAX = 1_000  # The most calls kept in one list.
 ITEMS_MAX_OF = {TYPED: 200, KNOWN: 10_000}
-BYTES_MAX = 128 * 2**20  # Of all lists. Beyond it the conversations that were idle longest lose theirs.
-ITEM_BYTES = 200  # The memory of an item beside its data.
+# The size limit of all lists. Beyond it, the least recently used conversations lose their lists.
+BYTES_MAX = 128 * 2**20
+ITEM_BYTES = 200  # The memory overhead of an item, in addition to its data.
 
 Path = tuple[str, ...]
 _COMPARED: dict[type, type] = {str: str, int: float, float: float}
@@ -44,20 +46,20 @@ _COMPARED: dict[type, type] = {str: str, int: float, float: float}
 
 class Sum(msgspec.Struct, frozen=True, array_like=True):
     key: str
-    amount: int  # In millionths.
-    period: str  # As `period_end_s` takes it.
-    conversation: str = ""  # The one with which it ends, if it has no period.
+    amount: int  # The amount to add, in millionths.
+    period: str  # The period's name, as passed to `period_end_s`.
+    conversation: str = ""  # For a sum without a period, the conversation whose end deletes it.
 
 
 class Lookup(msgspec.Struct, frozen=True, array_like=True):
-    """The calls of a list that have one of these values, or all calls."""
+    """A query for the calls in a list that have any of `values` at the given paths, or for all calls if `values` is empty."""
 
     list: str
     values: tuple[tuple[Path, Any], ...] = ()
 
 
 class Wanted(msgspec.Struct, frozen=True, array_like=True):
-    """A value that must have been typed, or have one of these keys in `KNOWN`."""
+    """A value that the person must have typed, unless one of `keys` is in the conversation's `KNOWN` list."""
 
     text: str
     keys: tuple[str, ...]
@@ -72,7 +74,8 @@ class Query(msgspec.Struct, frozen=True, array_like=True):
     lookups: tuple[Lookup, ...]
     wanted: tuple[Wanted, ...]
     only_admits: bool = (
-        False  # Then it continues no attempt that was let in: unseen code may have acted since.
+        # If true, the call never continues an admitted attempt, since code that the platform cannot see may have acted since.
+        False
     )
 
 
@@ -85,12 +88,12 @@ class Recalled(msgspec.Struct, frozen=True, array_like=True):
     totals: dict[str, int]
     found: list[Found]
     vouched: list[bool]
-    verdicts: dict[str, bool]  # Of an earlier attempt that was let in, by the digests of rules.
-    is_reserved: bool = False  # An earlier attempt has reserved, and was not let in.
+    verdicts: dict[str, bool]  # The verdicts of an earlier admitted attempt, by rule digest.
+    is_reserved: bool = False  # Whether an earlier attempt made a reservation but was not admitted.
 
 
 class Reserve(msgspec.Struct, frozen=True, array_like=True, tag="r"):
-    """`verdicts` are kept if the sums are the `totals` on which they rest."""
+    """A change that adds a call's amounts to the sums. `verdicts` are stored only if the resulting sums equal `totals`."""
 
     reservation: str
     attempt: str
@@ -107,17 +110,17 @@ class Release(msgspec.Struct, frozen=True, array_like=True, tag="u"):
 
 
 class Wait(msgspec.Struct, frozen=True, array_like=True, tag="w"):
-    """The attempt has ended in a wait, so the next one continues it."""
+    """A change that records that an attempt ended in a wait, so the next attempt continues its reservation."""
 
     reservation: str
     attempt: str
 
 
 class Remember(msgspec.Struct, frozen=True, array_like=True, tag="m"):
-    """Items by list and key. None removes one."""
+    """A change to a conversation's lists. Each item is (list, key, data), and data of None removes the key."""
 
     conversation: str
-    person: str  # A `pseudonym`.
+    person: str  # The person's name as a `pseudonym`.
     items: tuple[tuple[str, str, bytes | None], ...]
 
 
@@ -126,9 +129,9 @@ Change = Reserve | Release | Wait | Remember
 
 class Reservation(msgspec.Struct, array_like=True):
     attempt: str
-    sums: dict[str, tuple[int, int, int]] = {}  # By key: the end of the period, the amount, the sum with it.
-    verdicts: dict[str, bool] | None = None  # None until the call is let in.
-    is_repeated: bool = False  # An earlier attempt was let in, and may have acted.
+    sums: dict[str, tuple[int, int, int]] = {}  # For each sum: the period's end, the amount, the new total.
+    verdicts: dict[str, bool] | None = None  # This is None until the call is admitted.
+    is_repeated: bool = False  # Whether an earlier attempt was admitted, and so may have acted.
     waits: bool = False
 
 
@@ -138,11 +141,12 @@ class Item(msgspec.Struct, array_like=True):
 
 
 class Index:
-    """The keys of a list's calls by their value at one path, so that a lookup reads only those that may match."""
+    """An index of a list's calls by their value at one path, so that a lookup reads only the calls that may match."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._keys: dict[type, dict[Any, dict[str, None]]] = {}  # By the type and the value.
+        # The calls' keys, by the value's type and then the value.
+        self._keys: dict[type, dict[Any, dict[str, None]]] = {}
 
     def _place(self, item: Item) -> tuple[type, Any]:
         value = msgspec.msgpack.decode(item.data)
@@ -161,7 +165,10 @@ class Index:
             del self._keys[kind][value]
 
     def groups(self, wanted: Any) -> Iterator[dict[str, None]]:
-        """Also those with another type or no value: on them a condition fails, and must not just be false."""
+        """Yield the groups of calls whose value equals `wanted`, has another type, or is missing.
+
+        The last two are included because a condition must fail on them rather than just be false.
+        """
         for kind, by_value in self._keys.items():
             if kind is not _COMPARED[type(wanted)]:
                 yield from by_value.values()
@@ -171,14 +178,14 @@ class Index:
 
 class Conversation(msgspec.Struct, array_like=True, dict=True):
     at_s: float
-    lists: dict[str, dict[str, Item]] = {}  # Each with its oldest item first.
+    lists: dict[str, dict[str, Item]] = {}  # Each list has its oldest item first.
     cut: set[str] = set()
-    sums: set[str] = set()  # The keys of those that end with it.
+    sums: set[str] = set()  # The keys of the sums that end with this conversation.
 
     def indexes(self, name: str) -> dict[Path, Index]:
-        """Those of a list. They are made by their first use, and are not stored."""
-        found: dict[Path, Index] = self.__dict__.setdefault(name, {})
-        return found
+        """Return the indexes of the list `name`, by path. They are built on first use and never stored."""
+        by_path: dict[Path, Index] = self.__dict__.setdefault(name, {})
+        return by_path
 
     def matching(self, lookup: Lookup, but: str) -> list[msgspec.Raw]:
         items, indexes = self.lists.get(lookup.list, {}), self.indexes(lookup.list)
@@ -204,87 +211,96 @@ _snapshot = msgspec.msgpack.Decoder(
 
 
 class RuleMemory:
-    """A `JournaledState`. Its owner calls `check`, journals a change with its time, and calls `change`."""
+    """The journaled state of rules' sums and lists. Its owner calls `check`, journals the change, and then calls `change`."""
 
     def __init__(self) -> None:
-        self._sums: dict[int, dict[str, int]] = {}  # By the end of their period; 0: never.
+        # The sums by the end of their period, where 0 means never.
+        self._sums: dict[int, dict[str, int]] = {}
         self._reservations: dict[str, Reservation] = {}
         self._conversations: dict[str, Conversation] = {}
-        self._filled: dict[str, None] = {}  # The conversations with items, the longest idle first.
+        self._filled: dict[str, None] = {}  # The conversations that have items, least recently used first.
         self.size_bytes = 0
 
     def recall(self, query: Query, now: float) -> Recalled:
         earlier = self._continued(query, "") or Reservation("")
         totals = {
-            one.key: earlier.sums[one.key][2] if one.key in earlier.sums else self._with(one, now)
-            for one in query.sums
+            addend.key: earlier.sums[addend.key][2] if addend.key in earlier.sums else self._with(addend, now)
+            for addend in query.sums
         }
-        known = self._conversations.get(query.conversation) or Conversation(now)
-        found = [Found(known.matching(one, query.call), one.list in known.cut) for one in query.lookups]
-        keys, typed = known.lists.get(KNOWN, {}), known.lists.get(TYPED, {}).values()
+        conversation = self._conversations.get(query.conversation) or Conversation(now)
+        matches = [
+            Found(conversation.matching(lookup, query.call), lookup.list in conversation.cut)
+            for lookup in query.lookups
+        ]
+        keys, typed = conversation.lists.get(KNOWN, {}), conversation.lists.get(TYPED, {}).values()
         vouched = [
-            any(key in keys for key in one.keys) or any(_has(its.data, one.text) for its in reversed(typed))
-            for one in query.wanted
+            any(key in keys for key in value.keys)
+            or any(_has(prompt.data, value.text) for prompt in reversed(typed))
+            for value in query.wanted
         ]
         return Recalled(
-            totals, found, vouched, earlier.verdicts or {}, bool(earlier.sums) and earlier.verdicts is None
+            totals, matches, vouched, earlier.verdicts or {}, bool(earlier.sums) and earlier.verdicts is None
         )
 
-    def _with(self, one: Sum, now: float) -> int:
-        before = self._sums.get(period_end_s(one.period, now), {}).get(one.key, 0)
-        return min(before + one.amount, SUM_MAX)
+    def _with(self, addend: Sum, now: float) -> int:
+        before = self._sums.get(period_end_s(addend.period, now), {}).get(addend.key, 0)
+        return min(before + addend.amount, SUM_MAX)
 
     def _continued(self, call: Query | Reserve, attempt: str) -> Reservation | None:
-        if (found := self._reservations.get(call.reservation)) is None:
+        if (reservation := self._reservations.get(call.reservation)) is None:
             return None
-        is_next = call.acts_once or (found.waits and not call.only_admits)
-        return found if is_next or found.verdicts is None or found.attempt == attempt else None
+        is_next = call.acts_once or (reservation.waits and not call.only_admits)
+        return (
+            reservation if is_next or reservation.verdicts is None or reservation.attempt == attempt else None
+        )
 
     def check(self, change: Change, now: float) -> None:
-        """Raises `BulkheadFull` for a sum that has no room."""
-        for one in change.sums if isinstance(change, Reserve) else ():
-            sums = self._sums.get(period_end_s(one.period, now), {})
-            if len(sums) >= SUMS_MAX and one.key not in sums:
+        """Raise `BulkheadFull` if the change would exceed the number of sums allowed in a period."""
+        for addend in change.sums if isinstance(change, Reserve) else ():
+            sums = self._sums.get(period_end_s(addend.period, now), {})
+            if len(sums) >= SUMS_MAX and addend.key not in sums:
                 raise BulkheadFull(
                     f"rules have {SUMS_MAX:,} sums in this period, the limit",
                     hint="give `total` a shorter `per`",
                 )
 
     def change(self, change: Change, now: float) -> dict[str, int]:
-        """Returns the sums of a `Reserve`."""
-        for ends_s in [one for one in self._sums if 0 < one < now - DAY_S]:  # A clock may be set back.
+        """Apply a change. Returns the new totals for a `Reserve`, and an empty dict otherwise."""
+        # Wait a day, in case the clock is set back.
+        for ends_s in [end_s for end_s in self._sums if 0 < end_s < now - DAY_S]:
             del self._sums[ends_s]
         if isinstance(change, Reserve):
             return self._reserve(change, now)
         if isinstance(change, Remember):
             self._remember(change, now)
-        elif (found := self._reservations.get(change.reservation)) is not None:
-            is_own = found.attempt == change.attempt
+        elif (reservation := self._reservations.get(change.reservation)) is not None:
+            is_own = reservation.attempt == change.attempt
             if isinstance(change, Wait):
-                found.waits |= is_own
-            elif not found.is_repeated and (is_own or found.verdicts is None):
+                reservation.waits |= is_own
+            elif not reservation.is_repeated and (is_own or reservation.verdicts is None):
                 self._release(self._reservations.pop(change.reservation))
         return {}
 
     def _reserve(self, change: Reserve, now: float) -> dict[str, int]:
-        found = self._continued(change, change.attempt) or Reservation("")
-        found.is_repeated |= found.verdicts is not None and found.attempt != change.attempt
-        found.attempt, found.waits = change.attempt, False
-        for one in change.sums:
-            if one.key not in found.sums:
-                ends_s, total = period_end_s(one.period, now), self._with(one, now)
-                self._sums.setdefault(ends_s, {})[one.key] = total
-                found.sums[one.key] = ends_s, one.amount, total
-            if one.conversation:
-                known = self._conversations.setdefault(one.conversation, Conversation(now))
-                known.at_s = now
-                known.sums.add(one.key)
-        totals = {one.key: found.sums[one.key][2] for one in change.sums}
+        reservation = self._continued(change, change.attempt) or Reservation("")
+        reservation.is_repeated |= reservation.verdicts is not None and reservation.attempt != change.attempt
+        reservation.attempt, reservation.waits = change.attempt, False
+        for addend in change.sums:
+            if addend.key not in reservation.sums:
+                ends_s, total = period_end_s(addend.period, now), self._with(addend, now)
+                self._sums.setdefault(ends_s, {})[addend.key] = total
+                reservation.sums[addend.key] = ends_s, addend.amount, total
+            if addend.conversation:
+                conversation = self._conversations.setdefault(addend.conversation, Conversation(now))
+                conversation.at_s = now
+                conversation.sums.add(addend.key)
+        totals = {addend.key: reservation.sums[addend.key][2] for addend in change.sums}
         if totals == change.totals:
-            found.verdicts = change.verdicts
+            reservation.verdicts = change.verdicts
         self._reservations.pop(change.reservation, None)
-        self._reservations[change.reservation] = found
-        if len(self._reservations) > RESERVATIONS_MAX:  # A tenth at once: a map finds its first key slowly.
+        self._reservations[change.reservation] = reservation
+        # Evict a tenth at once, since single evictions are slow.
+        if len(self._reservations) > RESERVATIONS_MAX:
             self._reservations = dict([*self._reservations.items()][RESERVATIONS_MAX // 10 + 1 :])
         return totals
 
@@ -295,26 +311,26 @@ class RuleMemory:
                 sums[key] = left
 
     def _remember(self, change: Remember, now: float) -> None:
-        if change.conversation not in self._conversations and all(one[2] is None for one in change.items):
+        if change.conversation not in self._conversations and all(item[2] is None for item in change.items):
             return
-        known = self._conversations.setdefault(change.conversation, Conversation(now))
-        known.at_s = now
+        conversation = self._conversations.setdefault(change.conversation, Conversation(now))
+        conversation.at_s = now
         for name, key, data in change.items:
-            items = known.lists.setdefault(name, {})
-            self._drop(known, name, [key])
+            items = conversation.lists.setdefault(name, {})
+            self._drop(conversation, name, [key])
             if data is not None:
                 items[key] = Item(change.person, data)
                 self.size_bytes += ITEM_BYTES + len(data)
-                for index in known.indexes(name).values():
+                for index in conversation.indexes(name).values():
                     index.add(key, items[key])
             if len(items) > ITEMS_MAX_OF.get(name, ITEMS_MAX):
-                self._drop(known, name, [next(iter(items))])
-                known.cut.add(name)
+                self._drop(conversation, name, [next(iter(items))])
+                conversation.cut.add(name)
         self._filled.pop(change.conversation, None)
         self._filled[change.conversation] = None
         while self.size_bytes > BYTES_MAX:
             idle = self._conversations[name := next(iter(self._filled))]
-            idle.cut.update(one for one, items in idle.lists.items() if items)
+            idle.cut.update(listed for listed, items in idle.lists.items() if items)
             self._empty(name)
 
     def _drop(self, known: Conversation, name: str, keys: Iterable[str]) -> None:
@@ -325,17 +341,19 @@ class RuleMemory:
                     index.remove(key, item)
 
     def _empty(self, conversation: str) -> None:
-        known = self._conversations[conversation]
-        for name, items in known.lists.items():
-            self._drop(known, name, [*items])
-        self._conversations[conversation] = Conversation(known.at_s, cut=known.cut, sums=known.sums)
+        emptied = self._conversations[conversation]
+        for name, items in emptied.lists.items():
+            self._drop(emptied, name, [*items])
+        self._conversations[conversation] = Conversation(emptied.at_s, cut=emptied.cut, sums=emptied.sums)
         self._filled.pop(conversation, None)
 
-    # Removals are not journaled: their caller compacts the journal, so that the data leaves the disk.
+    # Removals are not journaled. The caller compacts the journal instead, so that the data is deleted from disk.
 
     def forget(self, is_over: Callable[[str, float], bool]) -> int:
-        """Remove conversations with their sums, by their names and the times of their last use. Returns their number."""
-        over = [name for name, one in self._conversations.items() if is_over(name, one.at_s)]
+        """Remove the conversations, and their sums, for which `is_over(name, last_used_s)` is true. Returns how many."""
+        over = [
+            name for name, conversation in self._conversations.items() if is_over(name, conversation.at_s)
+        ]
         for name in over:
             self._empty(name)
             for key in self._conversations.pop(name).sums:
@@ -343,17 +361,19 @@ class RuleMemory:
         return len(over)
 
     def erase(self, person: str, tenant: str | None) -> int:
-        """Remove the items of a pseudonym, and return their number. Sums stay, or an erasure would renew them."""
+        """Remove a person's items, given the pseudonym, and return their number. Sums stay, so erasure cannot reset a limit."""
         count, emptied = 0, set[str]()
-        for name, known in self._conversations.items():
+        for name, conversation in self._conversations.items():
             if tenant is None or parts_of(name).tenant == tenant:
                 before = count
-                for listed, items in known.lists.items():
+                for listed, items in conversation.lists.items():
                     self._drop(
-                        known, listed, keys := [key for key, one in items.items() if one.person == person]
+                        conversation,
+                        listed,
+                        keys := [key for key, item in items.items() if item.person == person],
                     )
                     count += len(keys)
-                if count > before and not known.sums and not any(known.lists.values()):
+                if count > before and not conversation.sums and not any(conversation.lists.values()):
                     emptied.add(name)
         self.forget(lambda name, _: name in emptied)
         return count
@@ -367,9 +387,9 @@ class RuleMemory:
 
     def restore(self, snapshot: bytes) -> None:
         self._sums, self._reservations, self._conversations = _snapshot.decode(snapshot)
-        for name, known in sorted(self._conversations.items(), key=lambda one: one[1].at_s):
-            items = [item for one in known.lists.values() for item in one.values()]
-            self.size_bytes += sum(ITEM_BYTES + len(one.data) for one in items)
+        for name, conversation in sorted(self._conversations.items(), key=lambda pair: pair[1].at_s):
+            items = [item for by_key in conversation.lists.values() for item in by_key.values()]
+            self.size_bytes += sum(ITEM_BYTES + len(item.data) for item in items)
             self._filled |= {name: None} if items else {}
 
 
@@ -378,7 +398,7 @@ def _has(prompt: bytes, value: str) -> bool:
 
 
 class LocalMemory:
-    """The memory of a test or a rehearsal, which ends with it."""
+    """An in-process `RuleMemory` without a journal, for tests and rehearsals."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self.state, self._clock = RuleMemory(), clock
@@ -394,12 +414,12 @@ class LocalMemory:
 
 
 class Parts(NamedTuple):
-    """Those of a conversation's name."""
+    """The parts of a conversation's name, as built by `conversation_name`."""
 
     tenant: str
     run: str
-    mark: str  # The hash in the key of a chat's agent.
-    digest: str  # Of the session, which may name a person.
+    mark: str  # The hash from the key of the chat's agent.
+    digest: str  # A digest of the session id, since the id may name a person.
 
 
 def parts_of(conversation: str) -> Parts:

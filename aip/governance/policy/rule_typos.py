@@ -1,6 +1,6 @@
-"""Finds patterns of rules that match no known capability, but nearly do. Pure.
+"""Finds likely typos in rules: patterns that match no known capability, but nearly do.
 
-A policy holds for plans that are not written yet, so a pattern without a match is no fault by itself.
+A policy also applies to plans that are not written yet, so a pattern without a match is not an error by itself.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from .rules import RuleBook, restricts
 
-SIMILAR_MIN = 0.8  # Two swapped letters of five.
+SIMILAR_MIN = 0.8  # This is the similarity of a five-letter word with two letters swapped.
 
 
 class KnownAgent(NamedTuple):
@@ -26,10 +26,10 @@ class Typo(NamedTuple):
 
 
 def typos(book: RuleBook, agents: Iterable[KnownAgent]) -> Iterator[Typo]:
-    known = [(one.names, capability) for one in agents for capability in one.capabilities]
-    listed = [(f"the rule {one.name}", one.capability) for one in book.rules]
+    known = [(candidate.names, capability) for candidate in agents for capability in candidate.capabilities]
+    listed = [(f"the rule {rule.name}", rule.capability) for rule in book.rules]
     listed += [(f"`untrusted.{key}`", getattr(book.untrusted, key)) for key in ("sources", "writes")]
-    for place, pattern in ((place, one) for place, patterns in listed for one in patterns):
+    for place, pattern in ((place, text) for place, patterns in listed for text in patterns):
         if any(restricts([pattern], names, capability) for names, capability in known):
             continue
         agent, _, wanted = pattern.rpartition(".")
@@ -46,6 +46,6 @@ def typos(book: RuleBook, agents: Iterable[KnownAgent]) -> Iterator[Typo]:
             )
 
 
-def _is_near(one: str, other: str) -> bool:
-    matcher = difflib.SequenceMatcher(None, one.lower(), other.lower())
+def _is_near(word: str, other: str) -> bool:
+    matcher = difflib.SequenceMatcher(None, word.lower(), other.lower())
     return matcher.quick_ratio() >= SIMILAR_MIN and matcher.ratio() >= SIMILAR_MIN

@@ -1,10 +1,10 @@
-"""Rules on arguments, and the treatment of untrusted text, as a policy's configuration has them (docs/guides/rules.md). Pure.
+"""The rules on call arguments and on untrusted text, as stored in a policy's configuration (docs/guides/rules.md).
 
     rules.yaml ──► data.aip.config ──► `RuleBook`: which rules name a call ──► their conditions ──► input.conditions ──► Rego
     `rules_file.py`                                       `actors/guard/call_rules.py`         `policies/aip/rules.rego`
 
 A pattern is `CAPABILITY` or `AGENT.CAPABILITY`, and may end in `*`. It covers every spelling of the capability. A pattern that
-restricts is read generously, since a miss would be silent: it may also be a bare `AGENT`, begin with a service's name, spell
+restricts is matched broadly, since a miss would be silent: it may also be a bare `AGENT`, begin with a service's name, spell
 the agent as its class does, or leave out `tools.`.
 """
 
@@ -21,14 +21,14 @@ from .decision import BundleRejected
 
 RULES, UNTRUSTED_TEXT = "argument_rules", "untrusted_text"  # Keys of `data.aip.config`.
 WRITE_RULE = "untrusted.write"
-RULES_MAX = 500  # A person keeps the list.
+RULES_MAX = 500  # The most rules in one file, which is maintained by hand.
 PATTERNS_MAX = 1_000
-CONCERNS_MAX = 10_000  # Pairs of agent and capability whose rules are remembered.
+CONCERNS_MAX = 10_000  # The most pairs of agent and capability whose matching rules are cached.
 GROUPINGS = ("conversation", "person", "project")
-EARLIER, DENIED = LISTS = "earlier", "denied"  # Of the calls of a conversation.
+EARLIER, DENIED = LISTS = "earlier", "denied"  # The names of a conversation's lists of calls.
 TOOLS = "tools"
 GROUPS = (f"{TOOLS}.", "models.", "effects.")
-# MCP's requests beside `tools/call`.
+# The MCP requests other than `tools/call`, which only read.
 MCP_READS = frozenset(
     {
         *("resources.read", "resources.list", "resources.templates.list", "resources.subscribe"),
@@ -51,7 +51,7 @@ Mode = Literal["enforce", "log"]
 
 
 class Total(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The sum of `of` over the calls of a rule that agree in `by`: words of `GROUPINGS`, or expressions."""
+    """A running sum of the expression `of` over a rule's calls, grouped by `by` (words from `GROUPINGS`, or expressions)."""
 
     of: str = "1"
     by: Texts
@@ -59,14 +59,14 @@ class Total(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 class Rule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """It holds for a call of its capabilities if `when` is true and `unless` is not. `rego` leaves the result to Rego."""
+    """A rule on calls. It applies if `when` is true and `unless` is not. With `then: rego`, custom Rego decides the result."""
 
     name: Annotated[str, Meta(pattern=r"\A[A-Za-z][A-Za-z0-9_-]{0,63}\Z")]
     capability: Patterns
     when: str = ""
     unless: str = ""
     total: Total | None = None
-    origin: dict[str, str] | None = None  # The roles of arguments (`origin.py`).
+    origin: dict[str, str] | None = None  # The required origin of each argument (`origin.py`).
     then: Literal["deny", "approval", "allow", "rego"]
     mode: Mode = "enforce"
     approvers: Approvers = ("role:operator",)
@@ -75,16 +75,16 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     exclude_requester: bool = False
     file: str = ""
     line: int = 0
-    plan: str = ""  # The plan that has it; "" in the operator's policy.
+    plan: str = ""  # The plan that declares the rule, or "" for the operator's policy.
 
     @property
     def id(self) -> str:
-        """Its name in errors, questions and the audit log."""
+        """The rule's name in errors, approval requests and the audit log."""
         return f"plan.rules.{self.name}" if self.plan else f"rules.{self.name}"
 
 
 class UntrustedText(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The treatment of writes after untrusted text. The lists correct what the platform assumes of tools."""
+    """What happens to writes after a session has read untrusted text. The lists override the platform's view of tools."""
 
     then: Literal["approval", "deny", "allow"] = "approval"
     approvers: Approvers = ("role:operator",)
@@ -93,7 +93,7 @@ class UntrustedText(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     trusted: Patterns = ()
     writes: Patterns = ()
     reads: Patterns = ()
-    # By kind, fields such as `tools.mail.contacts.result.email`.
+    # The result fields whose values are trusted, by kind, such as `tools.mail.contacts.result.email`.
     known: dict[str, Annotated[tuple[str, ...], Meta(max_length=PATTERNS_MAX)]] = {}
     mode: Mode = "enforce"
 
@@ -106,24 +106,24 @@ class Verdict(NamedTuple):
 
     holds: bool | None  # None if the rule cannot be evaluated.
     failure: str = ""
-    note: str = ""  # For people: the sum, or the argument whose origin is unknown.
+    note: str = ""  # An explanation for people: the sum, or the argument whose origin is unknown.
 
 
 class Concern(NamedTuple):
-    """The part of the rules that is about one capability of one agent."""
+    """The rules that apply to one capability of one agent, and whether it is an untrusted source or writes."""
 
     rules: tuple[Rule, ...]
-    exemptions: tuple[Rule, ...]  # Rules that allow.
+    exemptions: tuple[Rule, ...]  # The matching rules with `then: allow`.
     is_source: bool
     writes: bool
     vouches: tuple[
         tuple[str, tuple[str, ...]], ...
-    ] = ()  # Kinds of known values, with their paths in the result.
-    writes_for_plan: bool = False  # `writes`, as the plan's own `untrusted` sees it.
+    ] = ()  # The kinds of trusted values that the capability returns, with their paths in its result.
+    writes_for_plan: bool = False  # The value of `writes` under the plan's own `untrusted` setting.
 
 
 class RuleBook:
-    """The rules in a bundle's data. Raises `BundleRejected`."""
+    """The rules in a bundle's data, with lookup by capability. The constructor raises `BundleRejected` if they are invalid."""
 
     def __init__(self, data: Mapping[str, Any]) -> None:
         config = config_of(data)
@@ -132,21 +132,21 @@ class RuleBook:
             self.untrusted = msgspec.convert(config.get(UNTRUSTED_TEXT, {"then": "allow"}), UntrustedText)
         except msgspec.ValidationError as error:
             raise BundleRejected(f"invalid `{RULES}` or `{UNTRUSTED_TEXT}`: {error}") from None
-        self.plan_untrusted = NO_TREATMENT  # That in the rules of a plan (`plan_rules.py`).
+        self.plan_untrusted = NO_TREATMENT  # A plan's own treatment of untrusted text (`plan_rules.py`).
         self.tracks_untrusted = self.untrusted.then != "allow"
         self.holds_untrusted = self.tracks_untrusted and self.untrusted.mode == "enforce"
-        self.excluding = tuple(one.id for one in self.rules if one.exclude_requester)
+        self.excluding = tuple(rule.id for rule in self.rules if rule.exclude_requester)
         self.is_empty = not self.rules and not self.tracks_untrusted
         self._concerns: dict[tuple[Any, ...], Concern] = {}
 
     def concern(self, names: tuple[str, ...], capability: str, is_source: bool, writes: bool) -> Concern:
-        """The rules on a capability of the agent with these names. The flags are what the platform assumes of it."""
+        """Return the rules for a capability of the agent with these names. The flags are the platform's defaults for it."""
         key = names, capability, is_source, writes
-        if (found := self._concerns.get(key)) is None:
+        if (concern := self._concerns.get(key)) is None:
             if len(self._concerns) >= CONCERNS_MAX:
                 self._concerns.clear()
-            found = self._concerns[key] = self._find(*key)
-        return found
+            concern = self._concerns[key] = self._find(*key)
+        return concern
 
     def _find(self, names: Iterable[str], capability: str, is_source: bool, writes: bool) -> Concern:
         agents = _agents(names)
@@ -154,17 +154,17 @@ class RuleBook:
             writes = False
 
         def exempts(patterns: Iterable[str]) -> bool:
-            return any(_matches(one, agents, capability) for one in patterns)
+            return any(_matches(pattern, agents, capability) for pattern in patterns)
 
         listed = self.untrusted
         writes = restricts(listed.writes, agents, capability) or (writes and not exempts(listed.reads))
         return Concern(
             tuple(
-                one
-                for one in self.rules
-                if one.then != "allow" and restricts(one.capability, agents, capability)
+                rule
+                for rule in self.rules
+                if rule.then != "allow" and restricts(rule.capability, agents, capability)
             ),
-            tuple(one for one in self.rules if one.then == "allow" and exempts(one.capability)),
+            tuple(rule for rule in self.rules if rule.then == "allow" and exempts(rule.capability)),
             restricts(listed.sources, agents, capability) or (is_source and not exempts(listed.trusted)),
             writes,
             tuple(
@@ -178,21 +178,21 @@ class RuleBook:
 
 
 def known_field(text: str) -> tuple[str, tuple[str, ...]]:
-    """The pattern and the path in `PATTERN.result.PATH`; no pattern for another text."""
-    pattern, found, path = f"{text}.".partition(".result.")
-    is_valid = found and "*" not in pattern[:-1] + path
+    """Split `PATTERN.result.PATH` into the pattern and the path. The pattern is "" if the text has another form."""
+    pattern, separator, path = f"{text}.".partition(".result.")
+    is_valid = separator and "*" not in pattern[:-1] + path
     return pattern if is_valid else "", tuple(filter(None, path.split(".")))
 
 
 def config_of(data: Mapping[str, Any]) -> Mapping[str, Any]:
-    """`data.aip.config`; empty in a policy that has none."""
-    own = data.get("aip")
-    config = own.get("config") if isinstance(own, Mapping) else None
+    """Return `data.aip.config`, or an empty mapping if the policy has none."""
+    root = data.get("aip")
+    config = root.get("config") if isinstance(root, Mapping) else None
     return config if isinstance(config, Mapping) else {}
 
 
 def restricts(patterns: Iterable[str], names: Iterable[str], capability: str) -> bool:
-    """Whether one of these restricting patterns covers a capability of the agent with these names."""
+    """Return whether any of these patterns, matched broadly, covers a capability of the agent with these names."""
     agents = _agents(names)
     grouped = [name for name in agents if name.startswith(GROUPS)]
     spellings = {identity(name) for name in (*agents, *(name.partition(".")[2] for name in grouped))}
@@ -203,7 +203,7 @@ def restricts(patterns: Iterable[str], names: Iterable[str], capability: str) ->
         if is_grouped and pattern.endswith("*") and any(name.startswith(pattern[:-1]) for name in grouped):
             return True
         words = pattern.split(".")
-        # The words that may name the agent: the first ones, or those after a service.
+        # The agent's name is either at the start of the pattern or after a service's name.
         for start, end in ((0, 2),) if is_grouped else ((0, 1), (1, 2), (1, 3)):
             rest = ".".join(words[end:])
             if rest and identity(".".join(words[start:end])) in spellings and _matches(rest, (), capability):
@@ -212,21 +212,23 @@ def restricts(patterns: Iterable[str], names: Iterable[str], capability: str) ->
 
 
 def _agents(names: Iterable[str]) -> set[str]:
-    """An agent's names without versions, and its group."""
+    """Return an agent's names without versions, plus its group (`tools` or `models`) if it has one."""
     agents = {name.partition("@")[0] for name in names}
     return agents | {name.partition(".")[0] for name in agents if name.startswith((f"{TOOLS}.", "models."))}
 
 
 def _matches(pattern: str, agents: Iterable[str], capability: str) -> bool:
     wanted = [pattern[len(name) + 1 :] for name in agents if name != TOOLS and pattern.startswith(f"{name}.")]
-    # A server must not pass for another one by the name of a tool.
+    # A tool server must not be able to match another server's pattern through the name of one of its tools.
     if not pattern.startswith(f"{TOOLS}."):
         wanted.append(pattern)
     elif pattern == f"{TOOLS}.*":
         return TOOLS in agents
     name = identity(capability)
-    # The letter keeps a separator at the end of a prefix.
+    # The added "x" keeps `identity` from stripping a separator at the end of the prefix.
     return any(
-        name.startswith(identity(f"{one[:-1]}x")[:-1]) if one.endswith("*") else name == identity(one)
-        for one in wanted
+        name.startswith(identity(f"{candidate[:-1]}x")[:-1])
+        if candidate.endswith("*")
+        else name == identity(candidate)
+        for candidate in wanted
     )

@@ -1,4 +1,4 @@
-"""Reads rules.yaml into the rules of a plan, or into a configuration of the shipped policy. Pure."""
+"""Parses rules.yaml into a plan's rules, or into a configuration for the policy that ships with AIP."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from .decision import BundleRejected
 from .plan_rules import PlanRules
 from .rules import RULES, RULES_MAX, UNTRUSTED_TEXT, Patterns, Rule, Total, UntrustedText
 
-BYTES_MAX = 2**20  # A person wrote it.
-PLAN_KEYS = ("rules", "untrusted", "runtime_tools")  # The last one only concerns the check of a plan.
+BYTES_MAX = 2**20  # The file is written by hand, so it is small.
+PLAN_KEYS = ("rules", "untrusted", "runtime_tools")  # `runtime_tools` is only used to validate a plan.
 KEYS = ("base", *PLAN_KEYS, "settings")
 BASES = ("laptop", "strict")
 _LISTS = ("capability", "approvers", "sources", "trusted", "writes", "reads")
@@ -56,7 +56,7 @@ T = TypeVar("T", Rule, UntrustedText)
 
 
 class RulesFile:
-    """One rules.yaml. Raises `BundleRejected` with the line of the fault."""
+    """A parsed rules.yaml. Any fault raises `BundleRejected` with its line number."""
 
     def __init__(self, name: str, body: bytes, *, is_of_plan: bool = False) -> None:
         self._name = name
@@ -64,7 +64,7 @@ class RulesFile:
             raise BundleRejected(f"{name} is larger than {BYTES_MAX} bytes")
         try:
             text = self._text = decoded(body)
-            self._given = parse(name, text.encode())  # First: it bounds depth and aliases.
+            self._given = parse(name, text.encode())  # Parse first, since this limits nesting and aliases.
             self._root = yaml.compose(text, yaml.CSafeLoader)
         except (NotText, yaml.YAMLError) as error:
             raise BundleRejected(f"{name} cannot be read: {error}", hint="save it as UTF-8") from None
@@ -79,26 +79,28 @@ class RulesFile:
             self._refuse(("base",), f"unknown base {self.base!r:.80}", "write laptop or strict")
 
     def applied_to(self, config: Mapping[str, Any]) -> dict[str, Any]:
-        """The configuration with this file's settings and rules."""
-        own = {key: config[key] for key in (RULES, UNTRUSTED_TEXT) if key in config}
-        others = {key: value for key, value in config.items() if key not in own}
-        found = self._merged(("settings",), others, self._given.get("settings", {})) | own
+        """Return a copy of `config` with this file's settings and rules applied."""
+        rule_config = {key: config[key] for key in (RULES, UNTRUSTED_TEXT) if key in config}
+        others = {key: value for key, value in config.items() if key not in rule_config}
+        merged = self._merged(("settings",), others, self._given.get("settings", {})) | rule_config
         if "rules" in self._given:
-            found[RULES] = [*map(_as_data, self._rules(self._given["rules"]))]
+            merged[RULES] = [*map(_as_data, self._rules(self._given["rules"]))]
         if "untrusted" in self._given:
-            given = self._given["untrusted"]
-            given = given if isinstance(given, dict) else {"then": given}
-            if isinstance(given.get("known"), dict):
-                given = given | {"known": {kind: _listed(one) for kind, one in given["known"].items()}}
-            made = self._convert(("untrusted",), given, UntrustedText, config.get(UNTRUSTED_TEXT, {}))
-            if given.get("known") and not any("origin" in one for one in found.get(RULES, ())):
+            section = self._given["untrusted"]
+            section = section if isinstance(section, dict) else {"then": section}
+            if isinstance(section.get("known"), dict):
+                section = section | {
+                    "known": {kind: _listed(fields) for kind, fields in section["known"].items()}
+                }
+            untrusted = self._convert(("untrusted",), section, UntrustedText, config.get(UNTRUSTED_TEXT, {}))
+            if section.get("known") and not any("origin" in rule for rule in merged.get(RULES, ())):
                 hint = "add a rule such as {capability: send_email, origin: {to: contact}, then: allow}"
                 self._refuse(("untrusted", "known"), "`known` has no effect: no rule has `origin`", hint)
-            found[UNTRUSTED_TEXT] = _as_data(made)
-        return found
+            merged[UNTRUSTED_TEXT] = _as_data(untrusted)
+        return merged
 
     def for_plan(self, plan: str, setting: str) -> tuple[PlanRules, tuple[str, ...]]:
-        """The rules of a plan with this `untrusted`, and the tools that it declares as known only at run time."""
+        """Return a plan's rules and its `runtime_tools`. `setting` is the plan's own `untrusted` option."""
         for key in ("base", "settings") if isinstance(self._given, dict) else ():
             if key in self._given:
                 hint = "keep it in another file, which an operator loads with `aip policy reload`"
@@ -111,21 +113,21 @@ class RulesFile:
                 self._refuse(
                     ("rules", number, "then"), "a plan has no Rego to read `then: rego`", _FORMS["then"]
                 )
-        made = PlanRules(plan, rules, setting=setting)
+        plan_rules = PlanRules(plan, rules, setting=setting)
         if UNTRUSTED_TEXT in config:
-            given = self._given["untrusted"]
+            section = self._given["untrusted"]
             if (
-                isinstance(given, dict)
-                and "approvers" in given
+                isinstance(section, dict)
+                and "approvers" in section
                 and (setting == "deny" or setting.split()[1:])
             ):
                 problem = "`approvers` has no effect beside the plan's own `untrusted`"
                 self._refuse(("untrusted", "approvers"), problem, "remove one of the two")
-            made = msgspec.structs.replace(
-                made, untrusted=msgspec.convert(config[UNTRUSTED_TEXT], UntrustedText)
+            plan_rules = msgspec.structs.replace(
+                plan_rules, untrusted=msgspec.convert(config[UNTRUSTED_TEXT], UntrustedText)
             )
         try:
-            return made, msgspec.convert(_listed(self._given.get("runtime_tools", ())), Patterns)
+            return plan_rules, msgspec.convert(_listed(self._given.get("runtime_tools", ())), Patterns)
         except msgspec.ValidationError:
             self._refuse(
                 ("runtime_tools",), "invalid `runtime_tools`", "write names such as [refund, send_email]"
@@ -136,19 +138,19 @@ class RulesFile:
             problem = f"`rules` must be a list of up to {RULES_MAX} rules"
             self._refuse(("rules",), problem, "begin each rule with `- capability:`")
         rules: dict[str, Rule] = {}
-        for number, one in enumerate(given):
+        for number, fields in enumerate(given):
             place = "rules", number
-            known = {"name": f"rule_{number + 1}", "file": self._name, "line": self._line(place)}
-            if isinstance(one, dict) and "total" in one:
-                one["total"] = self._total((*place, "total"), one["total"])
-            rule = self._convert(place, one, Rule, known)
+            defaults = {"name": f"rule_{number + 1}", "file": self._name, "line": self._line(place)}
+            if isinstance(fields, dict) and "total" in fields:
+                fields["total"] = self._total((*place, "total"), fields["total"])
+            rule = self._convert(place, fields, Rule, defaults)
             if rule.name in rules:
                 self._refuse(place, f"a second rule is named {rule.name}", "give each rule its own name")
             for key in ("capability", "when", "unless"):
-                if key in one and not one[key]:
+                if key in fields and not fields[key]:
                     self._refuse((*place, key), f"`{key}` is empty", _FORMS[key])
-                # YAML takes a `!` before a space for a tag, and drops it.
-                if key in one and self._is_tagged((*place, key)):
+                # YAML reads a `!` followed by a space as a tag, and silently drops it.
+                if key in fields and self._is_tagged((*place, key)):
                     self._refuse((*place, key), f"`{key}` begins with !", "put the condition in quotes")
             rules[rule.name] = msgspec.structs.replace(rule, message=rule.message or _message(rule))
         return list(rules.values())
@@ -173,22 +175,22 @@ class RulesFile:
     def _convert(self, place: Place, given: Any, kind: type[T], known: Mapping[str, Any]) -> T:
         self._check_keys(place, given, [key for key in kind.__struct_fields__ if key not in _PLACE])
         single = {key: [given[key]] for key in _LISTS if isinstance(given.get(key), str)}
-        made = self._converted(place, {**known, **given, **single}, kind)
+        parsed = self._converted(place, {**known, **given, **single}, kind)
         for key in _LISTS:
-            for name in getattr(made, key, ()):  # Such a name would silently match no call.
+            for name in getattr(parsed, key, ()):  # Such a name would silently match no call.
                 if not name.isprintable() or not unicodedata.is_normalized("NFKC", name):
                     self._refuse(
                         (*place, key), f"{name!a} has look-alike or invisible characters", "type it again"
                     )
-        if not duration_s(made.expires):
-            self._refuse((*place, "expires"), f"invalid `expires`: {made.expires!r:.80}", _FORMS["expires"])
+        if not duration_s(parsed.expires):
+            self._refuse((*place, "expires"), f"invalid `expires`: {parsed.expires!r:.80}", _FORMS["expires"])
         for key in ("approvers", "expires", "exclude_requester"):
-            if key in given and made.then != "approval":
-                self._refuse((*place, key), f"`{key}` has no effect with `then: {made.then}`", "remove it")
-        return made
+            if key in given and parsed.then != "approval":
+                self._refuse((*place, key), f"`{key}` has no effect with `then: {parsed.then}`", "remove it")
+        return parsed
 
     def _merged(self, place: Place, base: Mapping[str, Any], given: Any) -> dict[str, Any]:
-        """Maps are merged key by key; other values replace those of the base."""
+        """Merge `given` into `base`. Maps are merged key by key, and other values are replaced."""
         self._check_keys(place, given, given if ".".join(map(str, place[1:])) in FREE else base)
         return dict(base) | {
             key: self._merged((*place, key), base[key], value) if isinstance(base.get(key), dict) else value
@@ -204,7 +206,7 @@ class RulesFile:
                 self._refuse((*place, key), f"unknown key {key!r:.80}", hint)
 
     def _node(self, place: Place) -> Any:
-        """The node at this place, or the last one on the way there."""
+        """Return the YAML node at this path, or its nearest ancestor if it does not exist."""
         node = self._root
         for part in place:
             if isinstance(node, yaml.MappingNode):
@@ -224,7 +226,7 @@ class RulesFile:
 
 
 class InlineRules(RulesFile):
-    """Rules in the text of a plan, whose parser has read them and has refused tags."""
+    """Rules written inline in a plan. The plan's parser has already parsed them and refused YAML tags."""
 
     def __init__(self, name: str, given: Any, lines: Mapping[Place, int]) -> None:
         self._name, self._lines = name, lines
@@ -238,8 +240,8 @@ class InlineRules(RulesFile):
 
 
 def _as_data(made: Rule | UntrustedText) -> dict[str, Any]:
-    """Without the unused keys of rules that remember, so a file gives the same policy as in earlier releases."""
-    return {key: one for key, one in msgspec.to_builtins(made).items() if (key, one) not in _UNUSED}
+    """Convert a rule to plain data. Unused optional keys are omitted, so that a file's policy stays the same across releases."""
+    return {key: value for key, value in msgspec.to_builtins(made).items() if (key, value) not in _UNUSED}
 
 
 def _listed(given: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Refuses a bundle whose Rego would ignore its rules: each rule is made to hold for calls that the bundle allows."""
+"""Rejects a bundle whose Rego ignores its rules.yaml, by triggering each rule on calls that the bundle otherwise allows."""
 
 from __future__ import annotations
 
@@ -14,24 +14,29 @@ from .engine import PolicyEngine, decide
 from .input_generator import generate
 from .rules import WRITE_RULE, RuleBook
 
-GENERATED_MAX = 1_000  # Among which allowed calls are looked for.
-PROBES = 5  # Allowed calls on which each rule is tried.
+GENERATED_MAX = 1_000  # The most generated inputs searched for allowed calls.
+PROBES = 5  # The number of allowed calls on which each rule is tried.
 
 
 def refuse_ignored_rules(bundle: Bundle, engine: PolicyEngine) -> None:
-    """Raises `BundleRejected`."""
+    """Raise `BundleRejected` if the bundle's Rego does not enforce one of the bundle's rules."""
     book = RuleBook(bundle.data)
     if book.is_empty:
         return
     reads = input_fields_read(bundle)
     documents = islice(generate(bundle, 1), GENERATED_MAX)
-    allowed = list(islice((one for one in documents if decide(engine, one, id="").allow), PROBES))
+    allowed = list(
+        islice((document for document in documents if decide(engine, document, id="").allow), PROBES)
+    )
     for rule, then, field, facts in _cases(book):
-        decisions = (decide(engine, one | facts, id="") for one in allowed)
+        decisions = (decide(engine, document | facts, id="") for document in allowed)
         is_obeyed = then not in ("deny", "approval") or all(
-            not one.allow
-            or (then == "approval" and any(duty.get("rule") == rule for duty in one.obligations))
-            for one in decisions
+            not decision.allow
+            or (
+                then == "approval"
+                and any(obligation.get("rule") == rule for obligation in decision.obligations)
+            )
+            for decision in decisions
         )
         if (field,) not in reads or not is_obeyed:
             raise BundleRejected(
@@ -42,8 +47,8 @@ def refuse_ignored_rules(bundle: Bundle, engine: PolicyEngine) -> None:
 
 
 def _cases(book: RuleBook) -> Iterator[tuple[str, str, str, dict[str, Any]]]:
-    """Each rule's id, its outcome, the field of the input that it needs, and facts under which it holds."""
-    for rule in (one for one in book.rules if one.mode == "enforce"):
+    """Yield each enforced rule's id, its outcome, the input field that it needs, and facts that trigger it."""
+    for rule in (candidate for candidate in book.rules if candidate.mode == "enforce"):
         yield f"rules.{rule.name}", rule.then, "conditions", {"conditions": {rule.name: True}}
     if book.holds_untrusted:
         facts = {"conditions": {}, "writes": True, "session": {"labels": [UNTRUSTED]}}

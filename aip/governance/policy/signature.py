@@ -9,7 +9,7 @@ or a key for another algorithm); the scope is the expected one; every file of th
 other file is. JSON files and `data.yaml` are hashed as in OPA: parsed, keys sorted, no white space, so that reformatting does
 not break a signature. `data.yml` is hashed as bytes, in OPA too (`IsStructuredDoc`).
 
-Not guaranteed: freshness. A signed old bundle is still signed; `rollout.py` knows which revision is in force.
+Not guaranteed: freshness. An old signed bundle still verifies; `rollout.py` tracks which revision is active.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from .data_file import json_of_yaml
 from .decision import BundleRejected
 
 SIGNATURES = ".signatures.json"
-SIGNATURES_BYTES_MAX = 4 * 2**20  # 2,000 files at 200 bytes each, tenfold.
+SIGNATURES_BYTES_MAX = 4 * 2**20  # This is ten times the need of 2,000 files at 200 bytes each.
 RSA_BITS_MIN = 2_048
 HASHES = {"SHA-256": hashlib.sha256, "SHA-384": hashlib.sha384, "SHA-512": hashlib.sha512}
 
@@ -41,7 +41,7 @@ PrivateKey = ed25519.Ed25519PrivateKey | ec.EllipticCurvePrivateKey | rsa.RSAPri
 
 @dataclass(frozen=True, slots=True)
 class Trust:
-    """Keys by id, any one of which may sign a bundle."""
+    """The trusted public keys by id. A signature by any one of them is enough for a bundle."""
 
     keys: Mapping[str, PublicKey] = field(default_factory=dict)
     scope: str = ""
@@ -63,7 +63,7 @@ def _public(name: str, pem: bytes) -> PublicKey:
 
 
 def algorithm_of(key: PublicKey | PrivateKey) -> str:
-    """The JWS algorithm of this key."""
+    """Return the JWS algorithm for this key. Raises `BundleRejected` for an unsupported key."""
     if isinstance(key, ed25519.Ed25519PublicKey | ed25519.Ed25519PrivateKey):
         return "EdDSA"
     if isinstance(key, ec.EllipticCurvePublicKey | ec.EllipticCurvePrivateKey) and isinstance(
@@ -72,11 +72,11 @@ def algorithm_of(key: PublicKey | PrivateKey) -> str:
         return "ES256"
     if isinstance(key, rsa.RSAPublicKey | rsa.RSAPrivateKey) and key.key_size >= RSA_BITS_MIN:
         return "RS256"
-    raise BundleRejected(f"a policy signing key is Ed25519, P-256 or RSA of {RSA_BITS_MIN} bits or more")
+    raise BundleRejected(f"a policy signing key must be Ed25519, P-256 or RSA of {RSA_BITS_MIN} bits or more")
 
 
 def sign(files: Mapping[str, bytes], key: PrivateKey, key_id: str, scope: str = "") -> dict[str, bytes]:
-    """The files with a `.signatures.json` that covers them all."""
+    """Return the files together with a `.signatures.json` that covers them all."""
     entries = [
         {"name": name, "hash": file_hash(name, body, "SHA-256"), "algorithm": "SHA-256"}
         for name, body in sorted(files.items())
@@ -90,7 +90,7 @@ def sign(files: Mapping[str, bytes], key: PrivateKey, key_id: str, scope: str = 
 
 
 def verify(files: Mapping[str, bytes], trust: Trust) -> str:
-    """The id of the trusted key that signed all of these files. Raises `BundleRejected` where there is none."""
+    """Verify that a trusted key signed exactly these files, and return its id. Raises `BundleRejected` otherwise."""
     if SIGNATURES not in files:
         raise BundleRejected(
             "the bundle is not signed", hint=f"trusted keys: {', '.join(sorted(trust.keys)) or 'none'}"
@@ -111,13 +111,13 @@ def verify(files: Mapping[str, bytes], trust: Trust) -> str:
 
 
 def file_hash(name: str, body: bytes, algorithm: str) -> str:
-    """The hash of a file as in OPA: of the parsed and ordered form of JSON and `data.yaml`, otherwise of its bytes."""
+    """Hash a file as OPA does: JSON and `data.yaml` in parsed form with sorted keys, and other files as raw bytes."""
     file = name.rpartition("/")[2]
     if file == "data.yaml":
         body = json_of_yaml(name, body)
     if file in (".manifest", "data.yaml") or file.endswith(".json"):
         try:
-            # Numbers as they were written: OPA keeps them as text.
+            # Keep numbers as written, since OPA hashes them as text.
             value = json.loads(body, parse_int=_Number, parse_float=_Number)
         except (ValueError, RecursionError) as error:
             raise BundleRejected(f"{name} is not JSON: {error}") from error
@@ -126,7 +126,7 @@ def file_hash(name: str, body: bytes, algorithm: str) -> str:
 
 
 class _Number(str):
-    """A number of a JSON text, as written."""
+    """A JSON number, kept as the text in which it was written."""
 
     __slots__ = ()
 
@@ -141,18 +141,18 @@ def _ordered(value: Any) -> list[str]:
 
 
 def _primitive(value: Any) -> str:
-    """As Go's `encoding/json` writes it without HTML escapes."""
+    """Encode a JSON scalar as Go's `encoding/json` does without HTML escaping."""
     if isinstance(value, _Number):
         return str(value)
     return json.dumps(value, ensure_ascii=False).replace("\u2028", "\\u2028").replace("\u2029", "\\u2029")
 
 
 def _token(body: bytes, trust: Trust) -> tuple[str, dict[str, Any]]:
-    """The key id and the payload of the bundle's one token, its signature verified."""
+    """Verify the bundle's signature token, and return its key id and payload."""
     try:
         if len(body) > SIGNATURES_BYTES_MAX:
             raise ValueError(f"larger than {SIGNATURES_BYTES_MAX} bytes")
-        (token,) = json.loads(body)["signatures"]  # OPA, too, takes exactly one.
+        (token,) = json.loads(body)["signatures"]  # Like OPA, accept exactly one signature.
         signed, _, signature = token.rpartition(".")
         head, _, tail = signed.partition(".")
         header, payload = json.loads(_decode(head)), json.loads(_decode(tail))
@@ -192,7 +192,8 @@ def _sign(key: PrivateKey, signed: bytes) -> bytes:
         return key.sign(signed)
     if isinstance(key, ec.EllipticCurvePrivateKey):
         r, s = decode_dss_signature(key.sign(signed, ec.ECDSA(hashes.SHA256())))
-        return r.to_bytes(32, "big") + s.to_bytes(32, "big")  # JWS has the two numbers bare (RFC 7518, 3.4).
+        # JWS concatenates r and s without DER (RFC 7518, 3.4).
+        return r.to_bytes(32, "big") + s.to_bytes(32, "big")
     return key.sign(signed, padding.PKCS1v15(), hashes.SHA256())
 
 

@@ -1,4 +1,4 @@
-"""Decisions that hold under every spelling of a tool (`aip/base/formats/spelling.py`), and of an e-mail address. Pure.
+"""Makes policy decisions independent of how a tool name (`aip/base/formats/spelling.py`) or an email address is spelled.
 
 Rules compare texts, and a policy may say `get-sum` where a message says `get_sum`. Two steps close that gap, without a change to
 any rule, so they also hold for policies that are stored already:
@@ -6,11 +6,12 @@ any rule, so they also hold for policies that are stored already:
     the configuration   each list of capabilities gets the other spellings of its names (`with_all_spellings`)
     the decision        is asked for each spelling: the sender's, the normal one, and those in the bundle (`decide_tool`)
 
-A spelling counts if its decision differs from that for a name which no rule has. Among those that count, a denial wins, and
-the obligations of all are owed. So a grant of `get_sum` allows `get-sum`, although nothing grants that text, and a rule against
-`get-sum` denies `get_sum`, although nothing forbids that text. Most capabilities have one spelling, and cost one decision.
-A person's address is decided alike, in each spelling that the bundle has for it or for a part of it (`decide_person`).
-The texts of a central server are not known, so it is asked in each spelling that the person has come with (`ask_for_person`).
+A spelling counts if its decision differs from the decision for a name that no rule mentions. Among the spellings that count, a
+denial wins, and all their obligations apply. So a grant of `get_sum` allows `get-sum`, although nothing grants that text, and a
+rule against `get-sum` denies `get_sum`, although nothing forbids that text. Most capabilities have one spelling, and cost one
+decision. A person's address is handled the same way, in each spelling that the bundle has for it or for a part of it
+(`decide_person`). The strings in a central server's policy are unknown, so it is queried with each spelling that the person has
+presented (`ask_for_person`).
 """
 
 from __future__ import annotations
@@ -30,16 +31,17 @@ from .decision import Decision, is_fault
 from .input import Input
 from .lexer import strings
 
-NAME_CHARS_MAX = 256  # Longer texts of a bundle are no names: MCP allows a tool 128 characters.
+NAME_CHARS_MAX = 256  # Longer strings in a bundle cannot be tool names, which MCP limits to 128 characters.
 BUNDLES_KEPT = 8
 PEOPLE_KEPT = 4_096
 _UNNAMED = "\N{NO-BREAK SPACE}"  # A capability that no rule names.
-_LISTS = frozenset({"capabilities", "actions"})  # Keys of the shipped policy's configuration.
+# These keys of the shipped policy's configuration hold lists of capabilities.
+_LISTS = frozenset({"capabilities", "actions"})
 _DOMAIN = ".*"
 
 
 def decide_tool(bundle: Bundle, input: Any, decide: Callable[[Any], Decision]) -> Decision:
-    """The decision on an `Input` or a plain document, whichever way it and the bundle spell its capability."""
+    """Decide on an `Input` or a plain document under every spelling of its capability, and combine the decisions."""
     sent = _tool_in(input)
     names = dict.fromkeys((sent, normal_name(sent), *_spellings(bundle).get(identity(sent), ())))
     if len(names) == 1:
@@ -49,7 +51,7 @@ def decide_tool(bundle: Bundle, input: Any, decide: Callable[[Any], Decision]) -
 
 
 def decide_person(bundle: Bundle, input: Input, decide: Callable[[Input], Decision]) -> Decision:
-    """The decision on an input, whatever capitals it and the bundle have in the address of its person."""
+    """Decide on an input under every capitalisation of the person's address that the bundle uses, and combine the results."""
     ids = spellings_of_person(bundle, input.principal.id)
     if len(ids) == 1:
         return decide(input)
@@ -58,13 +60,13 @@ def decide_person(bundle: Bundle, input: Input, decide: Callable[[Input], Decisi
 
 
 async def ask_for_person(input: Input, stored: str, ask: Callable[[Input], Awaitable[Decision]]) -> Decision:
-    """A server's decision on an input, whose person is `stored` in this spelling."""
-    known = input.principal.id, stored, str(input.principal.attributes.get(AS_SENT, ""))
-    ids = [id for id in dict.fromkeys(known) if is_same(id, known[0])]
+    """Query an OPA server with each known spelling of the person's id, including `stored`, and combine the decisions."""
+    spellings = input.principal.id, stored, str(input.principal.attributes.get(AS_SENT, ""))
+    ids = [id for id in dict.fromkeys(spellings) if is_same(id, spellings[0])]
     if len(ids) == 1:
         return await ask(input)
-    *decisions, unnamed = asked = [await ask(_as_of(input, id)) for id in (*ids, unlisted_spelling(ids))]
-    return next(filter(is_fault, asked), None) or _strictest(decisions, unnamed)
+    *decisions, unnamed = answers = [await ask(_as_of(input, id)) for id in (*ids, unlisted_spelling(ids))]
+    return next(filter(is_fault, answers), None) or _strictest(decisions, unnamed)
 
 
 def _as_of(input: Input, id: str) -> Input:
@@ -77,30 +79,32 @@ def spellings_of_person(bundle: Bundle, id: str) -> list[str]:
 
 
 def _strictest(decisions: list[Decision], unnamed: Decision) -> Decision:
-    counting = [one for one in decisions if _outcome(one) != _outcome(unnamed)] or decisions[:1]
-    if denied := next((one for one in counting if not one.allow), None):
+    counting = [decision for decision in decisions if _outcome(decision) != _outcome(unnamed)] or decisions[
+        :1
+    ]
+    if denied := next((decision for decision in counting if not decision.allow), None):
         return denied
     owed: list[dict[str, Any]] = []
-    for one in counting:
-        owed += [duty for duty in one.obligations if duty not in owed]
+    for decision in counting:
+        owed += [obligation for obligation in decision.obligations if obligation not in owed]
     return msgspec.structs.replace(counting[0], obligations=tuple(owed))
 
 
 def with_all_spellings(bundle: Bundle) -> Mapping[str, Any]:
-    """The bundle's data, in which each list of capabilities under `aip.config` has all spellings of its names."""
-    own = bundle.data.get("aip")
-    if not isinstance(own, Mapping) or "config" not in own:
+    """Return the bundle's data with each list of capabilities under `aip.config` extended by all spellings of its names."""
+    root = bundle.data.get("aip")
+    if not isinstance(root, Mapping) or "config" not in root:
         return bundle.data
-    return {**bundle.data, "aip": {**own, "config": _completed(own["config"], _spellings(bundle))}}
+    return {**bundle.data, "aip": {**root, "config": _completed(root["config"], _spellings(bundle))}}
 
 
 def _completed(value: Any, spellings: Mapping[str, tuple[str, ...]], key: str = "") -> Any:
     if isinstance(value, Mapping):
-        return {name: _completed(one, spellings, name) for name, one in value.items()}
+        return {name: _completed(item, spellings, name) for name, item in value.items()}
     if not isinstance(value, list):
         return value
-    if key not in _LISTS or not all(isinstance(one, str) for one in value):
-        return [_completed(one, spellings) for one in value]
+    if key not in _LISTS or not all(isinstance(item, str) for item in value):
+        return [_completed(item, spellings) for item in value]
     names = dict.fromkeys(value)
     for name in value:
         if name.endswith(_DOMAIN):
@@ -112,12 +116,12 @@ def _completed(value: Any, spellings: Mapping[str, tuple[str, ...]], key: str = 
 
 @lru_cache(BUNDLES_KEPT)
 def _spellings(bundle: Bundle) -> Mapping[str, tuple[str, ...]]:
-    """The texts in the rules and the data of a bundle, by their identity as names of tools."""
-    found: defaultdict[str, set[str]] = defaultdict(set)
+    """Return the strings in a bundle's rules and data, grouped by their normalised tool name."""
+    by_identity: defaultdict[str, set[str]] = defaultdict(set)
     for text in _all_texts(bundle):
         if 0 < len(text) <= NAME_CHARS_MAX and "*" not in text:
-            found[identity(text)].add(text)
-    return {name: tuple(sorted(texts)) for name, texts in found.items()}
+            by_identity[identity(text)].add(text)
+    return {name: tuple(sorted(texts)) for name, texts in by_identity.items()}
 
 
 @lru_cache(BUNDLES_KEPT)
@@ -134,15 +138,15 @@ def texts_in(value: Any) -> Iterator[str]:
         yield value
     elif isinstance(value, Mapping):
         yield from value
-        for one in value.values():
-            yield from texts_in(one)
+        for item in value.values():
+            yield from texts_in(item)
     elif isinstance(value, list):
-        for one in value:
-            yield from texts_in(one)
+        for item in value:
+            yield from texts_in(item)
 
 
 def _tool_in(input: Any) -> str:
-    """The capability of a message, or the name of an agent's own effect; "" for the action of a connector."""
+    """Return the capability of a message or the name of an agent's own effect, or "" for a connector's effect."""
     match input:
         case Input():
             return input.capability if input.kind != "effect" or input.target.type == OWN else ""
@@ -158,5 +162,5 @@ def _asking_for(input: Any, capability: str) -> Any:
 
 
 def _outcome(decision: Decision) -> tuple[Any, ...]:
-    """A decision without its texts, which quote the capability."""
+    """Return a decision's comparable parts. The reason texts are left out, since they quote the capability."""
     return decision.allow, {reason.rule for reason in decision.reasons}, decision.obligations

@@ -1,13 +1,13 @@
-"""Tells from an earlier home's records which of several issuers a name belongs to (`names.py`). Pure.
+"""Infers which token issuer a person's name belongs to, in a data directory from before issuers were recorded (`names.py`).
 
     the person had, now or by the audit log     so they came from
     a membership, or a key from the owner       any issuer: the owner named nobody's
     otherwise, a key of the console             one whose groups or `role` give that key's role, and that names its attributes
     only conversations, spending or logins      one that admits everybody to that project
 
-The last two need a whole audit log, which proves that the person was never a member. An issuer that names people by `email` has
-no other names. A name goes to an issuer only if no other one is left. A role proves nothing: a company's own issuer may admit
-everybody as an end user, and have the admins too.
+The last two rows need a complete audit log, which proves that the person was never a member. An issuer that names people by
+`email` has no other names. A name is assigned to an issuer only if no other issuer remains possible. A role proves nothing: a
+company's own issuer may admit everybody as an end user, and have the admins too.
 """
 
 from __future__ import annotations
@@ -19,24 +19,24 @@ from ...base.principals import folded
 from .project import Role
 from .project_store import Page
 
-UNDECIDED = "?"  # In place of an issuer's name.
+UNDECIDED = "?"  # This replaces an issuer's name if the issuer cannot be inferred.
 
 
 class Trusted(NamedTuple):
-    """An issuer of gateway.yaml."""
+    """A token issuer that gateway.yaml trusts."""
 
     url: str
-    name: str | None = None  # As the owner has chosen it; "" for the plain names.
-    has_staff: bool = True  # False: it is set up to admit end users.
-    admits_to: str = ""  # The project whose end users all its people are.
-    grants: frozenset[tuple[str, Role]] = frozenset()  # The projects and roles of its groups.
+    name: str | None = None  # The issuer's configured name, or "" if its people get plain names.
+    has_staff: bool = True  # This is false if the issuer is set up to admit end users.
+    admits_to: str = ""  # The project that admits all of the issuer's people as end users.
+    grants: frozenset[tuple[str, Role]] = frozenset()  # The projects and roles that its groups grant.
     names_by_email: bool = False
     attributes: frozenset[str] = frozenset()
     earlier_people: tuple[str, ...] = ()
 
 
 class Session(NamedTuple):
-    """A key of the console, for a token or a single sign-on."""
+    """A console access key that was issued for a token or a single sign-on."""
 
     person: str
     project: str
@@ -45,41 +45,45 @@ class Session(NamedTuple):
 
 
 class Evidence(NamedTuple):
-    named: set[str]  # Members, and people with a key from the owner.
+    named: set[str]  # The members, and the people who got a key from the owner.
     sessions: list[Session]
-    seen: list[tuple[str, str]]  # Tenants and people with spending or logins.
-    is_whole: bool = True  # No membership or session is missing.
+    seen: list[tuple[str, str]]  # The (tenant, person) pairs that have spending or logins.
+    is_whole: bool = True  # Whether the audit log has every membership and session.
 
 
 def holders(issuers: Mapping[Trusted, str], evidence: Evidence) -> dict[str, str]:
-    """By folded name, the name of its issuer."""
+    """Return the issuer's name for each case-folded person name, or `UNDECIDED` if it is ambiguous."""
     named = set(map(folded, evidence.named))
     left = {name: _possible(issuers, "@" in name) for name in named}
     for session in evidence.sessions:
         name = folded(session.person)
-        found = left.setdefault(name, _possible(issuers, "@" in name))
+        candidates = left.setdefault(name, _possible(issuers, "@" in name))
         if evidence.is_whole and name not in named:
-            left[name] = [one for one in found if _can_have_given(one, session)]
-    return {name: _only(issuers[one] for one in found) for name, found in left.items()}
+            left[name] = [issuer for issuer in candidates if _can_have_given(issuer, session)]
+    return {name: _only(issuers[issuer] for issuer in candidates) for name, candidates in left.items()}
 
 
 def holders_of_others(
     issuers: Mapping[Trusted, str], evidence: Evidence, page: Page
 ) -> dict[str, tuple[str, str]]:
-    """By tenant, the issuer of the people whom `holders` lacks: of names without an `@`, and of those with one."""
+    """Return, by tenant, the issuers of people not covered by `holders`: one for names without `@`, and one for names with it."""
 
     def holder(admitting: Sequence[Trusted], has_at: bool) -> str:
-        return _only(issuers[one] for one in _possible(admitting, has_at))
+        return _only(issuers[issuer] for issuer in _possible(admitting, has_at))
 
     return {
         project.tenant: (holder(admitting, False), holder(admitting, True))
         for project in page.all()
-        if (admitting := [one for one in issuers if one.admits_to == project.name or not evidence.is_whole])
+        if (
+            admitting := [
+                issuer for issuer in issuers if issuer.admits_to == project.name or not evidence.is_whole
+            ]
+        )
     }
 
 
 def _possible(issuers: Iterable[Trusted], has_at: bool) -> list[Trusted]:
-    return [one for one in issuers if has_at or not one.names_by_email]
+    return [issuer for issuer in issuers if has_at or not issuer.names_by_email]
 
 
 def _can_have_given(issuer: Trusted, session: Session) -> bool:
@@ -88,5 +92,5 @@ def _can_have_given(issuer: Trusted, session: Session) -> bool:
 
 
 def _only(names: Iterable[str]) -> str:
-    found = set(names)
-    return found.pop() if len(found) == 1 else UNDECIDED
+    distinct = set(names)
+    return distinct.pop() if len(distinct) == 1 else UNDECIDED

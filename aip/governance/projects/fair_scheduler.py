@@ -1,4 +1,4 @@
-"""`FairScheduler`: which run starts next where slots are scarce, by weighted max-min sharing between projects.
+"""`FairScheduler` decides which run starts next when slots are scarce, by weighted max-min sharing between projects.
 
     Of the projects with a waiting run, the one that holds the fewest slots for its weight is next; of equals the one that was
     given the fewest for its weight so far; then the one that has waited longest. Within a project runs start in order.
@@ -41,34 +41,35 @@ class Waiting:
     run: str
     slots: int
     pools: PoolAgents
-    number: int  # The order of arrival, over all projects.
+    number: int  # The run's position in the order of arrival across all projects.
 
 
 @dataclass(slots=True)
 class _Queue:
     weight: int = 1
     held: int = 0
-    given: float = 0.0  # Slots divided by its weight, over time.
+    given: float = 0.0  # The slots granted so far, each divided by the project's weight.
     waiting: deque[Waiting] = field(default_factory=deque)
 
 
 class FairScheduler:
-    """Call `enqueue` and `ended` as runs come and end, and after either start the runs of `start_next`."""
+    """Queues runs fairly between projects. After each call of `enqueue` or `ended`, start the runs that `start_next` returns."""
 
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
         self._queues: dict[str, _Queue] = {}
-        self._holds: dict[str, tuple[str, int, PoolAgents]] = {}  # run -> its project, and what it takes
+        # The project, slots and pools of each started run.
+        self._holds: dict[str, tuple[str, int, PoolAgents]] = {}
         self._usage = SlotUsage()
         self._count = 0
-        self._turn = 0.0  # `given` of the project that was served last, before that.
+        self._turn = 0.0  # The last served project's `given` before it was served. New projects start here.
 
     def enqueue(
         self, run: str, project: str, slots: int, weight: int = 1, pools: PoolAgents | None = None
     ) -> None:
-        """Add a run to its project's queue, unless it is known already. Without `pools` it shares its slots with no other."""
+        """Add a run to its project's queue, unless it is already known. Without `pools`, it shares no slots with other runs."""
         queue = self._queue(project, weight)
-        if run in self._holds or any(one.run == run for one in queue.waiting):
+        if run in self._holds or any(waiting.run == run for waiting in queue.waiting):
             return
         self._count += 1
         queue.waiting.append(Waiting(run, slots, _apart(run, slots) if pools is None else pools, self._count))
@@ -76,17 +77,17 @@ class FairScheduler:
     def began(
         self, run: str, project: str, slots: int, weight: int = 1, pools: PoolAgents | None = None
     ) -> None:
-        """Count a run that started before this object was made."""
+        """Count the slots of a run that is already running, without queueing it."""
         queue = self._queue(project, weight)
         if run not in self._holds:
             self._hold(run, project, queue, slots, _apart(run, slots) if pools is None else pools)
 
     def holds(self, run: str) -> bool:
-        """Whether the run has started."""
+        """Return whether the run has started and holds slots."""
         return run in self._holds
 
     def waits(self, run: str) -> bool:
-        return any(one.run == run for queue in self._queues.values() for one in queue.waiting)
+        return any(waiting.run == run for queue in self._queues.values() for waiting in queue.waiting)
 
     def _queue(self, project: str, weight: int) -> _Queue:
         queue = self._queues.setdefault(project, _Queue(given=self._turn))
@@ -101,29 +102,29 @@ class FairScheduler:
             if project in self._queues:
                 self._queues[project].held -= slots
         for name, queue in list(self._queues.items()):
-            queue.waiting = deque(one for one in queue.waiting if one.run != run)
+            queue.waiting = deque(waiting for waiting in queue.waiting if waiting.run != run)
             if not queue.waiting and not queue.held:
                 del self._queues[name]
 
     @property
     def held(self) -> int:
-        """The slots of all cells together."""
+        """The number of slots that the cells of all started runs occupy."""
         return self._usage.slots
 
     @property
     def short(self) -> dict[str, int]:
-        """The next run in the queue, and the total of slots that it needs there to be."""
-        if (found := self._next()) is None:
+        """The next queued run, mapped to the total capacity in slots that it needs to start. Empty if no run waits."""
+        if (head := self._next()) is None:
             return {}
-        first = found[1].waiting[0]
+        first = head[1].waiting[0]
         return {first.run: self._usage.slots_with(first.pools)}
 
     def short_within(self, most: int) -> int:
-        """The total of slots that the waiting runs need, in their order, counting as many runs as fit within `most`."""
-        waiting = [one for queue in self._queues.values() for one in queue.waiting]
+        """Return the total capacity needed to start as many waiting runs, in order of arrival, as fit within `most` slots."""
+        waiting = [entry for queue in self._queues.values() for entry in queue.waiting]
         pools, slots = SlotUsage(), 0
-        for one in sorted(waiting, key=lambda one: one.number):
-            pools.add(one.pools)
+        for entry in sorted(waiting, key=lambda entry: entry.number):
+            pools.add(entry.pools)
             if (needed := self._usage.slots_with(pools.pools())) > most:
                 break
             slots = needed
@@ -134,10 +135,10 @@ class FairScheduler:
         return list(iter(self.start_one, None))
 
     def start_one(self) -> str | None:
-        """Start the next run if it fits."""
-        if (found := self._next()) is None:
+        """Start the next run and return it, or return None if no run waits or the next one does not fit."""
+        if (head := self._next()) is None:
             return None
-        project, queue = found
+        project, queue = head
         first = queue.waiting[0]
         if not self.fits(first.pools):
             return None
@@ -147,7 +148,7 @@ class FairScheduler:
         return first.run
 
     def fits(self, pools: PoolAgents) -> bool:
-        """Whether there is room for a run with these agents. One alone always fits."""
+        """Return whether there is room for a run with these agents. A run always fits if no other is running."""
         return not self.held or self._usage.slots_with(pools) <= self.capacity
 
     @property
@@ -156,7 +157,7 @@ class FairScheduler:
 
     def _next(self) -> tuple[str, _Queue] | None:
         waiting = [(name, queue) for name, queue in self._queues.items() if queue.waiting]
-        return min(waiting, key=lambda one: _rank(one[1]), default=None)
+        return min(waiting, key=lambda pair: _rank(pair[1]), default=None)
 
     def _hold(self, run: str, project: str, queue: _Queue, slots: int, pools: PoolAgents) -> None:
         self._holds[run] = project, slots, pools

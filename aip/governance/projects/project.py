@@ -6,14 +6,15 @@ Each role has the rights of those before it:
     operator   also submits, steers and approves runs, and calls agents
     admin      also sees the platform's own parts, where the project is `default`
 
-The role `user` stands apart: an end user chats with the agents that are offered, and does nothing else
-(`aip/gateway/end_users.py`). Operators and admins chat too, viewers do not. So does the role `approver`: it lists and decides
-the approvals that name its person or one of their roles, and does nothing else.
+The role `user` is separate: an end user chats with the agents that are offered, and does nothing else
+(`aip/gateway/end_users.py`). Operators and admins chat too, viewers do not. The role `approver` is separate as well: it lists
+and decides the approvals that name its person or one of their roles, and does nothing else.
 
-`default` is the home's own project and always there. Runs that are submitted on the control node without a project belong to it.
+`default` is the data directory's own project and always exists. Runs that are submitted on the control node without a project
+belong to it.
 
-`uses` are things of the platform's owner that plans of this project may name. A plan that comes over HTTP has none of them unless
-the owner granted them:
+`uses` are resources of the platform's owner that plans of this project may name. A plan that arrives over HTTP has none of them
+unless the owner granted them:
 
     secret:NAME        the value of a secret
     cloud:NAME         the machine's credentials for models at azure, vertex or bedrock
@@ -51,11 +52,11 @@ from ...errors import Refused, UsageError
 from .quota import Quota
 
 DEFAULT = "default"
-ANYONE = "anyone"  # The buyers of an offer that is also for strangers. No project has this name.
+ANYONE = "anyone"  # The buyer name for anonymous clients of a public offer. No project may have this name.
 MEMBERS_MAX = 10_000
 USES_MAX = 1_000
 OFFERS_MAX = 1_000
-PENALTY_TIMES = 10  # The price, for a broken promise of an offer with a stake.
+PENALTY_TIMES = 10  # The penalty for a broken promise of a staked offer, as a multiple of its price.
 MEMBER = re.compile(rf"user:([^\s/]{{1,128}}|(?!({'|'.join(TRIGGERS)})/){ISSUER}/\S{{1,128}})\Z")
 USE = re.compile(
     r"((secret|connector|origin|agent|image):\S{1,300}|cloud:(azure|vertex|bedrock)|(chat|rehearse):[a-z0-9_.-]{1,200}|workspace)\Z"
@@ -63,9 +64,9 @@ USE = re.compile(
 
 
 class Role(IntEnum):
-    """A member's role. From the viewer on, each has the rights of those before it. The numbers are stored."""
+    """A member's role. From `VIEWER` upwards, each role includes the rights of the lower ones. The numbers are persisted."""
 
-    APPROVER = -1  # Below the others, so that no comparison gives it their rights.
+    APPROVER = -1  # This is the lowest value, so that no comparison grants it another role's rights.
     USER = 0
     VIEWER = 1
     OPERATOR = 2
@@ -85,17 +86,17 @@ class Role(IntEnum):
 
     @property
     def included(self) -> tuple[str, ...]:
-        """The names of this role and of those whose rights it includes, for policies."""
+        """The names of this role and of the roles whose rights it includes, as given to policies."""
         return _INCLUDED[self]
 
     def covers(self, needed: Role) -> bool:
-        """Whether this role may do what another one may."""
+        """Return whether this role has the rights of the role `needed`."""
         if needed in (Role.USER, Role.APPROVER):
             return self is needed or self >= Role.OPERATOR
         return self >= needed
 
 
-# No other role includes `user` or `approver`: a policy or an approval may have had a role of that name before.
+# No other role includes `user` or `approver`, since an existing policy or approval may use those names for its own roles.
 _INCLUDED = {
     Role.APPROVER: ("approver",),
     Role.USER: ("user",),
@@ -108,36 +109,41 @@ _INCLUDED = {
 class Offer(msgspec.Struct, frozen=True):
     """A capability that a project sells to others."""
 
-    agent: str  # The type. Each buyer has an agent of its own.
+    agent: str  # The agent type. Each buyer gets a separate agent.
     capability: str
-    usd_micro: int  # For one call.
-    to: tuple[str, ...] = ()  # The projects that may buy it; none: all of this platform.
-    anyone: bool = False  # Strangers may buy it, too: they pay over HTTP 402 (`aip.protocols.x402`).
+    usd_micro: int  # The price of one call, in micro-dollars.
+    to: tuple[str, ...] = ()  # The projects that may buy the offer. If empty, all projects may.
+    # Whether anonymous clients may buy too, paying over HTTP 402 (`aip.protocols.x402`).
+    anyone: bool = False
     stake: int = 0  # Micro-dollars that the seller has put up for broken promises (`actors/bank/stakes.py`).
-    within_s: float = 0.0  # An answer after it breaks the promise; 0: only one that breaks its schema does.
+    # The promised response time. If 0, only an answer that violates its schema breaks the promise.
+    within_s: float = 0.0
 
     def is_for(self, buyer: str) -> bool:
-        """Whether a project may buy it, or `ANYONE`."""
+        """Return whether `buyer`, which is a project's name or `ANYONE`, may buy this offer."""
         return self.anyone if buyer == ANYONE else not self.to or buyer in self.to
 
 
 class Project(msgspec.Struct, frozen=True):
     name: str
     created_at: float = 0.0
-    weight: int = 1  # Its share of scarce slots, relative to other projects.
+    weight: int = 1  # The project's share of scarce slots, relative to other projects.
     quota: Quota = Quota()
-    members: dict[str, Role] = {}  # "user:ada" -> role, for persons with a token.
+    members: dict[str, Role] = {}  # The role of each person who signs in with a token, such as "user:ada".
     uses: tuple[str, ...] = ()
     offers: dict[str, Offer] = {}
 
     @property
     def tenant(self) -> str:
-        """The name in envelopes, pools and runs, where the home's own project has none."""
+        """The project's name in envelopes, pools and runs. It is "" for the default project."""
         return "" if self.name == DEFAULT else self.name
 
     @property
     def payer(self) -> str:
-        """The account that pays for the calls of its people. The home's own project has one only where it has a limit."""
+        """The account that pays for the calls of the project's people.
+
+        The default project has one only if it has a daily limit.
+        """
         is_paid = bool(self.tenant) or self.quota.usd_a_day is not None
         return f"{project_account(self.tenant)}/{CALLS}" if is_paid else ""
 
@@ -145,7 +151,7 @@ class Project(msgspec.Struct, frozen=True):
         return use in self.uses
 
     def role_of(self, person: str) -> Role | None:
-        """The role of a member; None for anybody else."""
+        """Return a person's role in this project, or None if they are not a member."""
         return self.members.get(spelled_in(self.members, person))
 
 
@@ -168,30 +174,30 @@ def check_member(member: str) -> str:
 
 
 def user_of(application: str, name: object) -> str:
-    """The person whom an application calls `name`. Raises `UsageError`."""
+    """Return the platform name of the user that an application identifies as `name`. Raises `UsageError`."""
     person = person_of_issuer(f"{APP}/{application.removeprefix('user:')}", str(name))
     if type(name) not in (str, int) or name == "" or not str(name).isprintable() or not MEMBER.match(person):
         raise UsageError(
             f"not the name of a user: {name!r:.80}", hint="send a short text without spaces, such as an id"
         )
-    key_of(person := folded(person))  # Raises if it is too long for the addresses of their messages.
+    key_of(person := folded(person))  # This raises if the name is too long for a message address.
     return person
 
 
 def check_use(use: str) -> str:
-    """The grant in the form in which plans are checked against it. Raises `UsageError`."""
+    """Validate a grant, and return the normal form that plans are checked against. Raises `UsageError`."""
     if not USE.match(use):
         raise UsageError(
             f"cannot be granted: {use!r}",
             hint="write chat:SERVICE.AGENT, rehearse:PLAN, secret:NAME, cloud:azure (vertex, bedrock), connector:NAME, "
             "origin:https://HOST, agent:module:Name, image:NAME@sha256:DIGEST or workspace",
         )
-    kind, _, what = use.partition(":")
-    return f"origin:{origin_of(what)}" if kind == "origin" else use
+    kind, _, resource = use.partition(":")
+    return f"origin:{origin_of(resource)}" if kind == "origin" else use
 
 
 def origin_of(url: str) -> str:
-    """Scheme, host and port of a URL, written one way (RFC 6454, 6.2). Raises `UsageError`."""
+    """Return a URL's origin: its scheme, host and port in normal form (RFC 6454, 6.2). Raises `UsageError`."""
     try:
         parts = urlsplit(url)
         port = parts.port
@@ -229,20 +235,24 @@ class AccessKey(msgspec.Struct, frozen=True):
     digest: str  # SHA-256 of the secret, in hex.
     project: str
     role: Role
-    person: str  # The person for whom it acts, such as user:ada.
+    person: str  # The person for whom the key acts, such as user:ada.
     created_at: float
-    expires_at: float = 0.0  # 0: never.
+    expires_at: float = 0.0  # The expiry time, or 0 for never.
     revoked_at: float = 0.0
     scopes: tuple[str, ...] = ()
-    may: tuple[str, ...] = ()  # Its allowed calls, as AGENT.CAPABILITY; none: all that the policy allows.
-    attributes: dict[str, Any] = {}  # Of the person, for policies.
-    presentation: str = ""  # The presentation of a credential for which it was given, as a digest.
-    code: str = ""  # The one-time code of a console for which it is given, as a digest (`sign_in.py`).
-    parent: str = ""  # The id of the key with which that code was asked for. This key ends with it.
-    budget: dict[str, int] = {}  # For all its calls through the model proxy. Without one it makes none.
-    deploys: bool = False  # It may run code outside of sandboxes. Only `aip project key --deploy` sets it.
-    names_users: bool = False  # It is an application's, and may act for any of its users (`user_of`).
-    names_approvers: bool = False  # It has the role `user`, and may give a named user the role `approver`.
+    may: tuple[str, ...] = ()  # The allowed calls as AGENT.CAPABILITY. If empty, only the policy limits them.
+    attributes: dict[str, Any] = {}  # The person's attributes, for policies.
+    presentation: str = ""  # The digest of the credential presentation for which the key was issued.
+    code: str = ""  # For a console key, the digest of its one-time code (`sign_in.py`).
+    # The id of the key that requested that code. This key is valid only while its parent is.
+    parent: str = ""
+    # The budget for all its calls through the model proxy, which it cannot use without one.
+    budget: dict[str, int] = {}
+    # Whether the key may run code outside sandboxes. Only `aip project key --deploy` sets this.
+    deploys: bool = False
+    # Whether this is an application's key, which may act for any of its users (`user_of`).
+    names_users: bool = False
+    names_approvers: bool = False  # Whether this `user` key may give a named user the role `approver`.
 
     @property
     def account(self) -> str:
@@ -267,7 +277,7 @@ def mint(
     presentation: str = "",
     budget: Mapping[str, int] = MappingProxyType({}),
 ) -> tuple[AccessKey, str]:
-    """A new key: its record, and the text that is shown once."""
+    """Create an access key. Returns its record, and the key text to show to the user once."""
     name, secret = secrets.token_hex(ID_BYTES), secrets.token_urlsafe(SECRET_BYTES)
     expires_at = now + lasts_s if lasts_s else 0.0
     record = AccessKey(
@@ -288,28 +298,29 @@ def mint(
 
 
 def is_key(text: str) -> bool:
-    """Whether the text has the form of a key, rather than of another issuer's token."""
+    """Return whether `text` looks like an AIP access key, rather than a token from another issuer."""
     return text.startswith(f"{MARK}_")
 
 
 def id_of(text: str) -> str:
-    """The id that a key claims to have."""
+    """Return the id in an access key's text, without verifying the key."""
     return text[:TEXT_CHARS_MAX].split("_", 2)[1]
 
 
 def proven(text: str, keys: dict[str, AccessKey], now: float) -> AccessKey:
-    """The record of a presented key. Raises `KeyRefused`."""
+    """Verify a presented access key and return its record. Raises `KeyRefused`."""
     name = id_of(text)
-    known = keys.get(name)
+    record = keys.get(name)
     digest = digest_of(text[len(f"{MARK}_{name}_") : TEXT_CHARS_MAX])
-    if known is None or not hmac.compare_digest(known.digest, digest):
+    if record is None or not hmac.compare_digest(record.digest, digest):
         raise KeyRefused("this key is not known here")
-    one: AccessKey | None = known
-    while one and one.parent and one.state(now) == "good":  # Else a chain of console keys would never end.
-        one = keys.get(one.parent)
-    if one is None or one.state(now) != "good":
-        raise KeyRefused(f"the key {name} is {one.state(now) if one else 'revoked'}", person=known.person)
-    return known
+    link: AccessKey | None = record
+    # Check the parents too, or console keys could renew each other forever.
+    while link and link.parent and link.state(now) == "good":
+        link = keys.get(link.parent)
+    if link is None or link.state(now) != "good":
+        raise KeyRefused(f"the key {name} is {link.state(now) if link else 'revoked'}", person=record.person)
+    return record
 
 
 def digest_of(secret: str) -> str:

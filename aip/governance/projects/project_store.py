@@ -4,8 +4,8 @@ Readers see each change of the file at once (`shared_file.py`). So a revoked key
 process of this machine, without a message.
 
 Changes are recorded in the audit log before they are written, so the file never has a change that the log does not. A crash in
-between leaves a recorded change that was not made; making it again makes it. The entries follow from a comparison of the file
-before and after, so that no way to change it can leave one out. They never contain a key itself:
+between leaves a recorded change that was not applied; repeating the change applies it. The entries are derived by comparing the
+file before and after, so that no kind of change can skip its entry. They never contain a key itself:
 
     project.made        with its quota and weight
     project.changed     quota and weight, old and new; things that its plans may use from now on, or no longer; offers
@@ -33,12 +33,13 @@ from .project import ANYONE, DEFAULT, MEMBERS_MAX, OFFERS_MAX, USES_MAX, AccessK
 from .shared_file import SharedFile
 
 PROJECTS_MAX = 1_000
-KEYS_MAX = 10_000  # Each is about 300 bytes of a file that is read whole.
-Record = Callable[["Sequence[ProjectChange]"], None]  # Returns when the entries are on the disk.
+KEYS_MAX = 10_000  # Each key adds about 300 bytes to a file that is read in full.
+# Writes audit entries, and returns when they are durable.
+Record = Callable[["Sequence[ProjectChange]"], None]
 
 
 class Page(msgspec.Struct):
-    """The content of the file. Changed only within `ProjectStore.changed`."""
+    """The content of the projects file: all projects and access keys. Change it only inside `ProjectStore.changed`."""
 
     format: int = 2
     projects: dict[str, Project] = {}
@@ -46,33 +47,36 @@ class Page(msgspec.Struct):
 
     @property
     def is_earlier(self) -> bool:
-        """Whether the file was begun by a version in which people had no issuer (`names.py`)."""
+        """Whether the file was created by a version of AIP that did not record people's issuers (`names.py`)."""
         return self.format == 1
 
     def project(self, name: str) -> Project:
-        found = self.projects.get(name)
-        if found is not None:
-            return found
+        project = self.projects.get(name)
+        if project is not None:
+            return project
         if name == DEFAULT:
             return Project(DEFAULT)
         raise NotFound(f"there is no project {name!r}", hint="see `aip project list`")
 
     def offer(self, name: str, buyer: str) -> tuple[Project, Offer]:
-        """The seller, and what it sells to `buyer` as PROJECT/NAME. Raises `NotFound`, `UsageError`."""
-        seller, _, what = name.partition("/")
-        found = self.projects.get(seller)
-        offer = None if found is None else found.offers.get(what)
-        if found is None or offer is None or not offer.is_for(buyer):
+        """Return the selling project and the offer named PROJECT/NAME, if `buyer` may buy it.
+
+        Raises `NotFound` or `UsageError`.
+        """
+        seller, _, offer_name = name.partition("/")
+        project = self.projects.get(seller)
+        offer = None if project is None else project.offers.get(offer_name)
+        if project is None or offer is None or not offer.is_for(buyer):
             raise NotFound(f"there is no offer {name[:80]!r} for {buyer}", hint="it is PROJECT/NAME")
         if buyer == seller:
             raise UsageError(f"{name} is an offer of this project", hint="call the agent itself")
-        return found, offer
+        return project, offer
 
     def all(self) -> list[Project]:
-        """Each project, the home's own first."""
+        """Return all projects, the default project first."""
         return [
             self.project(DEFAULT),
-            *(one for name, one in sorted(self.projects.items()) if name != DEFAULT),
+            *(project for name, project in sorted(self.projects.items()) if name != DEFAULT),
         ]
 
     def create(self, name: str, now: float) -> Project:
@@ -87,11 +91,11 @@ class Page(msgspec.Struct):
         return self.put(Project(name, now))
 
     def put(self, project: Project) -> Project:
-        """Raises `UsageError` where it grows beyond a limit."""
+        """Add or replace a project. Raises `UsageError` if its members, uses or offers grow beyond their limit."""
         before = self.projects.get(project.name) or Project(project.name)
-        for what, most in (("members", MEMBERS_MAX), ("uses", USES_MAX), ("offers", OFFERS_MAX)):
-            if len(getattr(project, what)) > max(most, len(getattr(before, what))):
-                raise UsageError(f"limit of {most:,} {what} in a project reached", hint="remove some first")
+        for field, most in (("members", MEMBERS_MAX), ("uses", USES_MAX), ("offers", OFFERS_MAX)):
+            if len(getattr(project, field)) > max(most, len(getattr(before, field))):
+                raise UsageError(f"limit of {most:,} {field} in a project reached", hint="remove some first")
         self.projects[project.name] = project
         return project
 
@@ -104,7 +108,7 @@ class Page(msgspec.Struct):
         self.keys[key.id] = key
 
 
-# Made with the module: see `aip/actors/records/run_spec.py`.
+# The decoder is built at import time, for the reason given in `aip/actors/records/run_spec.py`.
 _decode_page = msgspec.json.Decoder(Page).decode
 
 
@@ -113,22 +117,22 @@ class ProjectStore:
         self._file = SharedFile(stores.PROJECTS.at(home), _decode_page, Page)
 
     def page(self) -> Page:
-        """The current content, read-only."""
+        """Return the current projects and keys. The caller must not modify them."""
         return self._file.current()
 
     def weight(self, name: str) -> int:
-        """A project's share of scarce slots; 1 if there is no such project."""
+        """Return a project's weight for sharing scarce slots, or 1 if there is no such project."""
         page = self.page()
         return page.project(name).weight if name in page.projects else 1
 
     @contextmanager
     def changed(self, record: Record) -> Iterator[Page]:
-        """The content, to be changed by this block alone. When it ends well its changes are recorded, then written."""
+        """Lock the file and yield its content to modify. On success, `record` audits the changes before they are written."""
         with self._file.changed() as page:
             before = Page(projects=dict(page.projects), keys=dict(page.keys))
             yield page
-            if found := list(changes(before, page)):
-                record(found)
+            if entries := list(changes(before, page)):
+                record(entries)
 
 
 # Audit entries ----------------------------------------------------------------------------------------------------------
@@ -149,7 +153,7 @@ def changes(before: Page, after: Page) -> Iterator[ProjectChange]:
         yield from _of_key(before.keys.get(name), key)
     for name in before.keys.keys() - after.keys.keys():
         key = before.keys[name]
-        if not (key.presentation or key.code):  # Those are removed after their end.
+        if not (key.presentation or key.code):  # Deleting a short-lived sign-in key is not logged.
             yield _revoked(key)
 
 
@@ -164,7 +168,7 @@ def _of_project(old: Project | None, new: Project) -> Iterator[ProjectChange]:
         detail["granted"] = granted
     if taken := [use for use in old.uses if use not in new.uses]:
         detail["taken_back"] = taken
-    if changed := {name: one for name, one in new.offers.items() if old.offers.get(name) != one}:
+    if changed := {name: offer for name, offer in new.offers.items() if old.offers.get(name) != offer}:
         detail["offered"] = msgspec.to_builtins(changed)
     if withdrawn := sorted(old.offers.keys() - new.offers.keys()):
         detail["withdrawn"] = withdrawn
@@ -207,5 +211,5 @@ def _limits(project: Project) -> dict[str, Any]:
 
 
 def _where(project: str) -> dict[str, Any]:
-    """The project, and its tenant unless it is the home's own: as entries of its agents have them."""
+    """Return the audit fields that name a project. Like its agents' entries, they omit `tenant` for the default project."""
     return {"project": project} | ({"tenant": project} if project != DEFAULT else {})

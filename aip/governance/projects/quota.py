@@ -6,7 +6,7 @@
     stored_bytes   records, logs and results of the project's runs, and its memories
 
 A run is checked against all four when it is submitted or retried, a call against the first three. Money is reserved before and
-settled after, so a project with a quota of money takes only runs that limit their spending.
+settled after, so a project with a money quota accepts only runs that limit their spending.
 
 **The current use** (`ProjectUsage`) follows from runs, which are entered as they begin and end, and from the live agents that the
 caller passes in (`LiveAgents`):
@@ -45,7 +45,7 @@ class QuotaExceeded(BudgetExceeded):
 
 
 class Quota(msgspec.Struct, frozen=True):
-    """The limits of a project. None: no limit."""
+    """The limits of a project. None means unlimited."""
 
     agents: int | None = None
     slots: int | None = None
@@ -53,11 +53,11 @@ class Quota(msgspec.Struct, frozen=True):
     stored_bytes: int | None = None
 
 
-PoolAgents = Mapping[str, tuple[int, int]]  # Pool -> its agents, and how many of them share a cell.
+PoolAgents = Mapping[str, tuple[int, int]]  # Maps each pool to its number of agents and the agents per cell.
 
 
 class SlotBid(msgspec.Struct, frozen=True):
-    """The most that a run pays for a slot and hour on nodes of a kind. Its deadline limits the sum."""
+    """A run's bid: the most that it pays per slot and hour on one kind of node. `deadline_s` bounds the total cost."""
 
     kind: str
     usd_micro: int
@@ -65,23 +65,25 @@ class SlotBid(msgspec.Struct, frozen=True):
 
 
 class Demand(msgspec.Struct, frozen=True):
-    """The most that a run may use, by its plan. `usd_micro` is None where the plan sets no limit."""
+    """The most resources that a run may use according to its plan. `usd_micro` is None if the plan sets no spending limit."""
 
     agents: int = 0
-    slots: int = 0  # The slots of its cells, if it shares none.
+    slots: int = 0  # The slots that the run's cells need if they are not shared with other runs.
     usd_micro: int | None = None
-    rooms: dict[str, tuple[int, int]] = {}  # As `PoolAgents`.
-    apart: tuple[str, ...] = ()  # Pools on special nodes, which have slots of their own.
-    kinds: tuple[str, ...] = ()  # The kind of node of each of them.
+    rooms: dict[str, tuple[int, int]] = {}  # The run's agents by pool, in the form of `PoolAgents`.
+    apart: tuple[str, ...] = ()  # The pools on special nodes, whose slots are counted separately.
+    kinds: tuple[str, ...] = ()  # The kind of node for each pool in `apart`.
     bid: SlotBid | None = None
 
     def ordinary(self) -> Demand:
-        """The part on ordinary nodes, for whose slots runs queue."""
+        """Return the part of this demand that is on ordinary nodes, whose slots runs queue for."""
         return self._only(self.rooms.keys() - set(self.apart)) if self.apart else self
 
     def on(self, kind: str) -> Demand:
-        """The part on nodes of a kind, with the bid for them."""
-        part = self._only({pool for pool, its in zip(self.apart, self.kinds, strict=False) if its == kind})
+        """Return the part of this demand that is on nodes of `kind`, with the bid only if it is for that kind."""
+        part = self._only(
+            {pool for pool, pool_kind in zip(self.apart, self.kinds, strict=False) if pool_kind == kind}
+        )
         return part if part.bid and part.bid.kind == kind else msgspec.structs.replace(part, bid=None)
 
     def _only(self, pools: Set[str]) -> Demand:
@@ -91,7 +93,7 @@ class Demand(msgspec.Struct, frozen=True):
 
 
 class Use(msgspec.Struct, frozen=True):
-    """The current use of a project."""
+    """The resources that a project currently uses, in the units of `Quota`."""
 
     agents: int = 0
     slots: int = 0
@@ -100,9 +102,9 @@ class Use(msgspec.Struct, frozen=True):
 
 
 def check(project: str, quota: Quota, used: Use, then: Use, demand: Demand) -> None:
-    """Check a new run: `used` is the use without it, `then` with it. Raises `QuotaExceeded`."""
+    """Raise `QuotaExceeded` if a new run does not fit the quota. `used` is the usage without the run, and `then` with it."""
     for what in ("agents", "slots"):
-        most, before, after = (getattr(one, what) for one in (quota, used, then))
+        most, before, after = (getattr(amounts, what) for amounts in (quota, used, then))
         if most is not None and after > most:
             raise exceeded(project, what, most, before, after - before, getattr(demand, what))
     if quota.usd_a_day is not None:
@@ -118,15 +120,16 @@ def check(project: str, quota: Quota, used: Use, then: Use, demand: Demand) -> N
 
 
 def check_stored(project: str, quota: Quota, stored_bytes: int) -> None:
-    """Raises `QuotaExceeded` where a run could store nothing."""
+    """Raise `QuotaExceeded` if the project's storage quota is used up."""
     if quota.stored_bytes is not None and stored_bytes >= quota.stored_bytes:
         raise exceeded(project, "stored_bytes", quota.stored_bytes, stored_bytes, 1)
 
 
 def exceeded(project: str, what: str, most: int, used: int, asked: int, alone: int = 0) -> QuotaExceeded:
-    """The refusal, with the quota and a remedy. `alone`: what this needs if the project has nothing else."""
+    """Build a `QuotaExceeded` error with a hint. `alone` is the amount needed if the project used nothing else."""
     needed = max(asked, alone)
-    fits_later = needed <= most and what != "stored_bytes"  # Records of runs are kept.
+    # Waiting frees no storage, since runs keep their records.
+    fits_later = needed <= most and what != "stored_bytes"
     unit = "usd" if what == "usd_a_day" else what
     if what == "usd_a_day":
         use = f"{dollars(used)} of its {dollars(most)} a day, and this takes {dollars(asked)}"
@@ -167,7 +170,7 @@ _LESS = {
 
 @dataclass(slots=True)
 class LiveAgents:
-    """The live agents of a project by run ("": of no run), and the slots of each pool's cells."""
+    """A project's live agents by run ("" for agents outside runs), and the slots that each pool's cells occupy."""
 
     agents: Counter[str] = field(default_factory=Counter)
     slots: Counter[str] = field(default_factory=Counter)
@@ -177,18 +180,18 @@ NO_AGENTS = LiveAgents()
 
 
 class ProjectUsage:
-    """The current use of one project. Plain arithmetic."""
+    """Tracks one project's usage of agents, slots and money. It does no I/O."""
 
     def __init__(self) -> None:
         self.unfinished: dict[str, Demand] = {}
-        self._ended: dict[str, tuple[float, int]] = {}  # Run -> when, and what it spent.
+        self._ended: dict[str, tuple[float, int]] = {}  # The end time and the spending of each ended run.
         self._planned = SlotUsage()
-        # The part of an ended run's money that counts for a day, from the run, the time and the whole.
+        # Given an ended run, the time and its total spending, this returns the part that counts for today.
         self.of_today: Callable[[str, float, int], int] = lambda run, now, whole: whole
-        self._day = 0.0  # Runs that ended before it are forgotten.
+        self._day = 0.0  # The start of the current day. Runs that ended earlier are forgotten.
 
     def began(self, run: str, demand: Demand) -> None:
-        """Count a run that was submitted, or that continues after its end."""
+        """Count a run that was submitted, or that was resumed after it ended."""
         self.withdrawn(run)
         self._ended.pop(run, None)
         self.unfinished[run] = demand
@@ -205,11 +208,11 @@ class ProjectUsage:
             self._planned.remove(demand.rooms)
 
     def demand_of(self, run: str) -> Demand | None:
-        """The demand of an unfinished run."""
+        """Return the demand of an unfinished run, or None."""
         return self.unfinished.get(run)
 
     def usd_micro(self, now: float) -> int:
-        """Money of runs, today."""
+        """Return today's micro-dollars: the spending of ended runs plus the limits of unfinished runs."""
         today = now - now % DAY_S
         if today != self._day:
             self._day = today
@@ -240,7 +243,7 @@ class ProjectUsage:
         living: LiveAgents,
         called: int,
     ) -> None:
-        """Count a run if it fits the quota. Raises `QuotaExceeded`, and then nothing has changed."""
+        """Count a run if it fits the quota. Otherwise raise `QuotaExceeded` and change nothing."""
         before = self.unfinished.get(run), self._ended.get(run)
         self.withdrawn(run)
         self._ended.pop(run, None)
@@ -266,7 +269,10 @@ class ProjectUsage:
         living: LiveAgents,
         here: int,
     ) -> list[QuotaExceeded | None]:
-        """Check new agents, each of a run, for a pool that has `here` agents. The admitted ones are added to `living`."""
+        """Check new agents against the quota, and return a refusal or None for each. Admitted agents are added to `living`.
+
+        `runs` holds each new agent's run, and `here` is the number of agents already in the pool.
+        """
         agents_used, slots_used = self.agents_and_slots(living)
         answers: list[QuotaExceeded | None] = []
         for run in runs:
@@ -290,7 +296,7 @@ class ProjectUsage:
 
 
 class SlotUsage:
-    """Agents by pool, and the slots that their cells take."""
+    """Counts agents by pool, and the slots that their cells occupy."""
 
     def __init__(self) -> None:
         self._agents: dict[str, int] = {}
@@ -301,7 +307,7 @@ class SlotUsage:
         return {pool: (agents, self._density[pool]) for pool, agents in self._agents.items()}
 
     def of(self, pool: str) -> int:
-        """The slots that one pool's cells take."""
+        """Return the number of slots that one pool's cells occupy."""
         return _cells(self._agents.get(pool, 0), self._density.get(pool, 1))
 
     def add(self, pools: PoolAgents) -> None:
@@ -320,7 +326,7 @@ class SlotUsage:
                 del self._agents[pool], self._density[pool]
 
     def slots_with(self, pools: PoolAgents) -> int:
-        """The number of slots with these agents added."""
+        """Return the total number of slots that would be occupied if these agents were added."""
         self.add(pools)
         slots = self.slots
         self.remove(pools)

@@ -1,7 +1,7 @@
-"""A small JSON file that every process of the machine reads, and one at a time changes.
+"""A small JSON file that every process on the machine can read, and that one process at a time may change.
 
-A change is written whole or not at all, and is on the disk when it returns: a new file replaces the old one. Readers check the
-file each time (a `stat`, about a microsecond) and read it again when it was replaced.
+A change is atomic, and durable when it returns: a new file replaces the old one. Readers check the file on each access (a
+`stat`, about a microsecond) and read it again if it was replaced.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ class SharedFile(Generic[T]):
         self._content = empty()
 
     def current(self) -> T:
-        """The content, read-only."""
+        """Return the file's current content, which the caller must not modify."""
         try:
-            found = os.stat(self._path)
+            status = os.stat(self._path)
         except FileNotFoundError:
             self._seen, self._content = None, self._empty()
             return self._content
-        seen = (found.st_ino, found.st_mtime_ns, found.st_size)
+        seen = (status.st_ino, status.st_mtime_ns, status.st_size)
         if seen != self._seen:
             self._content, self._seen = self._read(), seen
         return self._content
@@ -51,7 +51,7 @@ class SharedFile(Generic[T]):
 
     @contextmanager
     def changed(self) -> Iterator[T]:
-        """The content, to be changed by this block alone. It is written when the block ends well."""
+        """Lock the file and yield its content to modify. The content is written if the block exits without an error."""
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with self._path.with_suffix(".lock").open("ab") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)

@@ -4,8 +4,8 @@
     `exchange`    gives the key its secret, for the first one who shows the code within `CODE_S`
     `end_all`     revokes these keys: `aip down`
 
-If a code comes twice, one of the two came from somebody else, so the key ends. It also ends with its `parent`, the key of the
-person who asked for the code.
+If a code is presented twice, one of the two uses came from somebody else, so the key is revoked. The key also ends with its
+`parent`, the key of the person who requested the code.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ import msgspec
 from .project import AccessKey, KeyRefused, Role, digest_of, mint
 from .project_store import Page
 
-CODE_S = 60.0  # From the command to the page that the browser opens.
-KEY_S = 12 * 3_600.0  # A working day.
+CODE_S = 60.0  # A code is valid long enough for the browser to open the page.
+KEY_S = 12 * 3_600.0  # A console key is valid for one working day.
 CODE_CHARS_MAX = 200
-# Browsers of one end user, who must not use up the platform's keys. The oldest is signed out.
+# The most console keys per end user, so that no user exhausts the platform's keys. The oldest is signed out.
 OF_END_USER_MAX = 10
 
 
@@ -41,54 +41,54 @@ def new_code(
 ) -> str:
     _forget_ended(page, now)
     if role < Role.VIEWER:
-        own = [
+        key_ids = [
             key.id
             for key in page.keys.values()
             if _is_of_console(key) and (key.project, key.person, key.role) == (project, person, role)
         ]
-        for name in own[: 1 - OF_END_USER_MAX]:
+        for name in key_ids[: 1 - OF_END_USER_MAX]:
             del page.keys[name]
-    record, shown = mint(
+    record, text = mint(
         project, role, person, now, lasts_s=CODE_S, scopes=scopes, may=may, attributes=attributes
     )
-    code = shown.partition("_")[2]
+    code = text.partition("_")[2]
     page.add_key(msgspec.structs.replace(record, digest="", code=digest_of(code), parent=parent))
     return code
 
 
 def exchange(page: Page, code: str, now: float, lasts_s: float = KEY_S) -> str | KeyRefused:
-    """The key for a code. A refusal is returned, not raised, since the page may have changed with it."""
-    known = page.keys.get(code[:CODE_CHARS_MAX].partition("_")[0])
-    if known is None or not known.code or not hmac.compare_digest(known.code, digest_of(code)):
+    """Exchange a one-time code for an access key. A refusal is returned, not raised, so that a revocation is still saved."""
+    key = page.keys.get(code[:CODE_CHARS_MAX].partition("_")[0])
+    if key is None or not key.code or not hmac.compare_digest(key.code, digest_of(code)):
         return KeyRefused("this code is not known here", hint="run `aip console` again")
-    if known.digest and not known.revoked_at:
-        page.keys[known.id] = msgspec.structs.replace(known, revoked_at=now)
-    if known.digest:
+    if key.digest and not key.revoked_at:
+        page.keys[key.id] = msgspec.structs.replace(key, revoked_at=now)
+    if key.digest:
         return KeyRefused(
             "this code was used before, so the key that it gave is revoked", hint="run `aip console` again"
         )
-    if known.state(now) != "good":
+    if key.state(now) != "good":
         return KeyRefused(
             f"this code has expired: it is valid for {CODE_S:g} s", hint="run `aip console` again"
         )
-    fresh, shown = mint(known.project, known.role, known.person, now, lasts_s=lasts_s)
-    page.keys[known.id] = msgspec.structs.replace(known, digest=fresh.digest, expires_at=fresh.expires_at)
-    return shown.replace(fresh.id, known.id, 1)
+    fresh, text = mint(key.project, key.role, key.person, now, lasts_s=lasts_s)
+    page.keys[key.id] = msgspec.structs.replace(key, digest=fresh.digest, expires_at=fresh.expires_at)
+    return text.replace(fresh.id, key.id, 1)
 
 
 def is_open(page: Page, now: float) -> bool:
-    """Whether a console has a key."""
+    """Return whether any console key is still valid."""
     return any(_is_of_console(key) and key.state(now) == "good" for key in page.keys.values())
 
 
 def end_all(page: Page, now: float) -> None:
-    """Revoke all keys of consoles."""
+    """Revoke all console keys."""
     for name in list(page.keys):
         end(page, name, now)
 
 
 def end(page: Page, name: str, now: float) -> None:
-    """Revoke a key, if it is that of a console."""
+    """Revoke the key with id `name`, if it is a valid console key."""
     if (key := page.keys.get(name)) and _is_of_console(key) and key.state(now) == "good":
         page.keys[name] = msgspec.structs.replace(key, revoked_at=now)
 
@@ -98,6 +98,8 @@ def _is_of_console(key: AccessKey) -> bool:
 
 
 def _forget_ended(page: Page, now: float) -> None:
-    """Delete console keys that are no longer valid, which would fill the file."""
-    for key in [one for one in page.keys.values() if _is_of_console(one) and one.state(now) != "good"]:
+    """Delete the console keys that are no longer valid, so that they do not fill the file."""
+    for key in [
+        record for record in page.keys.values() if _is_of_console(record) and record.state(now) != "good"
+    ]:
         del page.keys[key.id]

@@ -1,17 +1,17 @@
-"""`SlotMarket`: which run starts next on the nodes of one kind, and what it pays for its slots.
+"""`SlotMarket` auctions the slots on one kind of node: it decides which run starts next, and what that run pays.
 
     A run whose plan has a `slot_price` bids it. The highest bids start, and pay for each slot and hour the highest bid that still
     waits then: nothing where there is room for all. The price of a run stays until it ends or rests.
 
-Where bids for a kind wait or run, runs without a bid queue for it, too, in fair turns of their projects (`FairScheduler`). While
-both wait, they take turns with the bids, so neither can keep the other waiting for ever. Where nobody bids, nobody queues.
+While bids for a kind wait or run, runs without a bid queue for it too, in fair turns of their projects (`FairScheduler`). While
+both wait, they take turns with the bids, so neither can keep the other waiting for ever. If there are no bids, no run queues.
 
 The next run waits until it fits, and no other passes it. Started runs are never stopped for others. So a run that wants one slot
 starts if its bid is above a price that does not depend on it, and pays that price: it gains nothing by bidding other than its
 worth. One that wants many slots may, by bidding less for the last of them; and one that can wait may, by waiting for a time when
 few others do.
 
-A bid counts only as far as the money of its project reaches until the run's deadline, so nobody drives prices without it.
+A bid is capped at what its project can pay until the run's deadline, so nobody can drive up prices without the money.
 
 Source: Vickrey, "Counterspeculation, Auctions, and Competitive Sealed Tenders" (Journal of Finance 1961), part II: many equal
 things, of which each bidder wants one.
@@ -27,22 +27,23 @@ from .quota import Demand
 
 HOUR_MS = 3_600_000
 ROOM_FOR_ALL = 2**53
-_BOUGHT = ""  # Under this name, which no project has, slots of bidders count: who pays keeps his free turns.
+# Paid slots count under this name, which no project has, so that a paying project keeps its free turns.
+_BOUGHT = ""
 
 
 def cost(usd_micro: int, slots: int, seconds: float) -> int:
-    """The micro-dollars for slots at a price of an hour. Rounded up, and once."""
+    """Return the cost in micro-dollars of `slots` for `seconds`, at `usd_micro` per slot and hour. The total is rounded up."""
     return -(-usd_micro * slots * round(seconds * 1_000) // HOUR_MS)
 
 
 def most(demand: Demand) -> int:
-    """The most that a run may pay for slots until its deadline, in micro-dollars."""
+    """Return the most that a run may pay for slots until its deadline, in micro-dollars."""
     bid = demand.bid
     return 0 if bid is None else cost(bid.usd_micro, demand.on(bid.kind).slots, bid.deadline_s)
 
 
 def affordable(usd_micro: int, slots: int, seconds: float) -> int:
-    """The highest price of a slot and hour at which the whole costs no more than this."""
+    """Return the highest price per slot and hour at which `slots` for `seconds` cost at most `usd_micro`."""
     return usd_micro * HOUR_MS // max(1, slots * round(seconds * 1_000))
 
 
@@ -50,35 +51,35 @@ def affordable(usd_micro: int, slots: int, seconds: float) -> int:
 class Bidder:
     run: str
     project: str
-    demand: Demand  # On nodes of the kind.
-    number: int  # The order of arrival.
+    demand: Demand  # The run's demand on this market's kind of node.
+    number: int  # The bidder's position in the order of arrival.
 
     @property
     def limit(self) -> int:
-        """The most that it wants to pay for a slot and hour."""
+        """The most that the run is willing to pay per slot and hour."""
         assert self.demand.bid is not None
         return self.demand.bid.usd_micro
 
     def bid(self, money: Mapping[str, int]) -> int:
-        """The same, as far as the money of its project reaches."""
+        """Return the effective bid, which is `limit` capped at what the run's project can pay."""
         assert self.demand.bid is not None
         can_pay = affordable(money.get(self.project, 0), self.demand.slots, self.demand.bid.deadline_s)
         return min(self.limit, can_pay)
 
 
 class SlotMarket:
-    """Call `enqueue`, `began` and `ended` as runs come and end, and after that start the runs of `start_next`."""
+    """Auctions slots to runs. After each call of `enqueue`, `began` or `ended`, start the runs that `start_next` returns."""
 
     def __init__(self) -> None:
-        self._line = FairScheduler(0)  # All runs that have slots, and those that wait without a bid.
-        self.bidders: dict[str, Bidder] = {}  # Waiting.
-        self.prices: dict[str, int] = {}  # Of the runs that bid and have slots, for a slot and hour.
+        self._line = FairScheduler(0)  # This tracks all started runs, and queues those without a bid.
+        self.bidders: dict[str, Bidder] = {}  # The bidding runs that still wait.
+        self.prices: dict[str, int] = {}  # The price per slot and hour of each started run that bid.
         self._count = 0
         self._is_turn_of_bids = True
 
     @property
     def is_open(self) -> bool:
-        """Whether runs that bid have slots or wait. Otherwise nobody queues."""
+        """Whether any bidding run is started or waiting. Otherwise runs do not queue."""
         return bool(self.bidders or self.prices)
 
     def waits(self, run: str) -> bool:
@@ -102,7 +103,7 @@ class SlotMarket:
             self.bidders[run] = Bidder(run, project, demand, self._count)
 
     def began(self, run: str, project: str, demand: Demand, weight: int = 1) -> None:
-        """Count a run that does not queue."""
+        """Count a run as started, without queueing it."""
         self.bidders.pop(run, None)
         if demand.bid is not None:
             self.prices.setdefault(run, 0)
@@ -110,17 +111,17 @@ class SlotMarket:
         self._line.began(run, project, demand.slots, weight, demand.rooms)
 
     def ended(self, run: str) -> None:
-        """Forget a run that has ended or rests, or was cancelled while it waited."""
+        """Forget a run that has ended or was passivated, or that was cancelled while it waited."""
         self._line.ended(run)
         self.bidders.pop(run, None)
         self.prices.pop(run, None)
 
     def price(self, money: Mapping[str, int]) -> int:
-        """The highest bid that waits. `money`: by project, what it can pay."""
-        return max((one.bid(money) for one in self.bidders.values()), default=0)
+        """Return the highest waiting bid. `money` holds the amount that each project can pay."""
+        return max((bidder.bid(money) for bidder in self.bidders.values()), default=0)
 
     def start_next(self, capacity: int, money: Mapping[str, int]) -> list[str]:
-        """Start the runs that fit, and return them in order. Those that bid have a price from then on."""
+        """Start the runs that fit, and return them in order. This fixes the price of each started run that bid."""
         self._line.capacity = capacity if self.is_open else ROOM_FOR_ALL
         started = list(iter(lambda: self._start_one(money), None))
         price = self.price(money)
@@ -132,7 +133,7 @@ class SlotMarket:
             run = self._line.start_one()
             self._is_turn_of_bids |= run is not None
             return run
-        best = min(self.bidders.values(), key=lambda one: (-one.bid(money), one.number))
+        best = min(self.bidders.values(), key=lambda bidder: (-bidder.bid(money), bidder.number))
         if not self._line.fits(best.demand.rooms):
             return None
         self._is_turn_of_bids = False
