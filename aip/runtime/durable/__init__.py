@@ -1,1 +1,1 @@
-"""Durable work: recording the steps of an attempt, and replaying them in their order. Begin at `recorder.py`."""
+"""Durable execution: records the steps of an attempt and replays them in order. Start reading at `recorder.py`."""

@@ -1,4 +1,4 @@
-"""The arguments of a step, an effect or an update: their record for people, and the digest by which a replay compares them."""
+"""Records the arguments of a step, effect or update for display, and computes the digest that a replay compares."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from ..transcripts.transcript import SHOWN_BYTES_MAX
 from .introspection import CODES_MAX, TEXT_MODULES, by_class
 
 DIGEST_BYTES = 16
-# These two limits hold for a digest of limited length.
+# These two limits apply only when `digest_of` is called with `words_max`.
 TEXT_CHARS_MAX = 2**16  # A digest reads this many characters at each end of a text.
 DEPTH_MAX = 12
 
 Parts = Callable[[Any], Iterable[Any]]
 
-_FITTING: set[tuple[Any, ...]] = set()  # These shapes of calls are known to fit (`_shape`).
+_FITTING: set[tuple[Any, ...]] = set()  # Call shapes (`_shape`) known to match their function's signature.
 
 
 class WithArguments(functools.partial[Any]):
-    """The function of a step with the arguments that `ctx.step` or `ctx.effect` was given for it."""
+    """A step's function, bound to the arguments that were passed to `ctx.step` or `ctx.effect`."""
 
     digest: bytes
     shown: bytes
@@ -40,7 +40,7 @@ class WithArguments(functools.partial[Any]):
 def with_arguments(
     what: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> WithArguments:
-    """Raises `UsageError`, and `InvalidPayload` for an argument that cannot be recorded."""
+    """Bind the arguments. Raise `UsageError` if they do not fit, and `InvalidPayload` if they cannot be recorded."""
     if (shape := _shape(function, len(args), tuple(kwargs))) not in _FITTING:
         with contextlib.suppress(ValueError):  # Some built-in functions have no signature.
             try:
@@ -72,7 +72,7 @@ def with_arguments(
 
 
 def _shape(function: Any, count: int, names: tuple[str, ...]) -> tuple[Any, ...]:
-    """All that decides whether a call fits a plain function or method; () for any other callable."""
+    """Return a cache key for checking a call against a function's signature; () for other kinds of callable."""
     if type(function) is MethodType:
         function, count = function.__func__, count + 1
     if type(function) is not FunctionType or hasattr(function, "__signature__"):
@@ -81,7 +81,7 @@ def _shape(function: Any, count: int, names: tuple[str, ...]) -> tuple[Any, ...]
 
 
 def is_of_turn(value: Any) -> bool:
-    """Whether this is an agent or a context, which is neither recorded nor compared."""
+    """Return whether the value is an agent or a context. Such arguments are neither recorded nor compared."""
     return _is_of_aip(type(value))
 
 
@@ -100,45 +100,46 @@ def digest_of(
     size_bytes: int = DIGEST_BYTES,
     parts_of_other: Parts = lambda _: (),
 ) -> bytes:
-    """A digest of data, the same in every process. Ledgers hold it for 90 days, so it must not change."""
+    """Return a digest of the value, equal in every process. Ledgers store it for 90 days, so the format must not change."""
     try:
         words = _words(value, DEPTH_MAX if words_max else 200, words_max, parts_of_other)
         text = "\0".join(islice(words, words_max))
-    except Exception:  # noqa: BLE001 - a thread changes it, or one of its methods raises
+    except Exception:  # noqa: BLE001 - another thread mutates the value, or one of its methods raises
         text = type(value).__qualname__
     return hashlib.sha256(text.encode(errors="backslashreplace")).digest()[:size_bytes]
 
 
-def _words(value: Any, depth: int, most: int | None, parts_of_other: Parts) -> Iterator[str]:
+def _words(value: Any, depth: int, words_max: int | None, parts_of_other: Parts) -> Iterator[str]:
     kind = type(value)
     if isinstance(value, str | bytes | bytearray):
-        is_whole = most is None or len(value) <= 2 * TEXT_CHARS_MAX
+        is_whole = words_max is None or len(value) <= 2 * TEXT_CHARS_MAX
         yield f"{len(value)} {value if is_whole else (value[:TEXT_CHARS_MAX], value[-TEXT_CHARS_MAX:])!r}"
     elif kind is int:
         yield hex(value)
-    elif depth and (kind is list or kind is dict):  # The most common ones skip the slow checks below.
+    # Lists and dicts are common, so they skip the slow checks below.
+    elif depth and (kind is list or kind is dict):
         yield kind.__name__
-        for part in _parts_of_data(value, most) or ():
-            yield from _words(part, depth - 1, most, parts_of_other)
+        for part in _parts_of_data(value, words_max) or ():
+            yield from _words(part, depth - 1, words_max, parts_of_other)
     elif value is None or isinstance(value, Number | Enum) or is_text(kind):
         yield str(value)
     elif not depth or isinstance(value, type | ModuleType) or _is_of_aip(kind):
         yield ""
     elif isinstance(value, set | frozenset):
         yield str(len(value))
-        if most is None or len(value) <= most:
-            items = (_words(item, depth - 1, most, parts_of_other) for item in list(value))
-            yield from sorted("".join(islice(words, most)) for words in items)
+        if words_max is None or len(value) <= words_max:
+            items = (_words(item, depth - 1, words_max, parts_of_other) for item in list(value))
+            yield from sorted("".join(islice(words, words_max)) for words in items)
     else:
         yield kind.__name__
-        parts = _parts_of_data(value, most)
+        parts = _parts_of_data(value, words_max)
         for part in parts_of_other(value) if parts is None else parts:
-            yield from _words(part, depth - 1, most, parts_of_other)
+            yield from _words(part, depth - 1, words_max, parts_of_other)
 
 
 def _parts_of_data(value: Any, most: int | None) -> Iterable[Any] | None:
     kind = type(value)
-    if isinstance(value, dict):  # The order of keys may be that of a set.
+    if isinstance(value, dict):  # Sort the keys, since their order may come from iterating over a set.
         pairs = sorted(islice(value.items(), most), key=lambda pair: repr(pair[0]))
         return [len(value), *(part for pair in pairs for part in pair)]
     # Database drivers name their rows `Row` or `Record`.

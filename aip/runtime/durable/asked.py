@@ -1,4 +1,4 @@
-"""A step as the agent's code asks for it: its kind, what its record is known by, and how it differs from another."""
+"""Describes a step that the agent's code requests, and derives the identity that matches it to a recorded step."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from .replay import Identity
 from .turn_keys import Scope, Unsettled
 
 DIGEST_BYTES = 16
-# The names of the steps that run a framework's nodes and callbacks begin so. A playback runs their code.
+# Name prefixes of the steps that run a framework's nodes and callbacks. A playback executes the code of these steps.
 NODE, CALLBACK = "aip.node.", "aip.callback."
-# Ends with the name of a tool that a model has asked for, and whose result the code now has without a governed call.
+# Step name prefix, followed by a tool's name: the code got the result of a model's tool request without a governed call.
 BY_HAND = "by_hand."
-# Goes on with the tools whose calls the author's code gets next (`unrecorded_calls.py`).
+# Step name prefix, followed by the tools whose calls are handed to the author's code next (`unrecorded_calls.py`).
 HANDED = "handed."
-# Begins the name of a single scope whose request is matched by rule 3 of `replay.py`: its instructions may have changed.
+# Name prefix of a single scope whose model request is matched by rule 3 of `replay.py`, so its instructions may change.
 LIKE = "like."
 MODEL_CAPABILITIES = ("chat", "chat_stream", EMBED)
 READ_IN_STEPS = (
@@ -33,17 +33,20 @@ READ_IN_STEPS = (
 
 @dataclass(frozen=True, slots=True)
 class Repeat:
-    """Tool calls that an earlier attempt may have made, and that have no outcome on record."""
+    """Tool calls that an earlier attempt may have made, but whose outcome was not recorded."""
 
     tools: tuple[str, ...]
-    key: str  # As an effect.
-    has_happened: bool  # The code has gone on to ask its model.
-    was_asked_about: bool  # The last attempt has ended in doubt about them.
+    key: str  # The key of these calls in the effect ledger.
+    has_happened: bool  # True if the code went on to call its model, so the calls were made.
+    was_asked_about: bool  # True if the last attempt ended in doubt about these calls.
 
 
 @dataclass(slots=True)
 class Asked:
-    """A step as the agent asks for it. `is_exact`: only AIP's own errors, which a record has whole, can end it."""
+    """A step that the agent's code requests.
+
+    `is_exact` means that the step can fail only with AIP's own errors, which are recorded without loss.
+    """
 
     kind: StepKind
     scope: Scope
@@ -54,22 +57,24 @@ class Asked:
     key: str = ""
     is_exact: bool = True
     origin: Origin = field(default_factory=Origin)
-    has_code: bool = False  # A function of the author runs during it.
-    raised: Exception | None = None  # By a framework's tool, whose call ends in a typed error instead.
-    unsettled: Unsettled | None = None  # Set by the recorder, for a keyless effect.
-    number: int = 0  # Set by the recorder.
-    diverged: str = ""  # Set by the recorder: the call may be made, but no effect may follow from it.
-    terms: Terms | None = None  # Of a framework's tool.
-    cancels: bool = (
-        False  # Set by the recorder: this call is made again only to cancel the work of its receiver.
-    )
-    is_own: bool = False  # The function of this `ctx.step` is AIP's.
-    repeat: Repeat | None = None  # Set by the recorder.
+    has_code: bool = False  # True if the step runs a function of the agent's author.
+    # The exception of a framework's tool; the call ends in a typed error instead.
+    raised: Exception | None = None
+    # Set by the recorder for a keyless effect: the interrupted effects of the same name.
+    unsettled: Unsettled | None = None
+    number: int = 0  # The number of the step, set by the recorder.
+    # The recorder's divergence message. If set, the call may be made but must cause no effect.
+    diverged: str = ""
+    terms: Terms | None = None  # The options of a framework's tool.
+    # Set by the recorder: this call is made again only to cancel the work of its receiver.
+    cancels: bool = False
+    is_own: bool = False  # True if the function of this `ctx.step` is part of AIP.
+    repeat: Repeat | None = None  # Set by the recorder if this step would repeat unrecorded tool calls.
     event: str = ""  # The name of the outside event that this step claims.
 
     @property
     def is_of_framework(self) -> bool:
-        """Whether this step runs a tool, a node or a callback."""
+        """Whether this step runs a tool, node or callback of an agent framework."""
         return self.runs_framework or (self.has_code and self.kind == "call")
 
     @property
@@ -79,7 +84,7 @@ class Asked:
 
 
 def kind_of(target: str, capability: str) -> StepKind:
-    """The kind of step that a call is."""
+    """Return the kind of step for a call to this target and capability."""
     kind = plain_type(target)
     if is_well_known(target) or ("@" not in target and kind == "memory"):
         return "memory"
@@ -89,9 +94,9 @@ def kind_of(target: str, capability: str) -> StepKind:
 
 def identity_of(asked: Asked, is_explicit: bool = False) -> Identity:
     kind, scope, origin = asked.kind, asked.scope, asked.origin
-    told = b"" if kind == "step" else asked.key.encode() if kind in ("effect", "update") else asked.payload
-    digest = hashlib.sha256(told).digest()[:DIGEST_BYTES]
-    if kind == "step":  # Its name has its scope and its number.
+    content = b"" if kind == "step" else asked.key.encode() if kind in ("effect", "update") else asked.payload
+    digest = hashlib.sha256(content).digest()[:DIGEST_BYTES]
+    if kind == "step":  # The name of a `ctx.step` already includes its scope and number.
         name, family = asked.name, "step " + asked.name.rpartition("/")[2].rpartition("-")[0]
     else:
         name = f"{scope.name} {asked.name}" if scope.name else asked.name
@@ -127,7 +132,7 @@ def _older_forms(asked: Asked) -> set[bytes]:
 
 
 def difference(step: Step, asked: Asked) -> str:
-    """Name a record, and say what the code asks for in its place."""
+    """Describe how the requested step differs from the recorded step."""
     if not step.begun.name.endswith(asked.name):
         how = f"{asked.name} in its place"
     elif step.begun.kind == "effect" and KEYLESS not in asked.key:
@@ -139,7 +144,9 @@ def difference(step: Step, asked: Asked) -> str:
 
 
 def lines_of(step: Step, asked: Asked | None = None) -> str:
-    then, now = (one.where if one else "" for one in (step.begun.values, asked and asked.origin.values))
+    then, now = (
+        values.where if values else "" for values in (step.begun.values, asked and asked.origin.values)
+    )
     return (
         f" ({now}; on record: {then})"
         if then and now and then != now

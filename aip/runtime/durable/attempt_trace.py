@@ -1,4 +1,4 @@
-"""Tells a tracer whether the code of an attempt runs for the first time (`aip/adapters/application_spans.py`)."""
+"""Lets a tracer distinguish replayed code from code that runs for the first time (`aip/adapters/application_spans.py`)."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ from typing import Any, NamedTuple
 from ..transcripts.trace_context import WAIT_CODES, TraceContext
 from ..transcripts.transcript import Step, Transcript, Work
 
-TRACERS: list[Callable[[AttemptTrace], Any]] = []  # It has one entry once OpenTelemetry's SDK is imported.
+TRACERS: list[Callable[[AttemptTrace], Any]] = []  # Holds one factory once OpenTelemetry's SDK is imported.
 
 
 class Position(NamedTuple):
-    """The point that a capability, or the function of a step, has reached."""
+    """How far the execution of a capability, or of a step's function, has progressed."""
 
-    step: int  # It is 0 for the capability.
-    attempt: int  # The number of the attempt that first came here.
+    step: int  # The number of the step, or 0 for the capability's own code.
+    attempt: int  # The number of the attempt that first reached this point.
     at_s: float  # The time of the last record before this point.
 
 
 class AttemptTrace:
     def __init__(self, work: Work, records: Transcript, is_answered: bool) -> None:
-        """`records` end with the beginning of this attempt."""
+        """Start tracing an attempt. The last entry of `records` must be the start of this attempt."""
         ends = [
             index + 1
             for index, outcome in records.outcomes.items()
@@ -31,10 +31,10 @@ class AttemptTrace:
         self.work, self.context, self.attempt = work, TraceContext.of(work), len(records.attempts)
         self.span_id, self.parent_id = self.context.span_ids(work.id, len(ends))
         self.started_s = records.attempts[max(ends, default=0)].at_s
-        self.is_answered = is_answered  # The attempt only repeats the answer of an earlier one.
+        self.is_answered = is_answered  # True if the attempt only repeats an earlier attempt's answer.
         self._starts = records.starts
         self._times_s = {step.place: step.ended.at_s for step in records.steps.values() if step.ended}
-        self._positions = {0: Position(0, 1, self.started_s)}  # By the serials of steps (`branches.py`).
+        self._positions = {0: Position(0, 1, self.started_s)}  # Keyed by step serial (`branches.py`).
         self.spans = TRACERS[0](self) if TRACERS else None
 
     def for_callees(self) -> str:
@@ -44,7 +44,7 @@ class AttemptTrace:
         return self._positions.get(serial) or Position(0, self.attempt, 0.0)
 
     def enter(self, serial: int, number: int, record: Step | None) -> None:
-        """Note that the function of a step begins. It is replayed as far as it has recorded steps of its own."""
+        """Record that a step's function starts. It counts as replayed for as long as it has recorded inner steps."""
         self._positions[serial] = Position(number, self.attempt, 0.0)
         if record is not None and record.inner:
             first = record.inner[0]
@@ -53,7 +53,7 @@ class AttemptTrace:
             )
 
     def advance(self, serial: int, place: float) -> None:
-        """Note that the code gets the outcome at this place of the records."""
+        """Record that the code receives the outcome stored at position `place` of the transcript."""
         step, attempt, at_s = self.position(serial)
         attempt = max(attempt, bisect.bisect(self._starts, place))
         self._positions[serial] = Position(step, attempt, self._times_s.get(place, at_s))

@@ -1,8 +1,8 @@
-"""Refuses the network, programs and writes to code that is played back, and reports each attempt with its line.
+"""Blocks network access, subprocesses and file writes in played-back code, and reports the source line of each violation.
 
-This is an audit hook of Python (PEP 578), so it confines nothing by itself: an extension in C passes it. Rehearsals and replays
-have the kernel behind it (`aip/compute/sandbox/playback.py`), and the hook only finds the line. An attempt of a library during
-its import is left to the kernel, and not reported: many try a socket to see what the machine has.
+This is a Python audit hook (PEP 578), so it is no sandbox: a C extension bypasses it. In rehearsals and replays the kernel
+enforces the block (`aip/compute/sandbox/playback.py`), and the hook only finds the line. I/O by a library during its import is
+left to the kernel and is not reported, since many libraries open a socket to probe the machine.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ FLAG = "--allow-side-effects"
 BLOCKED_HINT = (
     f"move that into a tool or a `ctx.step`, whose result is on record, or let it happen with {FLAG}"
 )
-ATTEMPTS_MAX = 32  # That are kept of one turn.
+ATTEMPTS_MAX = 32  # The most blocked operations that are kept for one turn.
 _NETWORK, _PROGRAM = "use the network", "start a program"
 _ALWAYS = {
     **dict.fromkeys(
@@ -35,7 +35,7 @@ _ALWAYS = {
     ),
     **dict.fromkeys(("subprocess.Popen", "os.system", "os.exec", "os.fork", "os.posix_spawn"), _PROGRAM),
 }
-_PATHS = {  # The places of the paths that an event changes, among its arguments.
+_PATHS = {  # For each audit event, the indexes of the arguments that are paths which it modifies.
     **dict.fromkeys(
         ("open", "os.remove", "os.rmdir", "os.mkdir", "os.truncate", "os.chmod", "shutil.rmtree"), (0,)
     ),
@@ -47,16 +47,16 @@ _PATHS = {  # The places of the paths that an event changes, among its arguments
 _EVENTS = frozenset({*_ALWAYS, *_PATHS, "socket.__new__"})
 _CONNECTS = re.compile("connect|send|open|endpoint|makeSocket|createSocket")
 _WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
-# These look at the machine, and go on without an answer.
+# These modules probe the machine, and carry on if the probe fails.
 _PROBING = ("importlib._bootstrap", "importlib._bootstrap_external", "platform", "uuid", "ctypes.util")
-# These only pass a call on, to a thread or to the function that they wrap. An attempt below them is their caller's.
+# These modules only forward a call to a thread or a wrapped function, so I/O inside them is attributed to their caller.
 _PASSING_ON = ("aip.runtime.executor", "aip.runtime.turns.context_propagation", "aip.runtime.turns.backstop")
 _NO_CLIENTS = ("aip", "asyncio", "agents", "langchain", "langchain_core", "langgraph", "pydantic_ai")
 
 
 @dataclass(frozen=True, slots=True)
 class Watch:
-    """`report` gets a text such as `shop.py:12 tried to use the network`, in any thread."""
+    """Settings for blocking I/O. `report` is called, from any thread, with a text like `shop.py:12 tried to use the network`."""
 
     report: Callable[[str], None]
     writable: tuple[str, ...]
@@ -70,7 +70,7 @@ _of_process: list[Watch] = []
 
 @contextmanager
 def watching(watch: Watch | None) -> Iterator[None]:
-    """Watch the code within, with the tasks and threads that get its context. None exempts it."""
+    """Apply `watch` to the enclosed code, and to tasks and threads that inherit its context. None exempts the code."""
     _install()
     token = _WATCH.set(watch)
     try:
@@ -99,9 +99,8 @@ def _audited(event: str, arguments: tuple[Any, ...]) -> None:
 
 
 def _attempt(event: str, arguments: tuple[Any, ...], watch: Watch) -> str:
-    if (
-        event == "socket.__new__"
-    ):  # A sandbox refuses this before any `connect`. Libraries also make one to try its options.
+    # A sandbox refuses socket creation before any `connect`. Libraries also create sockets just to probe options.
+    if event == "socket.__new__":
         caller = sys._getframe(2).f_back
         return (
             _NETWORK if caller and (is_authors(caller, "") or _CONNECTS.search(caller.f_code.co_name)) else ""
@@ -110,22 +109,23 @@ def _attempt(event: str, arguments: tuple[Any, ...], watch: Watch) -> str:
         return _ALWAYS[event]
     if event == "open" and not arguments[2] & _WRITES:
         return ""
-    # A path below a descriptor is one of `shutil.rmtree`, whose own event has the whole path.
+    # Paths relative to a directory descriptor come from `shutil.rmtree`, whose own event has the full path.
     if event in ("os.remove", "os.rmdir") and arguments[1] not in (None, -1):
         return ""
-    for given in (arguments[at] for at in _PATHS[event] if not isinstance(arguments[at], int)):
-        path = os.path.abspath(text := os.fsdecode(given))
-        if event == "sqlite3.connect":  # The kernel lets it read a file that it can see.
+    for raw_path in (arguments[at] for at in _PATHS[event] if not isinstance(arguments[at], int)):
+        path = os.path.abspath(text := os.fsdecode(raw_path))
+        # The kernel allows reading a database file that is visible in the sandbox.
+        if event == "sqlite3.connect":
             is_harmless = not text or text.startswith((":memory:", "file:")) or os.path.exists(path)
         else:
             is_harmless = path == os.devnull or (event == "os.mkdir" and os.path.isdir(path))
-        if not is_harmless and not any(f"{path}/".startswith(f"{one}/") for one in watch.writable):
+        if not is_harmless and not any(f"{path}/".startswith(f"{folder}/") for folder in watch.writable):
             return f"write {os.path.basename(path)[:100]}"
     return ""
 
 
 def _place(frame: FrameType | None, watch: Watch) -> str:
-    """The author's line that is behind an attempt; "" for one of AIP itself, and for a library's look at the machine."""
+    """Return the author's source line that caused the I/O; "" if AIP caused it, or a library is probing the machine."""
     is_of_library = False
     while frame is not None and (module := module_of(frame)) != "asyncio.events":
         if module in _PROBING or frame.f_code.co_filename.startswith("<frozen importlib"):
@@ -140,7 +140,7 @@ def _place(frame: FrameType | None, watch: Watch) -> str:
 
 
 def _waiting_line(watch: Watch) -> str:
-    """An async client connects in a task or a thread of its own, while the author's line awaits it."""
+    """Return the author's line that awaits a client library. Async clients connect in a task or thread of their own."""
     for task in asyncio.all_tasks(watch.loop):
         for frame, inner in pairwise(waiting_frames(task)):
             if (

@@ -1,12 +1,12 @@
-"""Follows the asyncio tasks and timers of durable work, in the process that runs the agent's code.
+"""Tracks the asyncio tasks and timers of durable work, in the process that runs the agent's code.
 
-A *branch* is a task of the work. Its path says which task started it, and as which one: (2, 1) is the first task of the second
-task of the capability. Tasks of libraries share the path of their parent, since their number may differ between attempts. The
-function of a step or tool begins a tree of its own.
+A *branch* is an asyncio task of the work. Its path identifies it by start order: (2, 1) is the first task started by the
+capability's second task. Tasks started by libraries share the path of their parent, since their number may differ between
+attempts. The function of a step or tool starts a new tree of branches.
 
-Each step tells the recorder its `Origin`. The recorder also fires the timers of the author's `asyncio.sleep`, `wait_for`, `wait`,
-`as_completed` and `timeout`, so that a replay has them in their recorded order. Temporal gives each workflow an event loop for
-this. Agents share theirs with HTTP clients and frameworks, so its task factory and its timer methods are wrapped instead.
+Each step reports its `Origin` to the recorder. The recorder also fires the timers of the author's `asyncio.sleep`, `wait_for`,
+`wait`, `as_completed` and `timeout`, so that a replay fires them in recorded order. Temporal does this with one event loop per
+workflow. Agents share their loop with HTTP clients and frameworks, so AIP wraps its task factory and timer methods instead.
 """
 
 from __future__ import annotations
@@ -33,24 +33,24 @@ from .introspection import frames_of, is_authors, module_of
 from .rules import Action, Line, StateRules, Stop, inference
 from .turn_keys import Progress, Send, TurnKeys
 
-# The end of a task reaches its parent in three iterations of the loop, and in one more for each nested `gather`.
+# A parent task sees its child finish after three loop iterations, plus one for each nested `gather`.
 QUIET_TICKS = 5
-TICKS_MAX = 1_000  # Code that starts tasks without a pause must not hold back its steps.
+TICKS_MAX = 1_000  # Bounds the wait, so that code that keeps starting tasks cannot delay its steps forever.
 UNREAD_MAX = 16
 
-# Waits for the timer of this name, for these seconds.
+# A function that waits for a timer, given its origin, name and delay in seconds.
 Wait = Callable[[Origin, str, float], Awaitable[Any]]
 
 _TASKS: dict[asyncio.Task[Any] | None, _Branch] = {}
-_TREE: ContextVar[_Tree | None] = ContextVar("aip_tree", default=None)  # For threads, which have no task.
-GROUP: ContextVar[int] = ContextVar(
-    "aip_call_group", default=0
-)  # `Origin.group` of the next call of a framework.
+# Lets threads, which have no task, find their tree.
+_TREE: ContextVar[_Tree | None] = ContextVar("aip_tree", default=None)
+# `Origin.group` of the next call of a framework.
+GROUP: ContextVar[int] = ContextVar("aip_call_group", default=0)
 
 
 @dataclass(slots=True, eq=False)
 class _Tree:
-    """The branches of the capability, or of the function of the step `serial`."""
+    """The tasks started by the capability, or by the function of the step with this `serial`."""
 
     owner: Branches
     serial: int
@@ -58,7 +58,7 @@ class _Tree:
     is_effect: bool = False
     counts: Counter[tuple[Any, ...]] = field(default_factory=Counter)
     tasks: dict[asyncio.Task[Any], _Branch] = field(default_factory=dict)
-    others: int = 0  # The author's tasks and timers beside the first task.
+    others: int = 0  # The number of the author's tasks and timers, excluding the first task.
     failed: list[tuple[asyncio.Task[Any], tuple[int, ...]]] = field(default_factory=list)
     progress: Progress = field(default_factory=Progress)
 
@@ -70,10 +70,12 @@ class _Branch:
     born: tuple[int, ...] = ()
     handles: tuple[str, ...] = ()
     is_authors: bool = False
-    is_of_thread: bool = False  # A thread waits for it, and another branch for that thread.
+    # True if a thread waits for this task, while another branch waits for that thread.
+    is_of_thread: bool = False
     is_in_step: bool = False
     is_asleep: bool = False
-    lines: Sequence[Line] = ()  # The author's that have started it and its ancestors, the innermost first.
+    # The author's lines that started this task and its ancestors, innermost first.
+    lines: Sequence[Line] = ()
 
     def count(self, what: str) -> int:
         key = self.tree.owner.keys.scope().name, self.path, what
@@ -82,7 +84,7 @@ class _Branch:
 
 
 class Branches:
-    """The branches of one attempt. With `wait`, the current task is the first one; a playback follows none."""
+    """Tracks the asyncio tasks of one attempt, starting with the current task. Without `wait` (a playback) it tracks none."""
 
     is_remote = False
 
@@ -102,11 +104,10 @@ class Branches:
         self._first_new_place = 0
         self.is_past_records = False
         self.work = ""
-        self._places: dict[int, float] = {}  # Of outcomes on their way to the code, by serial.
+        self._places: dict[int, float] = {}  # Record positions of outcomes not yet delivered, by step serial.
         self._refusals: dict[str | None, AIPError] = {}
-        self._misfit: StepsDiverged | None = (
-            None  # Of a recorded result. It stops the work, whatever the code catches.
-        )
+        # Set if a recorded result cannot be decoded. It stops the work even if the code catches it.
+        self._misfit: StepsDiverged | None = None
         self.is_cancelled = False
         self.has_begun = not getattr(agent, "_is_sandboxed", False)
         keys.code = keys.branches = self
@@ -122,7 +123,7 @@ class Branches:
         write: Callable[[bytes], None],
         stopped: Callable[[], Stop],
     ) -> None:
-        """Have a change to the agent's state take effect once."""
+        """Track the agent's state, so that each change takes effect only once across replays."""
         self.work, self._first_new_place = records.work, records.first_new_place
         if not is_authors_capability(self._agent, capability):
             return
@@ -133,7 +134,7 @@ class Branches:
             self._state = inference().state(self._agent, records, write, _own_state, stopped)
 
     def close(self, error: BaseException | None = None) -> None:
-        """Leave the remaining tasks and timers to the event loop. `error` has ended the capability."""
+        """Hand the remaining tasks and timers back to the event loop. `error` is the exception that ended the capability."""
         self.wait = None
         if self._state is not None:
             self._state.close(error)
@@ -160,12 +161,12 @@ class Branches:
         return _Branch(tree if tree is not None and tree.owner is self else self._top)
 
     def origin(self, key: str | None = None, action: Any = None, is_timer: bool = False) -> Origin:
-        """The origin of the step that the calling code asks for, under this idempotency key and with this function or request."""
+        """Return the `Origin` of the step that the calling code requests. `action` is the step's function or request."""
         branch = self._current()
         tree, frames, rules = branch.tree, self._asking_frames(sys._getframe(1)), self.keys.rules
         self._serial += 1
         self.activity += 1
-        if not is_timer:  # Their number depends on the time.
+        if not is_timer:  # Timers are not counted as progress, since their number depends on timing.
             tree.progress.moves()
             tree.progress.asked += 1
             tree.progress.has_part = False
@@ -192,22 +193,22 @@ class Branches:
         )
 
     def position(self) -> tuple[Sequence[Line], tuple[int, ...], tuple[int, ...]]:
-        """The lines that have started the calling task, with `Origin.branch` and `Origin.born` of its steps."""
+        """Return the lines that started the calling task, and the `Origin.branch` and `Origin.born` of its steps."""
         branch = self._current()
         return branch.lines, branch.path, branch.born
 
     def progress(self) -> Progress:
-        """That of the function within which the calling code runs."""
+        """Return the progress of the capability or step function in which the calling code runs."""
         return self._current().tree.progress
 
     def refuse(self, key: str, error: AIPError) -> None:
-        """Stop the work at the effect with this key, unless it is on record."""
+        """Stop the work with `error` at the effect with this key, unless that effect is already recorded."""
         self._refusals[key] = error
 
     def checkpoint(
         self, state: Any, save: Callable[[Any], Awaitable[None]], step: Callable[[Action], Awaitable[Any]]
     ) -> Awaitable[None] | None:
-        """Make the checkpoint of the capability's own code a step; None for any other."""
+        """Record a checkpoint made by the capability's own code as a step. Return None for checkpoints made elsewhere."""
         if _is_declaring(self._agent):
             raise self.keys.broken(checkpoint_refusal())
         if (view := _own_state()) is not None and guesses.is_collecting():
@@ -222,7 +223,7 @@ class Branches:
             self._places[origin.serial] = place
 
     def resumes(self, origin: Origin) -> None:
-        """The code is about to get the outcome of this step."""
+        """Notify the state tracker that the code is about to receive the outcome of this step."""
         if self._state is not None and not origin.parent and self.wait is not None:
             self._state.resumes(self._places.pop(origin.serial, 0))
 
@@ -252,15 +253,15 @@ class Branches:
         """Wait for the `finally` blocks of the other branches, after the cancelled capability has ended."""
         assert self._task is not None
         self._task.uncancel()
-        if left := [task for task in self._top.tasks if task is not self._task and task.cancelling()]:
-            await asyncio.wait(left)
+        if unwinding := [task for task in self._top.tasks if task is not self._task and task.cancelling()]:
+            await asyncio.wait(unwinding)
 
     @property
     def has_other_tasks(self) -> bool:
         return self._state is not None and len(self._top.tasks) > 1
 
     def finished(self) -> None:
-        """Raise what keeps the capability's answer from counting."""
+        """Raise any pending error that invalidates the capability's result."""
         if self._misfit is not None:
             raise self._misfit
         if self.keys.misuse is not None:
@@ -271,7 +272,7 @@ class Branches:
                 raise self._state.refusal
 
     def succeeded(self) -> None:
-        """The work's success is on record."""
+        """Drop the tracked state changes, once the work's success is recorded."""
         if self._state is not None:
             self._state.forget()
 
@@ -279,7 +280,7 @@ class Branches:
         return introspection.authors_frames(asyncio.current_task(), caller, self.package)
 
     def _asking_frames(self, caller: FrameType | None) -> list[FrameType]:
-        """The author's frames that ask for a step. `aip/v2` needs only the innermost, for its messages."""
+        """Return the author's frames that request a step. `aip/v2` needs only the innermost, for error messages."""
         if not self.keys.is_explicit:
             return self._own_frames(caller)
         for frame in frames_of(asyncio.current_task(), caller):
@@ -290,7 +291,7 @@ class Branches:
     async def ask(
         self, origin: Origin, send: Send, action: Action | None = None, kind: str = "", is_part: bool = False
     ) -> Any:
-        """Wait for a step, or a part of a stream. The result of its `action` keeps its types if `kind` is `step` or `effect`."""
+        """Await a step or one part of a stream. If `kind` is `step` or `effect`, the result of `action` keeps its types."""
         branch, tree = self._current(), None
         running = self.keys.rules.running(action, origin)
         if action is not None:
@@ -359,7 +360,7 @@ class Branches:
                 _TASKS[task] = outer
 
     def child(self, parent: _Branch, caller: FrameType | None) -> _Branch | None:
-        """The branch of a task that `parent` starts, by the code of `caller`."""
+        """Return the branch for a new task that `parent` starts from the frame `caller`."""
         tree = parent.tree
         if tree.serial not in self._trees:
             return None
@@ -389,7 +390,7 @@ class Branches:
             tree.failed = [*tree.failed[1 - UNREAD_MAX :], (task, branch.path)]
 
     async def settle(self, inspects: bool = False) -> set[int]:
-        """Let the code run until it waits. With `inspects`, return the serials of the trees that could go on by themselves."""
+        """Let the code run until it blocks. With `inspects`, return the serials of the trees that can progress on their own."""
         quiet = 0
         for _ in range(TICKS_MAX):
             before = self.activity
@@ -397,7 +398,8 @@ class Branches:
             quiet = quiet + 1 if self.activity == before else 0
             if quiet == QUIET_TICKS:
                 break
-        if inspects and self._state is not None and self.wait is not None:  # The work may be suspended next.
+        # Flush the state, since the work may be suspended next.
+        if inspects and self._state is not None and self.wait is not None:
             with contextlib.suppress(AIPError):
                 self._state.flush()
             self._state.resumes(0)
@@ -410,7 +412,7 @@ def owner_of(task: asyncio.Task[Any]) -> Branches | None:
 
 
 def running_serial() -> int:
-    """The serial of the step in whose function the calling code runs, in any thread; 0 for the capability's own code."""
+    """Return the serial of the step whose function is running the caller, in any thread; 0 for the capability's own code."""
     return tree.serial if (tree := _TREE.get()) else 0
 
 
@@ -425,11 +427,11 @@ def _handles(branch: _Branch, frames: list[FrameType]) -> tuple[str, ...]:
 
 
 def _lines(frames: list[FrameType]) -> list[Line]:
-    return [(one, one.f_lasti) for one in frames if not module_of(one).startswith("aip.")]
+    return [(frame, frame.f_lasti) for frame in frames if not module_of(frame).startswith("aip.")]
 
 
 def _own_code() -> Branches | None:
-    """The attempt whose own code runs now: not a step's function, nor a thread."""
+    """Return the attempt whose capability code is running; None inside a step's function or a thread."""
     loop = asyncio._get_running_loop()
     branch = loop and _TASKS.get(asyncio.current_task(loop))
     return branch.tree.owner if branch and not branch.is_in_step and not branch.tree.serial else None
@@ -440,7 +442,7 @@ def _own_state() -> StateRules | None:
 
 
 def _is_declaring(agent: object) -> bool:
-    """Whether a durable method of this agent runs now under `aip/v2`."""
+    """Return whether the running code is a durable method of this agent under `aip/v2`."""
     return (code := _own_code()) is not None and code._declares_state and code._agent is agent
 
 
@@ -455,10 +457,10 @@ def _packed(result: Any, kind: str) -> Any:
 
 def _is_working(tree: _Tree) -> bool:
     working = sum(
-        not (one.is_in_step or one.is_asleep or introspection.waits_for_tasks(task))
-        for task, one in tree.tasks.items()
+        not (branch.is_in_step or branch.is_asleep or introspection.waits_for_tasks(task))
+        for task, branch in tree.tasks.items()
     )
-    return not tree.tasks or working > sum(one.is_of_thread for one in tree.tasks.values())
+    return not tree.tasks or working > sum(branch.is_of_thread for branch in tree.tasks.values())
 
 
 def _enter(branch: _Branch, task: asyncio.Task[Any] | None) -> None:
@@ -467,7 +469,7 @@ def _enter(branch: _Branch, task: asyncio.Task[Any] | None) -> None:
 
 
 class _Timer:
-    """Stands in for a `TimerHandle`, of which asyncio's own functions use only `cancel`."""
+    """A replacement for `asyncio.TimerHandle` that the recorder fires. asyncio's own functions call only its `cancel`."""
 
     def __init__(self, branch: _Branch, name: str, delay_s: float, callback: Action) -> None:
         owner, loop = branch.tree.owner, asyncio.get_running_loop()
@@ -483,7 +485,7 @@ class _Timer:
         assert wait is not None
         try:
             await wait(origin, name, delay_s)
-        except AIPError:  # The attempt is over, and its code cleans up.
+        except AIPError:  # The attempt has ended, so the timers of its cleanup code run on the event loop.
             self.hand_to_loop()
         else:
             self._leave()
@@ -521,12 +523,14 @@ def _install(loop: Any) -> None:
 
 
 def _caller(task: asyncio.Task[Any] | None, frame: FrameType) -> FrameType | None:
-    """The code that has called asyncio; None in a task that is a coroutine of asyncio itself."""
-    return next((one for one in frames_of(task, frame) if not introspection.is_wrapper(module_of(one))), None)
+    """Return the frame that called into asyncio; None if the task runs a coroutine of asyncio itself."""
+    return next(
+        (outer for outer in frames_of(task, frame) if not introspection.is_wrapper(module_of(outer))), None
+    )
 
 
 class _Task(asyncio.Task[Any]):
-    """A task whose place in a set is the same in each attempt: `wait`, `as_completed` and `TaskGroup` iterate over sets."""
+    """A task with the same hash in every attempt, since `wait`, `as_completed` and `TaskGroup` iterate over sets of tasks."""
 
     def __init__(self, seed: int, loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> None:
         self._seed = seed
@@ -564,11 +568,11 @@ def _new_branch(current: asyncio.Task[Any] | None, frame: FrameType) -> _Branch 
 
 
 def _set_or_sequence(items: Iterable[Any] = ()) -> Iterable[Any]:
-    """`set` within asyncio.tasks, whose `as_completed` would start coroutines in the order of their addresses."""
+    """Replace `set` in asyncio.tasks, so that `as_completed` starts coroutines in argument order, not by memory address."""
     if _TREE.get() is None:
         return set(items)
-    given = dict.fromkeys(items)
-    return given if any(map(asyncio.iscoroutine, given)) else set(given)
+    ordered = dict.fromkeys(items)
+    return ordered if any(map(asyncio.iscoroutine, ordered)) else set(ordered)
 
 
 def _is_from_thread(frame: FrameType | None) -> bool:
@@ -591,7 +595,7 @@ def _set_timer(
 
 
 def _timer_name(branch: _Branch, task: asyncio.Task[Any] | None, frame: FrameType) -> str:
-    """The name of a timer that can race with a step; "" for any other."""
+    """Return the name under which a timer is recorded; "" if the timer cannot race with a step."""
     tree = branch.tree
     if tree.is_effect or module_of(frame) not in ("asyncio.tasks", "asyncio.timeouts"):
         return ""

@@ -1,4 +1,4 @@
-"""Lets the tools, nodes and callbacks that share a recorded context run in turn, so that each record has one call's changes."""
+"""Serializes the tools, nodes and callbacks that share a recorded context, so that each record holds one call's changes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from .sequencer import Slot
 
 
 class CallGroups:
-    """The groups of one attempt, by `Origin.group`."""
+    """Holds one lock for each call group (`Origin.group`) of an attempt."""
 
     def __init__(self) -> None:
         self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -21,6 +21,6 @@ class CallGroups:
         self._held[slot] = lock
 
     def leave(self, slot: Slot) -> None:
-        """Let the next call begin, since this one has ended, or waits without having begun."""
+        """Release the group's lock, because this call has ended or is waiting before it has started."""
         if (lock := self._held.pop(slot, None)) is not None:
             lock.release()

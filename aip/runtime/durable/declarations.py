@@ -1,7 +1,7 @@
-"""`Service` and `Kept`, with which an author declares the attributes of an agent and the fields of a context (rule 3).
+"""Defines the annotations `Service` and `Kept`, for the attributes of an agent and the fields of a context (rule 3).
 
-A replay runs a durable method again while other messages change its agent. So under `aip/v2` the method's own code may use only
-the methods of its agent, its `config`, the attributes of its class, and declared services. The functions of its steps see all.
+A replay reruns a durable method, and other messages may have changed its agent meanwhile. So under `aip/v2` the method's own
+code may use only the agent's methods, `config`, class attributes and declared services. Step functions may use any attribute.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _MARKED = "__aip_guards_attributes__"
 
 
 def declared(kind: Any, mark: str) -> frozenset[str]:
-    """The attributes that a class or its bases annotate with `SERVICE` or `KEPT`."""
+    """Return the names of the attributes that a class or its bases annotate with `mark` (`SERVICE` or `KEPT`)."""
     return _declared(kind, mark)
 
 
@@ -45,7 +45,7 @@ def _declared(kind: type, mark: str) -> frozenset[str]:
 
 
 def _annotations(kind: type) -> dict[str, Any]:
-    if sys.version_info >= (3, 14):  # There a name that only a type checker imports would raise.
+    if sys.version_info >= (3, 14):  # On 3.14, evaluating a name imported only for type checkers would raise.
         import annotationlib
 
         return annotationlib.get_annotations(kind, format=annotationlib.Format.FORWARDREF)
@@ -53,7 +53,7 @@ def _annotations(kind: type) -> dict[str, Any]:
 
 
 def _marks_of(annotation: Any, namespace: dict[str, Any]) -> list[Any]:
-    """The marks of an annotation, also within a union. Of a text only the name before its bracket is looked up."""
+    """Return the `Annotated` markers of an annotation, even in a union. A string is resolved only up to its first bracket."""
     if isinstance(annotation := getattr(annotation, "__forward_arg__", annotation), str):
         first, *rest = annotation.strip("'\"").partition("[")[0].strip().split(".")
         annotation = functools.reduce(
@@ -66,7 +66,7 @@ def _marks_of(annotation: Any, namespace: dict[str, Any]) -> list[Any]:
 
 
 def guard_attributes(kind: Any, is_durable_code: Callable[[object], bool]) -> None:
-    """Have the agents of a class refuse their undeclared attributes while `is_durable_code` holds for them."""
+    """Patch an agent class so that using an undeclared attribute raises `UsageError` while `is_durable_code` is true."""
     if _MARKED in vars(kind):
         return
     plain_get, plain_set, plain_delete = kind.__getattribute__, kind.__setattr__, kind.__delattr__
@@ -76,13 +76,13 @@ def guard_attributes(kind: Any, is_durable_code: Callable[[object], bool]) -> No
     def check(agent: object, name: str) -> None:
         if name == "config" or not is_durable_code(agent) or name in declared(type(agent), SERVICE):
             return
-        # AIP's base classes and the guard of a subclass use attributes of their own.
+        # AIP's own base classes, and the guard installed on a subclass, may use any attribute.
         if not module_of(user := sys._getframe(2)).startswith("aip."):
             error = UsageError(
                 f"{callers_line()}: durable code uses self.{name}, which other messages may change before its replay",
                 hint=DECLARE_STATE,
             )
-            # A library may only probe the agent, and go on without the attribute.
+            # A library may just be probing the agent, so only an access by the author's code stops the work.
             is_meant = is_authors(user, type(agent).__module__.partition(".")[0])
             raise current_turn().keys.broken(error) if is_meant else error
 

@@ -1,4 +1,4 @@
-"""Finds where a repeated attempt leaves the records of those before it, and stops it before it could repeat an act."""
+"""Detects where a replay diverges from the recorded steps, and stops it before it can repeat a side effect."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ _log = logging.getLogger("aip.agent")  # The logger of `ctx.log`.
 class Divergence:
     def __init__(self, turn: RecordedTurn, id: str, records: Mapping[str, Records]) -> None:
         self._turn, self._id, self._records = turn, id, records
-        self.text = ""  # Of the first place at which the attempt has left them.
+        self.text = ""  # Describes the first point at which the attempt diverged from the records.
 
     def admit(self, slot: Slot, asked: Asked) -> None:
-        """Raise `StepsDiverged` if a step that is about to be made might repeat a recorded act."""
+        """Raise `StepsDiverged` if executing this step might repeat a recorded side effect."""
         records = slot.lane.records
         if slot.record is None:
             if refusal := asked.origin.refusal:
                 raise StepsDiverged(refusal[0], hint=refusal[-1], work=self._id)
             if (other := records.lent(slot.asked) or records.conflict(slot.asked)) is not None:
                 raise self.error(other, asked)
-            # The earlier code may have made the same change to an attribute, and the state may have it.
+            # The earlier code may have made the same change through an attribute, so the state may already include it.
             if asked.kind == "update" and not records.is_explicit and (other := records.ahead(slot.asked)):
                 raise self.error(other, asked)
             if (other := records.displaced(slot.asked)) is not None:
@@ -52,11 +52,12 @@ class Divergence:
                 error = self.error(owed, asked)
                 if asked.kind != "call":
                     raise error
-                asked.diverged = error.message  # It may only fill a cache that a restart has emptied.
+                # Allow the call: it may only refill a cache that a restart emptied.
+                asked.diverged = error.message
             level = level.lane.parent
 
     def _check_input(self, records: Records, recorded: Step, asked: Asked) -> None:
-        """Stop a framework's run that gets another input than on record. `aip/v1` stops only if the last message is doubled."""
+        """Stop a framework run whose input differs from the record. `aip/v1` stops only if the last message is duplicated."""
         before, last = [None, None, *codec.decode(asked.payload).get("messages", ())][-2:]
         if records.is_explicit or before == last:
             raise StepsDiverged(
@@ -68,7 +69,7 @@ class Divergence:
             )
 
     def error(self, step: Step, asked: Asked) -> StepsDiverged:
-        """Say where this attempt leaves its records: the first such place, since the others follow from it."""
+        """Return a `StepsDiverged` that names the attempt's first divergence, since later ones follow from it."""
         here = difference(step, asked)
         text = f"{self.text}, and would make {here}"
         if not self.text:
@@ -78,8 +79,8 @@ class Divergence:
         return StepsDiverged(text, hint=hint, step=step.begun.number, work=self._id)
 
     def check_complete(self, lanes: Iterable[Lane]) -> None:
-        """Raise `StepsDiverged` if the capability has returned without an act that an earlier attempt has made."""
-        for records in (self._records[""], *(one.records for one in lanes)):
+        """Raise `StepsDiverged` if the capability returned without reaching a side effect that an earlier attempt made."""
+        for records in (self._records[""], *(lane.records for lane in lanes)):
             if (step := records.unreached()) is not None:
                 self.text = self.text or (
                     f"this attempt parts from the records of {self._id}: it would end without step {step.begun.number} "

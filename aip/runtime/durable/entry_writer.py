@@ -1,4 +1,4 @@
-"""Appends the entries of one attempt to the transcript of its work, in order and within the limits on their size."""
+"""Appends the entries of one attempt to the work's transcript, in order, and enforces their size limits."""
 
 from __future__ import annotations
 
@@ -13,12 +13,14 @@ from ..transcripts.transcript import EMBED, Entry, Request, State, Steps, TooMan
 from .asked import Asked
 from .sequencer import Lane, Slot
 
-STEP_BYTES_MAX = 10 * 2**20  # Of one entry. Above the largest message; a stream is recorded whole.
-WORK_BYTES_MAX = 256 * 2**20  # Of all entries of a piece of work, which a repeated attempt has in memory.
+# The size limit of one entry. It exceeds the largest message, since a stream is one entry.
+STEP_BYTES_MAX = 10 * 2**20
+# The size limit of all entries of a piece of work. A replay loads them all into memory.
+WORK_BYTES_MAX = 256 * 2**20
 
 
 class References(Protocol):
-    """Shortens the arguments and requests of an attempt by what is stored elsewhere."""
+    """Replaces the parts of an attempt's arguments and requests that are stored elsewhere with references."""
 
     arguments: bytes
 
@@ -29,14 +31,14 @@ class EntryWriter:
     def __init__(self, steps: Steps, id: str, attempt: int, entries: Sequence[bytes]) -> None:
         self._steps, self._id, self._attempt = steps, id, attempt
         self._size_bytes = sum(map(len, entries))
-        self.count = len(entries)  # So it is the place of the next entry.
-        self.request = Request()  # The last one to a model that is on record.
+        self.count = len(entries)  # The number of entries, which is also the position of the next entry.
+        self.request = Request()  # The latest recorded model request.
         self.refs: References | None = None
         self.is_closed = False
-        self.failure: BaseException | None = None  # Of the first entry that was not written.
+        self.failure: BaseException | None = None  # The error of the first write that failed.
 
     def write(self, entry: Entry, state: State = "running") -> asyncio.Future[None]:
-        """Append an entry. If it fails, so does each later one: waiting for the last is enough."""
+        """Append an entry. If a write fails, all later writes fail too, so callers need to await only the last write."""
         if self.is_closed:
             raise Cancelled("the turn that this step belongs to has ended")
         try:
@@ -57,7 +59,7 @@ class EntryWriter:
         return written
 
     def write_in(self, lane: Lane, entry: Entry) -> tuple[float, asyncio.Future[None]]:
-        """Append an entry of a lane, and return its place too."""
+        """Append an entry that belongs to a lane. Return its position and the future of the write."""
         if place := lane.insertion(self.count):
             entry = msgspec.structs.replace(entry, place=place)
         return place or self.count, self.write(entry)
@@ -78,7 +80,7 @@ class EntryWriter:
             base = self.request if is_chat and self.request.step < begun.number else Request()
             added = request.added_to(base)
             begun = msgspec.structs.replace(begun, request=self.refs.shortened(added) if self.refs else added)
-            if is_chat and is_answered:  # Another attempt may make a failed step with other arguments.
+            if is_chat and is_answered:  # A failed request cannot be a base, since a retry may change it.
                 self.request = request
         _, written = self.write_in(slot.lane, begun)
         slot.is_written = True

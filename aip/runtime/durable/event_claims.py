@@ -10,7 +10,7 @@ of this or other work.
     an attempt begins with such a record, or a retry has      before the attempt's first claim, or at its end
     dropped the record of the wait
 
-The last row repeats a release that a crash has cut off. A release is idempotent, since it names waits and not events.
+The last row repeats a release that a crash interrupted. A release is idempotent, since it names waits and not events.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from .. import codec
 from ..transcripts.transcript import Step, Transcript
 
 CLAIM_FAMILY = "step aip.event"
-RELEASED_MAX = 1_000  # The waits in one request to the broker, which has about 250 bytes for each.
+RELEASED_MAX = 1_000  # The most waits in one release request to the broker. Each takes about 250 bytes.
 
 
 class EventWait(NamedTuple):
-    """A wait within its work: the name of its event, and the key of its step."""
+    """Identifies a wait within a piece of work by its event's name and its step's key."""
 
     name: str
     key: str
@@ -40,18 +40,19 @@ Release = Callable[[Sequence[EventWait]], Awaitable[None]]
 
 
 class EventClaims:
-    """The claims of one attempt."""
+    """Tracks one attempt's claims on outside events, and releases the abandoned claims."""
 
     def __init__(self, release: Release) -> None:
         self._release = release
         self._abandoned: dict[EventWait, None] = {}
-        self._requests: dict[EventWait, asyncio.Future[bytes]] = {}  # The claims that are on their way.
-        self._written: asyncio.Future[None] | None = None  # The record of the latest cancellation.
+        self._requests: dict[EventWait, asyncio.Future[bytes]] = {}  # The claim requests in flight.
+        # The pending write that records the latest cancellation.
+        self._written: asyncio.Future[None] | None = None
         self._releasing = asyncio.Lock()
 
     def recover(self, transcript: Transcript) -> None:
-        """Abandon the claims whose events earlier attempts have not used up, and keep a replay from delivering these events."""
-        received = set()  # A retry gives the key of a dropped wait to a new one.
+        """Abandon the claims whose events earlier attempts did not consume, and keep the replay from delivering these events."""
+        received = set()  # A retry reuses the key of a dropped wait for a new wait.
         for step in transcript.steps.values():
             if (wait := _wait_of(step)) is None:
                 continue
@@ -65,7 +66,7 @@ class EventClaims:
     async def claim(
         self, name: str, make: Callable[[str, str], Awaitable[bytes]], target: str, key: str
     ) -> bytes:
-        """Make the claim of a wait, after the releases: it has to get the oldest event."""
+        """Claim an event for a wait. Abandoned claims are released first, so that the wait gets the oldest event."""
         wait = EventWait(name, key)
         async with self._releasing:
             self._abandoned.pop(wait, None)
@@ -81,16 +82,16 @@ class EventClaims:
             request.exception()  # Otherwise asyncio would log the `Sleeping` of a cancelled wait.
 
     def abandon(self, wait: EventWait, written: asyncio.Future[None] | None) -> None:
-        """Give a claim up. Its release waits until the record of the cancellation is `written`, since a replay has to agree."""
+        """Mark a claim as abandoned. It is released only after the cancellation is `written`, so that a replay agrees."""
         self._abandoned[wait], self._written = None, written or self._written
 
     async def release(self) -> None:
-        """Return when the broker has released all abandoned claims. Raises `AIPError` if it cannot be reached."""
+        """Release all abandoned claims at the broker. Raise `AIPError` if the broker cannot be reached."""
         async with self._releasing:
             await self._release_abandoned()
 
     async def release_early(self) -> None:
-        """Release in the background. After an error, the next claim or the end of the attempt tries again, and raises."""
+        """Release claims in the background, ignoring errors: the next claim or the attempt's end retries and raises."""
         with contextlib.suppress(AIPError):
             await self.release()
 

@@ -1,6 +1,6 @@
-"""`StepRules` of `aip/v2`: a step is known by its branch, its name, its order and its arguments. No source is read.
+"""The `StepRules` of `aip/v2`, which identify a step by its branch, name, order and arguments, without reading source code.
 
-A function that got its values in another way could stand for another item in a replay, so such a function is refused.
+A step function that gets values other than through its arguments is refused, since a replay could match it to the wrong record.
 """
 
 from __future__ import annotations
@@ -40,8 +40,9 @@ class Keys(Protocol):
 class ExplicitSteps:
     def __init__(self, keys: Keys) -> None:
         self._keys = keys
-        self._keyless = KeylessKeys(keys.key)  # The recorder has those of durable work.
-        # This has the action of each keyless effect that runs, or may have acted, by its key.
+        # For non-durable work; the recorder tracks the keys of durable work.
+        self._keyless = KeylessKeys(keys.key)
+        # The action of each keyless effect that is running or may have taken effect, by key.
         self._open: dict[str, Any] = {}
 
     def check(self, what: str, function: Action) -> None:
@@ -49,7 +50,8 @@ class ExplicitSteps:
 
     async def effect(self, name: str, action: Any, perform: Perform, idempotent: bool = False) -> Any:
         keys, key = self._keys, self._key_of(name, self.fingerprint(action))
-        # `first.pay` and `second.pay` have one key. The second must not pass for a retry, and get the outcome of the first.
+        # `first.pay` and `second.pay` get the same key. The second must not be taken for a retry and get the outcome of the
+        # first.
         if not _is_same_function(self._open.setdefault(key, action), action):
             stop = equal_effect(name, callers_line())
             if keys.branches is None:
@@ -81,11 +83,10 @@ class ExplicitSteps:
         arguments: Mapping[str, Any],
         send: Callable[[str], Awaitable[Any]],
     ) -> Any:
+        # The call itself reports a bad payload, unless the platform allows larger payloads than the default.
         try:
             key = self._key_of(f"{target}.{capability}", digest_of(codec.decode(codec.encode(arguments))))
-        except (
-            InvalidPayload
-        ):  # The call reports it, or the platform's limit on payloads is higher than the default.
+        except InvalidPayload:
             key = self._key_of(f"{target}.{capability}", digest_of(arguments))
         return await (send(key) if self._keys.code is not None else self._holding(key, send))
 
@@ -112,9 +113,9 @@ class ExplicitSteps:
         return NO_ARGUMENTS if callable(action) else digest_of(action)
 
     def values(self, action: Any, lines: Sequence[Line], started_by: Sequence[Line]) -> Values | None:
-        """The line is only for messages."""
-        given = self.fingerprint(action) if callable(action) and not _is_aips(action) else b""
-        return Values(where(lines or started_by), given=given) if given or lines or started_by else None
+        """Return the step's argument digest and source line. The line is used only in error messages."""
+        digest = self.fingerprint(action) if callable(action) and not _is_aips(action) else b""
+        return Values(where(lines or started_by), given=digest) if digest or lines or started_by else None
 
     def site(self, frames: Sequence[FrameType]) -> int:
         return 0
@@ -133,7 +134,7 @@ class ExplicitSteps:
 
 
 def _is_same_function(first: Any, second: Any) -> bool:
-    """Whether two actions of one attempt run the same code for the same objects. Requests to connectors do."""
+    """Return whether two actions run the same code on the same objects. Connector requests always count as the same."""
     if first is second or not (callable(first) and callable(second)):
         return True
     return _parts_of(first) == _parts_of(second)
@@ -161,9 +162,9 @@ def refuse_hidden_values(keys: Keys, what: str, function: Any) -> None:
 
 
 def hidden_values(function: Any) -> str:
-    """Say where a function has values that are no arguments, or return "".
+    """Describe the values that a function gets other than through its arguments; return "" if there are none.
 
-    That concerns the local variables of a lambda or of a function within a method of the agent, and the data of a `partial`.
+    These are local variables captured by a lambda or by a function nested in an agent's method, and data bound by a `partial`.
     """
     while isinstance(function, functools.partial):
         bound = () if isinstance(function, WithArguments) else (*function.args, *function.keywords.values())
@@ -187,13 +188,13 @@ def _local_variables(function: Any, seen: set[FunctionType]) -> Iterable[str]:
         return
     seen.add(function)
     code, defaults = function.__code__, function.__defaults__ or ()
-    held = {
+    captured = {
         **dict(zip(reversed(code.co_varnames[: code.co_argcount]), reversed(defaults), strict=False)),
         **(function.__kwdefaults__ or {}),
     }
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-        held[name] = None if cell == CellType() else cell.cell_contents
-    for name, value in held.items():
+        captured[name] = None if cell == CellType() else cell.cell_contents
+    for name, value in captured.items():
         if isinstance(value, FunctionType):
             yield from _local_variables(value, seen)
         elif not (is_of_turn(value) or isinstance(value, type | ModuleType)):

@@ -1,4 +1,4 @@
-"""Reports each line at which `aip/v1` does what `aip/v2` would refuse or lose, while `aip plan upgrade` runs tests."""
+"""Reports the lines that work under `aip/v1` but would be refused or lose data under `aip/v2`, for `aip plan upgrade`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ..current_turn import current_turn
 from .introspection import is_authors, module_of, waiting_frames
 from .rules import where
 
-VARIABLE = "AIP_GUESSES_FILE"  # This names the file, which gets one JSON array for each guess.
+VARIABLE = "AIP_GUESSES_FILE"  # This variable names the output file, which gets one JSON array per finding.
 
 GIVE_A_KEY = "give it key=ctx.key(…): one key for all tries, and another for each effect that is to happen"
 GIVE_ARGUMENTS = "name the function, and pass its values as arguments"
@@ -47,24 +47,24 @@ def note_guess(place: str, text: str, cure: str) -> None:
         _write(place, text, cure)
 
 
-@functools.lru_cache(4_096)  # A loop reports its line once.
+@functools.lru_cache(4_096)  # The cache makes a line in a loop be reported only once.
 def _write(*guess: str) -> None:
     with open(_file() or os.devnull, "a", encoding="utf-8") as file:
         file.write(json.dumps(guess) + "\n")
 
 
 def callers_line() -> str:
-    """The innermost line of the author's among the callers, as `file.py:12`; "" if there is none."""
+    """Return the innermost line of the author's code on the call stack, as `file.py:12`; "" if there is none."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and not is_authors(frame, ""):
-        if module_of(frame) == "asyncio.events":  # The callers beyond it have only started the event loop.
+        if module_of(frame) == "asyncio.events":  # The frames above this one only started the event loop.
             return _starters_line()
         frame = frame.f_back
     return where([(frame, frame.f_lasti)] if frame else [])
 
 
 def _starters_line() -> str:
-    """The line for a task without code of the author's, as in `gather(ctx.effect(…), …)`."""
+    """Return the author's line that started a task which has no frame of the author's code, as in `gather(ctx.effect(…), …)`."""
     if (turn := current_turn()) is None:
         return ""
     if turn.keys.branches is not None:

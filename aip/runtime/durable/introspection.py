@@ -1,6 +1,6 @@
-"""Reads Python's frames and tasks: which code is the author's, and whether a task could go on by itself.
+"""Inspects Python frames and tasks to find the agent author's code, and to check whether a task can progress on its own.
 
-The syntax trees here serve error messages and the search for unguarded calls. Only `aip/v1` decides a replay by them.
+Syntax trees are used for error messages and to find unguarded calls. Only `aip/v1` bases replay decisions on them.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 if TYPE_CHECKING:
     import ast
 
-CODE_BYTES = 8  # A fingerprint has so many for the code, and as many for its values.
-FILES_MAX = 64  # The syntax trees of so many files are cached.
-CODES_MAX = 4_096  # Functions whose analysis is cached.
+CODE_BYTES = 8  # The bytes of a fingerprint that identify the code. As many again identify its values.
+FILES_MAX = 64  # The most files whose syntax trees are cached.
+CODES_MAX = 4_096  # The most functions whose analysis is cached.
 PARSES_MAX = 10
 
 T = TypeVar("T")
@@ -27,17 +27,18 @@ T = TypeVar("T")
 TEXT_MODULES = ("datetime", "decimal", "fractions", "ipaddress", "pathlib", "uuid")
 _ASYNCIO = ("asyncio.tasks", "asyncio.taskgroups", "asyncio.locks", "asyncio.queues")
 _JOINS = (*_ASYNCIO, "langgraph._internal._queue")
-_GRAPH_TASK = "langgraph._internal._future"  # Chains the future of a `@task` to its task.
+# This module chains the future of a LangGraph `@task` to its asyncio task.
+_GRAPH_TASK = "langgraph._internal._future"
 _ANYIO = "anyio._backends._asyncio"
 
 
 def by_class(function: Callable[[type], T]) -> Callable[[type], T]:
-    """Cache what a function says of a class."""
+    """Cache the results of a function that takes a class."""
     return functools.lru_cache(CODES_MAX)(function)
 
 
 def parse(source: str | bytes) -> ast.Module:
-    """`ast.parse` beside other threads. Python 3.11 can fail if one of them parses meanwhile (CPython 106905)."""
+    """Call `ast.parse` with retries: Python 3.11 can fail if another thread parses at the same time (CPython 106905)."""
     import ast
 
     for _ in range(PARSES_MAX - 1):
@@ -55,24 +56,24 @@ def _parsed(text: str) -> ast.Module | None:
 
 
 def module_with(code: CodeType) -> ast.Module | None:
-    """The syntax tree of a function's file; None without its source."""
+    """Return the syntax tree of the file that defines a function; None if the source is unavailable."""
     import linecache
 
     return _parsed("".join(linecache.getlines(code.co_filename)))
 
 
 def function_of(code: CodeType) -> ast.AST | None:
-    """The syntax tree of a function; None without its source."""
+    """Return the syntax tree of a function; None if the source is unavailable."""
     import ast
 
     module = module_with(code)
-    found = (
+    functions = (
         node
         for node in (ast.walk(module) if module else ())
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
     )
-    firsts = ((min(it.lineno for it in (node, *node.decorator_list)), node) for node in found)
-    return next((one for line, one in firsts if line == code.co_firstlineno), None)
+    firsts = ((min(part.lineno for part in (node, *node.decorator_list)), node) for node in functions)
+    return next((node for line, node in firsts if line == code.co_firstlineno), None)
 
 
 def module_of(frame: FrameType) -> str:
@@ -80,7 +81,7 @@ def module_of(frame: FrameType) -> str:
 
 
 def is_authors(frame: FrameType, package: str) -> bool:
-    """Whether this is neither AIP's code, nor Python's or a library's. `package` is that of the agent, which may be installed."""
+    """Return whether a frame runs the author's code, not AIP, Python or a library. The agent's `package` always counts."""
     return _is_authors(frame.f_globals.get("__name__", ""), frame.f_code.co_filename, package)
 
 
@@ -88,22 +89,23 @@ def is_authors(frame: FrameType, package: str) -> bool:
 def _is_authors(module: str, file: str, package: str) -> bool:
     top = module.partition(".")[0]
     if top == "aip":
-        return module == "aip.models.team"  # It asks a lost child again by itself.
+        # This module retries calls to lost child agents itself, as an author would.
+        return module == "aip.models.team"
     return top == package or not (top in sys.stdlib_module_names or "-packages/" in file)
 
 
 def authors_frames(task: asyncio.Task[Any] | None, frame: FrameType | None, package: str) -> list[FrameType]:
-    """Those of `frames_of` that are the author's. Each step walks some twenty frames, so this is one loop."""
-    found, last = [], getattr(task and task.get_coro(), "cr_frame", None)
+    """Return the author's frames among `frames_of`. The loop is inlined for speed: each step walks some twenty frames."""
+    frames, last = [], getattr(task and task.get_coro(), "cr_frame", None)
     while frame is not None and last is not None:
         if _is_authors(frame.f_globals.get("__name__", ""), frame.f_code.co_filename, package):
-            found.append(frame)
+            frames.append(frame)
         frame = None if frame is last else frame.f_back
-    return found
+    return frames
 
 
 def frames_of(task: asyncio.Task[Any] | None, frame: FrameType | None) -> Iterator[FrameType]:
-    """The callers of `frame` within the running task, from itself outward."""
+    """Yield `frame` and its callers within the running task, innermost first."""
     last = getattr(task and task.get_coro(), "cr_frame", None)
     while frame is not None and last is not None:
         yield frame
@@ -114,8 +116,8 @@ def frames_of(task: asyncio.Task[Any] | None, frame: FrameType | None) -> Iterat
 
 
 def is_caught(error: BaseException, frame: FrameType | None) -> bool:
-    """Whether the author's code would catch an error that this frame raises, before it leaves the task or the import."""
-    kinds = {one.__name__ for one in type(error).__mro__}
+    """Return whether the author's code would catch an error raised in this frame before it leaves the task or import."""
+    kinds = {base.__name__ for base in type(error).__mro__}
     while frame is not None and not module_of(frame).startswith(("asyncio.", "aip.runtime.turns.agent_type")):
         guarded = guarded_lines(frame.f_code, frame.f_code.co_filename) if is_authors(frame, "") else None
         if any(frame.f_lineno in lines and names & kinds for lines, names in guarded or ()):
@@ -126,7 +128,7 @@ def is_caught(error: BaseException, frame: FrameType | None) -> bool:
 
 @functools.lru_cache(CODES_MAX)
 def guarded_lines(function: CodeType, file: str) -> list[tuple[range, set[str]]] | None:
-    """The bodies of a function's `try` and `with`, and the names of the errors that end there. None without its source."""
+    """Return the line range of each `try` or `with` body and the error names that it catches; None without the source."""
     import ast
     import linecache
 
@@ -134,32 +136,40 @@ def guarded_lines(function: CodeType, file: str) -> list[tuple[range, set[str]]]
         module = parse("".join(linecache.getlines(file)))
     except SyntaxError:  # The file was edited since its import.
         return None
-    found = []
+    blocks = []
     for node in ast.walk(module):
         if isinstance(node, ast.Try | ast.TryStar):
             again = [
-                one for one in node.handlers if ast.unparse(one.body[-1]) in ("raise", f"raise {one.name}")
+                handler
+                for handler in node.handlers
+                if ast.unparse(handler.body[-1]) in ("raise", f"raise {handler.name}")
             ]
-            named = [one.type or ast.Name("BaseException") for one in node.handlers if one not in again]
+            named = [
+                handler.type or ast.Name("BaseException") for handler in node.handlers if handler not in again
+            ]
         elif isinstance(node, ast.With):
-            named = [one.context_expr for one in node.items]
+            named = [item.context_expr for item in node.items]
         else:
             continue
-        if node.lineno >= function.co_firstlineno:  # Else it is around the definition, not around the call.
-            names = {getattr(one, "attr", getattr(one, "id", "")) for some in named for one in ast.walk(some)}
-            found.append((range(node.body[0].lineno, (node.body[-1].end_lineno or 0) + 1), names))
-    return found if module.body else None
+        # An earlier block encloses the function's definition, not the call.
+        if node.lineno >= function.co_firstlineno:
+            names = {
+                getattr(part, "attr", getattr(part, "id", "")) for expr in named for part in ast.walk(expr)
+            }
+            blocks.append((range(node.body[0].lineno, (node.body[-1].end_lineno or 0) + 1), names))
+    return blocks if module.body else None
 
 
 # Tasks ------------------------------------------------------------------------------------------------------------------
 
 
 def waiting_frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:
-    """The frames of a task that does not run now, from the outermost inward."""
+    """Yield the frames of a suspended task, outermost first."""
     awaited: Any = task.get_coro()
     while awaited is not None:
         if type(awaited).__name__ in ("async_generator_asend", "async_generator_athrow", "coroutine_wrapper"):
-            awaited = gc.get_referents(awaited)[0]  # It has no attribute for its generator.
+            # These wrappers do not expose their generator as an attribute.
+            awaited = gc.get_referents(awaited)[0]
         prefix = "cr" if hasattr(awaited, "cr_frame") else "ag"
         if (frame := getattr(awaited, f"{prefix}_frame", None)) is not None:
             yield frame
@@ -167,17 +177,17 @@ def waiting_frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:
 
 
 def waits_for_tasks(task: asyncio.Task[Any]) -> bool:
-    """Whether only another task can wake this one: not a socket, a thread or a timer."""
+    """Return whether only another task can wake this task, rather than a socket, a thread or a timer."""
     waiter = getattr(task, "_fut_waiter", None)
     if waiter is None or waiter.done():
         return False
     places = [(module_of(frame), frame.f_code.co_name) for frame in waiting_frames(task)]
-    caller = next((one for one in reversed(places) if one[0] not in _JOINS), ("", ""))
+    caller = next((place for place in reversed(places) if place[0] not in _JOINS), ("", ""))
     if is_platforms(caller[0]) or caller in ((_ANYIO, "receive"), (_ANYIO, "send")):
         return False
-    callbacks = [one for one, _ in waiter._callbacks or ()]
-    is_shield = any("shield." in getattr(one, "__qualname__", "") for one in callbacks)
-    is_of_graph = any(getattr(one, "__module__", "") == _GRAPH_TASK for one in callbacks)
+    callbacks = [callback for callback, _ in waiter._callbacks or ()]
+    is_shield = any("shield." in getattr(callback, "__qualname__", "") for callback in callbacks)
+    is_of_graph = any(getattr(callback, "__module__", "") == _GRAPH_TASK for callback in callbacks)
     is_gather = hasattr(waiter, "_children")
     if is_shield or is_of_graph or is_gather or isinstance(waiter, asyncio.Task):
         return True
@@ -186,7 +196,7 @@ def waits_for_tasks(task: asyncio.Task[Any]) -> bool:
 
 
 def is_platforms(module: str) -> bool:
-    """Whether a module moves messages for the agent, so that its tasks and timers are not the agent's."""
+    """Return whether a module is platform code that carries messages, whose tasks and timers do not belong to the agent."""
     is_agent = module.startswith("aip.compute.workspace")
     return (
         module.startswith(("aip.runtime.", "aip.actors.", "aip.compute."))
@@ -196,7 +206,7 @@ def is_platforms(module: str) -> bool:
 
 
 def is_wrapper(module: str) -> bool:
-    """Whether a module only stands between the agent's code and the event loop."""
+    """Return whether a module only forwards calls from the agent's code to the event loop."""
     return module.startswith("asyncio.") or module in (
         "aip.runtime.turns.context_propagation",
         "aip.runtime.durable.branches",

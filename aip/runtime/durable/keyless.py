@@ -1,12 +1,12 @@
-"""Rule 1 of `aip/v2`: an effect is known by its name, its arguments and its key, and a second equal one without a key stops.
+"""Derives keys for effects and calls that have none, and stops work that repeats such an effect (rule 1 of `aip/v2`).
 
-An effect or a call without a key gets one from its name and arguments. While one that has this key runs or has succeeded:
+The key is derived from the name and the arguments. While an effect or call with this key is running or has succeeded:
 
     an equal effect    stops the work
     an equal call      gets a key with the mark `AGAIN`. It may read, but an effect under such a key stops the work
 
-After an error the key is free, so a retry has the same one, and the ledger of effects decides about it (rule 2). Unless
-that error was `EffectFailed`, an equal effect with another function, or with the method of another object, stops the work.
+An error frees the key, so a retry gets the same key and the effect ledger decides about it (rule 2). Unless that error was
+`EffectFailed`, an equal effect with a different function, or with the method of a different object, stops the work.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from .guesses import GIVE_A_KEY
 KEYLESS = "aip.keyless."
 PARTS_CHARS_MAX = 128  # Longer parts of a key are replaced by their digest.
 _KEYLESS = re.compile(rf":{re.escape(KEYLESS)}[0-9a-f]{{16}}\Z")
-# In work that is not durable, the key of an effect also has its number among those of its name.
+# In non-durable work, an effect's key also ends with its sequence number among the effects of the same name.
 PLACED = re.compile(rf"(?s)(.*):{re.escape(KEYLESS)}[0-9a-f]{{16}}#([1-9][0-9]{{0,8}})\Z")
 
 
@@ -40,7 +40,7 @@ class KeylessKeys:
         self._taken: Counter[str] = Counter()
 
     def covers(self, key: str) -> bool:
-        """Whether this work has derived the key. The key of the work itself may be that of its caller's keyless call."""
+        """Return whether this work derived the key. The work's own key may itself come from its caller's keyless call."""
         return key.startswith(self._prefix) and _KEYLESS.search(key) is not None
 
     def is_taken(self, key: str) -> bool:
@@ -52,7 +52,7 @@ class KeylessKeys:
         return key if self._taken[key] == 1 else f"{key}{AGAIN}{self._taken[key]}"
 
     def keep(self, key: str) -> None:
-        """Note the key of a recorded step."""
+        """Mark the key of a recorded step as taken."""
         key, _, number = key.rpartition(AGAIN) if AGAIN in key[len(self._prefix) :] else (key, "", "1")
         if self.covers(key) and number.isdecimal():
             self._taken[key] = max(self._taken[key], int(number))
@@ -70,18 +70,19 @@ def equal_effect(name: str, place: str) -> StepsDiverged:
 
 
 def at_line(stop: StepsDiverged, key: str, place: str) -> StepsDiverged:
-    """Name the caller's line in the stop of a second equal call, which its receiver has raised."""
+    """Add the caller's source line to the error that the receiver raised for a repeated keyless call."""
     return StepsDiverged(f"{place}: {stop.message}", hint=stop.hint) if place and AGAIN in key else stop
 
 
 def key_within(work_key: str, parts: Sequence[object]) -> str:
-    """The result of `ctx.key`."""
+    """Build the key that `ctx.key` returns from the work's key and the given parts."""
     if not parts or not all(isinstance(part, str | int | UUID | date | Decimal | Enum) for part in parts):
-        given = ", ".join(type(part).__name__ for part in parts) or "nothing"
+        types = ", ".join(type(part).__name__ for part in parts) or "nothing"
         raise UsageError(
-            f"ctx.key takes texts, whole numbers, UUIDs, dates and enums, and has got {given}",
+            f"ctx.key takes texts, whole numbers, UUIDs, dates and enums, and has got {types}",
             hint="name the effect by an id, as in ctx.key(invoice.id)",
         )
     text = "/".join(quote(str(part), safe="", errors="backslashreplace") for part in parts)
-    is_plain = len(text) <= PARTS_CHARS_MAX and "aip" not in text  # AIP's own marks must not appear in it.
+    # AIP's own key markers must not appear in the key.
+    is_plain = len(text) <= PARTS_CHARS_MAX and "aip" not in text
     return f"{work_key}:key:{text if is_plain else '#' + hashlib.sha256(text.encode()).hexdigest()[:32]}"

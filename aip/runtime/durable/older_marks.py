@@ -1,6 +1,6 @@
-"""Gives a call the arguments that it had before windows marked missing turns, and before equal files kept their names. Pure.
+"""Rebuilds a call's arguments in their older form: without the marker for omitted chat turns, and with equal files merged.
 
-A record is found by the digest of its arguments. Work that has waited through that upgrade would not find these.
+Records are matched by the digest of their arguments, so work that waited across that upgrade needs the older form.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ GAP = "[Earlier turns of this conversation are not shown.]\n\n"
 
 
 def unmarked(capability: str, payload: bytes) -> bytes:
-    """Return the older arguments, or nothing if they are the same."""
+    """Return the arguments in their older form, or b"" if the call has no older form."""
     if capability != "attach" and GAP.encode() not in payload:
         return b""
     match codec.decode(payload):

@@ -1,7 +1,7 @@
-"""A request to a model as it was in earlier releases. Pure.
+"""Converts a model request to the forms in which earlier releases recorded it. Pure.
 
-A graph's request is found by its digest. Work that has waited through an upgrade asks with more than its record had: the tools
-that list documents and open pages, whole descriptions and errors, and notes about pictures.
+A graph's request is matched by its digest. Work that waited across an upgrade sends more than its record contains: the tools
+that list documents and open pages, untruncated descriptions and errors, and notes about pictures.
 """
 
 from __future__ import annotations
@@ -42,16 +42,16 @@ def _with_cuts(payload: bytes) -> bytes:
 
 
 def _without_pages(payload: bytes) -> bytes:
-    """Empty if it is the same."""
+    """Return the request without the tools that list documents and open pages; b"" if it has none."""
     if b"open_page" not in payload:
         return b""
     match codec.decode(payload):
         case {"tools": list(tools)} as request:
-            older = [one for one in map(_older_tool, tools) if one is not None]
+            older = [tool for tool in map(_older_tool, tools) if tool is not None]
             return codec.encode(
                 {
-                    key: older if key == "tools" else one
-                    for key, one in request.items()
+                    key: older if key == "tools" else value
+                    for key, value in request.items()
                     if older or key != "tools"
                 }
             )
@@ -63,10 +63,17 @@ def _older_tool(tool: Any) -> Any:
         case {"function": {"name": str(name)}} if name.endswith(_ADDED):
             return None
         case {
-            "function": {"name": str(name), "parameters": {"properties": dict(known)} as schema} as function
-        } if name.endswith(_SEARCH) and "file" in known:
-            if "limit" not in known:  # It is for linked files alone.
+            "function": {
+                "name": str(name),
+                "parameters": {"properties": dict(properties)} as schema,
+            } as function
+        } if name.endswith(_SEARCH) and "file" in properties:
+            # Without `limit` the tool searches only linked files, and older requests lacked it.
+            if "limit" not in properties:
                 return None
-            schema = {**schema, "properties": {key: one for key, one in known.items() if key != "file"}}
+            schema = {
+                **schema,
+                "properties": {key: value for key, value in properties.items() if key != "file"},
+            }
             return {**tool, "function": {**function, "description": _SEARCH_DOC, "parameters": schema}}
     return tool

@@ -1,7 +1,8 @@
-"""Plays a saved transcript in place of the `Recorder`: an agent's code runs, and its steps are answered from the transcript.
+"""Plays back a saved transcript in place of the `Recorder`: the agent's code runs, and the transcript answers its steps.
 
-For tests (`aip.testing.play`) and `aip run replay`. The transcript is the JSON of `aip transcript show --whole`, so values are
-compared, and come back, as JSON. A step is found by its kind and capability, not by its agent, whose address differs in a test.
+This serves tests (`aip.testing.play`) and `aip run replay`. The transcript is the JSON of `aip transcript show --whole`, so
+values are compared and returned as JSON. A step is matched by its kind and capability, not by its agent, whose address differs
+in a test.
 
     a model           gets the next recorded answer. Other instructions, questions or results of tools are noted as a difference
     a tool            gets the recorded answer to the same arguments; without one the step fails, and nothing is called
@@ -30,13 +31,13 @@ _STEP_KEYS = {"number", "kind", "name", "agent", "capability", "request", "resul
 
 
 class NotReplayed(Refused):
-    """A replay performs no effects, and has no recorded answer for this step."""
+    """Raised when a step has no recorded answer, since a replay performs no effects."""
 
     code = "refused.not_replayed"
 
 
 def checked_transcript(given: Any, where: str) -> Mapping[str, Any]:
-    """The JSON of a whole transcript. Raises `InvalidPayload`."""
+    """Validate and return the JSON of a complete transcript. Raise `InvalidPayload` if it is malformed or abridged."""
     hint = "save one with `aip transcript test ID`, or `aip transcript show ID --whole -o json`"
     if not isinstance(given, dict) or not {"version", "capability", "arguments", "steps"} <= given.keys():
         raise InvalidPayload(f"{where} is not a transcript", hint=hint)
@@ -46,56 +47,54 @@ def checked_transcript(given: Any, where: str) -> Mapping[str, Any]:
         )
     steps = given["steps"]
     if not isinstance(steps, list) or not all(
-        isinstance(one, dict) and one.keys() >= _STEP_KEYS for one in steps
+        isinstance(step, dict) and step.keys() >= _STEP_KEYS for step in steps
     ):
         raise InvalidPayload(f"{where} has a step without all of {', '.join(sorted(_STEP_KEYS))}", hint=hint)
-    if any(one.get("continues") for one in steps):
-        raise InvalidPayload(f"{where} has only what each request to a model adds", hint=hint)
+    if any(step.get("continues") for step in steps):
+        raise InvalidPayload(f"{where} is abridged: it has only what each request to a model adds", hint=hint)
     return given
 
 
 def is_of_older_release(saved: Mapping[str, Any]) -> bool:
-    """Whether a transcript lacks the handoffs, nodes and nested calls of frameworks."""
-    return not any(one.get("has_frameworks") for one in saved.get("attempts", ())[:1])
+    """Return whether a transcript was recorded by a release that omitted frameworks' handoffs, nodes and nested calls."""
+    return not any(attempt.get("has_frameworks") for attempt in saved.get("attempts", ())[:1])
 
 
 class Player:
-    """Answers the steps of one attempt. `differences` says where the agent did otherwise than on record."""
+    """Answers the steps of one attempt from a transcript. `differences` lists where the agent deviated from it."""
 
     takes_messages = False
 
     def __init__(
         self, steps: list[Mapping[str, Any]], is_live: Callable[[Asked], bool], is_older: bool = False
     ) -> None:
-        self.is_older = is_older  # As `Recorder.is_older`.
+        self.is_older = is_older  # Has the same meaning as `Recorder.is_older`.
         self.ran_methods_in_place = not any(METHOD_CALL in (step.get("key") or "") for step in steps)
         self.differences: list[str] = []
-        self.blocked: list[
-            str
-        ] = []  # The attempts of the code to act by itself, if `blocked_io.py` watches it.
-        self.exempts_live = False  # From that watch.
+        self.blocked: list[str] = []  # The I/O that the code tried directly, as reported by `blocked_io.py`.
+        self.exempts_live = False  # If true, live tools are exempt from that I/O block.
         self._unused = list(steps)
         self._is_live = is_live
 
     def skipped(self) -> list[str]:
-        """The recorded steps that the agent has not made, except those within other steps."""
+        """List the recorded top-level steps that the agent did not make."""
         return [
-            f"step {one['number']} ({one['name']}) was not made"
-            for one in self._unused
-            if one["kind"] == "model" or (one["kind"] == "call" and " " not in one["name"])
+            f"step {step['number']} ({step['name']}) was not made"
+            for step in self._unused
+            if step["kind"] == "model" or (step["kind"] == "call" and " " not in step["name"])
         ]
 
     async def close(self, result: bytes | None, error: BaseException | None) -> None:
-        """A playback records nothing."""
+        """Do nothing, since a playback records nothing."""
 
     def abandon(self) -> None:
-        """No step of a playback waits."""
+        """Do nothing, since the steps of a playback never wait."""
 
     async def drain(self) -> None:
-        """No effect of a playback can be cut off."""
+        """Do nothing, since a playback has no running effects to finish."""
 
     async def timer(self, asked: Asked, delay_s: float, sleeping: AIPError | None = None) -> None:
-        """Skip `ctx.sleep`, and leave a sandbox's timers of asyncio to its own loop."""
+        """Skip `ctx.sleep`. Refuse asyncio timers, so that a sandbox runs them on its own event loop."""
         if not asked.name.startswith("wake"):
             raise NotReplayed("a playback has no timers")
 
@@ -108,64 +107,64 @@ class Player:
     async def step(
         self, asked: Asked, make: Callable[[str, str], Awaitable[bytes]], check: Callable[[], None]
     ) -> bytes:
-        found, is_live = self._take(asked)
-        if is_live or found is None:
+        record, is_live = self._take(asked)
+        if is_live or record is None:
             blocked = len(self.blocked)
             try:
                 with watching(None) if self.exempts_live and self._is_live(asked) else nullcontext():
                     answer = await make(asked.target, asked.key)
             except AIPError:
-                if found is None or len(self.blocked) == blocked:
+                if record is None or len(self.blocked) == blocked:
                     raise
             else:
-                if found is None or len(self.blocked) == blocked:
+                if record is None or len(self.blocked) == blocked:
                     return answer
         check()
         is_sleep = asked.kind == "step" and asked.is_exact
-        return codec.encode(0 if is_sleep else _outcome(found))
+        return codec.encode(0 if is_sleep else _outcome(record))
 
     async def stream(
         self, asked: Asked, make: Callable[[str, str], AsyncGenerator[bytes, None]], check: Callable[[], None]
     ) -> AsyncGenerator[bytes, None]:
-        found, is_live = self._take(asked)
-        if is_live or found is None:
+        record, is_live = self._take(asked)
+        if is_live or record is None:
             async with aclosing(make(asked.target, asked.key)) as live:
                 async for part in live:
                     yield part
             return
         check()
-        parts = _outcome(found)
+        parts = _outcome(record)
         if asked.kind == "model":
             parts = [{"delta": parts["text"]}, parts] if parts["text"] else [parts]
-        for one in parts:
-            yield codec.encode(one)
+        for chunk in parts:
+            yield codec.encode(chunk)
 
     def _take(self, asked: Asked) -> tuple[Mapping[str, Any] | None, bool]:
-        """The record of a step, and whether it is to be run."""
+        """Return the record that matches a step, and whether the step must be executed instead of replayed."""
         if asked.runs_framework:
             return None, True
         request = codec.as_json(codec.decode(asked.payload))
-        alike = [one for one in self._unused if _is_alike(one, asked)]
+        alike = [step for step in self._unused if _is_alike(step, asked)]
         is_exact = asked.kind in ("call", "tell") or asked.capability == EMBED
-        same = [one for one in alike if one["request"] == request]
-        found = next(iter(same if same or is_exact else alike), None)
-        if found is not None:
-            self._unused.remove(found)
-            asked.key = found.get("key") or asked.key  # Its effects are on record under this one.
+        same = [step for step in alike if step["request"] == request]
+        record = next(iter(same if same or is_exact else alike), None)
+        if record is not None:
+            self._unused.remove(record)
+            asked.key = record.get("key") or asked.key  # The step's effects are recorded under this key.
         if self._is_live(asked) or (
-            found and asked.kind == "call" and not asked.is_exact and not found["result"]
+            record and asked.kind == "call" and not asked.is_exact and not record["result"]
         ):
-            return found, True
-        if found is None:
-            if asked.kind in ("step", "update"):  # A new one of the author's.
+            return record, True
+        if record is None:
+            if asked.kind in ("step", "update"):  # The author has added this step since the recording.
                 return None, True
             what = f"{asked.capability or asked.name} with {_shown(request)}"
             instead = f"; step {alike[0]['number']} has {_shown(alike[0]['request'])}" if alike else ""
             self.differences.append(f"{what} is not on record{instead}")
             raise NotReplayed(self.differences[-1], hint="a replay reaches neither models nor tools")
-        if asked.kind == "model" and (difference := _difference(found["request"], request)):
-            self.differences.append(f"step {found['number']}: {difference}")
-        return found, False
+        if asked.kind == "model" and (difference := _difference(record["request"], request)):
+            self.differences.append(f"step {record['number']}: {difference}")
+        return record, False
 
 
 def _is_alike(step: Mapping[str, Any], asked: Asked) -> bool:
@@ -173,7 +172,7 @@ def _is_alike(step: Mapping[str, Any], asked: Asked) -> bool:
         return False
     if asked.kind == "step":
         return bool(step["name"] == asked.name)
-    if asked.kind == "model":  # `chat` and `chat_stream` stand for each other.
+    if asked.kind == "model":  # `chat` and `chat_stream` are interchangeable.
         return (step["capability"] == EMBED) is (asked.capability == EMBED)
     return bool(step["capability"] == asked.capability)
 
@@ -190,10 +189,10 @@ def _outcome(step: Mapping[str, Any]) -> Any:
 
 
 def _difference(recorded: Mapping[str, Any], asked: Mapping[str, Any]) -> str:
-    """The first message of this ask that the model would read otherwise. Earlier turns of a conversation do not count."""
+    """Describe the first message that differs between two model requests, ignoring earlier turns of the conversation."""
     old, new = _of_this_ask(recorded), _of_this_ask(asked)
     for place in range(max(len(old), len(new))):
-        then, now = (some[place] if place < len(some) else None for some in (old, new))
+        then, now = (messages[place] if place < len(messages) else None for messages in (old, new))
         if then != now:
             return f"the model is sent {_shown(now)} instead of {_shown(then)}"
     return ""
@@ -201,8 +200,10 @@ def _difference(recorded: Mapping[str, Any], asked: Mapping[str, Any]) -> str:
 
 def _of_this_ask(request: Mapping[str, Any]) -> list[Any]:
     messages = request.get("messages") or []
-    last = max((place for place, one in enumerate(messages) if one.get("role") == "user"), default=0)
-    return [one for one in messages[:last] if one.get("role") in ("system", "developer")] + messages[last:]
+    last = max((place for place, message in enumerate(messages) if message.get("role") == "user"), default=0)
+    return [
+        message for message in messages[:last] if message.get("role") in ("system", "developer")
+    ] + messages[last:]
 
 
 def _shown(value: Any) -> str:

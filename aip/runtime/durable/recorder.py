@@ -1,7 +1,8 @@
-"""Durable work: records the steps of an attempt, and gives a repeated attempt the answers of those before it (semantics W1-W6).
+"""Records the steps of an attempt at durable work, and replays earlier attempts' outcomes (semantics W1-W6).
 
-A repeated attempt runs the capability from its beginning. `replay.py` finds each step's record, and `sequencer.py` says when.
-`divergence.py` stops an attempt that leaves its records, and `entry_writer.py` appends the new ones.
+A repeated attempt runs the capability from the start. `replay.py` finds each step's record, and `sequencer.py` decides when its
+outcome is delivered. `divergence.py` stops an attempt that deviates from its records, and `entry_writer.py` appends new
+records.
 
     the step has                     then
     a record with an outcome         gets it, at its recorded place: nothing is sent or paid; kill orders hold, labels come back
@@ -9,10 +10,11 @@ A repeated attempt runs the capability from its beginning. `replay.py` finds eac
     a record without either          is made again, with the same replica and the same idempotency key
     no record                        is made and recorded; `StepsDiverged` if it might repeat a recorded act
 
-The one call of a `single` scope, such as an `LLMAgent`'s third request to its model, is known by its name alone: other
-instructions or a longer conversation do not make the model say something else than what the tools have acted on.
+A `single` scope makes one call, such as an `LLMAgent`'s third model request, and that call is matched by name alone. So changed
+instructions or a longer conversation cannot change a model answer that tools have already acted on.
 
-A step that can act is on record before it starts. All others are recorded with their answers, in one write.
+A step that can have side effects (an *act*) is recorded before it starts. Other steps are recorded with their outcome, in one
+write.
 """
 
 from __future__ import annotations
@@ -98,12 +100,13 @@ from .stream_parts import Parts, decode_parts
 from .turn_keys import Code, StepKeys, Unsettled
 from .unrecorded_calls import UnrecordedCalls
 
-STEPS_MAX = 50_000  # Of one piece of work: each attempt reads them all. An ask may make 2,000 times 17.
-RENEWED_BEFORE_S = 600.0  # With less time left, the loop of an agent goes on in a new attempt at its message.
-SLEEPS_MAX = 100_000  # Further ones of asyncio are not recorded: they are those of a polling loop.
+# The most steps in a piece of work; each attempt reads them all. One `ask` may make 2,000 × 17.
+STEPS_MAX = 50_000
+RENEWED_BEFORE_S = 600.0  # With less time left than this, an agent's loop continues in a new attempt.
+SLEEPS_MAX = 100_000  # Further asyncio sleeps are not recorded, since so many indicate a polling loop.
 
 
-# The exception from `ENDS_THE_ATTEMPT`: an MCP server is down. Its effects end in doubt instead, so the work can go on.
+# An MCP server is down. Unlike the rest of `ENDS_THE_ATTEMPT`, this lets the work continue: the effects end in doubt.
 SERVER_LOST = "tool.server_lost"
 
 
@@ -115,9 +118,9 @@ def state_after(error: BaseException) -> State:
 
 
 class Recorder:
-    """The records of one attempt. Made by `open`."""
+    """Records and replays the steps of one attempt at durable work. Create it with `open`."""
 
-    takes_messages = True  # `ctx.send` and questions are steps.
+    takes_messages = True  # `ctx.send` and questions to people are recorded as steps.
     trace: AttemptTrace
 
     def __init__(
@@ -135,33 +138,38 @@ class Recorder:
         self._steps = steps
         self._clock = clock
         self._writer = EntryWriter(steps, id, attempt, entries)
-        self._number = 0  # Of the last step.
+        self._number = 0  # The number of the latest step.
         self._timers = 0
         self._records = lanes_of(Transcript(), "")
         self._divergence = Divergence(turn, id, self._records)
         self._lanes: dict[str, Lane] = {}
-        self._parents: dict[int, Slot] = {}  # Steps with a function, by their serials.
+        self._parents: dict[int, Slot] = {}  # The steps that run a function, by serial.
         self._unrecorded = UnrecordedCalls(Transcript())
-        self._first_runs: dict[tuple[object, ...], int] = {}  # The step of each node of a graph.
+        # The step number of each graph node's first run.
+        self._first_runs: dict[tuple[object, ...], int] = {}
         self._keys = StepKeys()
         self._keyless = KeylessKeys(turn.idempotency_key)
         self._groups = CallGroups()
         self._event_claims = EventClaims(release_events)
-        self._event_waits: dict[Slot, tuple[Asked, asyncio.Task[Any] | None]] = {}  # Those that are open.
+        # The open waits for events.
+        self._event_waits: dict[Slot, tuple[Asked, asyncio.Task[Any] | None]] = {}
         self._sequencer = Sequencer(turn)
         self._catching_up = asyncio.Lock()
         self._is_effect = False
         self._has_succeeded = False
-        self._had_time = False  # At an earlier step of an agent's loop.
+        self._had_time = False  # True if an earlier step of the agent's loop had enough time left.
         self._noted: asyncio.Future[None] | None = None
-        self._has_settled = False  # Before the first function of this attempt.
-        self._cancel_place = 0.0  # Once the code is cancelled.
-        self._has_cleaned_up = False  # An act has followed that.
+        # True once the branches have settled before this attempt's first step function.
+        self._has_settled = False
+        self._cancel_place = 0.0  # The record position of the cancellation; 0 until the code is cancelled.
+        self._has_cleaned_up = False  # True if an act has followed the cancellation.
         self.has_records = False
-        self.is_older = False  # A release that governed only the top agent of a framework has begun the work.
-        # A release that made no step of a guarded method's call has begun the work (`aip/agent/method_calls.py`).
+        # True if the work began in a release that governed only a framework's top agent.
+        self.is_older = False
+        # True if the work began in a release that did not record calls of guarded methods (`aip/agent/method_calls.py`).
         self.ran_methods_in_place = False
-        self.answer: bytes | None = None  # Of an earlier attempt, whose caller may have missed it.
+        # An earlier attempt's result, which its caller may not have received.
+        self.answer: bytes | None = None
         self.state = StateRecords(id, [], [], 0)
 
     @classmethod
@@ -177,14 +185,15 @@ class Recorder:
         sent: bytes = b"",
         cancels: bool = False,
     ) -> Recorder:
-        """Begin an attempt at the work of this turn, whose capability may be one effect.
+        """Start an attempt at the work of this turn. `is_effect` means that the whole capability is one effect.
 
-        `sent` is the payload before an approver's correction, which does not make it other work.
+        `sent` is the payload before an approver corrected it, so that a correction does not change the work's id.
         """
         envelope, person = turn.envelope, claims.person
         labels = dict(envelope.labels)
         name = labels.get("attempt", "")
-        # The item of a task belongs to it, since a plan may give one idempotency key to all voters, and to a person's retry.
+        # The task's item is part of the work's id, since a plan may give the same idempotency key to all voters and to a manual
+        # retry.
         of_whom = envelope.tenant, person, turn.run, name.rpartition(".")[0]
         id = work_id(
             *of_whom, party(turn.agent), envelope.capability, turn.idempotency_key, sent or envelope.payload
@@ -213,14 +222,14 @@ class Recorder:
         has_begun = len(entries) == 1 and entries[0] == first
         before = Transcript(() if has_begun else map(decode_entry, entries))
         last, recorder._unrecorded = before.outcome, UnrecordedCalls(before)
-        # A run that starts a further attempt after an answer has rejected that answer (R9).
+        # If a run starts another attempt after a successful one, it has rejected that attempt's answer (R9).
         is_rejected = (
             last and last.state == "succeeded" and not envelope.chain and before.attempts[-1].name != name
         )
         is_retry = bool(is_rejected or (last and last.state == "failed"))
         if not before.attempts or before.attempts[0].arguments == arguments:
             recorder._writer.refs = refs
-        # An outage says nothing against the answers before it, which are paid for.
+        # After an outage the earlier answers are kept: they are still valid, and have been paid for.
         drops = is_retry and not (last and last.error and outside_cause(last.error))
         if before.attempts:
             begun = msgspec.structs.replace(begun, at_s=clock(), arguments=None, is_retry=drops)
@@ -248,29 +257,29 @@ class Recorder:
         return recorder
 
     def note_state(self, note: bytes) -> None:
-        """Append a note of the agent's attributes. The next step waits for it with its own entries."""
+        """Append a record of changes to the agent's attributes. The next step's write also waits for this record."""
         if not self._writer.is_closed:
             self._noted = self._writer.write(StateNoted(note))
 
     def _cancel(self) -> bool:
-        """Cancel the code of work that has replayed its records (semantics W20)."""
+        """Cancel the work's code once its records are replayed (semantics W20). Return False if the code has not started."""
         code, records = self._code, self._records[""]
         if not code.has_begun:
             return False
         if not (place := records.timers.get(CANCELLED, 0)):
             place = self._writer.count
-            with contextlib.suppress(AIPError):  # The next step meets it.
+            with contextlib.suppress(AIPError):  # The next step raises this write error.
                 self._writer.write(TimerFired("", CANCELLED, ()))
         code.cancel(place)
         self.trace.advance(0, place)
-        for skipped in [one for one in records.due if one <= place]:
+        for skipped in [due_place for due_place in records.due if due_place <= place]:
             del records.due[skipped]
         self._cancel_place = place
         return True
 
     @property
     def is_behind(self) -> bool:
-        """Whether an earlier attempt has come further than this one."""
+        """Whether an earlier attempt got further than this attempt has so far."""
         return self._records[""].is_behind
 
     @property
@@ -278,19 +287,19 @@ class Recorder:
         return bool(self._cancel_place)
 
     def check_complete(self) -> None:
-        """Raise `StepsDiverged` if the capability has returned without an act that an earlier attempt has made."""
+        """Raise `StepsDiverged` if the capability returned without reaching a side effect that an earlier attempt made."""
         self._divergence.check_complete(self._lanes.values())
 
     def note_ungoverned(self, entry: Ungoverned) -> None:
-        """Append a request that has passed no guard."""
+        """Record a request that bypassed the guard."""
         self._writer.write(entry)
 
     def halt(self) -> None:
-        """End the waits of the branches that a stopped capability has left."""
+        """Cancel the waits of the branches that remain after the capability was stopped."""
         self._sequencer.close(goes_on=False)
 
     async def drain(self) -> None:
-        """Let the other branches end after the capability has raised: an effect that is cut off would be in doubt."""
+        """Let the other branches finish after the capability has raised, since an interrupted effect would be in doubt."""
         await self._sequencer.drain()
 
     def abandon(self) -> None:
@@ -302,9 +311,9 @@ class Recorder:
         self._records.clear()
 
     async def close(self, result: bytes | None, error: BaseException | None) -> None:
-        """Record how the attempt has ended. If that fails, it counts as interrupted.
+        """Record the attempt's outcome. If that write fails, the attempt counts as interrupted.
 
-        Raises `AIPError` if abandoned events cannot be released, so that a further attempt does it.
+        Raises `AIPError` if abandoned events cannot be released, so that another attempt releases them.
         """
         state = "succeeded" if error is None else state_after(error)
         record = to_record(error) if isinstance(error, Exception) else None
@@ -312,7 +321,7 @@ class Recorder:
         has_unwound = self.is_cancelled and (state == "failed" or isinstance(error, Cancelled))
         if error is None or has_unwound:
             self._cancel_event_waits()
-        # A retry may go on with the work.
+        # Mark the cancellation as forgettable, so that a retry can continue the work.
         if self._cancel_place and not self._has_cleaned_up and state != "waiting":
             again = (*again, self._cancel_place, *range(int(self._cancel_place), self._writer.count))
         self._has_succeeded = error is None
@@ -333,40 +342,42 @@ class Recorder:
             await self._event_claims.release()
 
     def _cancel_event_waits(self) -> None:
-        """Cancel the waits for events that work leaves open at its end, since it can no longer use their events."""
+        """Cancel the event waits that are still open when the work ends, since it can no longer use their events."""
         for slot, (asked, task) in self._event_waits.items():
             if task is not None:
                 task.cancel()
             written = None
             if slot.begun is not None and slot.is_written and slot.cancelled_s is None:
-                with contextlib.suppress(AIPError):  # The outcome fails too, so nothing is released.
+                # The outcome's write then fails too, so nothing is released.
+                with contextlib.suppress(AIPError):
                     _, written = self._writer.write_in(slot.lane, StepCancelled(slot.begun.number, 0))
             self._event_claims.abandon(EventWait(asked.event, (slot.begun or asked).key), written)
 
     def _again(self, error: AIPError) -> tuple[float, ...]:
-        """The places of the outcomes that may have made the capability raise, and that a retry need not meet again."""
+        """Return the positions of the outcomes that may have made the capability raise, and that a retry may discard."""
         places: list[float] = []
         for lane in self._lanes.values():
-            failed = [(one, one.error) for one in lane.events if one.error is not None]
+            failed = [(event, event.error) for event in lane.events if event.error is not None]
             raised = lane.parent and lane.parent.error if error is self._turn.stopped else error
-            if isinstance(
-                raised, ENDS_THE_ATTEMPT
-            ):  # The code has passed it on, and could never get past it.
+            if isinstance(raised, ENDS_THE_ATTEMPT):
+                # The code re-raised this error, so a retry that replayed it would fail again.
                 places += [
-                    one.place
-                    for one, told in failed
-                    if (told.code, told.message) == (raised.code, raised.message)
+                    event.place
+                    for event, failure in failed
+                    if (failure.code, failure.message) == (raised.code, raised.message)
                 ]
             if error is self._turn.stopped:
                 continue
             causes = [
-                one
-                for one, told in failed
-                if told.code == error.code and error.message.startswith(told.message)
+                event
+                for event, failure in failed
+                if failure.code == error.code and error.message.startswith(failure.message)
             ]
-            # An act that this attempt has not reached may have followed any earlier outcome.
+            # Keep the outcomes before an unreached side effect, since that may depend on any of them.
             after = lane.records.last_act_place
-            places += [one for one in forgettable(lane.events, causes[-1] if causes else None) if one > after]
+            places += [
+                place for place in forgettable(lane.events, causes[-1] if causes else None) if place > after
+            ]
         return tuple(places)
 
     # Steps ----------------------------------------------------------------------------------------------------------
@@ -377,8 +388,11 @@ class Recorder:
         make: Callable[[str, str], Awaitable[bytes]],
         check: Callable[[], None],
     ) -> bytes:
-        """The encoded answer of a step. `make` gets its target and key; `check` raises what forbids a replay."""
-        if self._has_succeeded:  # In a task that has outlived its turn. No attempt would ask for its record.
+        """Run or replay a step, and return its encoded result.
+
+        `make` executes the step, given its target and key. `check` raises if a replay is forbidden.
+        """
+        if self._has_succeeded:  # This task has outlived its turn, so no attempt would replay the step.
             if asked.event:
                 raise Cancelled("the work has ended, so it waits for no further event")
             return await make(asked.target, asked.key)
@@ -423,26 +437,28 @@ class Recorder:
                 raise
 
     async def _catch_up(self, slot: Slot) -> None:
-        """Let a function go on only once those in other lanes have replayed and repeated their changes to its context."""
+        """Wait until the functions in other lanes have replayed their changes to the context that this function shares."""
 
-        def is_behind(one: Slot) -> bool:
-            if not one.has_code or one.begun is None or one.state in ("replayed", "parked", "ready"):
+        def is_behind(other: Slot) -> bool:
+            if not other.has_code or other.begun is None or other.state in ("replayed", "parked", "ready"):
                 return False
-            records = self._records.get(self._inner_name(one))
+            records = self._records.get(self._inner_name(other))
             return records is not None and records.is_behind
 
         def is_awaited() -> bool:
-            # A thread may not have asked yet for the step that has those records within it.
+            # A thread may not have requested the step that contains those records yet.
             return not slot.place and self._records[""].is_behind_below
 
-        if not is_behind(slot):  # Else it has to run, for the steps within it to be replayed.
-            # Calls keep their order. One with a place in the records may be what the others wait for.
+        # A function that is itself behind has to run, so that its inner steps are replayed.
+        if not is_behind(slot):
+            # The lock keeps calls in order. A call with a recorded position skips it, since the others may be waiting for that
+            # call.
             async with contextlib.nullcontext() if slot.place else self._catching_up:
                 await self._sequencer.outlast_replays(is_behind, is_awaited)
         self._code.behind = self._records[""].functions_behind
 
     def _inner_name(self, slot: Slot) -> str:
-        """The lane of a step's function. A node runs again with the answer to its interrupt, and gets its earlier steps."""
+        """Return the lane name of a step's function. A graph node that resumes from an interrupt reuses its first run's lane."""
         assert slot.begun is not None
         return f"#{self._first_runs.get(_node(slot), slot.begun.number)}"
 
@@ -452,7 +468,7 @@ class Recorder:
         make: Callable[[str, str], AsyncGenerator[bytes, None]],
         check: Callable[[], None],
     ) -> AsyncGenerator[bytes, None]:
-        """The same for a stream, which is recorded at its end. One that was left earlier is read again."""
+        """Run or replay a streaming step. A stream is recorded when it ends, so an unfinished stream is read again."""
         began_s, answer = self._clock(), None
         with self._slot(asked) as slot:
             try:
@@ -463,7 +479,8 @@ class Recorder:
                     try:
                         async with aclosing(make(begun.target, begun.key)) as live:
                             async for part in live:
-                                if parts.add(part):  # A model's answer, on which its reader may act at once.
+                                # Hold back the model's final answer until it is recorded, since the reader may act on it.
+                                if parts.add(part):
                                     answer = part
                                     continue
                                 self._sequencer.move(slot, "paused")
@@ -487,7 +504,7 @@ class Recorder:
                 raise from_record(ended.error)
 
     async def timer(self, asked: Asked, delay_s: float, sleeping: Sleeping | None = None) -> None:
-        """Wait for a timer, whose name begins with its kind. With `sleeping`, the attempt may end meanwhile."""
+        """Wait for a timer, whose name starts with its kind. With `sleeping`, the attempt may be suspended meanwhile."""
         sequencer, due_s = self._sequencer, self._clock() + delay_s
         if not self._has_succeeded and (self._writer.is_closed or self._turn.stopped is not None):
             raise sleeping or Cancelled("the turn that this timer belongs to has ended")
@@ -499,9 +516,8 @@ class Recorder:
                 if slot.timer == "wake"
                 else f"{'.'.join(map(str, asked.origin.branch))} {asked.name}"
             )
-            if (
-                slot.timer == "wake"
-            ):  # A retry that forgets a sleep has to forget its end, which it could not reach.
+            if slot.timer == "wake":
+                # A retry that discards a sleep must also discard its end, which it could not reach.
                 lane.events.append(slot.start)
             slot.place = lane.records.timers.pop(name, 0)
             if slot.place:
@@ -539,7 +555,7 @@ class Recorder:
                 lane.events.append(Event(slot.asked, place=place, is_setback=slot.timer == "timeout"))
 
     async def prepare(self, asked: Asked, work: Callable[[], Awaitable[str]]) -> str:
-        """Find the recipient of a step. No outcome is given meanwhile, so the time of this changes no order."""
+        """Resolve a step's recipient. No outcome is delivered meanwhile, so the lookup's duration cannot change the order."""
         with self._slot(asked) as slot:
             try:
                 return await work()
@@ -554,7 +570,7 @@ class Recorder:
     @contextlib.contextmanager
     def _slot(self, asked: Asked) -> Iterator[Slot]:
         if not self._has_succeeded and (self._writer.is_closed or self._turn.stopped is not None):
-            # A sandbox waits for an answer. Other code must not get an error that a retry loop would catch.
+            # A sandbox needs a reply. Other code gets `CancelledError`, which a retry loop does not catch.
             raise Cancelled("the attempt has ended") if self._is_remote else asyncio.CancelledError
         identity = identity_of(asked, self._turn.keys.is_explicit)
         slot = Slot(
@@ -568,10 +584,10 @@ class Recorder:
         try:
             yield slot
         except asyncio.CancelledError:
-            if (
-                slot.timer in ("sleep", "wake") and not self._writer.is_closed
-            ):  # It has no entry, but its branch may act on it.
-                # A replay writes no entries, and its cancellations still need places that differ: a retry forgets by place.
+            if slot.timer in ("sleep", "wake") and not self._writer.is_closed:
+                # A cancelled sleep has no entry, but its branch may act on the cancellation.
+                # A replay writes no entries, but each cancellation needs a distinct position, since a retry discards outcomes
+                # by position.
                 place = self._writer.count - 1 / (2 + len(slot.lane.events))
                 slot.lane.events.append(Event(identity, place=place, is_setback=True, is_cancellation=True))
             slot.given = 0
@@ -618,37 +634,37 @@ class Recorder:
     async def _begin(
         self, slot: Slot, asked: Asked, check: Callable[[], None]
     ) -> tuple[StepBegun, StepEnded | None]:
-        """Wait for the turn of a step. Returns it, with its outcome if that is replayed."""
+        """Wait until a step may start. Return its `StepBegun` entry, and its recorded outcome if it is replayed."""
         sequencer, lane = self._sequencer, slot.lane
         lane.has_steps = True
         self._write_timers(lane)
         lane.events.append(slot.start)
         self._has_cleaned_up |= bool(self._cancel_place) and asked.kind in ACTS
-        found = slot.record = lane.records.exact(slot.asked)
-        if found is None:
+        record = slot.record = lane.records.exact(slot.asked)
+        if record is None:
             await sequencer.hold(slot)
-            found = slot.record
-        if found is not None:
-            self._adopt(slot, asked, found)
-            if found.place:
-                slot.place, slot.cancelled_s = found.place, found.cancelled_s
+            record = slot.record
+        if record is not None:
+            self._adopt(slot, asked, record)
+            if record.place:
+                slot.place, slot.cancelled_s = record.place, record.cancelled_s
                 await sequencer.replay(slot)
                 lane.records.due.pop(slot.place, None)
                 slot.cancelled_s = None
-            elif not _runs_each_time(found):
+            elif not _runs_each_time(record):
                 await sequencer.hold(slot)
-        if asked.origin.group and asked.is_of_framework and not (found and found.is_replayed):
+        if asked.origin.group and asked.is_of_framework and not (record and record.is_replayed):
             await self._take_turn(slot)
         try:
             if self._writer.failure is not None:
                 raise self._writer.failure
-            if found is not None and found.is_replayed and found.ended is not None:
+            if record is not None and record.is_replayed and record.ended is not None:
                 check()
-                await self._replay(slot, asked, found, found.ended)
-                return found.begun, found.ended
+                await self._replay(slot, asked, record, record.ended)
+                return record.begun, record.ended
             lane.records.is_cut_off = False
             self._divergence.admit(slot, asked)
-            if found is None and asked.kind == "effect" and self._keyless.is_taken(asked.key):
+            if record is None and asked.kind == "effect" and self._keyless.is_taken(asked.key):
                 raise equal_effect(asked.capability, asked.origin.values.where if asked.origin.values else "")
             await self._unless_cancelled(slot, asked)
             self._renew(slot, asked)
@@ -658,33 +674,34 @@ class Recorder:
                 _note_act(slot)
                 await asyncio.shield(self._writer.write_begun(slot, asked))
             elif slot.asked.family == "step aip.checkpoint" and self._noted is not None:
-                # A state must not be saved without the notes of its changes.
+                # The state must not be saved before the records of its changes are written.
                 await asyncio.shield(self._noted)
         except AIPError as error:
             await self._park(slot, error)
         return begun, None
 
     async def _take_turn(self, slot: Slot) -> None:
-        """Wait for the other calls of a group, before this one is on record as begun. Those that were cut off come first."""
+        """Wait for the other calls of the group before this call is recorded as begun. Interrupted calls go first."""
         self._sequencer.move(slot, "paused")
         if self.has_records and slot.record is None:
             await self._catch_up(slot)
         await self._groups.enter(slot)
         if slot.record is None:
-            await self._sequencer.hold(slot)  # The attempt may be ending by now.
+            # Check again, since the attempt may have begun to end meanwhile.
+            await self._sequencer.hold(slot)
 
     async def _unless_cancelled(self, slot: Slot, asked: Asked) -> None:
-        """Let a step start in work that is to be cancelled only if it leads to where the work waits."""
-        found = slot.record
-        if not self._sequencer.is_cancelling or (found and found.inner and asked.kind != "effect"):
+        """In work that is being cancelled, start a step only if it leads to the point at which the work was waiting."""
+        record = slot.record
+        if not self._sequencer.is_cancelling or (record and record.inner and asked.kind != "effect"):
             return
-        if found and asked.kind == "call" and not asked.has_code and not asked.name.endswith(" stream"):
+        if record and asked.kind == "call" and not asked.has_code and not asked.name.endswith(" stream"):
             asked.cancels = True
         else:
             await self._sequencer.doom(slot, is_harmless=asked.kind not in ACTS)
 
     def _renew(self, slot: Slot, asked: Asked) -> None:
-        """Suspend between two steps of a loop, before the attempt's time limit cuts off a tool and counts as a failure."""
+        """Suspend an agent's loop between steps, before the attempt's time limit interrupts a tool and counts as a failure."""
         turn = self._turn
         if not asked.scope.single or slot.lane.name or slot.lane.is_in_effect or turn.envelope.chain:
             return
@@ -740,7 +757,7 @@ class Recorder:
         before = slot.begun
         if before is None:
             if self._number >= STEPS_MAX:
-                raise TooManySteps(f"this piece of work has made {STEPS_MAX} steps, the limit")
+                raise TooManySteps(f"this piece of work has made {STEPS_MAX} steps, which is the limit")
             self._number += 1
         number = self._number if before is None else before.number
         is_keyless = self._keyless.covers(asked.key)
@@ -766,12 +783,13 @@ class Recorder:
         branch = slot.record.begun.branch if slot.record and has_branch else asked.origin.branch
         identity, slot.is_written, values = slot.asked, False, asked.origin.values
         if slot.record and slot.record.may_have_acted and identity.is_loose and not asked.has_code:
-            # A message or a request that may have left is repeated as it was: with a fresh id it would be another.
+            # A message or request that may have been sent is repeated unchanged: with a new id it would not be deduplicated.
             asked.payload, values = slot.record.begun.request, slot.record.begun.values
         elif values is not None and asked.diverged:
             values = msgspec.structs.replace(values, live=PARTED)
         elif values is not None and slot.lane.records.unreached() is not None:
-            values = msgspec.structs.replace(values, live=b"")  # No later attempt may pass that act by it.
+            # A later attempt must not use this step to skip the unreached act.
+            values = msgspec.structs.replace(values, live=b"")
         if identity.family.startswith(f"step {NODE}"):
             self._first_runs.setdefault(_node(slot), number)
         slot.begun = StepBegun(
@@ -789,13 +807,14 @@ class Recorder:
         error: Exception | None = None,
         is_stream: bool = False,
     ) -> None:
-        """Record an outcome, and return when the code is to get it."""
+        """Record a step's outcome, and wait until it is the code's turn to receive it."""
         if isinstance(error, BudgetExceeded):
             await self._sequencer.outlast_acts(slot)
         if self._writer.is_closed:
             return
         if slot.is_cut_off and asked.is_of_framework:
-            raise asyncio.CancelledError  # Its outcome is what the framework has made of that cancellation.
+            # The outcome only reflects how the framework handled the cancellation.
+            raise asyncio.CancelledError
         assert slot.begun is not None
         raised = asked.raised or error
         if error is None:
@@ -803,7 +822,7 @@ class Recorder:
             replays = result != b"\xc0" or not (is_tool or asked.runs_framework)
         elif isinstance(error, AIPError) and self._ends_attempt(error):
             replays = _is_named(asked.origin, error)
-        else:  # A graph that goes on from its thread runs a failed tool again.
+        else:  # A graph that resumes from its saved thread runs a failed tool again.
             replays = asked.raised is None or not slot.lane.name.startswith("/")
         try:
             is_foreign = replays and (asked.raised is not None or not isinstance(raised, AIPError))
@@ -832,7 +851,7 @@ class Recorder:
         slot.lane.events.append(Event(slot.asked, place=place, is_setback=error is not None, error=error))
         if error is None or slot.begun is None:
             return
-        # The retry of a keyless call goes to the same replica, whose ledger knows its effect.
+        # The retry of a keyless call must go to the same replica, whose ledger has the call's effect.
         is_keyless = slot.asked.kind == "call" and self._keyless.covers(slot.begun.key)
         if is_keyless or isinstance(from_record(error), AgentLost | DeadlineExceeded | EffectInDoubt):
             self._note_cut_off(slot, slot.begun)
@@ -847,15 +866,16 @@ class Recorder:
         return self._keys.unsettled[slot.lane.name, slot.asked.family] if is_keyless else None
 
     async def _cancelled(self, slot: Slot, asked: Asked, after_s: float) -> None:
-        """Record that the code has cancelled a step, and return when the cancellation is to reach it."""
+        """Record that the code cancelled a step, and wait until it is the code's turn to see the cancellation."""
         if self._writer.is_closed or self._turn.stopped is not None or self._turn.cell.tasks.ended:
             outer = slot.lane.parent
-            while outer is not None:  # No cancellation reaches those that run in the loop of a thread.
+            # Cancellation does not reach enclosing steps that run in a thread's event loop.
+            while outer is not None:
                 outer.is_cut_off, outer = True, outer.lane.parent
             return
         lane, is_recorded = slot.lane, slot.cancelled_s is not None
         slot.cancelled_s = None
-        with contextlib.suppress(AIPError):  # The next step meets it.
+        with contextlib.suppress(AIPError):  # The next step raises this write error.
             begun = slot.begun or self._numbered(slot, asked)
             self._note_cut_off(slot, begun)
             if is_recorded and not self._is_remote:
@@ -875,12 +895,12 @@ class Recorder:
                 await self._sequencer.deliver(slot, None)
 
     def _ends_attempt(self, error: AIPError) -> bool:
-        # The time of the attempt is over, which the receiver may notice first.
+        # The receiver of a call may be the first to notice that the attempt's time is up.
         if error is self._writer.failure or (
             isinstance(error, DeadlineExceeded) and not self._turn.remaining_s()
         ):
             return True
-        # A spent budget is a certain refusal, with which code and teams go on.
+        # An exhausted budget is a definite refusal, which code and teams can handle and continue after.
         return (
             isinstance(error, ENDS_THE_ATTEMPT)
             and not isinstance(error, BudgetExceeded)
@@ -902,7 +922,7 @@ def _is_in_framework(slot: Slot) -> bool:
 
 
 def _has_unwound(error: Exception, record: Step | None) -> bool:
-    """Whether the receiver of a call has ended its work as cancelled, or has never been let in."""
+    """Return whether the receiver of a call has finished cancelling its work, or was never approved to start it."""
     before = record and record.ended and record.ended.error
     if isinstance(error, ApprovalNeeded) and before and before.code == error.code:
         then, now = approval_in(before), approval_in(error)
@@ -928,12 +948,12 @@ def _is_named(origin: Origin, error: AIPError) -> bool:
 
 
 def _runs_each_time(step: Step) -> bool:
-    """Whether a step has ended with a result that could not be recorded, so that later records wait for it."""
+    """Return whether a step's result could not be recorded, so that it runs in every attempt and later records wait for it."""
     return step.ended is not None and not step.ended.replays and step.ended.error is None
 
 
 def _same_replica(target: str, before: str) -> str:
-    """The agent that an earlier attempt called, in the version of its code that `target` has: it knows its effects (E2)."""
+    """Return the replica that an earlier attempt called, at the code version of `target`. Its ledger has the effects (E2)."""
     if plain_type(target) != plain_type(before):
         return before
     return f"{target.partition('/')[0]}/{before.partition('/')[2]}" if "/" in target else target

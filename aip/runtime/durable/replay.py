@@ -1,24 +1,26 @@
-"""Decides which record answers a step of a repeated attempt, and which failures a retry may forget (semantics W2, W4). Pure.
+"""Matches the steps of a repeated attempt to their records, and decides which failures a retry discards (semantics W2, W4).
 
-A *lane* has the steps that run again together: those of the capability, of one step's function or tool, or of a graph's task.
-Within its lane a step looks among the unused records of its *family* (agent and capability, or the name of a step or effect):
+Pure.
+
+A *lane* holds the steps that are rerun together: those of the capability, of one step function or tool, or of a graph's task. A
+step is matched against its lane's unused records of the same *family* (agent and capability, or step or effect name), looking:
 
     1. for one of its branch with its digest (arguments, key, or the fingerprint of its function)    at once
     2. for one of another branch with its digest                                                     once all branches wait
     3. for the next one of its branch, if that cannot be the record of another item                  once all branches wait
 
-Rule 3 is for functions and requests with other values than on record (`inference/values.py`). Explicit arguments never qualify.
-In a loop only the clock and fresh ids may differ. Elsewhere anything may, but the record stays owed while a variable differs
-that the code will read. For the same reason an act that the code has skipped is passed only where these variables are as on
-record.
+Rule 3 covers functions and requests whose values differ from the record (`inference/values.py`), but never explicit arguments.
+In a loop only timestamps and fresh ids may differ. Elsewhere any value may, but the record stays owed while a variable that the
+code will read differs. For the same reason, the code may skip a recorded act (a step with side effects) only if these variables
+match the record.
 
-A step without a record must not act while an act is *owed*: recorded, but not asked for by this attempt. The two may be one act
-under two names, or the two arms of an `if`. Edited code may have added a step before one of the same name, so a record that
-rule 3 gives it counts as owed, until the branch reaches a later record.
+A new step must not act while an act is *owed*: recorded, but not requested by this attempt. The two may be the same act under
+two names, or the two arms of an `if`. Edited code may have added a step before another of the same name, so a record matched by
+rule 3 counts as owed until the branch reaches a later record.
 
-Under `aip/v2` rule 3 is only for sleeps and for the requests of frameworks to models, and no act is passed.
+Under `aip/v2` rule 3 applies only to sleeps and to frameworks' model requests, and no act may be skipped.
 
-Records from before lanes existed are known by their whole name and their digest.
+Older records, which have no lane, are matched by their full name and digest.
 """
 
 from __future__ import annotations
@@ -48,7 +50,10 @@ Path = tuple[int, ...]
 
 @dataclass(slots=True)
 class Identity:
-    """A step as its record is looked for. `is_loose`: rule 3 applies. `former`: its name and digest in older records."""
+    """The values by which a step is matched to its record.
+
+    `is_loose` means that rule 3 applies. `former` is the step's name and digest in older records.
+    """
 
     kind: StepKind
     family: str
@@ -66,42 +71,42 @@ class Records:
 
     version: str  # The type of the agent, with the digest of its code.
     former: dict[str, list[Step]]  # Older records of all lanes, by name.
-    # The branches of the events that the replay has yet to pass, by their places: an outcome, a timer, the start of an act.
+    # Maps the position of each event that is not yet replayed (an outcome, a timer or the start of an act) to its branch.
     due: dict[float, Path] = field(default_factory=dict)
     timers: dict[str, float] = field(default_factory=dict)
-    is_strict: bool = False  # Values that differ from the recorded ones may mean another act.
-    below: list[Records] = field(default_factory=list)  # The lanes of its steps that have not ended.
-    # It is a function's, which has yet to get back to the step at which it was cut off.
+    is_strict: bool = False  # If true, values that differ from the record may indicate a different act.
+    below: list[Records] = field(default_factory=list)  # The lanes of this lane's unfinished steps.
+    # True if this is the lane of a function that has not yet returned to the step at which it was interrupted.
     is_cut_off: bool = False
-    is_explicit: bool = False  # The work has the rules of `aip/v2`.
+    is_explicit: bool = False  # True if the work follows the rules of `aip/v2`.
     _families: defaultdict[str, dict[int, Step]] = field(default_factory=lambda: defaultdict(dict))
     _acts: dict[int, Step] = field(default_factory=dict)
-    _lent: dict[tuple[str, bytes, bytes], Step] = field(default_factory=dict)  # Used by rule 3.
-    # Of these, those that edited code has used, or that may mislead.
+    # The records matched by rule 3.
+    _lent: dict[tuple[str, bytes, bytes], Step] = field(default_factory=dict)
+    # The rule 3 matches that edited code made, or whose values may mislead the code.
     _unsure: list[Step] = field(default_factory=list)
-    _latest: float = 0  # The place of the latest used outcome.
-    _reached: dict[Path, float] = field(
-        default_factory=dict
-    )  # The place of each branch's latest used record.
-    # The same, and the highest number, among the records at which the code's variables are as they were.
+    _latest: float = 0  # The position of the latest replayed outcome.
+    # The position of each branch's latest used record.
+    _reached: dict[Path, float] = field(default_factory=dict)
+    # Each branch's latest position and highest step number among the records at which the code's variables matched.
     _agreed: dict[Path, tuple[float, int]] = field(default_factory=dict)
     # The used records of an older version's steps without arguments, by family.
     _by_name_alone: dict[str, Step] = field(default_factory=dict)
-    _functions: set[bytes] = field(default_factory=set)  # Digests of those that have asked for steps.
+    _functions: set[bytes] = field(default_factory=set)  # Digests of the functions that have requested steps.
 
     @property
     def is_behind_below(self) -> bool:
-        return any(one.is_behind for one in self.below)
+        return any(lane.is_behind for lane in self.below)
 
     @property
     def is_behind(self) -> bool:
-        """Whether an earlier attempt has come further in this lane, or within one of its steps that have not ended."""
+        """Whether an earlier attempt got further in this lane, or inside one of its unfinished steps."""
         return bool(self.due) or self.is_cut_off or self.is_behind_below
 
     @property
     def functions_behind(self) -> int:
-        """The innermost of the functions below that are behind."""
-        return sum(one.functions_behind or one.is_behind for one in self.below)
+        """The number of innermost nested functions that have not caught up with their records."""
+        return sum(lane.functions_behind or lane.is_behind for lane in self.below)
 
     def add(self, step: Step) -> None:
         self._families[step.begun.family][step.begun.number] = step
@@ -109,7 +114,7 @@ class Records:
             self._acts[step.begun.number] = step
 
     def exact(self, asked: Identity) -> Step | None:
-        """Use the record that rule 1 finds."""
+        """Consume and return the record that rule 1 matches, if any."""
         name, digest = asked.former
         self._functions |= _digests(asked.origin.values.code) if asked.origin.values else set()
         for step in self.former.get(name, ()):
@@ -118,29 +123,31 @@ class Records:
                 return self.use(step)
         for step in self._families[asked.family].values():
             if asked.family == "step sleep" and self._is_removed(step):
-                continue  # Equal durations do not make two sleeps one.
+                continue  # An equal duration does not prove that this is the same sleep.
             if asked.is_single or (step.begun.branch == asked.origin.branch and _is_equal(step, asked)):
                 return self.use(step, asked)
         return None
 
     def elsewhere(self, asked: Identity) -> Step | None:
-        """The record that rule 2 finds."""
-        same = (one for one in self._families[asked.family].values() if _is_equal(one, asked))
+        """Return the record in another branch that rule 2 matches, if any."""
+        same = (step for step in self._families[asked.family].values() if _is_equal(step, asked))
         return next(
             (
-                one
-                for one in same
-                if (one.is_replayed and one.place in self.due) or one.inner or one.begun.kind in ACTS
+                step
+                for step in same
+                if (step.is_replayed and step.place in self.due) or step.inner or step.begun.kind in ACTS
             ),
             None,
         )
 
     def similar(self, asked: Identity) -> Step | None:
-        """Use the record that rule 3 finds."""
+        """Consume and return the record that rule 3 matches, if any."""
         near = (
-            one for one in self._families[asked.family].values() if one.begun.branch == asked.origin.branch
+            record
+            for record in self._families[asked.family].values()
+            if record.begun.branch == asked.origin.branch
         )
-        step = next((one for one in near if not self._is_removed(one)), None)
+        step = next((record for record in near if not self._is_removed(record)), None)
         if step is None or not asked.is_loose or self.lent(asked):
             return None
         is_edited = not self.is_unchanged(step)
@@ -148,12 +155,12 @@ class Records:
         if step.may_have_acted and (self.is_strict or (is_other_code and not is_edited)):
             return None
         if is_edited and not step.is_replayed and not step.may_have_acted and step.place:
-            return None  # It was cancelled.
+            return None  # The recorded step was cancelled.
         is_used = step.is_replayed or step.may_have_acted
         if not _has_arguments_of(step, asked) or (is_used and not _is_same_item(step, asked, is_other_code)):
             return None
         if step.may_have_acted and not step.is_replayed and not is_edited and _may_mislead(step, asked):
-            return None  # Its record could not say afterwards with which values it has happened.
+            return None  # Afterwards the record could not show which values the act was made with.
         self.use(step, asked, is_sure=False)
         if is_used:
             self._lent[asked.family, step.begun.digest, _held(step.begun.values)] = step
@@ -176,7 +183,7 @@ class Records:
         return step
 
     def ahead(self, asked: Identity) -> Step | None:
-        """The first record that the branch of this step has yet to reach."""
+        """Return the first record that this step's branch has not reached yet."""
         branch, steps = (
             asked.origin.branch,
             (step for family in self._families.values() for step in family.values()),
@@ -189,19 +196,20 @@ class Records:
         return min(later, key=lambda step: step.begun_place, default=None)
 
     def displaced(self, asked: Identity) -> Step | None:
-        """The record that may be this new step's own: an update has added a step that neither name nor arguments tell from it."""
+        """Return a used record that may belong to this new step, because an update added a step with the same name."""
         step = self._by_name_alone.get(asked.family)
         return step if step and _has_only_a_name(asked) and self.is_behind_other_code else None
 
     def lent(self, asked: Identity) -> Step | None:
-        """This step's own record, if rule 3 has given it to another."""
-        found = self._lent.get((asked.family, asked.digest, _held(asked.origin.values)))
-        return found or self._lent.get((asked.family, asked.digest, b""))
+        """Return this step's own record, if rule 3 has already matched it to another step."""
+        step = self._lent.get((asked.family, asked.digest, _held(asked.origin.values)))
+        return step or self._lent.get((asked.family, asked.digest, b""))
 
     def unused(self, asked: Identity) -> Iterator[Step]:
-        """The unused records of a step's family."""
+        """Yield the unused records of a step's family."""
         yield from self._families[asked.family].values()
-        if not (asked.kind == "effect" and asked.origin.is_numbered):  # Their keys tell older ones apart.
+        # Older records of numbered effects differ by key.
+        if not (asked.kind == "effect" and asked.origin.is_numbered):
             yield from self.former.get(asked.former[0], ())
 
     @property
@@ -210,24 +218,24 @@ class Records:
 
     @property
     def last_act_place(self) -> float:
-        return max((one.begun_place for one in self._acts.values()), default=0)
+        return max((step.begun_place for step in self._acts.values()), default=0)
 
     @property
     def is_behind_other_code(self) -> bool:
-        """Whether an attempt with another version of the code has come further than this one."""
-        unused = (one for some in self._families.values() for one in some.values())
-        return any(one.version != self.version and one.begun_place > self._latest for one in unused)
+        """Whether an attempt with another version of the code got further than this attempt has."""
+        unused = (step for family in self._families.values() for step in family.values())
+        return any(step.version != self.version and step.begun_place > self._latest for step in unused)
 
     @property
     def is_behind_older(self) -> bool:
-        """Whether an attempt that recorded no time-outs has come further than this one."""
-        older = (one for some in self.former.values() for one in some)
-        return any(one.place in self.due and one.place > self._latest for one in older)
+        """Whether an attempt from a release that did not record timeouts got further than this attempt has."""
+        older = (step for steps in self.former.values() for step in steps)
+        return any(step.place in self.due and step.place > self._latest for step in older)
 
     def owed(self, before: Step | None = None) -> Step | None:
-        """An unused act that began `before` this step, unless its branch has gone on to a later record without it."""
+        """Return a recorded act that this attempt still owes and that began earlier than the step `before`, if any."""
         if before is not None and before.begun.values is not None and before.begun.values.live == PARTED:
-            before = None  # It is judged as a new step, or a crash during it would let it act after all.
+            before = None  # Treat it as a new step, or a crash during the step would let it act after all.
         is_repeat = before is not None and before.may_have_acted and before not in self._lent.values()
         for step in (*self._acts.values(), *self._unsure):
             if (
@@ -241,7 +249,7 @@ class Records:
         return None
 
     def unreached(self) -> Step | None:
-        """An act of an earlier attempt that no update has removed, and that an answer of this one would not account for."""
+        """Return a recorded act that this attempt has not reached, unless a code update has removed it."""
         if self.is_explicit:
             return next(iter(self._acts.values()), None)
         for step in (*self._acts.values(), *self._unsure):
@@ -251,26 +259,26 @@ class Records:
         return None
 
     def is_unchanged(self, step: Step) -> bool:
-        """Whether today's code has the functions that asked for a record."""
+        """Return whether the functions that requested this recorded step are unchanged in the running code."""
         code = step.begun.values.code if step.begun.values else b""
         return step.version == self.version or (bool(code) and _digests(code) <= self._functions)
 
     def _is_due(self, step: Step) -> bool:
-        """Whether other data, rather than an update, is the likely reason for which the code has not asked for a record."""
+        """Return whether the code probably skipped a recorded step because of different data, rather than a code update."""
         return self.is_unchanged(step) or bool(step.begun.values and step.begun.values.is_in_loop)
 
     def _is_passed(self, step: Step) -> bool:
         paths = list(prefixes(step.begun.branch))
         if not self._is_due(step):
-            return 0 < step.place < max(self._reached.get(one, 0) for one in paths)
-        agreed = [self._agreed.get(one, (0, 0)) for one in paths]
+            return 0 < step.place < max(self._reached.get(path, 0) for path in paths)
+        agreed = [self._agreed.get(path, (0, 0)) for path in paths]
         return any(0 < step.place < place and step.begun.number < number for place, number in agreed)
 
     def _is_removed(self, step: Step) -> bool:
         return step.version != self.version and self._is_passed(step)
 
     def unasked_model(self, asked: Identity, prefix: str) -> Step | None:
-        """An unused answer of a model in this step's branch, of a family with that prefix."""
+        """Return an unused model answer in this step's branch whose family starts with `prefix`."""
         unused = (
             step
             for name, steps in self._families.items()
@@ -282,21 +290,21 @@ class Records:
         )
 
     def conflict(self, asked: Identity, found: Step | None = None) -> Step | None:
-        """The unused record of which a new step may be a changed or renamed form."""
-        edited = [one for one in self._acts.values() if one.version != self.version]
+        """Return an unused record of which this new step may be a changed or renamed form."""
+        edited = [step for step in self._acts.values() if step.version != self.version]
         if asked.kind == "step" and asked.origin.values and asked.origin.values.given:
-            near = (one for one in self.unused(asked) if one.begun.branch == asked.origin.branch)
+            near = (step for step in self.unused(asked) if step.begun.branch == asked.origin.branch)
             replayed = (record for record in near if record.is_replayed)
             return next(
                 (record for record in replayed if self.is_explicit or record.version == self.version), None
             )
         if asked.kind not in ACTS:
-            # A model would read that its recorded call of a renamed tool was refused, and call the new one.
-            earlier = (one for one in edited if found is None or one.begun_place < found.begun_place)
-            return next((one for one in earlier if asked.is_single and one.begun.kind == "call"), None)
+            # If a tool was renamed, the model would see its recorded call refused, and would call the renamed tool again.
+            earlier = (step for step in edited if found is None or step.begun_place < found.begun_place)
+            return next((step for step in earlier if asked.is_single and step.begun.kind == "call"), None)
         if not asked.is_loose and (same := next(self.unused(asked), None)) is not None:
             return same
-        return next((one for one in edited if one.begun.digest == asked.digest), None)
+        return next((step for step in edited if step.begun.digest == asked.digest), None)
 
 
 def _has_only_a_name(asked: Identity) -> bool:
@@ -332,7 +340,7 @@ def _is_same_item(step: Step, asked: Identity, is_other_code: bool) -> bool:
     then, now = step.begun.values, asked.origin.values
     if now is None or not now.held or not (now.is_in_loop or (then and then.is_in_loop)):
         return True
-    if then is None:  # A record of an earlier release says nothing of its values.
+    if then is None:  # Records of earlier releases have no values to compare.
         return bool(now.stable) or is_other_code
     if then.held == now.held or (then.stable and then.stable == now.stable):
         return True
@@ -346,7 +354,7 @@ def _goes_on_alike(step: Step, asked: Identity) -> bool:
 
 
 def _may_mislead(step: Step, asked: Identity) -> bool:
-    """Whether the code may go on to use a value that differs from the one with which this step was made."""
+    """Return whether the code may later use a value that differs from the value with which this step was recorded."""
     then, now = step.begun.values, asked.origin.values
     if then is None or now is None or then.held == now.held or _goes_on_alike(step, asked):
         return False
@@ -362,7 +370,7 @@ def _is_open(step: Step) -> bool:
 
 
 def lanes_of(transcript: Transcript, version: str) -> defaultdict[str, Records]:
-    """The records for the next attempt, which has this version of the code."""
+    """Group a transcript's records into lanes for the next attempt, which runs this `version` of the code."""
     former: dict[str, list[Step]] = {}
     is_explicit = bool(transcript.attempts) and transcript.attempts[0].is_explicit
     lanes: defaultdict[str, Records] = defaultdict(lambda: Records(version, former, is_explicit=is_explicit))
@@ -385,33 +393,33 @@ def lanes_of(transcript: Transcript, version: str) -> defaultdict[str, Records]:
             lanes[begun.lane].add(step)
             if step.inner and _is_open(step):
                 lanes[begun.lane].below.append(inner := lanes[f"#{begun.number}"])
-                inner.is_cut_off = any(_is_open(one) and not one.is_dropped for one in step.inner)
+                inner.is_cut_off = any(_is_open(child) and not child.is_dropped for child in step.inner)
         if step.place:
             events.append((step.place, begun.lane or "", begun.branch))
         if step.may_have_acted:
             events.append((step.begun_place, begun.lane or "", begun.branch))
-    for place, lane, event in sorted(events, key=lambda one: one[0]):
+    for place, lane, event in sorted(events, key=lambda entry: entry[0]):
         lanes[lane].due[place] = event
     return lanes
 
 
 def state_records(work: str, transcript: Transcript, top: Records, is_retry: bool) -> StateRecords:
-    """For the transcript's latest attempt, which has just begun."""
-    steps = (one for one in transcript.steps.values() if not one.begun.lane and one.is_replayed)
-    places = sorted({one.place for one in steps if one.place in top.due} | {*top.timers.values()})
+    """Return the state records for the transcript's latest attempt, which has just begun."""
+    steps = (step for step in transcript.steps.values() if not step.begun.lane and step.is_replayed)
+    places = sorted({step.place for step in steps if step.place in top.due} | {*top.timers.values()})
     attempts, starts = transcript.attempts, transcript.starts
-    first = next(at for at, one in enumerate(attempts) if one.has_notes)
-    older_place: float = max((one for one in places if one < starts[first]), default=0)
+    first = next(at for at, attempt in enumerate(attempts) if attempt.has_notes)
+    older_place: float = max((place for place in places if place < starts[first]), default=0)
     if (ended := transcript.outcomes.get(first - 1)) and ended.state in ("waiting", "succeeded"):
         older_place = starts[first]
     return StateRecords(
         work,
         transcript.notes,
-        [one for one in places if one == int(one)],
+        [place for place in places if place == int(place)],
         starts[-1],
         older_place,
         is_retry,
-        any(one.agent.partition("/")[0] != top.version for one in attempts),
+        any(attempt.agent.partition("/")[0] != top.version for attempt in attempts),
         not is_retry
         and (last := transcript.outcomes.get(len(attempts) - 2)) is not None
         and last.state == "succeeded",
@@ -420,7 +428,7 @@ def state_records(work: str, transcript: Transcript, top: Records, is_retry: boo
 
 @dataclass(slots=True)
 class Event:
-    """The start of a step of this attempt, or with a `place` its end. A *setback* is an error, a time-out or a cancellation."""
+    """The start of a step or, if `place` is set, its end. A *setback* is an error, a timeout or a cancellation."""
 
     asked: Identity
     is_act: bool = False
@@ -431,10 +439,10 @@ class Event:
 
 
 def forgettable(events: Sequence[Event], cause: Event | None) -> list[float]:
-    """The places of the outcomes that the retry of a failed attempt makes anew. `cause` is the error that has ended it.
+    """Return the positions of the outcomes that the retry of a failed attempt discards. `cause` is the error that ended it.
 
-    Those are the open setbacks, and the steps that have followed them. A step follows a setback if it starts later: in the same
-    branch, in one that waits for that branch, or in one that these have started since.
+    These are the open setbacks and the steps that followed them. A step follows a setback if it starts later in the same
+    branch, in a branch that waits for that branch, or in a branch that one of these has started since.
     """
     free, since = _open_setbacks(events, cause)
     tainted: dict[Path, float] = {}
@@ -453,14 +461,18 @@ def forgettable(events: Sequence[Event], cause: Event | None) -> list[float]:
     if (
         cause
         and cause.place > since
-        and not any(_answers(one.asked, cause.asked) for one in _acts_after(events, cause))
+        and not any(_answers(act.asked, cause.asked) for act in _acts_after(events, cause))
     ):
         free.add(cause.place)
     return sorted(free)
 
 
 def _open_setbacks(events: Sequence[Event], cause: Event | None) -> tuple[set[float], float]:
-    """The setbacks that no act has followed, nor any step after a handled act; and the place up to which none is open."""
+    """Return the positions of the open setbacks, and the position up to which no setback is open.
+
+    A setback is open if no act has followed it. A failed act that the code handled is open only if no step at all has followed
+    it.
+    """
     acted: dict[Path, float] = {}
     stepped: dict[Path, float] = {}
     free: set[float] = set()
@@ -473,7 +485,7 @@ def _open_setbacks(events: Sequence[Event], cause: Event | None) -> tuple[set[fl
             later = stepped if event.error and event.asked.kind in ACTS and event is not cause else acted
             if all(later.get(path, 0) < origin.serial for path in prefixes(origin.branch)):
                 free.add(event.place)
-            elif event.is_cancellation:  # Any earlier setback may have brought it about.
+            elif event.is_cancellation:  # Any earlier setback may have caused this cancellation.
                 return free, event.place
     return free, 0
 
@@ -487,7 +499,7 @@ def _acts_after(events: Sequence[Event], first: Event) -> Iterator[Event]:
 
 
 def _answers(act: Identity, failed: Identity) -> bool:
-    """Whether an act may be the code's answer to a failure: not the next item of a batch, nor made before the error was read."""
+    """Return whether an act may be a reaction to a failure: not the next item of a batch, nor made before the error was read."""
     paths = set(prefixes(failed.origin.branch))
     is_same_line = (act.origin.site, act.origin.branch) == (failed.origin.site, failed.origin.branch)
     is_next_item = (
@@ -499,7 +511,7 @@ def _answers(act: Identity, failed: Identity) -> bool:
 
 
 def is_related(one: Path, other: Path) -> bool:
-    """Whether these are one branch, or one descends from the other."""
+    """Return whether two paths name the same branch, or one branch descends from the other."""
     return one[: len(other)] == other[: len(one)]
 
 
@@ -508,5 +520,5 @@ def prefixes(path: Path) -> Iterator[Path]:
 
 
 def _ancestry(origin: Origin) -> Iterator[tuple[Path, float]]:
-    """Each branch above a step, with the serial of the latest step that was asked for when the way to it parted there."""
+    """Yield each ancestor branch of a step, with the latest step serial at the time when the step's path forked from it."""
     return zip(prefixes(origin.branch), (*origin.born, math.inf), strict=False)

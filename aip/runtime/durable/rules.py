@@ -1,4 +1,4 @@
-"""The three interfaces behind which the versions of the rules differ. The journal, the sequencer and the ledger are shared.
+"""The three interfaces that `aip/v1` and `aip/v2` implement differently. Both share the journal, sequencer and ledger.
 
     interface       it decides                           `aip/v2`                         `aip/v1`, in `runtime/inference`
     `StepRules`     which step or effect this is         `explicit_steps.py`              `step_rules.py`
@@ -20,24 +20,26 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, cast
 if TYPE_CHECKING:
     from ..transcripts.transcript import Origin, StateRecords, StepsDiverged, Transcript, Values
 
-WHERE_CHARS_MAX = 120  # `Values.where` takes no more.
+WHERE_CHARS_MAX = 120  # The length limit of `Values.where`.
 
 Action = Callable[[], Any]
-Perform = Callable[..., Awaitable[Any]]  # Takes the key, and after a doubt another action.
-# This watches a framework's call for a test. It takes the call's name, roots and contexts, and its result is called at the end.
+# Takes the key, and optionally another action to run after an effect was in doubt.
+Perform = Callable[..., Awaitable[Any]]
+# A test hook that watches a framework's call. It takes the call's name, roots and contexts, and returns a function to call at
+# its end.
 WatchCall = Callable[[str, Sequence[Any], Sequence[Any]], Callable[[], None]]
-Line = tuple[FrameType, int]  # A frame, and the offset of the instruction at which it was.
+Line = tuple[FrameType, int]  # A frame, and the offset of the instruction that it was executing.
 Stop = Literal["", "waiting", "cut"]  # Why the platform has cancelled the attempt's code, if it has.
 
 
 class StepRules(Protocol):
-    """The identity of the steps and effects of one turn. `lines` are the author's that ask, the innermost first."""
+    """Identifies the steps and effects of one turn. `lines` are the author's requesting lines, innermost first."""
 
     def check(self, what: str, function: Action) -> None:
-        """Raise `UsageError` for the function of a step or an effect that a replay could not recognise."""
+        """Raise `UsageError` if a replay could not recognise this function of a step or an effect."""
 
     async def effect(self, name: str, action: Any, perform: Perform, idempotent: bool = False) -> Any:
-        """Choose the key of an effect that has none, and have it performed. "" stands for the key of the turn."""
+        """Choose a key for an effect that has none, and call `perform` with it. "" means the turn's own key."""
 
     async def call(
         self,
@@ -46,35 +48,35 @@ class StepRules(Protocol):
         arguments: Mapping[str, Any],
         send: Callable[[str], Awaitable[Any]],
     ) -> Any:
-        """Choose the idempotency key of a call that has none, and have it sent."""
+        """Choose an idempotency key for a call that has none, and call `send` with it."""
 
     async def unrecorded(self, name: str, action: Action, key: str, record: Perform) -> Any:
-        """Have the function of an effect performed in work that is not durable."""
+        """Run an effect's function through `record`, in work that is not durable."""
 
     def fingerprint(self, action: Any) -> bytes:
-        """Return the digest by which a replay knows this function or request."""
+        """Return the digest by which a replay identifies this function or request."""
 
     def values(self, action: Any, lines: Sequence[Line], started_by: Sequence[Line]) -> Values | None:
-        """Describe a step for its record. `started_by` are the lines that have started its task."""
+        """Return the `Values` to record for a step. `started_by` are the lines that started its task."""
 
     def site(self, frames: Sequence[FrameType]) -> int:
-        """Return `Origin.site`."""
+        """Return a number that identifies the step's call site, for `Origin.site`."""
 
     def handled(self, frames: Sequence[FrameType]) -> Iterable[str]:
-        """Return the codes of the waits that these frames handle without `ctx.handling`."""
+        """Return the error codes of the waits that these frames catch without `ctx.handling`."""
 
     def running(self, action: Action | None, origin: Origin) -> AbstractContextManager[object]:
-        """Return a context manager for the time in which the function of a step may run."""
+        """Return a context manager that is active while the function of a step may run."""
 
     def wants_map(self, value: Any, origin: Origin, lines: Sequence[Line], is_declared: bool) -> bool:
-        """Whether the code gets this typed result as plain values. `is_declared`: its class has `step_results = "plain"`."""
+        """Return whether to convert a typed result to plain values. `is_declared`: the class sets `step_results = "plain"`."""
 
     def hint_for(self, error: BaseException) -> str:
-        """Return the cure for an exception of the capability, or ""."""
+        """Return a hint on how to fix an exception that the capability raised, or ""."""
 
 
 class StateRules(Protocol):
-    """An agent's attributes in one attempt at durable work."""
+    """Controls how one attempt at durable work sees and changes the agent's attributes."""
 
     refusal: StepsDiverged | None
 
@@ -93,52 +95,52 @@ class StateRules(Protocol):
 
 
 class CodeOf(NamedTuple):
-    """Stands for a tool, a node or a callback among the objects that its call may change. Only `aip/v1` looks into it."""
+    """Wraps a tool, node or callback in the list of objects that its call may change. Only `aip/v1` inspects it."""
 
     holder: Any
 
 
 class CallChanges(Protocol):
-    """The changes of one call of a tool, a node or a callback."""
+    """Tracks the context changes made by one call of a tool, node or callback."""
 
     @property
     def group(self) -> int:
-        """Calls with the same number run in turn; 0 lets this one run beside others."""
+        """The call's group. Calls of the same group run one at a time; 0 lets the call run concurrently."""
 
     def begin(self) -> None:
-        """The call is about to run."""
+        """Start tracking changes, just before the call runs."""
 
     def end(self) -> dict[str, Any]:
-        """Return the entries of its record (`adapters/recorded_call.py`)."""
+        """Return the changes to store in the call's record (`adapters/recorded_call.py`)."""
 
     def drop(self) -> None:
-        """The call has ended, with or without a record."""
+        """Stop tracking changes, whether or not the call was recorded."""
 
     def written(self) -> None:
-        """Its record is in the journal."""
+        """Notify the tracker that the call's record has been written to the journal."""
 
     def restore(self, record: dict[str, Any]) -> None:
-        """Make the recorded changes again, in place of the call. Raises `StepsDiverged`."""
+        """Reapply the recorded changes instead of running the call. Raise `StepsDiverged` if that is impossible."""
 
 
 class ContextRules(Protocol):
-    """The contexts of the frameworks' runs in one attempt."""
+    """Tracks the context objects of the framework runs in one attempt."""
 
     def start(self, context: Any) -> None:
-        """A run begins with this context. Raises `UsageError`."""
+        """Register the context of a framework run that is starting. Raise `UsageError` if the context is unsuitable."""
 
     def of_call(self, name: str, what: str, roots: Sequence[Any], parent: Any) -> CallChanges:
-        """Return the changes of a call that may change `roots`, within the call that has the changes `parent`."""
+        """Return a change tracker for a call that may change `roots`. `parent` is the tracker of the enclosing call."""
 
     def resume(self, context: Any, state: dict[str, Any], turn: str) -> Callable[[], None]:
-        """Give a new context what the earlier turns of its chat have kept. The result brings `state` up to date.
+        """Restore the data kept by a chat's earlier turns into a new context. Return a function that updates `state`.
 
-        `state` has what is kept `after` the latest `turn`, and what was kept `before` it, for its further attempts.
+        `state` holds the data kept `after` the latest `turn`, and the data from `before` it for retries of that turn.
         """
 
 
 class Guess(NamedTuple):
-    """A place at which `aip/v1` has done what `aip/v2` would refuse or lose (`guesses.py`)."""
+    """A source location that works under `aip/v1` but that `aip/v2` would refuse, or lose data at (`guesses.py`)."""
 
     place: str
     text: str
@@ -146,7 +148,7 @@ class Guess(NamedTuple):
 
 
 class Inference(Protocol):
-    """The package `runtime/inference`."""
+    """The interface of the package `runtime/inference`, which implements the rules of `aip/v1`."""
 
     def steps(self, keys: Any) -> StepRules: ...
     def state(
@@ -166,11 +168,11 @@ def inference() -> Inference:
 
 
 def where(lines: Sequence[Line]) -> str:
-    """The innermost of these lines, as `file.py:12`."""
+    """Format the innermost of these lines as `file.py:12`."""
     for frame, offset in lines:
         code = frame.f_code
         line = frame.f_lineno
         if frame.f_lasti != offset:
-            line = next((one or 0 for first, last, one in code.co_lines() if first <= offset < last), 0)
+            line = next((number or 0 for first, last, number in code.co_lines() if first <= offset < last), 0)
         return f"{os.path.basename(code.co_filename)}:{line}"[-WHERE_CHARS_MAX:]
     return ""

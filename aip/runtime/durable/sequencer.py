@@ -1,18 +1,18 @@
-"""Gives durable work the outcomes of its steps in their recorded order, and suspends it (semantics W15, W16).
+"""Delivers step outcomes to durable work in their recorded order, and suspends the work (semantics W15, W16).
 
-The code gets one outcome, runs until all its branches wait, and gets the next: in the first attempt in the order of the journal,
-and in a replay in that same order. So `as_completed`, a time-out or a queue decide alike in both. Each step and timer has a slot:
+The code receives one outcome, runs until all its branches wait, and then receives the next. The first attempt and every replay
+follow the journal's order, so `as_completed`, timeouts and queues behave the same in both. Each step and timer has a slot:
 
     entering ──► held ──► running ──► ready        a new step: it starts once the replay is over
         │          │         └──────► parked       it waits for a person or a time, or its error ends the attempt
         └──────────┴────► replayed                 it waits for the place of its record
 
-A replay *stalls* if all branches wait, and none has asked for the next record: the code or its state has changed. Then, until one
-of these helps: held steps look for similar records; those that cannot act start; the earliest record that was asked for is
-given out of turn; the others start, if the recorder admits them.
+A replay *stalls* if all branches wait and none has requested the next record, because the code or its state has changed. The
+sequencer then tries these in order: match held steps to similar records; start held steps without side effects; deliver the
+earliest requested record out of order; start the remaining steps, if the recorder admits them.
 
-Work that is being cancelled replays its records, and starts no further step: those are `doomed`. Once all branches wait, its code
-is cancelled, and the steps of its `finally` blocks are made as usual.
+Work that is being cancelled replays its records and starts no new step: such steps are `doomed`. Once all branches wait, its
+code is cancelled, and the steps of its `finally` blocks run as usual.
 
 The attempt ends when a slot is parked and no branch can go on. Its task is cancelled, so no `except Exception` sees a wait.
 
@@ -39,17 +39,19 @@ if TYPE_CHECKING:
     from ..executor import Tasks
     from .turn_keys import Code, TurnKeys
 
-PATIENCE_S = 10.0  # The wait for a branch that is busy outside of steps, and may never end.
-# After so long a person is asked, though other branches still make steps. These go on in the next attempt.
+PATIENCE_S = 10.0  # How long to wait for a branch that is busy outside of any step, and may never finish.
+# After this long a waiting attempt is suspended, so that the person is asked, even if other branches still make steps. Those
+# branches continue in the next attempt.
 PARKED_S_MAX = 60.0
-# The wait for a function that runs again, and is busy on its way to where it was cut off.
+# How long to wait for a rerun function to get back to the point at which it was interrupted.
 CATCH_UP_S_MAX = 60.0
 LOOK_S = 0.02
-QUICK_LOOKS = 8  # A replay without threads needs only iterations of the loop.
+QUICK_LOOKS = 8  # The checks made without sleeping. A replay without threads needs only loop iterations.
 MARGIN_S = 1.0
-INSERTIONS = 1_000  # An inserted entry takes less than this part of the gap, so that many more fit.
+# An inserted entry uses less than 1/INSERTIONS of the gap between two positions, so many more fit.
+INSERTIONS = 1_000
 
-# `paused`: a stream whose reader has a part, or an error that waits for its neighbours.
+# A slot is `paused` while the reader of its stream handles a part, or while its error waits for concurrent steps.
 SlotState = Literal["entering", "held", "replayed", "running", "paused", "ready", "parked", "doomed", "given"]
 
 
@@ -59,7 +61,7 @@ class _Loop(Protocol):
 
 
 class RecordedTurn(RunningTurn, Protocol):
-    """The turn of an attempt."""
+    """The interface of the turn in which an attempt runs."""
 
     @property
     def cell(self) -> _Loop: ...
@@ -75,27 +77,28 @@ class RecordedTurn(RunningTurn, Protocol):
 
 @dataclass(slots=True, eq=False)
 class Lane:
-    """The steps of one lane (`replay.py`) in this attempt."""
+    """The state of one lane (a group of steps, see `replay.py`) in this attempt."""
 
     name: str
     records: Records
     parent: Slot | None
-    is_in_effect: bool  # An effect cannot be suspended, so its code gets every error.
+    is_in_effect: bool  # An effect cannot be suspended, so every error is raised to its code.
     slots: dict[Slot, None] = field(default_factory=dict)
     held: dict[Slot, None] = field(default_factory=dict)
     replayed: dict[float, Slot] = field(default_factory=dict)
     ready: deque[Slot] = field(default_factory=deque)
     events: list[Event] = field(default_factory=list)
-    moved: set[Path] = field(default_factory=set)  # Branches that have used the records of others.
+    moved: set[Path] = field(default_factory=set)  # Branches that have used the records of other branches.
     has_steps: bool = False
-    # Timers of a function that has made no step yet: they decide nothing that a replay would see until it does.
+    # Fired timers of a function that has made no step yet. They cannot affect a replay until it does, so they are written
+    # later.
     unwritten: list[tuple[Slot, TimerFired]] = field(default_factory=list)
-    has_departed: bool = False  # Steps run before the end of the replay.
-    place: float = 0  # Of the latest outcome in the order.
-    is_impatient: bool = False  # A branch was busy for too long, and is not waited for again.
+    has_departed: bool = False  # True once new steps have started before the replay has finished.
+    place: float = 0  # The position of the latest delivered outcome.
+    is_impatient: bool = False  # True once a branch was busy for too long; it is not waited for again.
 
     def insertion(self, index: int) -> float:
-        """The place for the entry of this index, if it belongs before recorded ones; else 0."""
+        """Return a fractional position for the entry with this index if it belongs before recorded entries; otherwise 0."""
         if not self.has_departed or not self.records.due:
             return 0
         ahead = next(iter(self.records.due))
@@ -106,7 +109,7 @@ class Lane:
 
 @dataclass(slots=True, eq=False)
 class Slot:
-    """A step or a timer, from the moment when the code asks for it until it has the outcome."""
+    """Tracks a step or timer from the moment the code requests it until the code receives its outcome."""
 
     lane: Lane
     asked: Identity
@@ -118,13 +121,13 @@ class Slot:
     begun: StepBegun | None = None
     is_written: bool = False  # Whether `begun` is in the journal.
     place: float = 0
-    given: float = 0  # The place of the outcome that the code gets, recorded or new.
-    # For a step whose record is a cancellation: the seconds after which that came.
+    given: float = 0  # The position of the delivered outcome, whether replayed or new.
+    # If the recorded step was cancelled, the seconds from its start to its cancellation.
     cancelled_s: float | None = None
     has_code: bool = False
     is_of_framework: bool = False
-    is_older: bool = False  # As `Recorder.is_older`.
-    is_cut_off: bool = False  # The end of the attempt has cancelled a step within it.
+    is_older: bool = False  # Has the same meaning as `Recorder.is_older`.
+    is_cut_off: bool = False  # True if the end of the attempt cancelled one of this step's inner steps.
     inner: Lane | None = None
     error: AIPError | None = None
     written: asyncio.Future[None] | None = None
@@ -132,22 +135,22 @@ class Slot:
 
 
 class Sequencer:
-    """The slots of one attempt."""
+    """Schedules the steps and timers of one attempt, so that their outcomes reach the code in journal order."""
 
     def __init__(self, turn: RecordedTurn) -> None:
-        self.lanes: dict[Lane, None] = {}  # Those with slots.
+        self.lanes: dict[Lane, None] = {}  # The lanes that have slots.
         self.is_over = False
         self._turn = turn
-        self._cancel: Callable[[], bool] | None = None  # Until it has cancelled the code.
+        self._cancel: Callable[[], bool] | None = None  # Set while a cancellation of the code is pending.
         self._top: Records | None = None
         self._loop = asyncio.get_running_loop()
         self._entering = 0
-        self._parked: dict[Slot, float] = {}  # With the time since which it is.
-        self._is_frozen = False  # No step starts, and no outcome is given.
-        self._failed_s: float | None = None  # The capability has raised.
+        self._parked: dict[Slot, float] = {}  # The time at which each slot was parked.
+        self._is_frozen = False  # While true, no step starts and no outcome is delivered.
+        self._failed_s: float | None = None  # The time at which the capability raised.
         self._active_s = self._loop.time()
         self._changes = 0
-        self._has_given_up = False  # On waiting for the replays in other lanes.
+        self._has_given_up = False  # True once the wait for replays in other lanes has timed out.
         self._pump: asyncio.Task[None] | None = None
         self._changed: asyncio.Future[None] | None = None
 
@@ -179,12 +182,12 @@ class Sequencer:
             case "parked":
                 del self._parked[slot]
         slot.state = state
-        if not slot.timer or slot.place:  # A heartbeat is no progress.
+        if not slot.timer or slot.place:  # A new timer, such as a heartbeat, does not count as progress.
             self._active_s = self._loop.time()
         self._poke()
 
     async def hold(self, slot: Slot) -> None:
-        """Wait until a step may start, or has found a record."""
+        """Wait until a step may start, or has been matched to a record."""
         if not self.is_over and (self._is_stopped(slot.lane) or not self._is_free(slot)):
             self.move(slot, "held")
             slot.lane.held[slot] = None
@@ -193,7 +196,7 @@ class Sequencer:
     async def replay(self, slot: Slot) -> None:
         """Wait until the recorded events before `slot.place` have happened."""
         is_next = next(iter(slot.lane.records.due), 0) == slot.place and slot.cancelled_s is None
-        # Older records within a scope have no place in the order.
+        # Older records inside a scope have no position in the order, so they do not wait.
         if (
             not self.is_over
             and slot.place in slot.lane.records.due
@@ -205,7 +208,7 @@ class Sequencer:
         slot.lane.place = slot.place
 
     async def deliver(self, slot: Slot, written: asyncio.Future[None] | None) -> None:
-        """Wait until a new outcome is written, and those before it are given."""
+        """Wait until a new outcome is written and all earlier outcomes are delivered."""
         if not self.is_over and not self._is_alone(slot):
             self.move(slot, "ready")
             slot.lane.ready.append(slot)
@@ -217,7 +220,7 @@ class Sequencer:
             await asyncio.shield(written)
 
     async def park(self, slot: Slot, error: AIPError, for_s: float | None = None) -> None:
-        """Wait for the end of the attempt, or for these seconds. Raises `error` if the work has ended without this branch."""
+        """Wait until the attempt ends, or for `for_s` seconds. Raise `error` if the work ends without this branch."""
         if not self.is_over:
             self.move(slot, "parked")
             slot.error, self._parked[slot] = error, self._loop.time()
@@ -240,7 +243,7 @@ class Sequencer:
         return self._cancel is not None
 
     async def doom(self, slot: Slot, is_harmless: bool = False) -> None:
-        """Start no step or timer in work that is to be cancelled, but a harmless one that edited code needs to get there."""
+        """Block a new step or timer in work that is being cancelled, unless it is harmless and the replay is unfinished."""
         if self._cancel is not None and (self._is_cancel_due() or not is_harmless):
             self.move(slot, "doomed")
             await self._wait(slot)
@@ -254,28 +257,29 @@ class Sequencer:
         )
 
     def _cancels(self, working: set[int], is_stalled: bool = False) -> bool:
-        """Cancel the code if it has come as far as its records lead."""
+        """Cancel the code if it has reached the end of its records. Return whether it was cancelled."""
         if self._cancel is None or self._is_ending:
             return False
         slots, is_patient = self._slots(), self._loop.time() - self._active_s < self._limit_s(PATIENCE_S)
-        if not (self._is_cancel_due() or (is_stalled and any(one.state == "doomed" for one in slots))):
+        if not (self._is_cancel_due() or (is_stalled and any(slot.state == "doomed" for slot in slots))):
             return False
         is_busy = any(
-            one.state in ("held", "ready") or (one.state == "running" and not one.has_code) for one in slots
+            slot.state in ("held", "ready") or (slot.state == "running" and not slot.has_code)
+            for slot in slots
         )
-        working = working & {0, *(one.asked.origin.serial for one in slots if one.state == "running")}
+        working = working & {0, *(slot.asked.origin.serial for slot in slots if slot.state == "running")}
         if is_busy or (is_patient and (working or not slots)) or not self._cancel():
             return False
         self._cancel, self._active_s = None, self._loop.time()
         return True
 
     async def outlast_acts(self, slot: Slot) -> None:
-        """Wait for the acts beside a step, whose error may make the code cancel them."""
+        """Wait for concurrent steps with side effects, since this step's error may make the code cancel them."""
         self.move(slot, "paused")
         while not self.is_over:
             if not any(
-                one.state == "running" and one.start.is_act and not _is_graph_tool(one)
-                for one in slot.lane.slots
+                other.state == "running" and other.start.is_act and not _is_graph_tool(other)
+                for other in slot.lane.slots
             ):
                 break
             await asyncio.sleep(LOOK_S)
@@ -284,15 +288,15 @@ class Sequencer:
     async def outlast_replays(
         self, is_behind: Callable[[Slot], bool], is_awaited: Callable[[], bool]
     ) -> None:
-        """Wait while the function of another step has records before it and gets on with them, or `is_awaited` to begin."""
-        looks = 0
+        """Wait while another step's function is still replaying its records, or `is_awaited` expects such a step to start."""
+        checks = 0
         while not self.is_over and not self._has_given_up:
             behind = list(filter(is_behind, self._slots()))
             if not behind and not is_awaited():
                 return
-            most_s = CATCH_UP_S_MAX if any(one.state == "running" for one in behind) else 0
+            most_s = CATCH_UP_S_MAX if any(slot.state == "running" for slot in behind) else 0
             self._has_given_up = self._loop.time() - self._active_s >= self._limit_s(max(most_s, PATIENCE_S))
-            await (self._code.settle() if (looks := looks + 1) <= QUICK_LOOKS else asyncio.sleep(LOOK_S))
+            await (self._code.settle() if (checks := checks + 1) <= QUICK_LOOKS else asyncio.sleep(LOOK_S))
 
     def _is_alone(self, slot: Slot) -> bool:
         return slot.asked.origin.is_alone and len(slot.lane.slots) == 1 and not self._is_stopped(slot.lane)
@@ -301,7 +305,7 @@ class Sequencer:
         return self._is_frozen and lane.has_steps and not lane.is_in_effect
 
     def _is_free(self, slot: Slot) -> bool:
-        """Whether no record can be of concern to a step any more."""
+        """Return whether no remaining record can match or block this step."""
         records = slot.lane.records
         is_due = records.due and not (records is self._top and self._is_cancel_due())
         if is_due or (slot.asked.kind in ACTS and records.owed(slot.record)):
@@ -314,7 +318,7 @@ class Sequencer:
         return slot.future
 
     def _give(self, *slots: Slot) -> bool:
-        for slot in sorted(slots, key=lambda one: one.due_s):
+        for slot in sorted(slots, key=lambda slot: slot.due_s):
             self.move(slot, "given")
             if slot.future is not None and not slot.future.done():
                 slot.future.set_result(None)
@@ -323,7 +327,7 @@ class Sequencer:
     # The end --------------------------------------------------------------------------------------------------------
 
     async def drain(self) -> None:
-        """Let the other branches come to their ends, after the capability has raised."""
+        """Let the other branches finish after the capability has raised."""
         if self.lanes:
             self._failed_s = self._loop.time()
             await asyncio.wait([self._start()])
@@ -331,7 +335,7 @@ class Sequencer:
     def close(self, goes_on: bool) -> None:
         """End all waits. With `goes_on`, branches that outlive the turn continue without records."""
         self.is_over = True
-        self._cancel = None  # Work that has answered before its cancellation keeps that answer.
+        self._cancel = None  # Work that returned before its cancellation keeps its result.
         if self._pump is not None:
             self._pump.cancel()
         for slot in self._slots():
@@ -339,7 +343,8 @@ class Sequencer:
                 self._give(slot)
             elif slot.future is None or slot.future.done():
                 continue
-            elif self._code.is_remote or slot.timer in ("sleep", "timeout"):  # Both wait for an answer.
+            # Sandboxes and asyncio timers need a reply.
+            elif self._code.is_remote or slot.timer in ("sleep", "timeout"):
                 slot.future.set_exception(Cancelled("the attempt has ended"))
             else:
                 slot.future.cancel()
@@ -389,7 +394,7 @@ class Sequencer:
                 if not is_cancelled and self._each_lane(self._unstall, working):
                     continue
                 if is_cancelled or self._cancels(working, is_stalled=True):
-                    await self._code.settle()  # A sandbox gets the cancellation with this.
+                    await self._code.settle()  # This call delivers the cancellation to a sandbox.
                     continue
                 if self._is_ending and self._is_idle(working):
                     self._end()
@@ -414,7 +419,7 @@ class Sequencer:
         await asyncio.wait([self._changed], timeout=most_s)
 
     def _advance(self, lane: Lane) -> bool:
-        """Give the next outcome of a lane, or start its held steps."""
+        """Deliver the next outcome of a lane, or start its held steps. Return whether anything moved."""
         if lane.has_departed and lane.ready:
             return self._give_ready(lane)
         if (due := lane.records.due) and not (lane.records is self._top and self._is_cancel_due()):
@@ -429,67 +434,73 @@ class Sequencer:
     def _unstall(self, lane: Lane, working: set[int]) -> bool:
         records, waited_s = lane.records, self._loop.time() - self._active_s
         first = lane.replayed[min(lane.replayed)] if lane.replayed else None
-        new = [one for one in lane.held if one.record is None and not one.timer]
+        new = [slot for slot in lane.held if slot.record is None and not slot.timer]
         if first and first.cancelled_s is not None and not new and waited_s < first.cancelled_s + MARGIN_S:
-            return self._give_ready(lane)  # The timer of a library may cancel it again.
+            return self._give_ready(lane)  # A library's timer may still cancel the step, as recorded.
         if (lane.parent.asked.origin.serial if lane.parent else 0) in working and not lane.is_impatient:
             if waited_s < self._limit_s(PATIENCE_S) or not (lane.held or records.due):
                 return False
             lane.is_impatient = True
         movable = _match(lane, new)
-        if self._give(*(one for one in new if one.record is not None)):
+        if self._give(*(slot for slot in new if slot.record is not None)):
             return True
         return self._give_ready(lane) or self._depart(
-            lane, first, [one for one in lane.held if one not in movable]
+            lane, first, [slot for slot in lane.held if slot not in movable]
         )
 
     def _depart(self, lane: Lane, first: Slot | None, held: list[Slot]) -> bool:
-        """Leave the recorded order, by the smallest step that lets the code go on."""
+        """Deviate from the recorded order as little as is needed to let the code continue."""
         lane.has_departed |= bool(held)
-        streams = (one for one in lane.replayed.values() if one.asked.family.endswith(" stream"))
-        if (stream := next((one for one in streams if one.cancelled_s is None), None)) is not None:
-            return self._give(stream)  # Its reader has made steps before its end.
-        timeouts = [one for one in held if one.timer == "timeout"]
+        streams = (slot for slot in lane.replayed.values() if slot.asked.family.endswith(" stream"))
+        if (stream := next((slot for slot in streams if slot.cancelled_s is None), None)) is not None:
+            return self._give(stream)  # The stream's reader made steps before the stream ended.
+        timeouts = [slot for slot in held if slot.timer == "timeout"]
         if timeouts and lane.records.is_behind_older and all(map(_was_recorded_before, lane.slots)):
-            earliest = min(timeouts, key=lambda one: one.due_s)
-            earliest.due_s, earliest.timer = 0.0, "sleep"  # Only its end can have let that attempt go on.
+            earliest = min(timeouts, key=lambda slot: slot.due_s)
+            # Only this timeout firing can have let the older attempt continue.
+            earliest.due_s, earliest.timer = 0.0, "sleep"
             return self._give(earliest)
         is_patient = self._loop.time() - self._active_s < self._limit_s(PATIENCE_S)
         if timeouts and is_patient and lane.records.is_behind_other_code:
-            held = [one for one in held if one.timer != "timeout"]  # An added step must not bring one about.
-        harmless = [one for one in held if one.record is None and one.asked.kind not in ACTS]
-        # Only a branch that is behind its records may start a step: any other could win a race that it has lost.
+            # An added step must not cause a timeout.
+            held = [slot for slot in held if slot.timer != "timeout"]
+        harmless = [slot for slot in held if slot.record is None and slot.asked.kind not in ACTS]
+        # Only a branch that is behind its records may start a step: another branch could win a race that it lost originally.
         behind = {
-            lane.records.due[one] for one in takewhile(lambda one: one not in lane.replayed, lane.records.due)
+            lane.records.due[at] for at in takewhile(lambda at: at not in lane.replayed, lane.records.due)
         }
         if first is None and not lane.records.has_acts:
             behind.add(())
-        in_the_way = (one for one in harmless if _is_among(one, behind))
-        if self._give(*(one for one in in_the_way if one.timer != "timeout" or first is None)):
+        in_the_way = (slot for slot in harmless if _is_among(slot, behind))
+        if self._give(*(slot for slot in in_the_way if slot.timer != "timeout" or first is None)):
             return True
-        busy = [one for one in lane.slots if one.state in ("running", "ready") and not _is_graph_tool(one)]
-        is_busy = any(one.timer in ("", "wake") or (one.timer == "sleep" and is_patient) for one in busy)
+        busy = [
+            slot for slot in lane.slots if slot.state in ("running", "ready") and not _is_graph_tool(slot)
+        ]
+        is_busy = any(slot.timer in ("", "wake") or (slot.timer == "sleep" and is_patient) for slot in busy)
         if is_busy and (first or lane.records.has_acts) and is_patient:
             return False
         if first is not None:
-            added = [one for one in held if one.record is None and not one.timer and _is_among(one, behind)]
+            added = [
+                slot for slot in held if slot.record is None and not slot.timer and _is_among(slot, behind)
+            ]
             if added and lane.records.is_behind_other_code:
                 return self._give(*added)
-            for skipped in list(takewhile(lambda one: one != first.place, lane.records.due)):
+            for skipped in list(takewhile(lambda place: place != first.place, lane.records.due)):
                 del lane.records.due[skipped]
             return self._give(first)
-        if self._give(*(one for one in held if one.record is not None), *harmless):
+        if self._give(*(slot for slot in held if slot.record is not None), *harmless):
             return True
-        # A branch that runs or waits may yet ask for the owed act.
-        may_ask = is_busy or any(one.state == "parked" for one in lane.slots)
+        # A running or parked branch may still request the owed act.
+        may_ask = is_busy or any(slot.state == "parked" for slot in lane.slots)
         return not (may_ask and lane.records.owed()) and self._give(*held)
 
     def _limit_s(self, most_s: float) -> float:
-        """At most half of the time that the turn had left when the wait began."""
+        """Return `most_s` capped at the turn's remaining time, so that a wait uses at most half of the time it started with."""
         return min(most_s, self._turn.remaining_s())
 
     def _is_idle(self, working: set[int]) -> bool:
-        """Whether the attempt can end without cutting a branch off."""
+        """Return whether the attempt can end without interrupting a branch."""
         now = self._loop.time()
         since_s = next(iter(self._parked.values()), now) if self._failed_s is None else self._failed_s
         self._is_frozen |= now - since_s >= self._limit_s(PARKED_S_MAX)
@@ -512,9 +523,9 @@ class Sequencer:
     def _end(self) -> None:
         if self._failed_s is not None:
             return
-        errors = [one.error for one in self._parked if one.error is not None]
-        fatal = next((one for one in errors if not isinstance(one, waits.WAITS)), None)
-        if self._is_frozen and any(_is_cut_short(one) for one in self._slots()):
+        errors = [slot.error for slot in self._parked if slot.error is not None]
+        fatal = next((error for error in errors if not isinstance(error, waits.WAITS)), None)
+        if self._is_frozen and any(_is_cut_short(slot) for slot in self._slots()):
             errors.append(
                 Sleeping(f"{self._turn.agent} goes on in a moment", until_s=self._turn.cell.clock())
             )
@@ -524,31 +535,34 @@ class Sequencer:
 
 
 def _match(lane: Lane, new: list[Slot]) -> dict[Slot, None]:
-    """Find records for held steps by rules 2 and 3 of `replay.py`. Returns the steps that have one in another branch."""
+    """Match held steps to records by rules 2 and 3 of `replay.py`. Return the steps that have a record in another branch."""
     records = lane.records
-    movable = {one: None for one in new if records.elsewhere(one.asked)}
-    # A branch that waits for something else may yet ask for its own record.
-    waiting = (one for one in lane.slots if one.timer in ("", "wake") or (one.timer == "sleep" and one.place))
-    owners = {one.asked.origin.branch for one in waiting if one not in movable}
+    movable = {slot: None for slot in new if records.elsewhere(slot.asked)}
+    # A branch that is waiting for something else may still request its own record.
+    waiting = (
+        slot for slot in lane.slots if slot.timer in ("", "wake") or (slot.timer == "sleep" and slot.place)
+    )
+    owners = {slot.asked.origin.branch for slot in waiting if slot not in movable}
     for slot in movable:
         step = records.elsewhere(slot.asked)
         if step and (
-            step.begun.branch in lane.moved or not any(is_related(one, step.begun.branch) for one in owners)
+            step.begun.branch in lane.moved
+            or not any(is_related(owner, step.begun.branch) for owner in owners)
         ):
             slot.record = records.use(step, slot.asked)
             lane.moved.add(slot.asked.origin.branch)
-    if not any(one.record for one in movable):
+    if not any(slot.record for slot in movable):
         for slot in new:
             slot.record = None if slot in movable else records.similar(slot.asked)
     return movable
 
 
 def _is_among(slot: Slot, branches: set[Path]) -> bool:
-    return any(is_related(slot.asked.origin.branch, one) for one in branches)
+    return any(is_related(slot.asked.origin.branch, path) for path in branches)
 
 
 def _was_recorded_before(slot: Slot) -> bool:
-    """Whether a slot waits, and is a time-out or a step whose end older attempts would have recorded too."""
+    """Return whether a slot is waiting, and is a timeout or a kind of step that older releases also recorded."""
     is_newer_kind = slot.timer in ("sleep", "wake") or slot.asked.family.startswith(("send ", "step aip."))
     return slot.state in ("held", "replayed") and not is_newer_kind
 
@@ -562,17 +576,17 @@ def _is_cut_short(slot: Slot) -> bool:
 
 
 def _is_graph_tool(slot: Slot) -> bool:
-    """Whether this is a tool of LangChain in older work, whose code and steps are beside it, in the lane of its task."""
+    """Return whether this is a LangChain tool in older work, whose inner steps are recorded in its task's lane."""
     return slot.is_older and slot.has_code and slot.asked.kind == "call" and slot.lane.name.startswith("/")
 
 
 def _is_at_work(slot: Slot, working: set[int], is_patient: bool) -> bool:
-    """Whether a running step will end by itself. Its function may wait for steps of its own, which are judged apart."""
+    """Return whether a running step will finish on its own. Inner steps that its function awaits are checked separately."""
     if not slot.has_code or slot.asked.kind == "effect" or slot.lane.is_in_effect:
         return True
     is_working = slot.asked.origin.serial in working
-    if slot.inner is not None and any(one.timer in ("", "wake") for one in slot.inner.slots):
+    if slot.inner is not None and any(inner.timer in ("", "wake") for inner in slot.inner.slots):
         return is_working and is_patient
-    if _is_graph_tool(slot) and any(one.state in ("held", "ready", "parked") for one in slot.lane.slots):
+    if _is_graph_tool(slot) and any(other.state in ("held", "ready", "parked") for other in slot.lane.slots):
         return False
     return is_working or is_patient or bool(slot.inner and slot.inner.slots)

@@ -1,10 +1,11 @@
-"""Says which changes of unfinished durable work a checkpoint includes, so that a replay after a restart makes only the rest.
+"""Tracks which changes of unfinished durable work a checkpoint includes, so that a replay after a restart applies only the
+rest.
 
-A *mark* is the number of a work's latest note (`inference/state_notes.py`) that has changed the agent. It is saved in one write
-with the state, and only until the work's own records say as much.
+A *mark* is the number of the work's latest state note (`inference/state_notes.py`) that has been applied to the agent. It is
+saved in the same write as the state, and only until the work's own records contain the same information.
 
-The mark in a work's own checkpoint is needed only if a crash comes before that checkpoint's record. It would stay for ever if the
-agent left its process before its next one, so it is dropped after `STARTS_MAX` starts.
+The mark in a work's own checkpoint is needed only after a crash before that checkpoint's step is recorded. It would stay
+forever if the agent left its process before its next checkpoint, so it is dropped after `STARTS_MAX` starts.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from typing import Any, NamedTuple
 from ...errors import InvalidPayload
 from .. import codec
 
-MARKS_MAX = 10_000  # Of one agent. Beyond it, the oldest work counts as far as its own last checkpoint.
+MARKS_MAX = 10_000  # The most marks per agent. The oldest work then falls back to its own last checkpoint.
 STARTS_MAX = 64
 ID_CHARS = 16
 
@@ -28,23 +29,23 @@ _MARKS, _STATE, _UPDATES = b"aip.marks", b"state", b"aip.updates"
 
 class Mark(NamedTuple):
     number: int = 0
-    place: float = 0  # With `steps`, the position of that note.
+    place: float = 0  # Together with `steps`, the position of the state note.
     steps: int = 0
-    starts_left: int = 0  # 0: without a limit.
+    starts_left: int = 0  # The agent starts until the mark is dropped; 0 means no limit.
 
 
 @dataclass(slots=True, eq=False)
 class Memory:
-    """One life of an agent's attributes, from its start until it leaves its process."""
+    """Bookkeeping for the in-memory state of one agent instance, from its start until it leaves its process."""
 
     id: bytes = field(default_factory=lambda: os.urandom(8))
-    marks: dict[str, Mark] = field(default_factory=dict)  # By work.
+    marks: dict[str, Mark] = field(default_factory=dict)  # Keyed by work id.
     saves: int = 0  # Counts the states that were encoded for a checkpoint.
-    saved: int = 0  # The latest of them that was sent.
+    saved: int = 0  # The value of `saves` for the latest state that was sent to the store.
     declared: bytes | None = None  # The encoded checkpoint, if the agent's class has a `State`.
-    # The packed results of the updates that `declared` includes, until their steps are on record (`aip/agent/state.py`).
+    # The packed results of the updates that `declared` includes, kept until their steps are recorded (`aip/agent/state.py`).
     updates: dict[str, Any] = field(default_factory=dict)
-    updating: asyncio.Lock | None = None  # It is set once the agent uses its `State`.
+    updating: asyncio.Lock | None = None  # Serialises state updates. Created once the agent uses its `State`.
 
     def mark(self, work: str, mark: Mark) -> None:
         self.forget(work)
@@ -59,7 +60,7 @@ class Memory:
         self.marks.pop(work[-ID_CHARS:], None)
 
 
-# Not an attribute: agents save `vars(self)`. Not a WeakKeyDictionary: they may be unhashable.
+# Keyed by `id(agent)`. An attribute would be saved with `vars(self)`, and a WeakKeyDictionary fails for unhashable agents.
 _MEMORIES: dict[int, Memory] = {}
 
 
@@ -71,34 +72,35 @@ def memory_of(agent: object) -> Memory:
 
 
 def marked(agent: object, state: Any, work: str = "") -> Any:
-    """The value to save for this state: at once, or as a step of this work."""
+    """Return the checkpoint value for this state, with the agent's marks. `work` is set if the save is a step of that work."""
     if (memory := _MEMORIES.get(id(agent))) is None:
         return state
     memory.saves += 1
     memory.saved = memory.saved if work else memory.saves
     mark = memory.mark_of(work)
-    own = {work[-ID_CHARS:]: mark._replace(starts_left=STARTS_MAX)} if mark.number else {}
+    own_mark = {work[-ID_CHARS:]: mark._replace(starts_left=STARTS_MAX)} if mark.number else {}
     if memory.declared is not None:
         memory.declared = codec.encode(state)
     if memory.updates:
-        return {_STATE: state, _MARKS: memory.marks | own, _UPDATES: memory.updates}
-    return {_STATE: state, _MARKS: memory.marks | own} if memory.marks else state
+        return {_STATE: state, _MARKS: memory.marks | own_mark, _UPDATES: memory.updates}
+    return {_STATE: state, _MARKS: memory.marks | own_mark} if memory.marks else state
 
 
 def declare(agent: object, state: Any) -> None:
-    """Keep the checkpoint with which an agent starts, after `on_upgrade`, if its class has a `State`."""
+    """Remember the agent's initial checkpoint, after `on_upgrade`, if its class declares a `State`."""
     if getattr(agent, "State", None) is not None:
-        with contextlib.suppress(InvalidPayload):  # Under `aip/v1` the name may mean something else.
+        # Under `aip/v1` an attribute `State` may mean something else.
+        with contextlib.suppress(InvalidPayload):
             memory_of(agent).declared = codec.encode(state)
 
 
 def split(saved: Any) -> tuple[Any, dict[str, Any]]:
-    """The state and the marks in a decoded checkpoint."""
+    """Split a decoded checkpoint into its state and its marks."""
     return (saved[_STATE], saved[_MARKS]) if type(saved) is dict and _MARKS in saved else (saved, {})
 
 
 def restored(agent: object, saved: Any) -> Any:
-    """The state in a decoded checkpoint, with which this agent starts."""
+    """Load the marks of a decoded checkpoint into a starting agent, and return the checkpoint's state."""
     state, marks = split(saved)
     if state is not saved and _UPDATES in saved:
         memory_of(agent).updates = saved[_UPDATES]

@@ -11,7 +11,7 @@ decode_parts = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 class Parts:
-    """A model's deltas become one."""
+    """Collects the parts of a stream, and merges a model's text deltas into one."""
 
     def __init__(self, is_model: bool, size_bytes_max: int) -> None:
         self._is_model, self._size_bytes_max = is_model, size_bytes_max
@@ -20,7 +20,7 @@ class Parts:
         self._size_bytes = 0
 
     def add(self, part: bytes) -> bool:
-        """Keep a part, and return whether it is the answer of a model."""
+        """Store a part, and return whether it is a model's final answer."""
         self._size_bytes += len(part)
         if self._size_bytes > self._size_bytes_max:
             raise TooManySteps(f"a stream of more than {self._size_bytes_max} bytes cannot be recorded")

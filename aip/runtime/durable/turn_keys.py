@@ -1,8 +1,8 @@
 """The scopes of one turn, and the idempotency keys that are numbered within them.
 
-Numbers follow the order in which steps start. That holds only while a repeated attempt runs the same code again, and an attempt
-skips what is on record: a step, a tool of a framework, a node of a graph. So such code runs in a *scope*, whose name is part of
-its keys, and whose steps are counted apart. In durable work a recorded step keeps its recorded key (`StepKeys`).
+Keys are numbered in the order in which steps start. The numbers are stable only if a repeated attempt runs the same code, but
+it skips recorded steps, framework tools and graph nodes. So such code runs in a *scope*, whose name is part of its keys and
+whose steps are counted separately. In durable work a recorded step keeps its recorded key (`StepKeys`).
 """
 
 from __future__ import annotations
@@ -30,48 +30,48 @@ PERIOD_S_MIN = 3_600.0  # A sleep of this length is too long to be taken for the
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """A part of a turn. `single`: it makes one call, which is known by the scope's name, whatever its arguments are."""
+    """A part of a turn whose steps are numbered separately. A `single` scope makes one call, matched by name alone."""
 
     name: str = ""
     single: bool = False
-    # In the scope of a `ctx.step`, this names the scope around the outermost step: a step's effects are those of its caller.
+    # Inside a `ctx.step`, the scope that encloses the outermost step, since a step's effects belong to its caller.
     around: str | None = None
 
     @property
     def of_effects(self) -> str:
-        """The name of the scope within which equal effects are one: the whole work, one call of a tool, or one run of a node."""
+        """The scope in which equal effects count as the same effect: the whole work, one tool call, or one run of a node."""
         return self.name if self.around is None else self.around
 
 
 WHOLE = Scope()
-# With its turn's keys: the task of another turn inherits the variables of the task whose message started it.
+# These variables include their turn's `TurnKeys`, because a task inherits the context of the task whose message started it.
 _SCOPE: ContextVar[tuple[TurnKeys, Callable[[], Scope]] | None] = ContextVar("aip_scope", default=None)
 _HANDLED: ContextVar[tuple[TurnKeys, tuple[str, ...]] | None] = ContextVar("aip_handled", default=None)
 
 
 @dataclass(slots=True)
 class History:
-    """Counts what has happened in a turn. The difference of two says what lies between two equal effects."""
+    """Counts failures and waits in a turn. Subtracting two snapshots shows what happened between two equal effects."""
 
-    failures: int = 0  # It counts the calls, steps and effects that have raised.
-    pauses: int = 0  # It counts the sleeps that were shorter than `PERIOD_S_MIN`.
-    periods: int = 0  # It counts the other sleeps.
-    answers: int = 0  # It counts the events that have come, and the questions.
-    lapses: int = 0  # It counts the waits that have timed out, or that the code has cancelled.
+    failures: int = 0  # The number of calls, steps and effects that raised.
+    pauses: int = 0  # The number of sleeps shorter than `PERIOD_S_MIN`.
+    periods: int = 0  # The number of sleeps of at least `PERIOD_S_MIN`.
+    answers: int = 0  # The number of received events and of questions to people.
+    lapses: int = 0  # The number of waits that timed out or were cancelled.
 
     def since(self, earlier: History) -> History:
         return History(*(now - then for now, then in zip(astuple(self), astuple(earlier), strict=True)))
 
 
 class Unsettled:
-    """The keys of effects of one name that were cut off. A further one may be their retry with other values."""
+    """The keys of interrupted effects of one name. A later effect of that name may be their retry with other values."""
 
     def __init__(self) -> None:
         self.keys: dict[str, None] = {}
         self._asking = asyncio.Lock()
 
     async def check(self, perform: Perform) -> None:
-        """Raise `EffectInDoubt` unless their outcomes are known by now."""
+        """Raise `EffectInDoubt` if the outcome of one of the interrupted effects is still unknown."""
         async with self._asking:
             while self.keys:
                 key = next(iter(self.keys))
@@ -85,12 +85,12 @@ class Unsettled:
 
 @dataclass(slots=True)
 class Progress:
-    """How far the function of a step has come, by its own steps."""
+    """The progress of a step's function, measured in the inner steps that it has requested."""
 
     asked: int = 0
-    waiting: int = 0  # Its steps that have not returned.
-    has_part: bool = False  # Of its latest step, a stream.
-    has_tasks: bool = False  # The author's, which may run while it waits.
+    waiting: int = 0  # The number of inner steps that have not returned.
+    has_part: bool = False  # True if the latest inner step is a stream that has delivered a part.
+    has_tasks: bool = False  # True if the function has started tasks, which may run while it waits.
     before_move: Callable[[], None] | None = None
 
     @property
@@ -103,7 +103,7 @@ class Progress:
 
     @property
     def position(self) -> int:
-        """The same for the same code in each attempt: odd while it waits for its latest step, and even after that."""
+        """A position that is stable across attempts: odd while the function awaits its latest step, and even afterwards."""
         return 2 * self.asked - (self.is_waiting and not self.has_part)
 
     def moves(self) -> None:
@@ -112,11 +112,11 @@ class Progress:
 
 
 class Code(Protocol):
-    """The agent's code as the recorder sees it: `Branches`, or a sandbox that has them."""
+    """The recorder's interface to the agent's running code: `Branches`, or a sandbox that contains them."""
 
     is_remote: bool
     has_begun: bool  # False while a sandbox starts.
-    behind: int  # Set by the recorder: the functions that have yet to get back to where they were cut off.
+    behind: int  # Set by the recorder: the number of functions not yet back at their point of interruption.
 
     def origin(self, key: str | None = None, action: Any = None) -> Origin: ...
     async def ask(
@@ -124,23 +124,23 @@ class Code(Protocol):
     ) -> Any: ...
     async def settle(self, inspects: bool = False) -> set[int]: ...
     def gives(self, origin: Origin, place: float) -> None:
-        """The outcome of this step has that place in the records."""
+        """Report the record position of the outcome that this step is about to receive."""
 
     def performs(self) -> None:
-        """The function of a step is about to run."""
+        """Report that the function of a step is about to run."""
 
     def cancel(self, place: float) -> None:
-        """Raise `CancelledError` in the capability, whose steps go on."""
+        """Raise `CancelledError` in the capability. Steps that it makes afterwards still run."""
 
     def close(self) -> None: ...
 
 
 class Local(Protocol):
-    """`Branches`, as an agent's context uses them."""
+    """The interface of `Branches` that an agent's `Context` uses."""
 
     behind: int
 
-    is_past_records: bool  # The code has got an outcome that no earlier attempt had.
+    is_past_records: bool  # True once the code has received an outcome that no earlier attempt had.
     work: str
 
     def position(self) -> tuple[Sequence[Line], tuple[int, ...], tuple[int, ...]]: ...
@@ -179,40 +179,44 @@ class TurnKeys:
         self, idempotency_key: str, task: asyncio.Task[Any] | None = None, is_explicit: bool = False
     ) -> None:
         self.key = idempotency_key
-        # The rules of `aip/v2` hold. The recorder sets this for durable work, which keeps the rules under which it began.
+        # True under the rules of `aip/v2`. The recorder overrides it for durable work, which keeps the rules that it began
+        # with.
         self.is_explicit = is_explicit
         self._rules: StepRules | None = None
-        self.at_end: Callable[[], Awaitable[None]] | None = (
-            None  # It is awaited when durable work has its answer.
-        )
-        self.task = task  # The turn's own.
+        # A callback that is awaited when durable work has its result.
+        self.at_end: Callable[[], Awaitable[None]] | None = None
+        self.task = task  # The turn's main asyncio task.
         self.history = History()
-        self.effects_begun = 0  # Less those that have certainly failed.
-        self.refusal: AIPError | None = None  # It ends the turn, also if the code catches it.
-        self.misuse: AIPError | None = None  # A `refusal` by a rule of `aip/v2`. Nothing acts after it.
-        self.branches: Local | None = None  # `code`, in the process that runs it.
+        self.effects_begun = 0  # Excludes the effects that have definitely failed.
+        self.refusal: AIPError | None = None  # This error ends the turn, even if the code catches it.
+        # A `refusal` under a rule of `aip/v2`. No side effect runs after it.
+        self.misuse: AIPError | None = None
+        self.branches: Local | None = None  # The same object as `code`, in the process that runs the code.
         self._counts: Counter[str] = Counter()
-        self.functions: list[str] = []  # Tools of another framework that run now, in this turn's context.
-        self.undecided: dict[int, asyncio.Future[Any]] = {}  # For `turns/call_order.py`.
-        self.has_begun_tools: asyncio.Task[bool | AIPError] | None = None  # In an earlier attempt.
-        self.made: set[str | None] = set()  # The keys that were numbered here.
-        # The tool calls of models, by key, with the arguments to send. Records keep these as the model has written them.
+        self.functions: list[str] = []  # The framework tools that are running in this turn's context.
+        self.undecided: dict[int, asyncio.Future[Any]] = {}  # Used by `turns/call_order.py`.
+        # Whether an earlier attempt started tools.
+        self.has_begun_tools: asyncio.Task[bool | AIPError] | None = None
+        self.made: set[str | None] = set()  # The keys that `next_key` has generated.
+        # The arguments to send for each tool call of a model, by key. Records keep the arguments as the model wrote them.
         self.model_calls: dict[str, dict[str, Any]] = {}
-        self.code: Code | None = None  # Of durable work.
+        self.code: Code | None = None  # Set only in durable work.
         self.adapter: Any = None  # `aip.adapters.TurnLimits`, once a framework works in this turn.
 
     @property
     def rules(self) -> StepRules:
         if self._rules is None:
-            from .explicit_steps import ExplicitSteps  # Most turns have no step and no effect.
+            # Imported lazily, since most turns have no step or effect.
+            from .explicit_steps import ExplicitSteps
 
             self._rules = ExplicitSteps(self) if self.is_explicit else inference().steps(self)
         return self._rules
 
     def broken(self, error: AIPError) -> AIPError:
-        """Note that the code has broken a rule of `aip/v2`, and return the error to raise.
+        """Record that the code has broken a rule of `aip/v2`, and return the error to raise.
 
-        Code that caught it, as `gather(return_exceptions=True)` does, would skip an act or take another way.
+        The error is remembered because code that catches it, as `gather(return_exceptions=True)` does, could skip a side effect
+        or take another path.
         """
         if self.is_explicit:
             self.misuse, self.refusal = self.misuse or error, self.refusal or error
@@ -220,42 +224,42 @@ class TurnKeys:
 
     @property
     def seed(self) -> int:
-        """A number for the current scope, the same in each attempt."""
+        """A seed for the current scope that is the same in every attempt."""
         return zlib.crc32(f"{self.key}:{self.scope().name}".encode(errors="replace"))
 
     def scope(self) -> Scope:
-        """The scope in which the calling code runs."""
-        found = _SCOPE.get()
-        return found[1]() if found is not None and found[0] is self else WHOLE
+        """Return the scope in which the calling code runs."""
+        entry = _SCOPE.get()
+        return entry[1]() if entry is not None and entry[0] is self else WHOLE
 
     def numbered(self, name: str) -> str:
-        """`name` within the current scope, with the number of this use of it there."""
+        """Return `name` prefixed with the current scope and suffixed with its next sequence number there."""
         return "{}-{}".format(*self.count(name))
 
     def upcoming(self, name: str) -> str:
-        """The next result of `numbered`, without using it up."""
-        whole = _joined(self.scope().name, name)
-        return f"{whole}-{self._counts[whole] + 1}"
+        """Return the next result of `numbered` without consuming it."""
+        scoped = _joined(self.scope().name, name)
+        return f"{scoped}-{self._counts[scoped] + 1}"
 
     def next_key(self, name: str) -> str:
-        """An idempotency key for this use of `name`."""
+        """Return a new idempotency key for this use of `name`."""
         self.made.add(key := f"{self.key}:{self.numbered(name)}")
         return key
 
     def count(self, name: str) -> tuple[str, int]:
-        """The same, as the name within the scope, and the number."""
-        whole = _joined(self.scope().name, name)
-        self._counts[whole] += 1
-        return whole, self._counts[whole]
+        """Count a use of `name` in the current scope. Return the scoped name and the count."""
+        scoped = _joined(self.scope().name, name)
+        self._counts[scoped] += 1
+        return scoped, self._counts[scoped]
 
     def count_effect(self, name: str) -> int:
-        """The number of this effect among those of its name."""
-        self._counts[whole := f"{self.scope().of_effects} effect {name}"] += 1
-        return self._counts[whole]
+        """Count an effect, and return its sequence number among the effects of that name."""
+        self._counts[scoped := f"{self.scope().of_effects} effect {name}"] += 1
+        return self._counts[scoped]
 
     @contextmanager
     def within(self, scope: Scope) -> Iterator[None]:
-        """Run code in this scope. Do not yield from a generator meanwhile."""
+        """Run the enclosed code in this scope. A generator must not yield inside the block."""
         token = _SCOPE.set((self, lambda: scope))
         try:
             yield
@@ -263,9 +267,9 @@ class TurnKeys:
             _SCOPE.reset(token)
 
     def handled(self) -> tuple[str, ...]:
-        """The codes of the errors that the calling code has named in `ctx.handling`."""
-        found = _HANDLED.get()
-        return found[1] if found is not None and found[0] is self else ()
+        """Return the codes of the errors that the calling code has named in `ctx.handling`."""
+        entry = _HANDLED.get()
+        return entry[1] if entry is not None and entry[0] is self else ()
 
     @contextmanager
     def handling(self, codes: Sequence[str]) -> Iterator[None]:
@@ -278,7 +282,7 @@ class TurnKeys:
 
     @contextmanager
     def counting(self) -> Iterator[None]:
-        """Count a failure of the step within."""
+        """Count a failure in `history` if the enclosed step raises."""
         try:
             yield
         except BaseException:
@@ -287,7 +291,7 @@ class TurnKeys:
 
     @contextmanager
     def waiting(self, sleep_s: float | None = None) -> Iterator[None]:
-        """Count the sleep within, or without `sleep_s` the wait for an event, by the way in which it ends."""
+        """Count the enclosed sleep in `history`, by how it ends. Without `sleep_s` the block is a wait for an event."""
         try:
             yield
         except (asyncio.CancelledError, EventTimeout):
@@ -304,7 +308,7 @@ class TurnKeys:
             self.history.periods += 1
 
     def follow(self, name: Callable[[], str]) -> None:
-        """Take the name of the scope from a framework, for the rest of this task and in those that it starts."""
+        """Let a framework's function supply the scope name, for the rest of this task and in the tasks that it starts."""
         _SCOPE.set((self, lambda: Scope(name())))
 
 
@@ -313,14 +317,13 @@ async def _not_done() -> None:
 
 
 class StepKeys:
-    """The numbered keys of a piece of durable work: after a change of its code, a number may belong to another step."""
+    """Assigns the numbered keys of durable work, avoiding recorded keys that belong to other steps after a code change."""
 
     def __init__(self) -> None:
-        # Calls without an answer, by lane, family and digest: their retry in the code is the same call.
+        # Calls that got no answer, by lane, family and digest. When the code retries such a call, it reuses the key.
         self.cut_off: dict[tuple[str, str, bytes], StepBegun] = {}
-        self.unsettled: defaultdict[tuple[str, str], Unsettled] = defaultdict(
-            Unsettled
-        )  # By lane and family.
+        # The interrupted keyless effects, by lane and family.
+        self.unsettled: defaultdict[tuple[str, str], Unsettled] = defaultdict(Unsettled)
         self._taken: set[tuple[str, str]] = set()
         self._given: dict[tuple[str, str], str] = {}
 
@@ -331,7 +334,7 @@ class StepKeys:
         self._given[name, proposed] = key
 
     def fresh(self, name: str, proposed: str, number: int) -> str:
-        """The key of the new step of this number."""
+        """Return a key for the new step with this number: `proposed`, with a suffix if a recorded step has taken it."""
         free = f"{proposed}~{number}" if (name, proposed) in self._taken else proposed
         return self._given.setdefault((name, proposed), free)
 

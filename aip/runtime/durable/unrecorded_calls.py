@@ -1,10 +1,11 @@
-"""Finds the tool calls that a replay would make a second time, because their outcomes are in no record.
+"""Finds the tool calls that a replay would repeat because their outcomes were not recorded.
 
     the call                                        is known by
     of a framework's tool, cut off                  its step, which has begun and not ended
     that the author's code carries out by itself    the step `HANDED` before it, if no step for that tool follows
 
-A step is for a tool if its name has the tool's, or if that is among its arguments. Any other step says nothing about the call.
+A step belongs to a tool if its name or one of its arguments contains the tool's name. Other steps reveal nothing about the
+call.
 
 `turns/repeated_tools.py` decides whether they run again.
 """
@@ -25,16 +26,15 @@ from ..waits import records
 from .asked import BY_HAND, CALLBACK, HANDED, Asked, Repeat
 from .sequencer import Lane
 
-ORDERED_MAX = (
-    16  # Changes of the tool among the calls of one answer. With more, a step's name has each tool once.
-)
-CALLS_MAX = 1_000  # Of one tool in a row that are looked for. A sandbox may name any count.
+# The most runs of equal tools that a step's name lists in order. Beyond it, each tool is listed once.
+ORDERED_MAX = 16
+CALLS_MAX = 1_000  # The most consecutive calls of one tool to check, since a sandbox may claim any count.
 NAME_CHARS_MAX = 256
 
 
 def handed_name(number: int, tools: Sequence[str]) -> str:
-    """The name of the step `HANDED`: the tools in the order of their calls, each with their count if that is above one."""
-    names = [re.sub(r"\W|^(?=\d*$)", "_", one) for one in tools]
+    """Return the name of a `HANDED` step: the tools in call order, each followed by its count if that is above one."""
+    names = [re.sub(r"\W|^(?=\d*$)", "_", tool) for tool in tools]
     runs = [(name, len(list(same))) for name, same in groupby(names)]
     counted = runs if len(runs) <= ORDERED_MAX else Counter(names).items()
     return HANDED + ".".join(
@@ -44,21 +44,22 @@ def handed_name(number: int, tools: Sequence[str]) -> str:
 
 class _Call(NamedTuple):
     tool: str
-    values: frozenset[str]  # Of its arguments, if the rules were applied to it just before.
+    values: frozenset[str]  # The call's argument values, if the guard checked the call just before.
 
 
 class UnrecordedCalls:
-    """Those of one attempt, after the attempts in `before`."""
+    """Finds the unrecorded tool calls that this attempt would repeat, given the earlier attempts in `before`."""
 
     def __init__(self, before: Transcript) -> None:
         error = before.outcome.error if before.outcome else None
-        self._asked_about = {str(one.details.get("key")) for one in records(error)} if error else set()
+        self._asked_about = {str(record.details.get("key")) for record in records(error)} if error else set()
         self._handed = _handed(before)
-        self._after_tool: set[Lane] = set()  # Their latest step is the call of a tool, or its admission.
-        self._by_hand: dict[Lane, str] = {}  # A tool that the code of a lane has carried out in no step.
+        self._after_tool: set[Lane] = set()  # Lanes whose latest step is a tool's call or its admission.
+        # For each lane, a tool that its code executed outside of any step.
+        self._by_hand: dict[Lane, str] = {}
 
     def repeat(self, asked: Asked, record: Step | None) -> Repeat | None:
-        """The calls that the code is about to make again, if it gets past this step."""
+        """Return the calls that the code will repeat if it gets past this step, or None."""
         if record is None:
             return None
         if (handed := self._handed.get(record.begun.number)) is not None:
@@ -71,7 +72,7 @@ class UnrecordedCalls:
         return Repeat(tuple(tools), key, has_happened, key in self._asked_about)
 
     def note(self, lane: Lane, asked: Asked) -> None:
-        """Follow the steps of this attempt, for `cannot_wait`."""
+        """Track a step of this attempt, for `cannot_wait`."""
         if (tool := _marked(asked.name, BY_HAND)) and lane in self._after_tool:
             self._by_hand.setdefault(lane, tool)
         elif _is_tool(asked):
@@ -80,7 +81,7 @@ class UnrecordedCalls:
             self._after_tool.discard(lane)
 
     def cannot_wait(self, asked: Asked, error: Exception) -> UsageError | None:
-        """The error for the approval of a tool, if the attempt after it would repeat a call that is in no record."""
+        """Return a `UsageError` if waiting for a tool's approval would make the next attempt repeat an unrecorded call."""
         if not isinstance(error, ApprovalNeeded) or not asked.is_of_framework:
             return None
         for lane, tool in self._by_hand.items():
@@ -98,39 +99,39 @@ def _is_tool(asked: Asked) -> bool:
 
 
 def _marked(name: str, mark: str) -> str:
-    """The part of a step's name between this mark and its number; "" if it has another."""
+    """Return the part of a step's name between `mark` and its number; "" if the name lacks that mark."""
     last = name.rpartition("/")[2]
     return last[len(CALLBACK + mark) :].rpartition("-")[0] if last.startswith(CALLBACK + mark) else ""
 
 
 def _handed(transcript: Transcript) -> dict[int, tuple[list[str], bool]]:
-    """By the number of a step `HANDED`: its tools that have no steps, and whether the code has gone on to ask its model."""
+    """Map each `HANDED` step's number to its tools without steps, and whether the code then called its model."""
     lanes = defaultdict[str | None, list[Step]](list)
     for step in transcript.steps.values():
         if not step.is_dropped:
             lanes[step.begun.lane].append(step)
-    found = {}
+    by_number = {}
     for steps in lanes.values():
-        steps.sort(key=lambda one: one.begun_place)
+        steps.sort(key=lambda step: step.begun_place)
         for at, step in enumerate(steps):
             if _marked(step.begun.name, HANDED):
                 calls = _handed_calls(step, steps, at)
                 tools, has_happened = _without_steps(
-                    step, calls, (steps[one] for one in range(at + 1, len(steps)))
+                    step, calls, (steps[index] for index in range(at + 1, len(steps)))
                 )
                 if tools:
-                    found[step.begun.number] = list(dict.fromkeys(tools)), has_happened
-    return found
+                    by_number[step.begun.number] = list(dict.fromkeys(tools)), has_happened
+    return by_number
 
 
 def _handed_calls(handed: Step, lane: Sequence[Step], at: int) -> list[_Call]:
     tools: list[str] = []
     for word in _marked(handed.begun.name, HANDED).split(".")[1:]:
         tools += tools[-1:] * (min(int(word), CALLS_MAX) - 1) if word.isdecimal() else [word]
-    before = [one.begun for one in lane[max(0, at - len(tools)) : at] if one.begun.kind == "call"]
-    if [_words(one.capability) for one in before] != [*map(_words, tools)]:
+    before = [step.begun for step in lane[max(0, at - len(tools)) : at] if step.begun.kind == "call"]
+    if [_words(begun.capability) for begun in before] != [*map(_words, tools)]:
         return [_Call(tool, frozenset()) for tool in tools]
-    return [_Call(tool, frozenset(_values(one))) for tool, one in zip(tools, before, strict=True)]
+    return [_Call(tool, frozenset(_values(begun))) for tool, begun in zip(tools, before, strict=True)]
 
 
 def _without_steps(handed: Step, calls: list[_Call], later: Iterable[Step]) -> tuple[list[str], bool]:
@@ -142,27 +143,27 @@ def _without_steps(handed: Step, calls: list[_Call], later: Iterable[Step]) -> t
         if begun.branch[: len(branch)] != branch:
             continue
         if begun.kind == "model" or _marked(begun.name, BY_HAND):
-            return [one.tool for one in left.values()], True
+            return [call.tool for call in left.values()], True
         if begun.kind in ACTS or (begun.kind == "step" and not begun.family.startswith("step aip.")):
             for place in _places(begun, left):
                 del left[place]
-                # The code has not got past a step that it has awaited in vain.
+                # The code never got past an awaited step that has no outcome.
                 reached = place if begun.branch == branch and not step.is_replayed else reached
-    return [one.tool for place, one in left.items() if place < reached], False
+    return [call.tool for place, call in left.items() if place < reached], False
 
 
 def _places(begun: StepBegun, calls: dict[int, _Call]) -> list[int]:
-    """The calls that a step is for: one by its name, or one for each time that its arguments name a tool."""
+    """Return the indexes of the calls that a step covers: one per tool named in its arguments, or else one by its name."""
     name = _words(begun.family.removeprefix("step ") if begun.kind == "step" else begun.capability)
     values = _values(begun)
-    # `pay_back` before `pay`, and of one tool the call whose arguments the step has.
+    # Match longer names first (`pay_back` before `pay`), then the call whose arguments the step shares.
     places = sorted(calls, key=lambda at: (-len(calls[at].tool), -len(calls[at].values.intersection(values))))
-    found, named = [], Counter(map(_words, values) if begun.kind != "call" else ())
+    matched, named = [], Counter(map(_words, values) if begun.kind != "call" else ())
     for place in places:
         if named[words := _words(calls[place].tool)] > 0:
             named[words] -= 1
-            found.append(place)
-    return found or [at for at in places if _words(calls[at].tool) in name][:1]
+            matched.append(place)
+    return matched or [at for at in places if _words(calls[at].tool) in name][:1]
 
 
 def _words(name: str) -> str:
@@ -170,11 +171,11 @@ def _words(name: str) -> str:
 
 
 def _values(begun: StepBegun) -> list[str]:
-    """The plain values within the arguments of a step."""
-    found, waiting = [], [codec.decode(begun.request)]
+    """Return the scalar values in a step's arguments, as strings."""
+    values, waiting = [], [codec.decode(begun.request)]
     while waiting:
-        if isinstance(one := waiting.pop(), dict | list):
-            waiting += one.values() if isinstance(one, dict) else one
+        if isinstance(item := waiting.pop(), dict | list):
+            waiting += item.values() if isinstance(item, dict) else item
         else:
-            found.append(str(one))
-    return found
+            values.append(str(item))
+    return values

@@ -1,7 +1,7 @@
-"""The rules of `aip/v1`, which infer from source, frames and closures what `aip/v2` has the author declare. It is frozen.
+"""The frozen rules of `aip/v1`, which infer from source code, frames and closures what authors declare under `aip/v2`.
 
-Released programs depend on each of its guesses, so correct only what loses or repeats an act, and prefer a stop. It stands behind
-the three interfaces of `durable/rules.py`, and no other module imports it.
+Released programs depend on each of these inferences, so fix only bugs that lose or repeat a side effect, and prefer stopping
+the work. The package is reached through the three interfaces of `durable/rules.py`; no other module imports it.
 
     step_rules.py       which step or effect this is: `effects.py`, `repeats.py`, `values.py`, `fingerprints.py`, `source.py`
     state_view.py       an agent's attributes under replay: the other `state_*.py`

@@ -1,7 +1,7 @@
 """Records what tools, nodes and callbacks change in the application's context, and makes those changes again in a replay.
 
-A repeated attempt builds the context (`context`, `deps`) anew, and skips the calls that are on record. So the record of a call
-has the difference between the context at its start and at its end: the place of each changed value, and the new value.
+A repeated attempt builds a new context (`context`, `deps`) and skips the recorded calls. So a call's record holds the
+difference between the context at its start and at its end: the location (*place*) of each changed value, and the new value.
 
     the changed object                     a replay
     was built anew                         sets the value, also if a later call was replayed first
@@ -11,9 +11,9 @@ has the difference between the context at its start and at its end: the place of
     is shared with another person or chat  has no value for it, and treats it as a global variable (`global_variables.py`)
     outlasts the turn                      takes its earlier data from its own context, or stops (`lasting_data.py`)
 
-Calls that run together see each other's changes. If one of them runs again and changes a value that a neighbour's record has too,
-the change may be made twice or lost, and the work stops (`repeated_changes.py`). A record names as its neighbours all calls whose
-own records may not be written yet: calls do not reach the journal in the order in which they end.
+Concurrent calls see each other's changes. If one of them reruns and changes a value that is also in a concurrent call's record,
+the change may be applied twice or lost, so the work stops (`repeated_changes.py`). A record lists as concurrent every call
+whose record may still be unwritten, since calls do not reach the journal in the order in which they end.
 """
 
 from __future__ import annotations
@@ -61,8 +61,8 @@ from .lasting_data import (
 )
 from .repeated_changes import Repeated, RepeatedChanges
 
-CHANGED_MAX = 16_384  # Objects that a process recognises as changed already.
-CHECKED_MAX = 1_024  # A process looks at this many places for its warning of lasting data.
+CHANGED_MAX = 16_384  # The most changed objects that a process remembers.
+CHECKED_MAX = 1_024  # The most places that a process checks for the warning about data that outlasts a turn.
 _CHECKED: set[tuple[object, ...]] = set()
 _FRESH = "`aip messages retry --fresh` or `aip retry --fresh` starts the work anew, and repeats its tools"
 _DATA = "keep data in the context, and make clients and connections where it is built"
@@ -72,7 +72,7 @@ _IN_TURN = "make that change after the call's waits and inner agents, or let the
 
 @dataclass(slots=True, eq=False, weakref_slot=True)
 class Call:
-    """A call that runs now. Overlapping calls have recorded the places in `seen`, and replays have set `restored`."""
+    """A running call. `seen` holds the places that overlapping calls recorded, and `restored` those that replays set."""
 
     name: str
     parent: Call | None
@@ -81,11 +81,12 @@ class Call:
     progress: Progress
     seen: set[Place] = field(default_factory=set)
     restored: set[Place] = field(default_factory=set)
-    is_ahead: bool = False  # Of its earlier runs: no record can have its further changes.
+    # True once the call is past its earlier runs, so no record has its further changes.
+    is_ahead: bool = False
     _ids: set[int] | None = None
 
     def watched_ids(self) -> set[int]:
-        """The ids of the objects whose changes its record has."""
+        """Return the ids of the objects whose changes this call's record would contain."""
         if self._ids is None:
             self._ids = set(paths_in(self.before))
         return self._ids
@@ -98,27 +99,28 @@ class Call:
 
 
 class ContextChanges:
-    """The changes of one attempt. `behind` gives `Code.behind`, and `party` names its person and its conversation."""
+    """Tracks the context changes of one attempt. `behind` returns `Code.behind`; `party` names the person and chat."""
 
     def __init__(
         self, behind: Callable[[], int] = lambda: 0, party: str = "", lasting: Callable[[], set[int]] = set
     ) -> None:
         self._party, self._lasting = party, lasting
         self.outside = OutsideChanges([])
-        self._settled: list[Any] = []  # These snapshots have no change whose record may be unwritten.
-        self._replaced: list[Any] = []  # The restored places have had these trees.
-        self._first_items: dict[int, list[Any]] = {}  # This serves `with_first_items`.
+        self._settled: list[Any] = []  # Snapshots that contain no change whose record may still be unwritten.
+        self._replaced: list[Any] = []  # The value trees that the restored places held before.
+        # The original items of each restored list, for `with_first_items`.
+        self._first_items: dict[int, list[Any]] = {}
         self._open: dict[Call, None] = {}
-        # The calls that a crash now could make run again, with their last positions once they have ended.
+        # The calls that would rerun after a crash at this point. An ended call is represented by its last position.
         self._unwritten: dict[str, Call | int] = {}
-        self._shown: dict[str, str] = {}  # For people, by the names of calls.
-        self._number = 0  # Of the latest record.
-        self._latest: dict[Place, tuple[int, Any]] = {}  # The number of the record that has set it.
-        self._made: dict[Place, Any] = {}  # By the calls that have run in this attempt.
+        self._shown: dict[str, str] = {}  # The display name of each call, for error messages.
+        self._number = 0  # The number of the latest record.
+        self._latest: dict[Place, tuple[int, Any]] = {}  # The number of the record that last set each place.
+        self._made: dict[Place, Any] = {}  # The places changed by calls that ran in this attempt.
         self._repeated = RepeatedChanges()
         self._added: set[Place] = set()  # Attributes that calls have added, which a new context lacks.
         self._behind_now = behind
-        self._behind = 0  # The most that it has been, until it is 0.
+        self._behind = 0  # The peak of `Code.behind`, reset when that reaches 0.
         self._looked: tuple[list[Any], list[Any]] = [], []  # The roots of watched calls, and their snapshots.
 
     def begin(
@@ -148,7 +150,7 @@ class ContextChanges:
         return [root for root in call.before if id(Earlier(root).value) not in settled]
 
     def drop(self, call: Call) -> dict[int, Any]:
-        """Stop watching a call. Returns the memo of the snapshots that this has taken."""
+        """Stop watching a call. Return the memo of the snapshots taken while doing so."""
         memo: dict[int, Any] = {}
         if call in self._open:
             memo = self._look()
@@ -165,31 +167,32 @@ class ContextChanges:
         self._unwritten.pop(call.name, None)
 
     def end(self, call: Call, is_kept: bool = False) -> dict[str, Any] | None:
-        """The record of a call's changes; None if it has made none. With `is_kept` it is for the next turn of a chat."""
+        """Return the record of a call's changes, or None if it made none. `is_kept` records them for the next chat turn."""
         memo = self.drop(call)
         self._check()
-        found = list(differences(call.before, snapshots(call.roots, memo), call.seen))
+        changed = list(differences(call.before, snapshots(call.roots, memo), call.seen))
         if is_kept:
-            found = self.outside.without(found, memo, self._lasting)
-        if not found:
-            self.written(call)  # No record can have a change of it.
+            changed = self.outside.without(changed, memo, self._lasting)
+        if not changed:
+            self.written(call)  # The call changed nothing, so no other record can contain its changes.
             return None
         unfold(call.before)
         self._number += 1
-        own = {(id(owner), key): owner for _, owner, key, _ in found}
-        self._made |= {place: one for place, one in own.items() if place not in call.restored}
+        owners = {(id(owner), key): owner for _, owner, key, _ in changed}
+        self._made |= {place: owner for place, owner in owners.items() if place not in call.restored}
         for other in self._open:
-            other.seen.update(own)
+            other.seen.update(owners)
         self._added.update(
-            (id(owner), key) for path, owner, key, _ in found if not has_place(call.before, path, key)
+            (id(owner), key) for path, owner, key, _ in changed if not has_place(call.before, path, key)
         )
-        is_alone = not set(self._open) - set(call.lineage())  # Else a neighbour may have added an attribute.
-        known, around = _known_paths(call.before, found, memo), {one.name for one in call.lineage()}
-        beside = (one for one in self._unwritten.items() if one[0] not in around)
+        # Otherwise a concurrent call may have added an attribute.
+        is_alone = not set(self._open) - set(call.lineage())
+        paths, around = _known_paths(call.before, changed, memo), {outer.name for outer in call.lineage()}
+        beside = (entry for entry in self._unwritten.items() if entry[0] not in around)
         others = [other.watched_ids() for other, party in _RUNNING.items() if party != self._party]
         changes: list[dict[str, Any]] = []
         unshared: list[Found] = []
-        for path, owner, key, value in found:
+        for path, owner, key, value in changed:
             if not _CHANGED.is_shared(owner, self._party, any(id(owner) in ids for ids in others)):
                 unshared.append((path, owner, key, value))
             elif not is_kept:
@@ -199,7 +202,7 @@ class ContextChanges:
         )
         for path, owner, key, value in unshared:
             is_original = is_alone and (id(owner), key) not in self._added
-            changes.append(change := _recorded(path, owner, key, value, known, is_original))
+            changes.append(change := _recorded(path, owner, key, value, paths, is_original))
             earlier = earlier_value(call.before, path, key)
             if "value" in change and not is_kept:
                 self._warn_if_lasting(owner, _without_keys(call.roots, path, key), call.roots)
@@ -212,12 +215,14 @@ class ContextChanges:
                 change |= {"was": digest_of_value(earlier), "now": digest_of_value(value)}
         return {
             "number": self._number,
-            "beside": {name: one if isinstance(one, int) else one.progress.position for name, one in beside},
+            "beside": {
+                name: other if isinstance(other, int) else other.progress.position for name, other in beside
+            },
             "changes": changes,
         }
 
     def _warn_if_lasting(self, owner: Any, place: str, roots: Sequence[Any]) -> None:
-        """Warn of recorded data that other code can reach. The search is slow, so a process makes it once for each place."""
+        """Warn if recorded data is reachable by other code. The search is slow, so it runs once per place and process."""
         if (checked := (place, *map(type, roots))) not in _CHECKED and len(_CHECKED) < CHECKED_MAX:
             _CHECKED.add(checked)
             if id(owner) in self._lasting():
@@ -231,8 +236,8 @@ class ContextChanges:
     def restore(
         self, record: dict[str, Any], roots: Sequence[Any], what: str, parent: Call | None = None
     ) -> None:
-        """Make the recorded changes of a call again. Raises `StepsDiverged` for one that cannot be made."""
-        number, around = record["number"], [one.name for one in parent.lineage()] if parent else []
+        """Reapply the recorded changes of a call. Raise `StepsDiverged` if a change cannot be applied."""
+        number, around = record["number"], [outer.name for outer in parent.lineage()] if parent else []
         self._number = max(self._number, number)
         self._look()
         self.outside.pause({})
@@ -274,7 +279,7 @@ class ContextChanges:
         self._check()
 
     def _given(self, changes: list[dict[str, Any]], roots: Sequence[Any]) -> GivenData:
-        """The data that the places of a record have now, and if that is too little, all that restored places have had."""
+        """Return the data for filling in partial changes: the places' current values, or else all values replaced so far."""
         self._replaced += (trees := [tree for place in _places(changes, roots) for tree in _trees_at(*place)])
         partial = [change["value"] for change in changes if "is_partial" in change]
         try:
@@ -284,7 +289,7 @@ class ContextChanges:
         return given
 
     def _has_already(self, owner: Any, key: Any, change: dict[str, Any], value: Any, what: str) -> bool:
-        """Whether lasting data has this addition and later ones. Raises `StepsDiverged` if a restore would remove those."""
+        """Return whether long-lived data already has this addition. Raise `StepsDiverged` if restoring would drop later ones."""
         current = _value_at(owner, key)
         if "size" not in change or not isinstance(current, Collection) or not isinstance(value, Collection):
             return False
@@ -297,13 +302,13 @@ class ContextChanges:
     # Calls that run again -------------------------------------------------------------------------------------------
 
     def _watched(self) -> list[Call]:
-        """The calls that may be repeating a change which the record of another has, or which that would overwrite."""
+        """Return the calls that may be repeating a change that another call's record contains or would overwrite."""
         if self._behind > 1:
             return list(self._open)
-        named = [one for one in self._open if one.name in self._repeated.named]
+        named = [call for call in self._open if call.name in self._repeated.named]
         for call in () if self._behind else named:
-            call.is_ahead |= call.progress.is_waiting  # All records are replayed, so its step is a new one.
-        return [one for one in named if not one.is_ahead]
+            call.is_ahead |= call.progress.is_waiting  # All records are replayed, so the awaited step is new.
+        return [call for call in named if not call.is_ahead]
 
     def _watch(self, memo: dict[int, Any]) -> None:
         roots = list({id(root): root for call in self._watched() for root in call.roots}.values())
@@ -314,19 +319,19 @@ class ContextChanges:
             self._watch(self._look())
 
     def _look(self) -> dict[int, Any]:
-        """Note what the watched calls may have changed since `_watch`. Returns the memo of the new snapshots."""
+        """Record what the watched calls may have changed since `_watch`. Return the memo of the new snapshots."""
         (roots, before), memo = self._looked, dict[int, Any]()
         if watched := roots and self._watched():
             # Code that AIP does not follow, such as the reader of a stream, may run while its call waits.
-            running = {one for one in self._open if one.progress.may_run} or watched
-            positions = {one.name: one.progress.position for one in watched if one in running}
+            running = {call for call in self._open if call.progress.may_run} or watched
+            positions = {call.name: call.progress.position for call in watched if call in running}
             for path, owner, key, _ in differences(before, snapshots(roots, memo)) if positions else ():
                 self._repeated.add((id(owner), key), Repeated(shown_place(path, key), owner, dict(positions)))
         self._behind = (behind := self._behind_now()) and max(behind, self._behind)
         return memo
 
     def _check(self) -> None:
-        if fault := self._repeated.fault({one.name for one in self._open} if self._behind else ()):
+        if fault := self._repeated.fault({call.name for call in self._open} if self._behind else ()):
             raise _lost(self._shown[fault[0]], *fault[1:], _IN_TURN)
 
 
@@ -334,16 +339,16 @@ class ContextChanges:
 
 
 def _known_paths(before: list[Any], changes: list[Found], memo: dict[int, Any]) -> dict[int, list[Any]]:
-    """The paths by which a record may name objects. One that was moved and changed has none, since no change leads into it."""
-    known, places = paths_in(before), {(id(owner), key) for _, owner, key, _ in changes}
+    """Return the paths by which a record may refer to objects, omitting objects that were both moved and changed."""
+    paths, places = paths_in(before), {(id(owner), key) for _, owner, key, _ in changes}
     for *_, value in changes:
-        if id(value) in known:
+        if id(value) in paths:
             within = differences(
-                [earlier_value(before, known[id(value)], WHOLE).node], snapshots([value], memo)
+                [earlier_value(before, paths[id(value)], WHOLE).node], snapshots([value], memo)
             )
             if any((id(owner), key) not in places for _, owner, key, _ in within):
-                del known[id(value)]
-    return known
+                del paths[id(value)]
+    return paths
 
 
 def _recorded(
@@ -352,7 +357,8 @@ def _recorded(
     change: dict[str, Any] = {"object": _CHANGED.token(owner), "shown": shown_place(path, key)}
     try:
         change["path"] = tree_of(path)
-        if value is GONE and isinstance(owner, dict):  # The removed key may name another person.
+        # Record only a digest, since the removed key may name another person.
+        if value is GONE and isinstance(owner, dict):
             return change | {
                 "shown": shown_place(path, WHOLE),
                 "key": [{TYPE: PART, "value": RemovedKeys.digest(key)}],
@@ -362,10 +368,11 @@ def _recorded(
         if _is_field(owner, key):
             change["fits"] = record_fit.fits(value, record_fit.fields_of(type(owner))[key].annotation)
         elif is_original and form_of(type(owner)) == "object":
-            change["had"] = True  # The code that builds the context has made this attribute.
+            change["had"] = True  # The attribute comes from the code that builds the context.
         if value is GONE:
             change["gone"] = True
-        elif key is not WHOLE and id(value) in known:  # It stays one object under two names.
+        # Record an alias, so that both names refer to one object after a replay.
+        elif key is not WHOLE and id(value) in known:
             change["same"] = tree_of(known[id(value)])
         else:
             change["value"] = tree_of([list(value) if key is WHOLE and isinstance(value, list) else value])
@@ -375,7 +382,7 @@ def _recorded(
 
 
 def digest_at(change: dict[str, Any], roots: Sequence[Any], removed: RemovedKeys) -> str | None:
-    """The digest of the value at the place of a change; None if the changed object is still there, or no place is."""
+    """Return the digest of the value at a change's place; None if the place is missing or still has the changed object."""
     try:
         owner = _at(roots, value_of(change["path"]))
         if _CHANGED.has(change["object"], owner):
@@ -386,7 +393,7 @@ def digest_at(change: dict[str, Any], roots: Sequence[Any], removed: RemovedKeys
 
 
 def can_fill(change: dict[str, Any], changes: list[dict[str, Any]], roots: Sequence[Any]) -> bool:
-    """Whether the places of these changes have all the data that one of them has left out."""
+    """Return whether the places of `changes` still hold all the data that the partial `change` omitted."""
     try:
         if "is_partial" in change and digest_at(change, roots, RemovedKeys()) is not None:
             GivenData(tree for place in _places(changes, roots) for tree in _trees_at(*place)).filled(
@@ -400,14 +407,13 @@ def can_fill(change: dict[str, Any], changes: list[dict[str, Any]], roots: Seque
 def _places(changes: list[dict[str, Any]], roots: Sequence[Any]) -> Iterator[tuple[Any, Any]]:
     removed = RemovedKeys()
     for change in changes:
-        with suppress(
-            AttributeError, LookupError, TypeError, ValueError
-        ):  # `_planned` reports a missing place.
+        # `_planned` reports a missing place.
+        with suppress(AttributeError, LookupError, TypeError, ValueError):
             yield (owner := _at(roots, value_of(change["path"]))), _key_of(change, owner, removed)
 
 
 def _key_of(change: dict[str, Any], owner: Any, removed: RemovedKeys) -> Any:
-    """The key of a change; GONE if it removes a key that the map lacks."""
+    """Return the key that a change applies to; GONE if it removes a key that the map lacks."""
     if "key" not in change:
         return WHOLE
     if isinstance(tree := change["key"][0], dict) and tree.get(TYPE) == PART:
@@ -418,7 +424,7 @@ def _key_of(change: dict[str, Any], owner: Any, removed: RemovedKeys) -> Any:
 def _value_at(owner: Any, key: Any) -> Any:
     if key is WHOLE:
         return owner
-    with suppress(AttributeError, TypeError, ValueError):  # An empty cell raises the last of these.
+    with suppress(AttributeError, TypeError, ValueError):  # An empty closure cell raises `ValueError`.
         return owner.get(key, GONE) if isinstance(owner, dict) else getattr(owner, key)
     return GONE
 
@@ -428,19 +434,19 @@ def _trees_at(owner: Any, key: Any) -> list[Any]:
         return []
     try:
         return [tree_of(value)]
-    except InvalidPayload:  # Some of its parts may still be data.
+    except InvalidPayload:  # Parts of the value may still be encodable.
         return list(Earlier(snapshots([value], {})[0]).trees())
 
 
 def _without_keys(roots: Sequence[Any], path: list[Any], key: Any) -> str:
-    """Name a shared place as far as the first map within its root, whose keys may name other people."""
+    """Format a shared place only up to the first map within its root, since the map's keys may name other people."""
     first = 2 if len(path) > 1 else 1
     maps = (end for end in range(first, len(path) + 1) if isinstance(_at(roots, path[:end]), dict))
     return shown_place(path[:end], WHOLE) if (end := next(maps, 0)) else shown_place(path, key)
 
 
 def _is_field(owner: Any, key: Any) -> bool:
-    """Whether the author's class declares this attribute, so that a replay can notice an update that has renamed it."""
+    """Return whether the author's class declares this attribute, so that a replay can detect that it was renamed."""
     kind = type(owner)
     return (
         form_of(kind) == "object" and record_fit.is_authors_class(kind) and key in record_fit.fields_of(kind)
@@ -495,7 +501,7 @@ def _apply(owner: Any, key: Any, value: Any, is_gone: bool) -> None:
 
 def shown_place(path: list[Any], key: Any) -> str:
     names = [
-        str(one)[:40] for one in (*path[1:], *(() if key is WHOLE else (key,))) if one != "cell_contents"
+        str(part)[:40] for part in (*path[1:], *(() if key is WHOLE else (key,))) if part != "cell_contents"
     ]
     return ".".join(names) or "a variable around it"
 
@@ -506,15 +512,14 @@ def _lost(what: str, place: str, why: str, cure: str = _DATA) -> StepsDiverged:
     )
 
 
-class _Changed:
-    """The objects that calls in this process have changed, each under the names that records have for it."""
+class _ChangedObjects:
+    """The objects that calls in this process have changed, each with the token that identifies it in records."""
 
     def __init__(self) -> None:
         self._objects: OrderedDict[int, tuple[Any, list[str]]] = OrderedDict()
         self._swept_at = 0
-        self._parties: dict[
-            int, str | None
-        ] = {}  # The party that has changed each object; None after a second one.
+        # The party that changed each object; None once a second party has.
+        self._parties: dict[int, str | None] = {}
         self._trails: dict[int, dict[Any, Trail]] = {}
 
     def trails(self, owner: Any) -> dict[Any, Trail]:
@@ -535,7 +540,7 @@ class _Changed:
 
     def add(self, token: str, owner: Any) -> None:
         if len(self._objects) > 2 * self._swept_at:
-            unused = [at for at, one in self._objects.items() if sys.getrefcount(one[0]) <= 2]
+            unused = [at for at, entry in self._objects.items() if sys.getrefcount(entry[0]) <= 2]
             for at in (*unused, *list(self._objects)[:-CHANGED_MAX]):
                 self._objects.pop(at, None)
                 self._parties.pop(at, None)
@@ -547,5 +552,6 @@ class _Changed:
         return id(owner) in self._objects and token in self._objects[id(owner)][1]
 
 
-_CHANGED = _Changed()
-_RUNNING: WeakKeyDictionary[Call, str] = WeakKeyDictionary()  # The calls of this process, with their parties.
+_CHANGED = _ChangedObjects()
+# The running calls of this process, with their parties.
+_RUNNING: WeakKeyDictionary[Call, str] = WeakKeyDictionary()

@@ -1,4 +1,4 @@
-"""Reports what `aip/v2` would refuse or lose of a framework's context (`durable/guesses.py`)."""
+"""Reports the parts of a framework's context that `aip/v2` would refuse or not restore (`durable/guesses.py`)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ..turns import context_data
 from ..turns.held_code import parts_with_code
 from ..turns.object_forms import is_authors, value_of
 
-SEARCHED_MAX = 1_000  # This many parts of a tool are searched for the author's function.
+SEARCHED_MAX = 1_000  # The most parts of a tool to search for the author's function.
 
 
 def note_fields(context: Any) -> None:
@@ -35,7 +35,7 @@ def note_changes(
     roots: Sequence[Any],
     contexts: Sequence[Any],
 ) -> None:
-    """Report the changes of a call that are in no field of a context, or in one that several people share."""
+    """Report a call's changes that are outside the context's fields, or in a field that several people share."""
     places = [f"the global variable {name}" for name in variables]
     for change in record["changes"] if record else ():
         root = roots[value_of(change["path"])[0]] if "path" in change else None

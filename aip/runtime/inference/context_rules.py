@@ -1,4 +1,4 @@
-"""`ContextRules` of `aip/v1`: a call's record has its changes to the context, and to all that its code shares with other code."""
+"""The `ContextRules` of `aip/v1`, which record a call's changes to the context and to all data shared with other code."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ class InferredContexts:
             note_fields(context)
 
     def _note(self, context: Any) -> None:
-        if not any(context is known for known in self.started):
+        if not any(context is other for other in self.started):
             self.started.append(context)
 
     def of_call(self, name: str, what: str, roots: Sequence[Any], parent: Any) -> WatchedCall:
-        found = [
+        watched = [
             value for root in roots for value in (closure_of(root.holder) if type(root) is CodeOf else [root])
         ]
-        return WatchedCall(self, name, what, found, parent)
+        return WatchedCall(self, name, what, watched, parent)
 
     def resume(self, context: Any, state: dict[str, Any], turn: str) -> Callable[[], None]:
         self._note(context)
@@ -70,7 +70,7 @@ class WatchedCall:
         self._parent = parent
         self._watched: Call | None = None
         self._variables: WatchedVariables | None = None
-        self._globals: dict[str, str] = {}  # The variables that it has changed, each with the innermost call.
+        self._globals: dict[str, str] = {}  # Maps each changed global to the innermost call that changed it.
 
     @property
     def _outer(self) -> Call | None:
@@ -108,7 +108,8 @@ class WatchedCall:
             self._note_globals(record["globals"]["changed"])
 
     def _note_globals(self, changed: dict[str, str]) -> None:
-        for call in self._lineage():  # A replay of the calls around it skips this one.
+        # Replaying an enclosing call skips this call, so each must record the change.
+        for call in self._lineage():
             call._globals = changed | call._globals
 
     def _lineage(self) -> Iterator[WatchedCall]:

@@ -1,9 +1,9 @@
-"""Snapshots of the application's context, and the differences between two of them (`context_changes.py`).
+"""Takes snapshots of the application's context, and computes the differences between two snapshots (`context_changes.py`).
 
-Containers, data classes and the author's own objects are followed. Of any other object of a library only public data is: the
-state of a client or a connection is not the application's.
+Snapshots descend into containers, dataclasses and the author's own objects. For any other library object they include only
+public data, since the state of a client or a connection does not belong to the application.
 
-A large list or map of plain values is *folded*: its snapshot is its serialised form, which is unfolded only after a change.
+A large list or map of plain values is *folded*: its snapshot is its serialised form, which is expanded only after a change.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _CONNECTIONS = (
     *("aiohttp", "httpx", "httpx2", "requests", "openai", "anthropic"),
 )
 
-Place = tuple[int, Any]  # The id of a container, and a key in it; WHOLE for all of its items.
+Place = tuple[int, Any]  # A container's id and a key in it. The key WHOLE means all of its items.
 WHOLE = ...
 PLAIN_DEPTH_MAX = 8
 FOLDED_ITEMS_MIN = 2_000
@@ -37,23 +37,23 @@ GONE = object()  # The new value of a place that was removed.
 
 @dataclass(slots=True)
 class _Node:
-    """A value as it was at one moment. `items` has its parts, `mark` what else can change in place."""
+    """The snapshot of one value. `items` holds its parts, and `mark` captures any other content that can change in place."""
 
     value: Any
     items: dict[Any, Any] | None = None
     mark: Any = None
-    folded: tuple[Any, bytes] | None = None  # This has a shallow copy, and the whole value by `marshal`.
+    folded: tuple[Any, bytes] | None = None  # A shallow copy, and the complete value serialised by `marshal`.
 
 
 @by_class
 def _of_frameworks(kind: type) -> frozenset[str]:
-    """The attributes that a framework's model of pydantic keeps for itself, such as the caches of a tool."""
+    """Return the attributes that a framework's pydantic model uses internally, such as the caches of a tool."""
     bases = (base for base in kind.__mro__ if base.__module__.partition(".")[0] in LIBRARIES_OF_MODELS)
-    models = [one for one in bases if hasattr(one, "model_fields")]
+    models = [base for base in bases if hasattr(base, "model_fields")]
     return frozenset(
         name
-        for one in models
-        for name in (*vars(one), *one.model_fields, *getattr(one, "__private_attributes__", ()))
+        for model in models
+        for name in (*vars(model), *model.model_fields, *getattr(model, "__private_attributes__", ()))
     )
 
 
@@ -62,7 +62,7 @@ def _is_wrapped(value: Any) -> bool:
 
 
 def snapshots(roots: Sequence[Any], memo: dict[int, Any]) -> list[Any]:
-    return [_snapshot(one, memo) for one in roots]
+    return [_snapshot(root, memo) for root in roots]
 
 
 def _snapshot(value: Any, memo: dict[int, Any]) -> Any:
@@ -74,7 +74,7 @@ def _snapshot(value: Any, memo: dict[int, Any]) -> Any:
         return memo[id(value)]
     node = memo[id(value)] = _Node(value)
     if type(value) in (list, dict) and len(value) >= FOLDED_ITEMS_MIN:
-        with suppress(ValueError):  # It has an object.
+        with suppress(ValueError):  # `marshal` raises if the container holds a custom object.
             node.folded = value.copy(), marshal.dumps(value)
             return node
     items: Any = None
@@ -92,13 +92,17 @@ def _snapshot(value: Any, memo: dict[int, Any]) -> Any:
         case "object":
             inherited = _of_frameworks(type(value))
             inherited |= declared(type(value), SERVICE)
-            own = attributes_of(value).items()
-            items = [(name, one) for name, one in own if name not in inherited and not _is_wrapped(one)]
+            attributes = attributes_of(value).items()
+            items = [
+                (name, part) for name, part in attributes if name not in inherited and not _is_wrapped(part)
+            ]
         case "data" | "library":
-            public = ((name, one) for name, one in attributes_of(value).items() if not name.startswith("_"))
-            items = [(name, one) for name, one in public if form_of(type(one)) not in ("library", "opaque")]
+            public = ((name, part) for name, part in attributes_of(value).items() if not name.startswith("_"))
+            items = [
+                (name, part) for name, part in public if form_of(type(part)) not in ("library", "opaque")
+            ]
     if items is not None:
-        node.items = {key: _snapshot(one, memo) for key, one in items}
+        node.items = {key: _snapshot(part, memo) for key, part in items}
     return node
 
 
@@ -117,7 +121,7 @@ def _values(container: Any) -> Any:
 
 
 def _as_it_was(value: Any, copy: Any, memo: dict[int, Any], is_known: bool = True) -> Any:
-    """The snapshot of a value that was equal to `copy`. A changed one counts as replaced, unless its identity `is_known`."""
+    """Return the snapshot of `value` as it was when it equalled `copy`. A changed value counts as replaced unless `is_known`."""
     if _is_equal(value, copy):
         return _snapshot(value, memo)
     if not is_known or type(value) is not type(copy) or type(copy) not in (list, dict, tuple, set):
@@ -129,13 +133,14 @@ def _as_it_was(value: Any, copy: Any, memo: dict[int, Any], is_known: bool = Tru
 
 
 def _is_equal(value: Any, copy: Any) -> bool:
-    with suppress(ValueError, RecursionError):  # `marshal` has written an array as its bytes.
+    # Compare after a round trip, since `marshal` turns an array into bytes.
+    with suppress(ValueError, RecursionError):
         return bool(value is copy or marshal.loads(marshal.dumps(value)) == copy)  # noqa: S302
     return False
 
 
 def unfold(roots: list[Any]) -> None:
-    """Give each part of a snapshot a node of its own."""
+    """Expand all folded nodes of a snapshot."""
     waiting, seen = list(roots), set[int]()
     while waiting:
         if isinstance(node := waiting.pop(), _Node) and id(node) not in seen:
@@ -145,7 +150,7 @@ def unfold(roots: list[Any]) -> None:
 
 
 def mark_of(value: Any) -> Any:
-    """A value that changes with the content of an array, a counter, or a database that is only in memory."""
+    """Return a value that changes with the content of an array, a counter, or an in-memory SQLite database."""
     if type(value) is itertools.count:
         return repr(value)
     if type(value).__module__ == "sqlite3":
@@ -153,9 +158,10 @@ def mark_of(value: Any) -> Any:
 
         connection = getattr(value, "connection", value)
         try:
-            cursor = sqlite3.Cursor(connection)  # Without the author's `row_factory`.
+            cursor = sqlite3.Cursor(connection)  # A new cursor bypasses the author's `row_factory`.
             return None if cursor.execute("PRAGMA database_list").fetchone()[2] else connection.total_changes
-        except (sqlite3.Error, TypeError):  # It is closed, of another thread, or a row.
+        # The connection is closed or belongs to another thread, or the value is a row.
+        except (sqlite3.Error, TypeError):
             return None
     try:
         return hash(pickle.dumps(value))
@@ -172,7 +178,7 @@ def _is_same(old: Any, new: Any) -> bool:
 def differences(
     first: list[Any], last: list[Any], seen: Collection[Place] = ()
 ) -> Iterator[tuple[list[Any], Any, Any, Any]]:
-    """Each changed or `seen` place: the path of its container, the container, the key, and the new value."""
+    """Yield each changed or `seen` place as (container's path, container, key, new value)."""
     waiting = deque(([at], old, new) for at, (old, new) in enumerate(zip(first, last, strict=True)))
     visited: set[int] = set()
     while waiting:
@@ -203,14 +209,14 @@ def differences(
         yield from ((path, owner, key, GONE) for key in gone)
         replaced = set(changed)
         waiting += (
-            ([*path, key], before[key], one)
-            for key, one in now.items()
-            if key not in replaced and isinstance(one, _Node) and _is_same(before.get(key), one)
+            ([*path, key], before[key], node)
+            for key, node in now.items()
+            if key not in replaced and isinstance(node, _Node) and _is_same(before.get(key), node)
         )
 
 
 def _is_connection(name: str, held: Any) -> bool:
-    """Whether a private attribute has a client or a lock, which its object makes when it needs one."""
+    """Return whether a private attribute holds a client or a lock, which its object creates on demand."""
     if not name.startswith("_") or not isinstance(held, _Node):
         return False
     kind = type(held.value)
@@ -219,7 +225,7 @@ def _is_connection(name: str, held: Any) -> bool:
 
 
 class Earlier(NamedTuple):
-    """A part of a snapshot."""
+    """A read-only view of one value in a snapshot."""
 
     node: Any
 
@@ -228,19 +234,19 @@ class Earlier(NamedTuple):
         return self.node.value if isinstance(self.node, _Node) else self.node
 
     def size(self) -> int:
-        """The number of items of a container, or of characters of a text."""
+        """Return the number of items of a container, or the length of a string."""
         if not isinstance(self.node, _Node):
             return len(self.node) if isinstance(self.node, str | bytes | frozenset) else 0
         _unfold(self.node)
         return len(self.node.mark if form_of(type(self.value)) == "set" else self.node.items or ())
 
     def trees(self, among: Container[int] | None = None) -> Iterator[Any]:
-        """The trees of its data, or only of the parts whose ids are `among` these. A changed object gives those of its parts."""
+        """Yield the encoded trees of the data, or only of the parts with ids in `among`. Changed objects yield their parts."""
         waiting, seen, memo = [(self.node, among is None)], set[tuple[int, bool]](), dict[int, Any]()
         while waiting:
             node, is_wanted = waiting.pop()
             value = Earlier(node).value
-            # Python has one object for each small number, so the id of a number says nothing.
+            # Python shares small integers, so the id of an integer does not identify it.
             is_wanted = is_wanted or (id(value) in (among or ()) and not isinstance(value, int))
             if (id(node), is_wanted) in seen:
                 continue
@@ -254,11 +260,11 @@ class Earlier(NamedTuple):
                 parts = [*(node.items or {}).values(), *(node.items or () if isinstance(value, dict) else ())]
                 if form_of(type(value)) == "set":
                     parts = list(node.mark) if isinstance(value, set) else [bytes(node.mark)]
-                memo[id(parts)] = parts  # This keeps the ids of the parts taken.
+                memo[id(parts)] = parts  # Keep the parts alive, so that their ids are not reused.
                 waiting += ((part, is_wanted) for part in parts)
 
     def plain(self, depth: int = PLAIN_DEPTH_MAX) -> Any:
-        """Its data without the identities of its objects, for a digest."""
+        """Return the data as plain values without object identities, for computing a digest."""
         if not isinstance(self.node, _Node):
             return self.node
         _unfold(self.node)
@@ -272,7 +278,7 @@ class Earlier(NamedTuple):
 
 
 def earlier_value(roots: list[Any], path: list[Any], key: Any) -> Any:
-    """The value that a place had in a snapshot."""
+    """Return the value that a place had in a snapshot."""
     node = _node_at(roots, path)
     if key is WHOLE:
         return Earlier(node)
@@ -287,19 +293,19 @@ def _node_at(roots: list[Any], path: list[Any]) -> Any:
 
 
 def has_place(roots: list[Any], path: list[Any], key: Any) -> bool:
-    """Whether the container at this path of a snapshot has this key."""
+    """Return whether the container at this path of a snapshot has this key."""
     return key in (_node_at(roots, path).items or ())
 
 
 def paths_in(roots: list[Any]) -> dict[int, list[Any]]:
-    """The path of each object in a snapshot, by its id."""
-    found: dict[int, list[Any]] = {}
-    waiting = deque(([at], one) for at, one in enumerate(roots))
+    """Return the path of each object in a snapshot, by the object's id."""
+    paths: dict[int, list[Any]] = {}
+    waiting = deque(([at], root) for at, root in enumerate(roots))
     while waiting:
         path, node = waiting.popleft()
-        if isinstance(node, _Node) and id(node.value) not in found:
-            found[id(node.value)] = path
+        if isinstance(node, _Node) and id(node.value) not in paths:
+            paths[id(node.value)] = path
             waiting += (
-                ([*path, key], one) for key, one in (node.items or {}).items() if isinstance(one, _Node)
+                ([*path, key], child) for key, child in (node.items or {}).items() if isinstance(child, _Node)
             )
-    return found
+    return paths

@@ -1,4 +1,4 @@
-"""Idempotency keys within one turn, for effects that name none.
+"""Assigns idempotency keys within one turn to effects that have no explicit key.
 
     the first effect of a name      has the key of the turn
     each further one                has that key and its number: KEY#2, KEY#3, …
@@ -29,29 +29,29 @@ from ..transcripts.transcript import StepsDiverged
 from ..transcripts.typed_values import BY, ITEM, VALUE
 from .fingerprints import fingerprint, numbers_of, parts_of
 
-GUESSED_RETRIES_MAX = 100  # A loop that goes on for longer waits for the effect that it does not get.
+GUESSED_RETRIES_MAX = 100  # A loop that retries more often than this needs the effect to be performed again.
 
 _log = logging.getLogger("aip.agent")  # The logger of `ctx.log`.
 
 
 @dataclass(slots=True)
 class _Effect:
-    """An effect of this turn, under the key that its place gives it."""
+    """A keyless effect of this turn, with the key derived from its position."""
 
     key: str
-    parts: Any  # Its code and its values.
-    state: str = "begun"  # Or done, failed, doubt.
-    callers: Callers | None = None  # When it was last asked for.
-    history: History = field(default_factory=History)  # That of the turn, until then.
-    guessed_retries: int = 0  # Equal effects that have got its result though nothing had raised.
-    # The counters of its callers then, and the lengths of their containers.
+    parts: Any  # The code and the values of the effect's function.
+    state: str = "begun"  # One of begun, done, failed and doubt.
+    callers: Callers | None = None  # The callers of the latest request for this effect.
+    history: History = field(default_factory=History)  # The turn's history at that request.
+    guessed_retries: int = 0  # The equal effects that got this result although nothing had raised.
+    # The integer variables and container lengths in each caller's frame at that request.
     numbers: dict[FrameType, dict[str, int]] = field(default_factory=dict)
-    repeated_in: FrameType | None = None  # The frame that has made it the repetition of an equal one.
+    repeated_in: FrameType | None = None  # The frame whose code marked this effect as a deliberate repeat.
 
 
 @dataclass(frozen=True, slots=True)
 class Callers:
-    """The lines that ask for an effect, the innermost first. Equal `rounds` mean tasks that were started together."""
+    """The lines that request an effect, innermost first. Equal `rounds` identify tasks that were started together."""
 
     lines: Sequence[tuple[FrameType, int]]
     tasks: tuple[object, ...] = ()
@@ -78,11 +78,12 @@ class NumberedEffects:
 
     def __init__(self, keys: TurnKeys) -> None:
         self._keys = keys
-        self._effects: dict[tuple[str, str], _Effects] = {}  # By scope and name.
-        self._lent: Counter[tuple[str, bytes]] = Counter()  # Effects whose results others have got.
+        self._effects: dict[tuple[str, str], _Effects] = {}  # Keyed by scope and name.
+        # Counts the effects whose results other effects have received.
+        self._lent: Counter[tuple[str, bytes]] = Counter()
 
     async def effect(self, name: str, action: Any, perform: Perform, idempotent: bool = False) -> Any:
-        """Have an effect performed under the key of its place; "" stands for the key of the turn."""
+        """Call `perform` with a key derived from the effect's position; "" means the turn's own key."""
 
         if self._keys.refusal is not None:
             raise self._keys.refusal
@@ -108,10 +109,10 @@ class NumberedEffects:
             self._keys.refusal = refusal
             raise refusal
         if effect is None and before.unsettled.keys and not callable(action):
-            # The gateway refuses another request under that key.
+            # Reuse the unsettled key: the gateway refuses a different request under that key.
             effect = _Effect(next(iter(before.unsettled.keys)), parts)
         if effect is None or effect.state == "done":
-            before.count += 1  # Also for a retry, which earlier versions performed under this number.
+            before.count += 1  # A retry counts too, since earlier releases performed it under this number.
         if effect is None:
             key = f"{self._keys.key}:{scope}" if scope else self._keys.key if before.count > 1 else ""
             effect = _Effect(
@@ -120,9 +121,8 @@ class NumberedEffects:
             self._keys.made.add(effect.key)
             if refusal is not None and self._keys.branches is not None:
                 self._keys.branches.refuse(effect.key, refusal)
-            if (
-                self._keys.code is None and not idempotent
-            ):  # Durable work checks when the effect is not replayed.
+            if self._keys.code is None and not idempotent:
+                # Durable work makes this check later, if the effect is not replayed.
                 await before.unsettled.check(perform)
             alike.append(effect)
         elif effect.state == "done":
@@ -151,10 +151,10 @@ class NumberedEffects:
 
     def _callers(self) -> Callers:
 
-        task, own = asyncio.current_task(), self._keys.task
+        task, turn_task = asyncio.current_task(), self._keys.task
         frames = list(frames_of(task, sys._getframe(1)))
-        is_apart = self._keys.branches is None and own is not None and own is not task
-        frames += reversed(list(waiting_frames(own))) if is_apart and own else ()
+        is_apart = self._keys.branches is None and turn_task is not None and turn_task is not task
+        frames += reversed(list(waiting_frames(turn_task))) if is_apart and turn_task else ()
         lines = [
             (frame, frame.f_lasti)
             for frame in frames
@@ -163,16 +163,21 @@ class NumberedEffects:
         if self._keys.branches is not None:
             started_by, path, born = self._keys.branches.position()
             return Callers([*lines, *started_by], path, born)
-        return Callers(lines, (task,), (getattr(own, "_fut_waiter", None),)) if is_apart else Callers(lines)
+        return (
+            Callers(lines, (task,), (getattr(turn_task, "_fut_waiter", None),))
+            if is_apart
+            else Callers(lines)
+        )
 
     def _verdict(self, done: _Effect, callers: Callers) -> tuple[str, FrameType | None]:
-        """Whether an effect that equals a finished one is a `retry`, is meant `again`, or that is `unknown`."""
+        """Classify an effect that equals a finished effect as a `retry`, as meant to happen `again`, or as `unknown`."""
 
         from .repeats import Between, judge
 
         assert done.callers is not None
         between = self._keys.history.since(done.history)
-        if callers.is_beside(done.callers):  # Only durable work knows the tasks between these and the turn's.
+        # Only durable work tracks the tasks between these and the turn's task.
+        if callers.is_beside(done.callers):
             return "unknown" if between.failures and self._keys.branches is None else "again", None
         verdict, frame = judge(
             done.callers.lines, callers.lines, Between(*map(bool, astuple(between))), done.numbers
@@ -181,21 +186,22 @@ class NumberedEffects:
         if verdict == "retry" and done.guessed_retries > GUESSED_RETRIES_MAX:
             return "unknown", frame
         is_one_of_several = done.repeated_in is not None and all(
-            one is not done.repeated_in for one, _ in callers.lines
+            caller is not done.repeated_in for caller, _ in callers.lines
         )
         return "unknown" if verdict == "retry" and is_one_of_several else verdict, frame
 
     async def checked(self, name: str, action: Action, perform: Perform) -> Any:
-        """Perform a keyless effect of work that records no steps. Its number must not give it the result of another item."""
+        """Perform a keyless effect in non-durable work, and check that its number does not return another item's result."""
 
         from .values import values_of
 
-        own, values = fingerprint(action), values_of(action, self._callers().lines)
-        told = values.held.replace(values.items, b"")  # A retry loop has other items too, and equal values.
-        mark = {BY: own, ITEM: [values.items, told]} if values.is_in_loop else {BY: own}
+        code_id, values = fingerprint(action), values_of(action, self._callers().lines)
+        # Omit the loop items: in a retry loop they differ while the values are equal.
+        value_digests = values.held.replace(values.items, b"")
+        mark = {BY: code_id, ITEM: [values.items, value_digests]} if values.is_in_loop else {BY: code_id}
 
         def begin() -> Any:
-            if self._lent[name, own] > 0:
+            if self._lent[name, code_id] > 0:
                 raise StepsDiverged(
                     f"an earlier attempt has done effect {name!r} with these values, at another place of its order",
                     hint="give each effect its own key=, or mark the capability durable=True",
@@ -212,15 +218,15 @@ class NumberedEffects:
 
         result = await perform(on_loop if inspect.iscoroutinefunction(action) else begin)
         items, held = result.get(ITEM, (values.items, b"")) if type(result) is dict else (values.items, b"")
-        if items != values.items and held != told:
+        if items != values.items and held != value_digests:
             self._keys.refusal = StepsDiverged(
                 f"{values.where}: an earlier attempt has done effect {name!r} for another item at this place of the loop",
                 hint="give each effect its own key=, or mark the capability durable=True and read the items in `ctx.step`",
             )
             raise self._keys.refusal
-        if type(result) is dict and result.get(BY, own) != own:
+        if type(result) is dict and result.get(BY, code_id) != code_id:
             self._lent[name, result[BY]] += 1
-            self._lent[name, own] -= 1
+            self._lent[name, code_id] -= 1
         return result
 
 
@@ -233,8 +239,8 @@ def _unsure(name: str, callers: Callers) -> AIPError:
     )
 
 
-def _is_alike(one: Any, other: Any) -> bool:
+def _is_alike(first: Any, other: Any) -> bool:
     try:
-        return bool(one == other)
-    except (TypeError, ValueError):  # Arrays and frames have no truth value.
+        return bool(first == other)
+    except (TypeError, ValueError):  # Comparing arrays or data frames gives no single truth value.
         return False

@@ -1,4 +1,4 @@
-"""Tells the functions of steps apart by their code and their closures, and finds the errors that a `try` names."""
+"""Identifies step functions by their code and closures, and finds the errors that a `try` block catches."""
 
 from __future__ import annotations
 
@@ -26,30 +26,31 @@ _CONTAINERS = (list, dict, set, deque)
 
 
 def numbers_of(frame: FrameType) -> dict[str, int]:
-    """The counters among the variables of a frame, and under `len(NAME)` the length of each container."""
+    """Return a frame's integer variables, and the length of each container under the key `len(NAME)`."""
     variables = frame.f_locals.items()
     lengths = {f"len({name})": len(value) for name, value in variables if type(value) in _CONTAINERS}
     return {name: value for name, value in variables if type(value) is int} | lengths
 
 
 def fingerprint(action: Any, *, with_attributes: bool = False) -> bytes:
-    """A digest of a function and one of the values that it was given, the same in every process.
+    """Return a digest of a function's code followed by a digest of its values. Both are the same in every process.
 
-    A lambda or an inner function is known by its names and constants, any other by its name: its body may be edited. Objects
-    other than data count by their class, and `with_attributes` by those of their attributes that the function names.
+    A lambda or nested function is identified by the names and constants that it uses; any other function by its name, so that
+    its body may be edited. Objects that are not data count by their class and, with `with_attributes`, by the attributes that
+    the function names.
     """
     code, values = parts_of(action)
     if str(getattr(action, "__module__", "")).startswith("aip.") and not with_attributes:
-        code, values = None, []  # AIP's own steps are known by their names.
+        code, values = None, []  # AIP's own steps are identified by name alone.
     if isinstance(code, CodeType) and with_attributes:
         held = (getattr(owner, "__dict__", {}) for owner in tuple(values))
         values += [attributes[name] for attributes in held for name in code.co_names if name in attributes]
-    told = ["\0".join(islice(_words(value, DEPTH_MAX), VALUES_MAX)) for value in values]
-    return _digest(_code_name(code)) + _digest("\1".join(told))
+    texts = ["\0".join(islice(_words(value, DEPTH_MAX), VALUES_MAX)) for value in values]
+    return _digest(_code_name(code)) + _digest("\1".join(texts))
 
 
 def parts_of(action: Any) -> tuple[Any, list[Any]]:
-    """The code of a function and the values that it was given; of a request, None and the request."""
+    """Return a function's code and its bound values. For a request, return None and the request."""
     if isinstance(action, Mapping):
         return None, [dict(action)]
     if isinstance(action, functools.partial):
@@ -57,7 +58,7 @@ def parts_of(action: Any) -> tuple[Any, list[Any]]:
         return code, [*values, *action.args, action.keywords]
     if not isinstance(getattr(action, "__code__", None), CodeType):
         return action, []
-    # AIP's wrapper of a guarded capability is no part of the function.
+    # Skip AIP's wrapper around a guarded capability.
     if hasattr(action, "__wrapped__") and getattr(action, "__globals__", {}).get("__name__") == _WRAPPERS:
         inner, owner = action.__wrapped__, getattr(action, "__self__", None)
         return parts_of(inner if owner is None else MethodType(inner, owner))
@@ -119,9 +120,9 @@ def _items(value: Any) -> list[Any]:
 
 
 def handled(frame: FrameType) -> list[str]:
-    """The codes of `ENDS_THE_ATTEMPT` that an `except` or `suppress` around the current line names, and does not raise again."""
-    found = _handlers(frame.f_code, frame.f_code.co_filename)
-    return [code for lines, code in found if frame.f_lineno in lines]
+    """Return the `ENDS_THE_ATTEMPT` codes that an `except` or `suppress` around the current line catches without re-raising."""
+    handlers = _handlers(frame.f_code, frame.f_code.co_filename)
+    return [code for lines, code in handlers if frame.f_lineno in lines]
 
 
 @functools.lru_cache(CODES_MAX)

@@ -1,7 +1,7 @@
-"""Notices the changes of a tool, a node or a callback to global variables, which a replay in another process lacks.
+"""Detects changes by a tool, node or callback to global variables, which are missing when another process replays the call.
 
-All work in a process shares its global variables. A record of their values would hold other people's data, and a replay would
-overwrite other people's changes. So the record of a call has only the names, and a mark of the process.
+All work in a process shares its global variables. Recording their values would store other people's data, and restoring them
+would overwrite other people's changes. So a call's record holds only the variable names and an id of the process.
 
     a replay of that call              with `repeat_framework_tools` in the plan    without
     in the same process                goes on                                      goes on
@@ -26,20 +26,20 @@ from ..turns.repeated_tools import KEY, unlisted
 from .context_changes import Call
 from .context_snapshots import mark_of
 
-WATCHED_MAX = 4_096  # Values within one variable, the outermost first.
-NAMED_MAX = 16  # Variables in one record.
+WATCHED_MAX = 4_096  # The most values compared within one variable, outermost first.
+NAMED_MAX = 16  # The most variables named in one record.
 _LOADED = os.urandom(8).hex()
 
 
 def this_process() -> str:
-    return f"{_LOADED}-{os.getpid()}"  # A forked process has the same `_LOADED`.
+    return f"{_LOADED}-{os.getpid()}"  # Add the pid, since a forked process has the same `_LOADED`.
 
 
 class WatchedVariables:
-    """The global variables that some code names, as they are when `call` begins. Its own record has the rest."""
+    """Snapshots the global variables that some code uses when `call` begins, except objects that the call records itself."""
 
     def __init__(self, code: Iterable[Any], call: Call) -> None:
-        named = {key: space for one in code for key, space in reach_of(one).variables.items()}
+        named = {key: space for holder in code for key, space in reach_of(holder).variables.items()}
         self._recorded = call.watched_ids() if named else set()
         self._before = [(space, name, self._marks(space, name)) for (_, name), space in named.items()]
 
@@ -47,25 +47,29 @@ class WatchedVariables:
         return sorted({name for space, name, marks in self._before if self._marks(space, name) != marks})
 
     def _marks(self, space: dict[str, Any], name: str) -> list[Any]:
-        """Plain values that change with the data in a variable. A client that is made on its first use changes none."""
-        found, seen, waiting = list[Any](), set[int](), deque([space.get(name)])
-        while waiting and len(found) < WATCHED_MAX:
-            if (form := form_of(type(one := waiting.popleft()))) == "scalar":
-                found += () if one is None else (one,)
-            elif form not in ("opaque", "library") and id(one) not in seen and id(one) not in self._recorded:
-                seen.add(id(one))
-                found.append(_own_mark(one, form))
-                waiting += _items(one, form, max(0, WATCHED_MAX - len(found) - len(waiting)))
-        return found
+        """Return plain values that change when a variable's data changes. Creating a client lazily does not change them."""
+        marks, seen, waiting = list[Any](), set[int](), deque([space.get(name)])
+        while waiting and len(marks) < WATCHED_MAX:
+            if (form := form_of(type(value := waiting.popleft()))) == "scalar":
+                marks += () if value is None else (value,)
+            elif (
+                form not in ("opaque", "library")
+                and id(value) not in seen
+                and id(value) not in self._recorded
+            ):
+                seen.add(id(value))
+                marks.append(_own_mark(value, form))
+                waiting += _items(value, form, max(0, WATCHED_MAX - len(marks) - len(waiting)))
+        return marks
 
 
 def record_of(changed: dict[str, str]) -> dict[str, Any]:
-    """`changed` has the name of the call that has changed each variable."""
+    """Build the record of changed globals. `changed` maps each variable to the name of the call that changed it."""
     return {"process": this_process(), "changed": dict(islice(changed.items(), NAMED_MAX))} if changed else {}
 
 
 def check_replayed(ctx: Context, record: dict[str, Any]) -> None:
-    """Report the changes that a replay skips. Raises `StepsDiverged` unless the plan allows their loss."""
+    """Warn of changes to globals that a replay skips. Raise `StepsDiverged` unless the plan allows losing them."""
     if record["process"] == this_process() or REHEARSAL in ctx.labels:
         return
     hosted: Any = turn_of(ctx)
@@ -88,10 +92,10 @@ def _own_mark(value: Any, form: str) -> Any:
 
 
 def _items(value: Any, form: str, most: int) -> list[Any]:
-    """Each copy is made in one go, since other threads may change the container."""
+    """Return up to `most` parts of a value. Containers are copied in one operation, since other threads may change them."""
     if form == "map":
-        return [one for pair in list(islice(value.items(), most // 2)) for one in pair]
+        return [part for pair in list(islice(value.items(), most // 2)) for part in pair]
     if form in ("list", "set"):
         return list(islice(value, most))
     held = attributes_of(value).items() if form in ("object", "data") else ()
-    return [one for name, one in held if form == "object" or not name.startswith("_")]
+    return [part for name, part in held if form == "object" or not name.startswith("_")]

@@ -1,6 +1,7 @@
 """Keeps the changes to the context of an `agent_of` from one turn of a conversation to the next.
 
-A kept change stands for the value that the application's function had given for its place. The function may load that value.
+A kept change applies to the value that the application's context function returned at the time. That function may load the
+value from storage, so it can differ in the next turn.
 
     the function now gives     the change
     the same value             is made again
@@ -30,7 +31,7 @@ def resume(changes: ContextChanges, context: Any, state: dict[str, Any], turn: s
     if "changes" in before:
         before = before if is_retry else _still_due(before, context, state, turn)
         changes.restore(before, [context], "an earlier turn of this conversation")
-    for name, tree in before.get("kept", {}).items():  # The earlier turns had the rules of `aip/v2`.
+    for name, tree in before.get("kept", {}).items():  # The earlier turns ran under the rules of `aip/v2`.
         put(context, name, value_of(tree)[0])
 
     def keep() -> None:

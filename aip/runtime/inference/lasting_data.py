@@ -1,8 +1,8 @@
-"""Decides which data the records of `aip/v1` leave out (`turns/given_data.py`), since it may be other people's.
+"""Decides which data the records of `aip/v1` omit because it may belong to other people (`turns/given_data.py`).
 
-That is the data which a changed place had before, if the application holds it beyond the turn (`turns/lasting_objects.py`). Data
-that only the turn holds is recorded whole, so a program may build its context differently in each attempt. So is the data that
-the calls of the same person have put there.
+Records omit the data that a changed place already held, if the application keeps that data beyond the turn
+(`turns/lasting_objects.py`). Data that only the turn holds is recorded in full, so a program may build its context differently
+in each attempt. Data that the same person's calls put there is also recorded in full.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from ..turns.context_data import is_single
 from ..turns.given_data import digest_of_tree
 from .context_snapshots import GONE, Earlier, Place, differences, earlier_value, paths_in, snapshots, unfold
 
-TRAIL_DIGESTS_MAX = 256  # An older value of a place counts as given by the application.
+TRAIL_DIGESTS_MAX = 256  # The most digests per place. An older value counts as supplied by the application.
 
-Found = tuple[list[Any], Any, Any, Any]  # `differences` yields these.
+Found = tuple[list[Any], Any, Any, Any]  # A change, as `differences` yields it.
 
 
 class Trail(NamedTuple):
-    """The data that the application has given a place, and the digests of the values that calls have made of it since."""
+    """The data that the application supplied for a place, and the digests of the values that calls have put there since."""
 
     given: list[Any]
     digests: deque[str]
@@ -35,10 +35,10 @@ def given_trees(
     trails_of: Callable[[Any], dict[Any, Trail]],
     lasting: Callable[[], set[int]],
 ) -> list[Any]:
-    """Return the lasting data that the changed places have in the first snapshot of `before` that has them."""
+    """Return the long-lived data that each changed place held in the first snapshot of `before` that contains the place."""
     unfold(before)
     paths_of, lasting = functools.cache(lambda root: paths_in([before[root]])), functools.cache(lasting)
-    given: list[Any] = []  # All the trails get this list, since a call may move data between its places.
+    given: list[Any] = []  # All trails share this list, since a call may move data between places.
     sources: dict[int, list[Any]] = {}
     for _, owner, key, value in changes:
         root = next(root for root in range(len(before)) if id(owner) in paths_of(root))
@@ -58,13 +58,14 @@ def given_trees(
 
 
 class OutsideChanges:
-    """Notices the places of a chat's context that change while no call of its turn runs."""
+    """Detects the places in a chat's context that change while none of the turn's calls is running."""
 
     def __init__(self, roots: Sequence[Any]) -> None:
         self._roots = roots
         self._idle: list[Any] | None = snapshots(roots, {})
-        self._unsorted: dict[Place, Any] = {}  # Each place has its owner.
-        self._places: dict[Place, Any] = {}  # The owners of these outlast the turn.
+        # Changed places, with their owners, that are not yet classified.
+        self._unsorted: dict[Place, Any] = {}
+        self._places: dict[Place, Any] = {}  # The changed places whose owners outlast the turn.
 
     def pause(self, memo: dict[int, Any]) -> None:
         if self._idle is not None:
@@ -78,7 +79,7 @@ class OutsideChanges:
     def without(
         self, changes: list[Found], memo: dict[int, Any], lasting: Callable[[], set[int]]
     ) -> list[Found]:
-        """Return the changes that have nothing which other work has put into a lasting object."""
+        """Return the changes, except those that contain data which other work has put into a long-lived object."""
         if changes and self._idle is not None:
             self.pause(memo)
             self.resume(memo)
@@ -101,7 +102,7 @@ def digest_of_value(value: Any) -> str:
 
 
 def includes(whole: Collection[Any], part: Collection[Any]) -> bool:
-    """Whether a text has another in it, or a container has all items of another."""
+    """Return whether a string contains another string, or a container has all items of another container."""
     if isinstance(whole, str | bytes | bytearray):
         return type(part) is type(whole) and part in whole
     items = (data.items() if isinstance(data, dict) else data for data in (whole, part))
@@ -110,7 +111,7 @@ def includes(whole: Collection[Any], part: Collection[Any]) -> bool:
 
 
 def with_first_items(first: list[Any], change: dict[str, Any], new: list[Any]) -> list[Any] | None:
-    """Restore a list from a record of format 15, which has the places of its first items; None if it now has other ones."""
+    """Restore a list from a format 15 record, which refers to the list's original items by index; None if these changed."""
     (count, digest), added = change["given"], iter(new)
     if digest_of_value(first[:count]) != digest:
         return None

@@ -1,4 +1,4 @@
-"""Finds in the transcript of work under `aip/v1` the places at which a guess has decided (`durable/guesses.py`)."""
+"""Scans the transcript of `aip/v1` work for the places that relied on inference (`durable/guesses.py`)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .state_notes import Seen, decode
 
 
 def guesses_in(transcript: Transcript, work_key: str, work: str) -> Iterator[Guess]:
-    """`work` names the agent and the capability, and stands for a line that is not on record."""
+    """Yield each place that relied on inference. `work` names the agent and capability, and replaces an unrecorded line."""
     keyless: set[tuple[Any, ...]] = set()
     for step in transcript.steps.values():
         begun, values = step.begun, step.begun.values

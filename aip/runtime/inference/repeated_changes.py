@@ -1,7 +1,8 @@
-"""Decides whether a call that runs again has left a value of the context as its first run did (`context_changes.py`). Pure.
+"""Checks whether a rerun call leaves a context value as its first run did (`context_changes.py`). Pure.
 
-A tool that has a wait within it, or that a crash has cut off, runs again from its beginning, and repeats its own changes. The
-record of another call may have the same value. That record says how far each of its neighbours had come (`Progress.position`).
+A tool that contains a wait, or that a crash interrupted, reruns from its start and repeats its own changes. The record of a
+concurrent call may contain the same value. That record also stores how far each concurrent call had progressed
+(`Progress.position`).
 
     the repeated change was first made      the replay is right if it restores the record
     before the other call ended             after that change, which the recorded value includes
@@ -27,24 +28,25 @@ class Repeated:
     """A change that one of the calls in `positions` has made."""
 
     shown: str
-    owner: Any  # Keeps the id of its place taken.
+    owner: Any  # Keeps the object alive, so that the id in its place is not reused.
     positions: dict[str, int]
     is_overwritten: bool = False
 
 
 class RepeatedChanges:
-    """Those of one attempt."""
+    """Tracks the context changes that rerun calls repeat in one attempt."""
 
     def __init__(self) -> None:
-        self.named: set[str] = set()  # The calls that the restored records have beside them.
+        self.named: set[str] = set()  # The calls that the restored records list as concurrent.
         self._changes: defaultdict[Place, list[Repeated]] = defaultdict(list)
-        self._reached: dict[Place, dict[str, float]] = {}  # The positions of the calls beside its records.
+        # The positions of the concurrent calls in each place's records.
+        self._reached: dict[Place, dict[str, float]] = {}
 
     def add(self, place: Place, change: Repeated) -> None:
         self._changes[place].append(change)
 
     def recorded(self, place: Place, beside: Mapping[str, int] | list[str]) -> None:
-        """Note a record of this place. Older ones have only the names of their neighbours."""
+        """Register a record of this place. Older records have only the names of the concurrent calls, without positions."""
         reached = self._reached.setdefault(place, {})
         for name in beside:
             position = math.inf if isinstance(beside, list) else beside[name]
@@ -52,14 +54,14 @@ class RepeatedChanges:
         self.named.update(beside)
 
     def overwritten(self, place: Place, around: Iterable[str]) -> None:
-        """A record has set this place. It includes the changes of the calls `around` its own, whose steps keep their order."""
+        """Register that a record has overwritten this place. The record includes the changes of its enclosing calls, `around`."""
         for change in self._changes.get(place, ()):
             change.is_overwritten = True
             for name in around:
                 change.positions.pop(name, None)
 
     def fault(self, but: Container[str] = ()) -> tuple[str, str, str] | None:
-        """A call that may have spoilt a value, that value, and how. A later record may yet settle those of the calls in `but`."""
+        """Return (call, place, reason) if a call may have corrupted a value. Skip the calls in `but`, which are undecided."""
         for place, changes in self._changes.items():
             for change in changes if place in self._reached else ():
                 for name, position in change.positions.items():

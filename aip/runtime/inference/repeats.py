@@ -6,8 +6,8 @@
                                                   return await ctx.call("depot", "ship")
                                               except AgentFailed: ...
 
-The innermost frame that both share has led from the one to the other. Its source says whether a failure can have done that: a
-`try` is a *retry* if its success leaves the loop, or sets a variable that the loop tests.
+The innermost frame that both effects share contains the code that led from the first to the second. Its source shows whether a
+failure can have caused that: a `try` is a *retry* if its success leaves the loop, or sets a variable that the loop tests.
 
     between the two                                              the second effect
     no retry                                                     is performed
@@ -50,11 +50,11 @@ _STEPS = (
     "checkpoint",
 )
 _HARMLESS = (*_STEPS, "append", "print", "info", "debug", "progress")
-_RETRYING = re.compile(r"(?i)retry|attempt")  # Such as tenacity's `with attempt:`.
+_RETRYING = re.compile(r"(?i)retry|attempt")  # Matches retry libraries, such as tenacity's `with attempt:`.
 
 
 class Between(NamedTuple):
-    """Says which of the things that `History` counts have happened between two equal effects."""
+    """Flags for the kinds of `History` events that occurred between two equal effects."""
 
     failure: bool
     pause: bool
@@ -69,9 +69,10 @@ def judge(
     between: Between,
     numbers: Mapping[FrameType, Mapping[str, int]],
 ) -> tuple[Verdict, FrameType | None]:
-    """The verdict, and the frame that has led to it.
+    """Return the verdict on the second of two equal effects, and the frame whose source decided it.
 
-    The lines are the callers of each effect, the innermost first. `numbers` are their `numbers_of` at the first.
+    `first` and `second` are the callers of each effect, innermost first. `numbers` holds each frame's `numbers_of` at the first
+    effect.
     """
     offsets = dict(first)
     shared = [(frame, offsets[frame], offset) for frame, offset in second if frame in offsets]
@@ -94,14 +95,14 @@ def _judge(
     counted: frozenset[str],
     measured: frozenset[str],
 ) -> Verdict:
-    """`counted` are those of the `measured` numbers that have changed between the two effects."""
+    """Judge two effects by the function's source. `counted` are the `measured` numbers that changed between them."""
     has_failed = between.failure or between.lapse
     first, second = in_function(path_to(code, before)), in_function(path_to(code, now))
     if not first or not second:
-        catches = any(one.opname == "PUSH_EXC_INFO" for one in dis.get_instructions(code))
+        catches = any(op.opname == "PUSH_EXC_INFO" for op in dis.get_instructions(code))
         return "again" if not catches else "retry" if has_failed else "unknown"
     here, there = first[-1], second[-1]
-    loops = [one for one in first if isinstance(one, LOOPS) and start(one) <= start(there) < end(one)]
+    loops = [node for node in first if isinstance(node, LOOPS) and start(node) <= start(there) < end(node)]
     around = loops[0] if loops else first[0]
     tested = _tested(loops)
     verdicts: set[Verdict] = set()
@@ -110,29 +111,31 @@ def _judge(
         handlers, body = _handlers(block), getattr(block, "body", [])
         if handlers is None or (not loops and start(there) < end(body[-1])):
             continue
-        rest = [one for one in walk(body) if start(one) >= end(here)]
+        rest = [node for node in walk(body) if start(node) >= end(here)]
         is_inside = block in first
         if not rest and not is_inside:
             continue
         is_handled = True
         is_within = is_inside and start(block) < start(there) < end(body[-1])
         if is_within and start(there) > start(here):
-            continue  # No handler lies on the way.
-        if any(start(one) <= start(there) < end(one) for one in handlers) and start(there) > start(here):
+            continue  # No exception handler runs between the two effects.
+        if any(start(handler) <= start(there) < end(handler) for handler in handlers) and start(
+            there
+        ) > start(here):
             return "retry"
-        outer = [one for one in loops if start(one) < start(block) < end(one)]
+        outer = [loop for loop in loops if start(loop) < start(block) < end(loop)]
         success = _on_success(block, handlers, outer or [around])
-        leaves = [one for one in walk(success) if start(one) >= end(here) or one in first]
-        endings = [one for one in leaves if _ends(one, tested, outer)]
-        if endings and all(getattr(one, "id", "") in counted for one in endings):
-            continue  # It has counted its success, as in `months += 1`.
+        leaves = [node for node in walk(success) if start(node) >= end(here) or node in first]
+        endings = [node for node in leaves if _ends(node, tested, outer)]
+        if endings and all(getattr(node, "id", "") in counted for node in endings):
+            continue  # The loop has counted a success, as in `months += 1`, so this is no retry.
         if endings or _is_of_library(code, block):
             is_certain = len(loops) <= 1 and isinstance(success[-1], ast.Break | ast.Return)
             is_certain &= not any(
-                isinstance(one, ast.Continue) and one not in walk(handlers) for one in walk(outer)
+                isinstance(node, ast.Continue) and node not in walk(handlers) for node in walk(outer)
             )
             if is_within and (there is not here or start(loops[-1]) > start(block)):
-                # Each try makes several, and AIP cannot know which of them this one repeats.
+                # Each try makes several effects, and AIP cannot know which of them is repeated.
                 if has_failed:
                     return "unknown"
             elif has_failed or is_certain:
@@ -142,11 +145,11 @@ def _judge(
                     for statement in success
                 )
                 return "unknown" if between.period and endings and not always_ends else "retry"
-            awaited = [called(one) for one in walk([here]) if isinstance(one, ast.Call)]
-            if any(map(_may_fail, rest)) or (is_inside and not any(one in _STEPS for one in awaited)):
+            awaited = [called(node) for node in walk([here]) if isinstance(node, ast.Call)]
+            if any(map(_may_fail, rest)) or (is_inside and not any(name in _STEPS for name in awaited)):
                 verdicts.add("unknown")
-        elif has_failed and (flags := {ast.unparse(one) for one in walk(handlers) if _sets(one, tested)}):
-            verdicts.add("unknown" if flags & counted else "retry")  # A count of errors ends a batch too.
+        elif has_failed and (flags := {ast.unparse(node) for node in walk(handlers) if _sets(node, tested)}):
+            verdicts.add("unknown" if flags & counted else "retry")  # An error counter can also end a batch.
     if not loops:
         return "unknown" if verdicts else "again"
     if has_failed and not is_handled and _goes_on_by_result(loops[-1], counted):
@@ -166,7 +169,7 @@ def _judge(
 def _by_progress(
     loop: ast.AST, tested: set[str], counted: frozenset[str], measured: frozenset[str], is_periodic: bool
 ) -> Verdict:
-    """Judge a round in which a step has failed: it is repeated if the list that its `while` tests is as long as before."""
+    """Judge a loop round in which a step failed. It is a retry if the list that the `while` tests has the same length."""
     lengths = {f"len({name})" for name in tested} & measured
     is_stuck = bool(lengths) and not lengths & counted
     if not isinstance(loop, ast.While):
@@ -179,38 +182,41 @@ def _by_progress(
 
 
 def _handlers(block: ast.AST) -> list[ast.AST] | None:
-    """The handlers after which a block's function may go on; None if it catches nothing."""
+    """Return the handlers after which execution continues; None if the block catches nothing."""
     if isinstance(block, ast.Try | ast.TryStar):
-        return [one for one in block.handlers if not isinstance(one.body[-1], ast.Raise)] or None
+        return [handler for handler in block.handlers if not isinstance(handler.body[-1], ast.Raise)] or None
     if isinstance(block, ast.With | ast.AsyncWith):
-        named = " ".join(ast.unparse(one.context_expr) for one in block.items)
+        named = " ".join(ast.unparse(item.context_expr) for item in block.items)
         return [] if "suppress" in named or _RETRYING.search(named) else None
     return None
 
 
 def _on_success(block: ast.AST, handlers: Sequence[ast.AST], loops: Sequence[ast.AST]) -> list[ast.stmt]:
-    """The statements that a failure within the block may skip."""
+    """Return the statements that a failure within the block may skip."""
     skipped: list[ast.stmt] = [*getattr(block, "body", ()), *getattr(block, "orelse", ())]
-    if any(isinstance(one, ast.Continue) for one in walk(handlers)):
-        skipped += [one for one in getattr(loops[-1], "body", ()) if start(one) > start(block)]
+    if any(isinstance(node, ast.Continue) for node in walk(handlers)):
+        skipped += [node for node in getattr(loops[-1], "body", ()) if start(node) > start(block)]
     return skipped
 
 
 def _is_of_library(code: CodeType, block: ast.AST) -> bool:
     if isinstance(block, ast.With | ast.AsyncWith):
-        return any(_RETRYING.search(ast.unparse(one.context_expr)) for one in block.items)
+        return any(_RETRYING.search(ast.unparse(item.context_expr)) for item in block.items)
     return "-packages/" in code.co_filename and bool(_RETRYING.search(code.co_qualname))
 
 
 def _tested(loops: Iterable[ast.AST]) -> set[str]:
-    """The variables and attributes on which the end of these loops depends."""
+    """Return the variables and attributes that the exit conditions of these loops test."""
     tests = [
-        one.test
-        for one in walk(loops)
-        if isinstance(one, ast.While)
-        or (isinstance(one, ast.If) and any(isinstance(it, ast.Break | ast.Return) for it in walk([one])))
+        node.test
+        for node in walk(loops)
+        if isinstance(node, ast.While)
+        or (
+            isinstance(node, ast.If)
+            and any(isinstance(part, ast.Break | ast.Return) for part in walk([node]))
+        )
     ]
-    return {ast.unparse(one) for one in walk(tests) if isinstance(one, ast.Name | ast.Attribute)}
+    return {ast.unparse(node) for node in walk(tests) if isinstance(node, ast.Name | ast.Attribute)}
 
 
 def _sets(node: ast.AST, tested: set[str]) -> bool:
@@ -218,10 +224,10 @@ def _sets(node: ast.AST, tested: set[str]) -> bool:
 
 
 def _ends(node: ast.AST, tested: set[str], loops: Sequence[ast.AST]) -> bool:
-    """Whether a statement ends the innermost of `loops`, and not only a loop within that."""
+    """Return whether a statement ends the innermost of `loops`, rather than a loop nested inside it."""
     if isinstance(node, ast.Break):
-        owners = [one for one in walk(loops[:1]) if isinstance(one, LOOPS)]
-        return [one for one in owners if start(one) < start(node) < end(one)][-1:] == [*loops[-1:]]
+        owners = [part for part in walk(loops[:1]) if isinstance(part, LOOPS)]
+        return [loop for loop in owners if start(loop) < start(node) < end(loop)][-1:] == [*loops[-1:]]
     return isinstance(node, ast.Return) or _sets(node, tested)
 
 
@@ -232,25 +238,25 @@ def _may_fail(node: ast.AST) -> bool:
 
 
 def _goes_on_by_result(loop: ast.AST, counted: frozenset[str], after: ast.AST | None = None) -> bool:
-    """Whether a loop may end by the result of a function that may have handled the failure, or of an await `after` a node."""
+    """Return whether a loop's exit depends on a helper that may have handled the failure, or on an await `after` a node."""
 
     def decides(awaited: ast.Await) -> bool:
         if after is not None:
             return start(awaited) >= end(after)
         return not (isinstance(awaited.value, ast.Call) and called(awaited.value) in _STEPS)
 
-    statements = [one for one in walk([loop]) if isinstance(one, ast.If | ast.While | ast.Assign)]
+    statements = [node for node in walk([loop]) if isinstance(node, ast.If | ast.While | ast.Assign)]
     tested = _tested([loop]) - counted
-    # A `continue` decides too, if the loop ends without it.
+    # A `continue` is also a decision, if the loop would otherwise end.
     skips = ast.Continue if isinstance(getattr(loop, "body", [loop])[-1], ast.Break | ast.Return) else ()
-    for one in statements:
-        parts = list(walk([one] if isinstance(one, ast.Assign) else [one.test]))
+    for statement in statements:
+        parts = list(walk([statement] if isinstance(statement, ast.Assign) else [statement.test]))
         if any(decides(part) for part in parts if isinstance(part, ast.Await)) and (
-            any(_sets(it, tested) for it in parts)
-            or one is loop
+            any(_sets(node, tested) for node in parts)
+            or statement is loop
             or (
-                isinstance(one, ast.If)
-                and any(_ends(it, set(), [loop]) or isinstance(it, skips) for it in walk([one]))
+                isinstance(statement, ast.If)
+                and any(_ends(node, set(), [loop]) or isinstance(node, skips) for node in walk([statement]))
             )
         ):
             return True

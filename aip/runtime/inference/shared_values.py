@@ -1,7 +1,7 @@
-"""Finds the values that an author's code shares with the code around it, and may change while a replay skips it.
+"""Finds the values that an author's function shares with surrounding code, whose changes a replay would skip.
 
-The order of the values is the same in each attempt, since records name them by it. So the search follows only what is fixed when
-a framework's object is built, and none of its caches.
+Records refer to these values by index, so their order must be the same in each attempt. The search therefore follows only what
+is fixed when a framework's object is built, and none of its caches.
 """
 
 from __future__ import annotations
@@ -16,23 +16,23 @@ from ..turns.object_forms import is_authors
 
 
 class GlobalsOf(NamedTuple):
-    """Stands for the global variables of some code, which are watched and not restored (`global_variables.py`)."""
+    """A placeholder for the global variables of some code, which are watched but not restored (`global_variables.py`)."""
 
     code: Any
 
 
 def closure_of(holder: Any) -> list[Any]:
-    """The variables of an author's function, the arguments of its `partial`, and the object of a method or of a call.
+    """Return a function's closure variables, the arguments of its `partial`, and the object of a method or callable.
 
-    Those of the functions, tools, agents and graphs that it names count too: a replay skips their calls with its own.
+    The values of the functions, tools, agents and graphs that it refers to are included, since a replay skips their calls too.
     """
-    found, seen, waiting = [], {}, deque([holder])
+    values, seen, waiting = [], {}, deque([holder])
     while waiting:
-        if id(one := waiting.popleft()) not in seen:
-            seen[id(one)] = one
-            found += _shared(one)
-            waiting += parts_with_code(one)
-    return [*found, GlobalsOf(holder)]
+        if id(part := waiting.popleft()) not in seen:
+            seen[id(part)] = part
+            values += _shared(part)
+            waiting += parts_with_code(part)
+    return [*values, GlobalsOf(holder)]
 
 
 def _shared(value: Any) -> list[Any]:

@@ -1,10 +1,10 @@
-"""The notes that durable work keeps of its agent's attributes, and what they say to its next attempt. Pure.
+"""The records (*notes*) that durable work keeps about its agent's attributes, and how its next attempt reads them. Pure.
 
-A *stretch* is the code between two steps. It is known by its *position*: the place of the latest outcome in the work's records,
-and the number of steps asked for since.
+A *code segment* is the code that runs between two steps. It is identified by its *position*: the place of the latest outcome in
+the work's records, and the number of steps requested since.
 
-    Seen      a stretch has read these attributes, and changed some
-    Saved     the checkpoint at the end of a stretch is made, and includes the changes up to that note
+    Seen      a code segment has read these attributes, and changed some
+    Saved     the checkpoint at the end of a code segment is made, and includes the changes up to that note
     Failed    an attempt has failed or was cut off; its last changes are to be taken back if a retry makes them again
     Reset     an attempt has found changes lost with a restart, or has taken those of a `Failed` back
 """
@@ -20,7 +20,7 @@ Position = tuple[float, int]
 
 
 class Seen(msgspec.Struct, frozen=True, array_like=True, tag="v"):
-    """A value is b"" if it is as the work has left it, or is not recorded."""
+    """Records the attributes that a code segment read. A value is b"" if it is as the work left it, or could not be recorded."""
 
     number: int
     memory: bytes
@@ -28,10 +28,10 @@ class Seen(msgspec.Struct, frozen=True, array_like=True, tag="v"):
     at: Position
     values: dict[str, bytes]
     changed: tuple[str, ...] = ()
-    # These have got objects that are no data, which a replay must put there again.
+    # The attributes that received non-data objects, which a replay must store there again.
     unrecorded: tuple[str, ...] = ()
-    is_saving: bool = False  # It ends in a checkpoint.
-    is_late: bool = False  # It brings a large value that an earlier note has left out.
+    is_saving: bool = False  # True if the code segment ends in a checkpoint.
+    is_late: bool = False  # True if this note supplies a large value that an earlier note omitted.
 
 
 class Saved(msgspec.Struct, frozen=True, array_like=True, tag="s"):
@@ -50,7 +50,7 @@ class Change(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Failed(msgspec.Struct, frozen=True, array_like=True, tag="f"):
-    """`tested` are the attributes for whose values the code has raised its exception."""
+    """Records the last changes of a failed attempt. `tested` names the attributes whose values made the code raise."""
 
     number: int
     at: Position
@@ -61,7 +61,7 @@ class Failed(msgspec.Struct, frozen=True, array_like=True, tag="f"):
 class Reset(msgspec.Struct, frozen=True, array_like=True, tag="r"):
     number: int
     memory: bytes
-    void: list[tuple[int, str]]  # Changes whose stretches run anew.
+    void: list[tuple[int, str]]  # The changes whose code segments run again.
     lost: list[tuple[int, str]]
     undone: list[int]
 
@@ -73,7 +73,7 @@ decode: Callable[[bytes], Note] = msgspec.msgpack.Decoder(Note).decode
 
 @dataclass(slots=True)
 class Read:
-    """An attribute in one stretch. `number` and `memory` are of the note that has changed it, if one has."""
+    """One attribute's use in one code segment. If it was changed, `number` and `memory` come from the note of that change."""
 
     attempt: int
     value: bytes = b""
@@ -85,7 +85,7 @@ class Read:
 
 
 class History:
-    """The notes of the earlier attempts."""
+    """The attribute reads, changes and failures of earlier attempts, rebuilt from their notes."""
 
     def __init__(self, notes: Iterable[bytes]) -> None:
         self.reads: dict[str, dict[Position, Read]] = {}
@@ -107,7 +107,7 @@ class History:
                 for name, value in note.values.items():
                     reads = self.reads.setdefault(name, {})
                     read = reads.get(note.at)
-                    # A replay may end within a stretch, whose change then stands.
+                    # A replay may end inside a code segment, whose recorded change then stays valid.
                     stands = read and read.number and (read.number, name) not in self._gone
                     if read is None or (read.attempt != note.attempt and not stands):
                         read = reads[note.at] = Read(note.attempt, value)
@@ -129,34 +129,37 @@ class History:
     def reset(
         self, memory: bytes, places: Container[float], has: Callable[[int, bytes, str], bool]
     ) -> tuple[Reset, list[Change]]:
-        """Void the changes that this attempt is to make again, and list those among them that the agent's state still has.
+        """Void the changes that this attempt will make again. Return the note, and the changes that must be undone first.
 
-        `places` are those of the outcomes that it replays. `has` says whether the state has the change of a note to an attribute.
+        `places` are the positions of the replayed outcomes. `has` returns whether the agent's state includes a note's change to
+        an attribute.
         """
-        void = {one for reset in self._resets for one in reset.void}
-        lost = {one for reset in self._resets for one in reset.lost}
+        void = {pair for reset in self._resets for pair in reset.void}
+        lost = {pair for reset in self._resets for pair in reset.lost}
         new: set[tuple[int, str]] = set()
         newly_lost: list[tuple[int, str]] = []
         undone, undo = [], list[Change]()
         for failure in reversed(self.failures):
-            earlier = [one for one in self._resets if failure.number in one.undone]
+            earlier = [reset for reset in self._resets if failure.number in reset.undone]
             changes = [
-                one for one in reversed(failure.changes) if one.at == failure.at or one.at[0] not in places
+                change
+                for change in reversed(failure.changes)
+                if change.at == failure.at or change.at[0] not in places
             ]
             if not earlier:
-                changes = [one for one in changes if (one.number, one.name) not in void]
-            # A restart may have lost the undoing, and kept the change.
+                changes = [change for change in changes if (change.number, change.name) not in void]
+            # A restart may have lost the undo but kept the change.
             left = [
-                one
-                for one in changes
-                if one.name not in failure.tested
-                and has(one.number, one.memory, one.name)
-                and (one.number, one.name) not in lost
-                and not any(has(reset.number, reset.memory, one.name) for reset in earlier)
+                change
+                for change in changes
+                if change.name not in failure.tested
+                and has(change.number, change.memory, change.name)
+                and (change.number, change.name) not in lost
+                and not any(has(reset.number, reset.memory, change.name) for reset in earlier)
             ]
             undone += [failure.number] if left or not earlier else []
             undo += left
-            new.update((one.number, one.name) for one in changes)
+            new.update((change.number, change.name) for change in changes)
         for name, reads in self.reads.items():
             for read in reads.values():
                 change = read.number, name

@@ -1,8 +1,8 @@
-"""Pictures of values that cannot be recorded, and their differences, by which `state_watch.py` finds a repeated change.
+"""Snapshots and compares values that cannot be recorded, so that `state_watch.py` can detect a repeated change.
 
-A *picture* is a value's content at one moment. Containers and the author's objects are followed, and other containers of
-libraries are compared by their pickles. Everything else, such as a client, a lock or a logger, is *opaque*: its content does not
-count.
+A *picture* is a value's content at one moment. It descends into built-in containers and the author's objects; other library
+containers are compared by their pickles. Everything else, such as a client, a lock or a logger, is *opaque*: its content is
+ignored.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from .state_values import ABSENT, IMMUTABLE, is_data_class
 
 # Outside a replay, a larger array is kept only as its checksum.
 PICKLE_BYTES_MAX = 16 * 2**20
-CACHE_ITEMS_MAX = 1_024  # A larger cache is opaque, since each stretch that uses it would read all of it.
+CACHE_ITEMS_MAX = 1_024  # A larger cache is opaque, since comparing it at each step is slow.
 _SCALARS = frozenset({type(None), bool, int, float})
 _QUEUE_PARTS = ("queue", "_queue", "unfinished_tasks", "_unfinished_tasks")
 
@@ -37,14 +37,14 @@ Path = tuple[Any, ...]
 
 @dataclass(slots=True, eq=False)
 class Picture:
-    """Pictures of equal content have the same `digest`, in which an opaque object counts by its class."""
+    """A value's content at one moment. Equal content has an equal `digest`; an opaque object contributes only its class."""
 
     value: Any
     digest: int
     parts: dict[Any, Picture] | None = None
     pickled: bytes = b""
-    weight: int = 1  # The cost of taking it: one for each part, and one for each KiB of a pickle.
-    opaque: dict[int, Any] = field(default_factory=dict)  # The opaque objects within it, by their ids.
+    weight: int = 1  # The cost of taking the picture: 1 per part, and 1 per KiB of pickle.
+    opaque: dict[int, Any] = field(default_factory=dict)  # The opaque objects inside the value, by id.
 
     @property
     def is_opaque(self) -> bool:
@@ -58,7 +58,7 @@ class Picture:
 def picture_of(value: Any, kept_bytes_max: float = PICKLE_BYTES_MAX) -> Picture:
     try:
         return _picture(value, {}, kept_bytes_max)
-    except (RuntimeError, ValueError):  # It is nested too deep, or a thread is changing it.
+    except (RuntimeError, ValueError):  # The value is nested too deeply, or another thread is changing it.
         return _opaque(value)
 
 
@@ -71,10 +71,10 @@ def _picture(value: Any, seen: dict[int, Picture], kept_bytes_max: float) -> Pic
     if kind is str or kind is bytes:
         return Picture(value, hash(value))
     if kind in _SCALARS or _is_leaf(kind):
-        return Picture(value, hash(repr(value)))  # Not its own hash, which is the same for -1 and -2.
+        return Picture(value, hash(repr(value)))  # Hash the repr, since `hash(-1) == hash(-2)`.
     if id(value) in seen:
         return seen[id(value)]
-    seen[id(value)] = Picture(value, 0)  # For a part that refers back to it.
+    seen[id(value)] = Picture(value, 0)  # This placeholder ends reference cycles.
     if (parts := _parts(value)) is None:
         picture = _pickled(value, kept_bytes_max)
     else:
@@ -84,7 +84,7 @@ def _picture(value: Any, seen: dict[int, Picture], kept_bytes_max: float) -> Pic
         for key, item in list(parts.items()):
             part = pictures[key] = _picture(item, seen, kept_bytes_max)
             if may_be_client and part.opaque and kind is not SimpleNamespace:
-                picture = _opaque(value)  # A library's dataclass or model that holds a connection.
+                picture = _opaque(value)  # This library dataclass or model holds a connection.
                 break
             picture.digest += hash((None if isinstance(value, set) else key, part.digest))
             picture.weight += part.weight
@@ -101,7 +101,7 @@ def _is_leaf(kind: type) -> bool:
 
 
 def _is_cache(value: Any) -> bool:
-    """Whether this is a map that forgets keys by itself, as those of cachetools do."""
+    """Return whether this is a map that evicts keys on its own, as those of cachetools do."""
     return isinstance(value, Mapping) and hasattr(type(value), "maxsize")
 
 
@@ -133,12 +133,12 @@ def _is_library_map(kind: type) -> bool:
 
 
 def _store_of(mapping: Mapping[Any, Any]) -> Any:
-    """The dict or list that a library's map wraps. Its own methods may reorder a cache or reach a server."""
+    """Return the dict or list inside a library's map, bypassing methods that may reorder a cache or contact a server."""
     return next((part for part in attributes_of(mapping).values() if isinstance(part, dict | list)), None)
 
 
 class _Checksum:
-    """A file that keeps its first bytes, and a checksum of all."""
+    """A file-like sink that keeps the first bytes written to it, and a checksum of all bytes."""
 
     def __init__(self, kept_bytes_max: float) -> None:
         self._kept_bytes_max = kept_bytes_max
@@ -157,10 +157,13 @@ def _pickled(value: Any, kept_bytes_max: float) -> Picture:
     is_read_only = kind.__module__ == "numpy" and hasattr(kind, "flags") and not value.flags.writeable
     is_compared = is_container(kind) or issubclass(kind, io.StringIO | io.BytesIO)
     if is_compared and not is_read_only and not issubclass(kind, Mapping):
-        with contextlib.suppress(Exception):  # It holds a connection or a lock, so it is a client.
+        # Pickling fails for a client, which holds a connection or a lock.
+        with contextlib.suppress(Exception):
             pickle.dump(value, file := _Checksum(kept_bytes_max), pickle.HIGHEST_PROTOCOL)
-            kept = file.start.getvalue() if file.size_bytes <= kept_bytes_max else b""
-            return Picture(value, hash((file.crc, file.size_bytes)), None, kept, 1 + file.size_bytes // 1_024)
+            pickled = file.start.getvalue() if file.size_bytes <= kept_bytes_max else b""
+            return Picture(
+                value, hash((file.crc, file.size_bytes)), None, pickled, 1 + file.size_bytes // 1_024
+            )
     return _opaque(value)
 
 
@@ -171,13 +174,13 @@ class Difference(NamedTuple):
     path: Path
     old: Picture
     new: Picture
-    owners: tuple[Any, ...]  # The objects in which it lies, from the outermost one.
+    owners: tuple[Any, ...]  # The objects that contain the changed value, outermost first.
 
 
 def differences(
     old: Picture, new: Picture, path: Path = (), owners: tuple[Any, ...] = ()
 ) -> Iterator[Difference]:
-    """The innermost places at which two pictures differ. A new object that brings new opaque ones differs as a whole."""
+    """Yield the innermost differences between two pictures. A new object with new opaque parts is one difference."""
     if old.digest == new.digest:
         return
     if old.value is new.value:
@@ -198,7 +201,7 @@ def differences(
 
 
 def restored(old: Picture, new: Picture) -> Any:
-    """Give a value the content of its older picture again, in place if possible, and return it."""
+    """Restore a value to the content of its older picture, in place if possible, and return it."""
     value = old.value
     if old.digest == new.digest:
         return new.value
@@ -209,14 +212,16 @@ def restored(old: Picture, new: Picture) -> Any:
     parts = {key: restored(part, new.parts.get(key, _NOTHING)) for key, part in old.parts.items()}
     changed = {key: part for key, part in parts.items() if part is not new.parts.get(key, _NOTHING).value}
     added = [key for key in new.parts if key not in parts]
-    with contextlib.suppress(Exception):  # A library's container may refuse. The work stops all the same.
+    # A library's container may reject the change. The work stops either way.
+    with contextlib.suppress(Exception):
         if isinstance(value, list | deque | set):
             value.clear()
             (value.update if isinstance(value, set) else value.extend)(parts.values())
         elif isinstance(value, dict) or _is_library_map(type(value)):
             for key in added:
                 del value[key]
-            for key, part in changed.items():  # A map's own methods keep count of its keys.
+            # Add new keys through the map's own methods, which track its size.
+            for key, part in changed.items():
                 (value if isinstance(value, dict) or key not in new.parts else _store_of(value))[key] = part
         else:
             for key in added:
@@ -228,13 +233,14 @@ def restored(old: Picture, new: Picture) -> Any:
 
 @dataclass(slots=True)
 class Trace:
-    """What a piece of work has done to one attribute. It stays in the memory of its process."""
+    """The changes that a piece of work has made to one attribute. A trace is kept only in memory."""
 
-    # For each changed place, the digest before its latest change, and the position of that change; None for a `finally` block
-    # that has run because the attempt was stopped.
+    # Maps each changed path to its digest before the latest change, and that change's position. The position is None for a
+    # `finally` block that ran because the attempt was stopped.
     places: dict[Path, tuple[int, Position | None]] = field(default_factory=dict)
-    objects: dict[int, Any] = field(default_factory=dict)  # The opaque objects that it has put there.
-    removes_keys: bool = False  # Not only to make room for another key, as the author's own cache does.
+    # The opaque objects that the work has stored in the attribute.
+    objects: dict[int, Any] = field(default_factory=dict)
+    removes_keys: bool = False  # True if the work removes keys, other than by evicting one to add another.
 
     def copy(self) -> Trace:
         return Trace(dict(self.places), dict(self.objects), self.removes_keys)
@@ -249,7 +255,7 @@ class Trace:
         }
 
     def repeats(self, old: Picture, new: Picture, is_replayed: Callable[[Position], bool]) -> bool:
-        """Whether a replay that has made `new` of `old` has made one of these changes again."""
+        """Return whether a replay that turned `old` into `new` has repeated one of the traced changes."""
         remaining = {type(held) for key, held in self.objects.items() if key in new.opaque}
         added = Counter(map(type, new.opaque.values())) - Counter(map(type, old.opaque.values()))
         if remaining & added.keys():

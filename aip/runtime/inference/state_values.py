@@ -1,4 +1,4 @@
-"""The values of an agent's attributes: snapshots, their form on record, and the edits that `state_view.py` makes in place."""
+"""Snapshots and encodes the values of an agent's attributes, and edits them in place for `state_view.py`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from ..transcripts import typed_values
 from ..transcripts.record_fit import is_authors_class
 from .values import SECRET, naming
 
-VALUE_BYTES_MAX = 4 * 2**20  # Of one attribute on record, compressed.
+VALUE_BYTES_MAX = 4 * 2**20  # The size limit of one recorded attribute, after compression.
 
 Merge = Callable[[Any, Any, Any, object], Any]  # Takes the live, the old and the new value, and their key.
 
@@ -37,13 +37,13 @@ IMMUTABLE = (str, bytes, Number, type(None), Enum, frozenset)
 
 
 def of_class(kind: type, name: str) -> Any:
-    """A class's own or inherited value of this name, without running a descriptor."""
+    """Return a class attribute, own or inherited, without invoking a descriptor; ABSENT if there is none."""
     return next((vars(base)[name] for base in kind.__mro__ if name in vars(base)), ABSENT)
 
 
 @by_class
 def is_plain_class(kind: type) -> bool:
-    """Whether this is a class of the author's whose objects are nothing but their attributes."""
+    """Return whether this is an author's class whose instances consist only of their attributes."""
     return kind is SimpleNamespace or (kind is not object and all(map(is_authors_class, kind.__mro__[:-1])))
 
 
@@ -60,18 +60,18 @@ def is_data_class(kind: type) -> bool:
 
 @by_class
 def _may_be_service(kind: type) -> bool:
-    """Whether a copy of such an object is unsafe beside a client: it is of a library, or it closes that client when it ends."""
+    """Return whether copying an instance that holds a client is unsafe: it is a library's model, or it has a finalizer."""
     has_fields = hasattr(kind, "model_construct") or typed_values.field_names(kind) is not None
     return (has_fields and not is_authors_class(kind)) or hasattr(kind, "__del__")
 
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """A value at one moment. It never leaves its process, and refers to whatever is no data, such as a client or a lock."""
+    """An in-process copy of a value at one moment. Objects that are not data, such as clients or locks, are held by reference."""
 
     data: bytes
     others: list[Any]
-    foreign: frozenset[int] = frozenset()  # The ids of those `others` that keep it from being data.
+    foreign: frozenset[int] = frozenset()  # The ids of the objects in `others` that are not data.
     has_service: bool = False
 
     @property
@@ -89,7 +89,7 @@ class Snapshot:
         return cls(file.getvalue(), pickler.others, frozenset(pickler.foreign), pickler.has_service)
 
     def value(self) -> Any:
-        """A new copy."""
+        """Return a new copy of the value."""
         return _Unpickler(self).load() if self.data else self.others[0]
 
     def equals(self, other: Snapshot | None) -> bool:
@@ -97,13 +97,14 @@ class Snapshot:
         return is_alike and other is not None and [*map(id, self.others)] == [*map(id, other.others)]
 
     def recorded(self) -> bytes:
-        """The form for the journal; b"" for a value that is no data, has a secret, or is too large."""
+        """Return the encoded value for the journal; b"" if it is not data, contains a secret, or is too large."""
         if self.is_data:
             with contextlib.suppress(AIPError, OverflowError, ValueError, RecursionError):
                 value = self.value()
                 for node in _nodes(value) if defaultdict in map(_if_class, self.others) else ():
                     if type(node) is defaultdict and node.default_factory not in typed_values.FACTORIES:
-                        node.default_factory = None  # `from_record` takes it from the agent's value.
+                        # `from_record` restores the factory from the agent's current value.
+                        node.default_factory = None
                 tree = typed_values.pack(value, is_plain_class)
                 if not _has_secret(tree):
                     data = zlib.compress(msgspec.msgpack.encode(tree), 1)
@@ -112,7 +113,7 @@ class Snapshot:
 
 
 def from_record(data: bytes, current: Any = None) -> Any:
-    """Raises `StepsDiverged` if the value does not fit today's classes. `current` is the agent's value of the attribute."""
+    """Decode a recorded attribute whose live value is `current`. Raise `StepsDiverged` if it no longer fits its classes."""
     encoded = zlib.decompress(data)
     value = typed_values.unpack(msgspec.msgpack.decode(encoded), is_plain_class)
     if b"collections:defaultdict" in encoded:
@@ -121,7 +122,7 @@ def from_record(data: bytes, current: Any = None) -> Any:
 
 
 def has_same_content(data: bytes, current: Any) -> bool:
-    """Whether a record differs from a value at most in the names of its classes."""
+    """Return whether a recorded value equals `current`, ignoring class names."""
     trees = (zlib.decompress(record) for record in (data, Snapshot.of(current).recorded()) if record)
     contents = [typed_values.without_types(msgspec.msgpack.decode(tree)) for tree in trees]
     return len(contents) == 2 and contents[0] == contents[1]
@@ -138,7 +139,7 @@ def _nodes(value: Any) -> Iterator[Any]:
 
 
 def _take_factories(node: Any, sample: Any) -> None:
-    """Give each `defaultdict` without a factory that of the same place in `sample`. Raises `LookupError` if there is none."""
+    """Copy each missing `defaultdict` factory from the same place in `sample`. Raise `LookupError` if it has none."""
     if type(node) is defaultdict and node.default_factory is None:
         if type(sample) is not defaultdict:
             raise LookupError("the agent has no such defaultdict any more")
@@ -158,14 +159,14 @@ def _take_factories(node: Any, sample: Any) -> None:
 def _has_secret(tree: Any) -> bool:
     if type(tree) is dict:
         pairs = tree["value"] if tree.get(typed_values.TYPE) == "collections:defaultdict" else tree.items()
-        return any(type(one) is str and type(key) is str and SECRET.search(key) for key, one in pairs) or any(
-            map(_has_secret, tree.values())
-        )
+        return any(
+            type(value) is str and type(key) is str and SECRET.search(key) for key, value in pairs
+        ) or any(map(_has_secret, tree.values()))
     return type(tree) is list and any(map(_has_secret, tree))
 
 
 def _other(index: int) -> None:
-    """Stands for `Snapshot.others.__getitem__`."""
+    """A pickle placeholder that `_Unpickler` replaces with `Snapshot.others.__getitem__`."""
 
 
 class _Pickler(pickle.Pickler):
@@ -175,7 +176,7 @@ class _Pickler(pickle.Pickler):
         self.others: list[Any] = []
         self.foreign: set[int] = set()
         self.has_service = False
-        self._factory: Any = None  # Of the latest `defaultdict`. It is code, and no part of the value.
+        self._factory: Any = None  # The factory of the latest `defaultdict`, which is code and not data.
         self._indexes: dict[int, int] = {}
 
     def reducer_override(self, value: Any) -> Any:
@@ -207,7 +208,7 @@ class _Unpickler(pickle.Unpickler):
 
 
 def content(node: Any) -> Any:
-    """The dict, list or set in which a mutable value has its parts; None for any other value."""
+    """Return the dict, list or set that holds a mutable value's parts; None for any other value."""
     if isinstance(node, dict | list | deque | set | bytearray):
         return node
     if isinstance(node, (type, tuple, *IMMUTABLE)) or not is_data_class(type(node)):
@@ -218,9 +219,8 @@ def content(node: Any) -> Any:
 @by_class
 def _has_mutable_slots(kind: Any) -> bool:
     options = getattr(kind, "__dataclass_params__", None) or getattr(kind, "__struct_config__", None)
-    is_frozen = (
-        getattr(options, "frozen", False) or kind.__setattr__.__name__ == "_frozen_setattrs"
-    )  # Of attrs.
+    # Frozen attrs classes use `_frozen_setattrs`.
+    is_frozen = getattr(options, "frozen", False) or kind.__setattr__.__name__ == "_frozen_setattrs"
     return is_authors_class(kind) and bool(typed_values.slots_of(kind)) and not is_frozen
 
 
@@ -251,7 +251,7 @@ class _Slots(dict[str, Any]):
 
 
 def fill(node: Any, source: Any) -> None:
-    """Give a value the parts of another."""
+    """Replace the parts of `node` with those of `source`, in place."""
     parts, new = content(node), content(source).copy()
     parts.clear()
     (parts.update if isinstance(parts, dict | set) else parts.extend)(new)
@@ -265,14 +265,14 @@ def is_same(one: Any, other: Any) -> bool:
 
 
 def changed(live: Any, old: Any, new: Any, merge: Merge, key: object = None) -> Any:
-    """Make the change from `old` to `new` to a value, in place if possible. `merge` decides where others have changed it too."""
+    """Apply the change from `old` to `new` to `live`, in place if possible. `merge` resolves concurrent changes."""
     if is_same(old, new):
         return live
     parts, had, has = map(content, (live, old, new))
     if parts is None or not type(live) is type(old) is type(new):
         return new if is_same(live, old) else merge(live, old, new, key)
     if isinstance(parts, dict):
-        for name in [*has, *(one for one in had if one not in has)]:
+        for name in [*has, *(old_key for old_key in had if old_key not in has)]:
             value = changed(
                 parts.get(name, ABSENT), had.get(name, ABSENT), has.get(name, ABSENT), merge, name
             )
@@ -290,7 +290,7 @@ def changed(live: Any, old: Any, new: Any, merge: Merge, key: object = None) -> 
 
 def _change_items(items: MutableSequence[Any], old: list[Any], new: list[Any], merge: Merge) -> None:
     pairs = zip(old, items, strict=False)
-    if len(old) == len(new) <= len(items) and all(_is_same_item(*one) for one in pairs):
+    if len(old) == len(new) <= len(items) and all(_is_same_item(*pair) for pair in pairs):
         for at, (had, has) in enumerate(zip(old, new, strict=True)):
             items[at] = changed(items[at], had, has, merge)
         return
@@ -300,23 +300,24 @@ def _change_items(items: MutableSequence[Any], old: list[Any], new: list[Any], m
         del old[-1], new[-1]
     for removed in old[first:]:
         places = sorted(range(len(items)), key=lambda at: abs(at - first))
-        if (found := next((at for at in places if is_same(items[at], removed)), None)) is not None:
-            del items[found]
+        if (index := next((at for at in places if is_same(items[at], removed)), None)) is not None:
+            del items[index]
     for at, added in enumerate(new[first:], first):
         items.insert(at, added)
 
 
-def _is_same_item(one: Any, other: Any) -> bool:
-    return is_same(one, other) if content(one) is None else _names(one) == _names(other)
+def _is_same_item(first: Any, other: Any) -> bool:
+    return is_same(first, other) if content(first) is None else _names(first) == _names(other)
 
 
 def are_numbers(*values: Any) -> bool:
-    return all(isinstance(one, Number) and not isinstance(one, bool) for one in values)
+    return all(isinstance(value, Number) and not isinstance(value, bool) for value in values)
 
 
 def undoing(live: Any, old: Any, new: Any, key: object) -> Any:
-    """The `Merge` of a change that is taken back: what others have set since stays."""
-    if new is ABSENT and type(live) is type(old):  # Others have added to what the change has begun.
+    """The `Merge` function for undoing a change. Values that other turns have set since are preserved."""
+    # Other turns have added to a value that this change created.
+    if new is ABSENT and type(live) is type(old):
         return (
             live - old
             if are_numbers(live)
@@ -328,7 +329,7 @@ def undoing(live: Any, old: Any, new: Any, key: object) -> Any:
 
 
 def renewed(live: Any, first: Any, replayed: Any) -> Any:
-    """Take over the texts that a replay has set otherwise than the earlier attempt, such as a token that had expired."""
+    """Copy into `live` the strings that the replay set differently from the earlier attempt, such as a renewed token."""
     if isinstance(replayed, str | bytes):
         return replayed if type(live) is type(first) is type(replayed) and live == first else live
     parts, had, has = map(content, (live, first, replayed))
@@ -340,7 +341,7 @@ def renewed(live: Any, first: Any, replayed: Any) -> Any:
 
 
 def emptied(value: Any) -> Any:
-    """An empty container of the same kind; any other value itself."""
+    """Return an empty container of the same type, or the value itself if it is not a container."""
     if content(value) is not value:
         return value
     empty = value.copy()
@@ -353,7 +354,7 @@ def emptied(value: Any) -> Any:
 
 @dataclass(slots=True, eq=False)
 class Twin:
-    """A part of the agent's state in whose place a replay's `copy` stands for now. Other turns may hold the `original`."""
+    """A part of the agent's state that a replay's `copy` has temporarily replaced. Other turns may still hold the `original`."""
 
     parent: Any
     original: Any
@@ -380,8 +381,8 @@ def _has_parts(node: Any, parts: Any) -> bool:
     if len(now) != len(parts) or isinstance(now, set | bytearray):
         return bool(now == parts)
     if isinstance(now, dict):
-        return all(parts.get(key, ABSENT) is one for key, one in now.items())
-    return all(one is other for one, other in zip(now, parts, strict=True))
+        return all(parts.get(key, ABSENT) is part for key, part in now.items())
+    return all(part is other for part, other in zip(now, parts, strict=True))
 
 
 def _children(node: Any) -> Iterator[tuple[Any, Any]]:
@@ -393,26 +394,26 @@ def _children(node: Any) -> Iterator[tuple[Any, Any]]:
         if isinstance(parts, list | deque)
         else ()
     )
-    return ((key, one) for key, one in pairs if content(one) is not None)
+    return ((key, part) for key, part in pairs if content(part) is not None)
 
 
 def _references(node: Any) -> list[tuple[Any, int]]:
     parts = content(node)
-    own = isinstance(parts, _Slots)  # That view has a reference too.
-    return [(key, sys.getrefcount(parts[key]) - own) for key in [key for key, _ in _children(node)]]
+    is_view = isinstance(parts, _Slots)  # The `_Slots` view holds one more reference.
+    return [(key, sys.getrefcount(parts[key]) - is_view) for key in [key for key, _ in _children(node)]]
 
 
 _UNSHARED = _references([[]])[0][1]
 
 
 class Graft:
-    """Carries a replay's variables over from its copy of an attribute to a newer value.
+    """Moves the objects that a replay's variables refer to from its copy of an attribute into a newer value.
 
-    After `row = self.rows["a"]` and a wait, `row` must be that row of the agent's state, with all that others have changed. A
-    variable cannot be pointed at another object, so its object gets the newer one's parts, and takes its place.
+    After `row = self.rows["a"]` and a wait, `row` must be that row of the agent's state, including changes by other turns. A
+    variable cannot be rebound from outside, so its object receives the newer object's parts and replaces it in the state.
 
-    `own` are the ids of objects that the work has stored in the state. Others may have replaced such an object, or edited it. If
-    nothing says which, it stays the work's, and is listed in `unsure`.
+    `own` holds the ids of objects that the work has stored in the state. Other turns may have replaced or edited such an
+    object. If it is unclear which, the work keeps its object, which is listed in `unsure`.
     """
 
     def __init__(self, own: Container[int]) -> None:
@@ -426,14 +427,14 @@ class Graft:
             self._carry(holder, values, held, False)
 
     def _held(self, node: Any, seen: set[int]) -> dict[Any, tuple[bool, Any]]:
-        """The children that variables refer to, or to some of whose descendants."""
-        found = {}
+        """Return the children of `node` that a variable refers to, directly or through one of their descendants."""
+        children = {}
         seen.add(id(node))
         for key, count in _references(node):
             within = {} if id(content(node)[key]) in seen else self._held(content(node)[key], seen)
             if within or count > _UNSHARED:
-                found[key] = count > _UNSHARED, within
-        return found
+                children[key] = count > _UNSHARED, within
+        return children
 
     def _carry(self, copy: Any, live: Any, held: dict[Any, tuple[bool, Any]], is_own: bool) -> None:
         taken: set[Any] = set()
@@ -462,11 +463,13 @@ def _names(node: Any) -> dict[str, Any]:
 
 
 def _place_of(item: Any, index: int, before: Any, now: Any, taken: Container[int]) -> int | None:
-    """The index of an item after others have changed its list."""
-    free = [(at, one) for at, one in enumerate(now) if at not in taken]
-    free.sort(key=lambda one: one[0] != index)
+    """Return the new index of an item after other turns have changed its list; None if it is gone."""
+    free = [(at, other) for at, other in enumerate(now) if at not in taken]
+    free.sort(key=lambda pair: pair[0] != index)
     names = _names(item)
-    found = next((at for at, one in free if (_names(one) == names if names else is_same(one, item))), None)
-    if found is None and not names and index < len(now) and len(before) <= len(now):
-        return None if any(is_same(one, now[index]) for one in before) else index
-    return found
+    match = next(
+        (at for at, other in free if (_names(other) == names if names else is_same(other, item))), None
+    )
+    if match is None and not names and index < len(now) and len(before) <= len(now):
+        return None if any(is_same(other, now[index]) for other in before) else index
+    return match

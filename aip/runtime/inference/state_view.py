@@ -1,16 +1,16 @@
-"""An agent's attributes as one attempt at durable work sees them: a change takes effect once (semantics W21).
+"""Controls how one attempt at durable work sees its agent's attributes, so that each change takes effect once (semantics W21).
 
     self.balance -= 10                    the first attempt reads 100, notes it, and changes the agent
     await ctx.checkpoint(self.balance)    a step
     await ctx.sleep("3d")                 meanwhile another message adds 5
     return self.balance                   the replay has changed a copy of 100; here it reads the agent's 95
 
-Each stretch of code between two steps notes the attributes that it reads, unless they are as the work has left them
-(`state_notes.py`). A replay of the stretch gets copies of these values. It gets the agent's own attributes from the first stretch
-that is new, or that has failed and was taken back. A change that a restart has lost is carried over from the copy.
+Each *code segment* between two steps records the attributes that it reads, unless they are as the work left them
+(`state_notes.py`). A replay of the segment gets copies of these values. From the first segment that is new, or that failed and
+was undone, the code gets the agent's real attributes. A change that a restart has lost is reapplied from the copy.
 
-A value that cannot be written, such as a secret, is copied from memory (`state_cache.py`). If no copy can stand for a value, as
-for an array, the replay works on the agent's own, and stops if it repeats a change there (`state_watch.py`).
+A value that cannot be written, such as a secret, is copied from memory (`state_cache.py`). If a value cannot be copied, as with
+an array, the replay works on the agent's real value, and stops if it repeats a change there (`state_watch.py`).
 
 Only the capability's own tasks see copies. The functions of its steps, other turns, threads and AIP see the agent.
 
@@ -65,15 +65,15 @@ from .values import SECRET, has_methods
 
 # A larger value is recorded only before a wait, a failure, or a checkpoint that changes it.
 SMALL_BYTES = 16 * 2**10
-# Of the values of one piece of work, compressed. They reach a sandbox in one frame.
+# The limit on all recorded values of one piece of work, compressed. They are sent to a sandbox in one frame.
 NOTES_BYTES_MAX = 6 * 2**20
-CHANGES_MAX = 32  # The latest ones, which a retry can take back.
+CHANGES_MAX = 32  # The number of recent changes that a retry can undo.
 LARGE_CHANGES_MAX = 2
 
 
 @dataclass(slots=True, eq=False)
 class _Views:
-    """The attempts that run on one agent. At most one has an open stretch, so each change is known as its own or not."""
+    """The attempts running on one agent. Only one has an open code segment, so each change belongs to a known attempt."""
 
     current: Callable[[], StateView | None]
     all: dict[StateView, None] = field(default_factory=dict)
@@ -85,7 +85,10 @@ _VIEWS: dict[int, _Views] = {}
 
 
 class StateView:
-    """`current` gives the view whose own code runs now; `write` appends a note to the work's records."""
+    """One attempt's view of its agent's attributes.
+
+    `current` returns the view whose code is running, and `write` appends a note to the work's records.
+    """
 
     def __init__(
         self,
@@ -102,7 +105,7 @@ class StateView:
         self._memory = state_marks.memory_of(agent)
         self._history = history = History(records.notes)
         if (mark := self._memory.mark_of(records.work)).number > history.number:
-            # Another turn has saved the state, and a crash has come before the notes of these changes.
+            # Another turn saved the state, and a crash occurred before the notes of these changes were written.
             names = dict.fromkeys(filter(self._is_kept, self._attributes), b"")
             history.apply(lost := Seen(mark.number, b"", 0, (mark.place, mark.steps), names, (*names,)))
             self._write(lost)
@@ -111,24 +114,24 @@ class StateView:
         self._last_place = max(records.places, default=0.0)
         self._last_noted = max((at for reads in history.reads.values() for at in reads), default=(0.0, -1))
         self._at: Position = (0.0, 0)
-        self._is_over = False  # The replay is.
-        self._live = {*history.tested, *history.unrecorded}  # Attributes that have left it.
+        self._is_over = False  # True once the replay has ended.
+        self._live = {*history.tested, *history.unrecorded}  # The attributes that are no longer replayed.
         self._unrecorded = {*history.unrecorded}
         self._cache = StateCache(self._memory, records.work)
         self._watch = Watch(agent, records.work, records.places)
-        self._outside: dict[str, Snapshot] = {}  # The open attributes for which `is_outside` holds.
-        self._light_outside: set[str] = (
-            set()
-        )  # Those that a variable may change, and that are cheap to compare.
+        self._outside: dict[str, Snapshot] = {}  # The attributes in use for which `is_outside` is true.
+        # The `is_outside` attributes that are cheap to compare, and that the code may change through a variable.
+        self._light_outside: set[str] = set()
         self._copies: dict[str, Any] = {}
-        self._open: dict[str, Snapshot] = {}  # As the open stretch has found them.
-        self._left: dict[str, Snapshot] = {}  # As the work has left them.
-        self._on_record: set[str] = set()  # A replay can reproduce their `_left`.
+        self._open: dict[str, Snapshot] = {}  # The attribute values at the start of the open code segment.
+        self._left: dict[str, Snapshot] = {}  # The attribute values as the work last left them.
+        self._on_record: set[str] = set()  # The attributes whose `_left` value a replay can reproduce.
         self._unwritten: list[tuple[Position, str, Snapshot]] = []
         self._changed: set[str] = set()
         self._changes: deque[tuple[int, bytes, Position, str, Snapshot, Snapshot]] = deque(maxlen=CHANGES_MAX)
-        self._readers: defaultdict[str, set[CodeType]] = defaultdict(set)  # Of copies.
-        # The assignments to copies in the open stretch.
+        # The functions that read each copy.
+        self._readers: defaultdict[str, set[CodeType]] = defaultdict(set)
+        # The assignments to copies in the open code segment.
         self._sets: dict[str, set[tuple[CodeType, int]]] = {}
         self._own: set[int] = set()
         self._unsure: list[tuple[str, Any, Snapshot]] = []
@@ -159,10 +162,10 @@ class StateView:
         if changes:
             memory.mark(self._records.work, Mark(note.number, -1))
         elif saved > history.saved:
-            memory.mark(self._records.work, mark._replace(starts_left=0))  # It no longer runs out.
+            memory.mark(self._records.work, mark._replace(starts_left=0))  # The mark no longer expires.
 
     def _take_back(self, change: Change) -> bool:
-        """Undo a change of a failed attempt. Returns whether its values were there for that."""
+        """Undo a change of a failed attempt. Return False if the values needed for that are unavailable."""
         name = change.name
         before, after = (self._cache.snapshot((name, change.number, side)) for side in ("before", "after"))
         if before and after:
@@ -177,19 +180,19 @@ class StateView:
         return False
 
     def _start_watches(self, standing: set[str]) -> None:
-        """Watch the attributes that have changes of this work, and get no copy. `standing` could not be taken back."""
+        """Watch the attributes that this work changed but cannot copy. `standing` names those whose changes were not undone."""
         for name, reads in self._history.reads.items():
             changes = {at: read for at, read in reads.items() if read.number}
             is_restarted = any(read.memory != self._memory.id for read in changes.values())
             if is_restarted and SECRET.search(name) and not any(read.value for read in reads.values()):
-                self._live.add(name)  # Its earlier values were only in memory.
+                self._live.add(name)  # The attribute's earlier values were only in memory.
                 self._unrecorded.add(name)
             if name in self._unrecorded | standing and name not in self._history.tested:
                 self._watch.expect(name, changes, self._is_kept(name))
 
     def _is_kept(self, name: str) -> bool:
-        kept = source.restored_attributes(self._kind)
-        return kept is None or name in kept
+        restored = source.restored_attributes(self._kind)
+        return restored is None or name in restored
 
     # Attributes -----------------------------------------------------------------------------------------------------
 
@@ -201,14 +204,14 @@ class StateView:
         return _may_be_state(self._kind, name)
 
     def reaches_outside(self, name: str) -> None:
-        """The work's own code uses a container of the class, a slot or a cached property."""
+        """Start watching a class-level container, a slot or a cached property that the work's code is using."""
         if name not in self._outside and name not in self._open:
             self._focus()
             self._outside[name] = Snapshot.of(self._watch.value_of(name))
             self._watch.begin(name, self._outside[name])
 
     def values_for(self, name: str, is_set: bool = False) -> dict[str, Any]:
-        """The map in which the caller of a hook finds this attribute."""
+        """Return the dict that the attribute hooks should use for this attribute: the copies or the agent's own attributes."""
         if name not in self._open:
             self._enter(name)
         if name not in self._copies:
@@ -220,13 +223,15 @@ class StateView:
         return self._copies
 
     def whole(self) -> dict[str, Any]:
-        """`vars(self)`."""
+        """Return `vars(self)` as the work's code should see it."""
         for name in [*self._attributes, *self._copies]:
             if self.may_cover(name):
                 self.values_for(name)
         if not self._copies:
             return self._attributes
-        return {name: one for name, one in (self._attributes | self._copies).items() if one is not ABSENT}
+        return {
+            name: value for name, value in (self._attributes | self._copies).items() if value is not ABSENT
+        }
 
     def _enter(self, name: str) -> None:
         self._focus()
@@ -250,22 +255,24 @@ class StateView:
         if read is None:
             # An update may have added a step, which shifts the positions after it.
             is_new = self._at > self._last_noted and (is_last or not self._records.is_edited)
-        elif read.is_saving and self._at not in self._history.saved_at:  # Its checkpoint is still to be made.
+        # This code segment's checkpoint has not been saved yet.
+        elif read.is_saving and self._at not in self._history.saved_at:
             is_new = (
                 read.is_void
                 or read.is_lost
-                or not any(one.number and not one.is_lost for one in self._reads_here())
+                or not any(other.number and not other.is_lost for other in self._reads_here())
             )
         else:
             is_new = read.is_void or (read.is_lost and not self._is_kept(name))
         if is_new:
-            if self._is_kept(name):  # A checkpoint must not mix it with copies of the others.
+            # A checkpoint must not mix this live attribute with copies of the others.
+            if self._is_kept(name):
                 self.end_replay()
             return False
-        is_changed = any(one.number for one in reads.values())
+        is_changed = any(other.number for other in reads.values())
         if is_last and self._records.is_retry and not is_changed:
-            return False  # A person may have mended it.
-        return is_changed or any(one.value for one in reads.values())
+            return False  # A person may have fixed the value before the retry.
+        return is_changed or any(other.value for other in reads.values())
 
     def _reads_here(self) -> list[Read]:
         return [reads[self._at] for reads in self._history.reads.values() if self._at in reads]
@@ -286,7 +293,7 @@ class StateView:
         self._copies |= values
 
     def _from_record(self, name: str, data: bytes) -> dict[str, Any]:
-        """The recorded value under its name; nothing if the current value is to stand for it."""
+        """Return `{name: recorded value}`, or {} if the current value should be used instead."""
         if self._records.is_edited and _migrates(self._kind):
             return {}
         try:
@@ -303,7 +310,7 @@ class StateView:
     def _graft(self, name: str, values: dict[str, Any]) -> list[Twin]:
         graft = Graft(self._own)
         graft.run(self._copies, values, name)
-        self._unsure += [(name, one, Snapshot.of(one)) for one in graft.unsure]
+        self._unsure += [(name, item, Snapshot.of(item)) for item in graft.unsure]
         return graft.twins
 
     def _leave_replay(self, name: str) -> None:
@@ -316,7 +323,7 @@ class StateView:
             self._views.twins += self._graft(name, self._attributes)
 
     def performs(self) -> None:
-        """The function of a step is about to run, with the work's variables."""
+        """Prepare for a step's function, which is about to run and may use the work's variables."""
         self.flush()
         if self._at[0] >= self._last_place:
             self.end_replay()
@@ -339,14 +346,15 @@ class StateView:
         return Snapshot.of(self._copies[name] if name in self._copies else self._of_agent(name))
 
     def _redo(self, name: str, before: Snapshot, after: Snapshot) -> bool:
-        """Make a change again that a restart has lost. The code has made it to a copy, and so has gone its recorded way."""
+        """Reapply a change that a restart lost, which the replay has just made to a copy. Return False on a conflict."""
 
         def merge(live: Any, old: Any, new: Any, key: object) -> Any:
-            if old is ABSENT and type(live) is type(new):  # Others have begun the same list or counter.
+            # Another turn has created the same list or counter.
+            if old is ABSENT and type(live) is type(new):
                 if content(new) is new:
                     return changed(live, emptied(new), new, merge)
                 old = 0
-            sets = [source.statement_at(*one) for one in self._sets.get(name, ()) if key is None]
+            sets = [source.statement_at(*location) for location in self._sets.get(name, ()) if key is None]
             ways = source.ways_of_change(
                 sets or map(source.function_of, self._readers[name]), name, key or name
             )
@@ -374,7 +382,7 @@ class StateView:
         else:
             self._attributes[name] = value
 
-    # Stretches ------------------------------------------------------------------------------------------------------
+    # Code segments --------------------------------------------------------------------------------------------------
 
     def _focus(self) -> None:
         views = self._views
@@ -384,16 +392,17 @@ class StateView:
             views.open = self
 
     def asks(self, lines: Sequence[Line]) -> None:
-        """The work's own code asks for a step."""
+        """End the current code segment, since the work's code is requesting a step."""
         for frame, _ in lines if self._copies else ():
             self._own.update(id(frame.f_locals.get(name)) for name in source.stored_names(frame.f_code))
-        if not self._stopped():  # Else its `finally` blocks run, all as one stretch.
+        if not self._stopped():  # After a stop, all `finally` blocks run as one code segment.
             self.flush()
             self._at = self._at[0], self._at[1] + 1
 
     def resumes(self, place: float) -> None:
-        """The work's own code goes on, after the outcome of this place. It may change the state through its variables."""
-        if place and place == int(place) and not self._stopped():  # Others were inserted by edited code.
+        """Resume tracking after the step outcome at `place`, since the code may change the state through its variables."""
+        # Fractional places were inserted by edited code.
+        if place and place == int(place) and not self._stopped():
             self.flush()
             self._at = place, 0
             if place >= self._records.first_new_place:
@@ -412,15 +421,15 @@ class StateView:
             twin.sync()
 
     def flush(self, is_saving: bool = False) -> None:
-        """End the open stretch, and note it."""
+        """End the open code segment, and record its reads and changes."""
         if self._views.open is self:
             self._views.open = None
         self._sync()
         self._check_unsure()
-        found, self._open = self._open, {}
-        unrecorded = self._flush_outside(found)
+        opened, self._open = self._open, {}
+        unrecorded = self._flush_outside(opened)
         values, changes = dict.fromkeys(unrecorded, b""), [*unrecorded]
-        for name, before in found.items():
+        for name, before in opened.items():
             after = self._snapshot(name)
             is_changed, was_left = not after.equals(before), before.equals(self._left.get(name))
             self._left[name] = after
@@ -434,11 +443,13 @@ class StateView:
                     self._changes.append((read.number, read.memory, self._at, name, before, after))
                 continue
             is_uncopied = self._ends_use(name, before, after)
-            if self._stopped() == "waiting":  # Its `finally` blocks have not happened yet.
+            # The work is only suspended, so the changes of its `finally` blocks must not count.
+            if self._stopped() == "waiting":
                 is_copied = (
                     before.foreign == after.foreign and not is_uncopied and name not in self._unrecorded
                 )
-                if is_changed and is_copied:  # A lock has to be given back.
+                # Changes that involve objects such as locks stay, since a lock has to be released.
+                if is_changed and is_copied:
                     self._change(name, after.value(), before.value())
                 continue
             values[name] = b""
@@ -471,15 +482,14 @@ class StateView:
                 self._memory.mark(self._records.work, Mark(self._number, *self._at))
 
     def _flush_outside(self, opened: dict[str, Snapshot]) -> list[str]:
-        """Return those of the class's containers, the slots and the cached properties that the stretch has changed."""
+        """Return the names of the class-level containers, slots and cached properties that the code segment changed."""
         outside, self._outside = self._outside, {}
         changes = []
         for name, before in outside.items():
             value = self._watch.value_of(name)
             if name in opened and value is not of_class(self._kind, name):
-                self._watch.begin(
-                    name, opened[name]
-                )  # The agent has got an attribute of its own in its place.
+                # An instance attribute now shadows the class attribute.
+                self._watch.begin(name, opened[name])
                 continue
             opened.pop(name, None)
             is_light = name in self._watch.light or (before.is_data and len(before.data) <= SMALL_BYTES)
@@ -489,19 +499,18 @@ class StateView:
         return [] if self._stopped() == "waiting" else changes
 
     def _ends_use(self, name: str, before: Snapshot, after: Snapshot) -> bool:
-        """End a stretch's use of the agent's own value. Returns whether it has made a change that no copy could take."""
+        """Stop tracking an attribute at the end of a code segment. Return whether its change cannot be replayed on a copy."""
         is_changed = not before.equals(after)
         is_shared = self._end_watch(
             name, before, is_changed and (name in self._unrecorded or not after.is_data)
         )
-        # A replay has to put its own objects there, and to use the real client.
+        # A replay has to store its own objects in the attribute, and to use the real client.
         needs_agent = before.foreign != after.foreign or (after.has_service and not after.is_data)
         return is_shared or (is_changed and needs_agent and not self._is_kept(name))
 
     def _end_watch(self, name: str, before: Snapshot, is_followed: bool) -> bool:
-        undoes = self._stopped() == "waiting" and not self._has_changed(
-            name
-        )  # A `finally` block has not happened yet.
+        # A `finally` block that ran for a suspension must not count.
+        undoes = self._stopped() == "waiting" and not self._has_changed(name)
         return self._watch.end(name, before, None if self._stopped() else self._at, is_followed, undoes)
 
     def _has_changed(self, name: str) -> bool:
@@ -511,7 +520,7 @@ class StateView:
     def _value(self, name: str, snapshot: Snapshot, is_changed: bool) -> bytes:
         kind = type(self._attributes.get(name))
         if not is_changed and name not in self._changed and is_plain_class(kind) and has_methods(kind):
-            return b""  # A service, as long as only steps change it.
+            return b""  # Treat the object as a service, as long as only steps change it.
         self._on_record.add(name)
         if len(snapshot.data) <= SMALL_BYTES and (data := self._recorded(name, snapshot)):
             return data
@@ -540,12 +549,12 @@ class StateView:
                 self._cache.keep((name, at, self._attempt), snapshot)
 
     def _is_cached(self, name: str) -> bool:
-        """Whether a replay gets its copy of this attribute from memory, wherever the records lack one."""
+        """Return whether a replay copies this attribute from the in-memory cache when the records lack its value."""
         return self._has_changed(name) and name not in self._unrecorded
 
     def _check_unsure(self) -> None:
-        for name, one, snapshot in self._unsure:
-            if self.refusal is None and not snapshot.equals(Snapshot.of(one)):
+        for name, item, snapshot in self._unsure:
+            if self.refusal is None and not snapshot.equals(Snapshot.of(item)):
                 self.refusal = StepsDiverged(
                     f"this work changes an object that it has put into self.{name}, where other messages have edited or "
                     "replaced it since",
@@ -563,7 +572,7 @@ class StateView:
         save: Callable[[Any], Awaitable[None]],
         step: Callable[[Callable[[], Awaitable[None]]], Awaitable[Any]],
     ) -> None:
-        """`ctx.checkpoint` of the work's own code, as a step."""
+        """Run a `ctx.checkpoint` call of the work's own code as a step."""
         if self._stopped() == "waiting":
             raise asyncio.CancelledError
         if self._at[0] < self._records.older_place:
@@ -572,10 +581,10 @@ class StateView:
         encoded = msgspec.Raw(codec.encode(state))
         self.flush(is_saving=True)
         self._write_large(only_changed=True)
-        at, kept = self._at, [one for one in self._copies if self._is_kept(one)]
-        # A state that is made of copies must not replace a newer one.
+        at, restored = self._at, [name for name in self._copies if self._is_kept(name)]
+        # A checkpoint built from replay copies must not overwrite a newer state.
         is_outdated = (at in self._history.saved_at and at[0] < self._last_place) or any(
-            not self._snapshot(one).equals(Snapshot.of(self._of_agent(one))) for one in kept
+            not self._snapshot(name).equals(Snapshot.of(self._of_agent(name))) for name in restored
         )
         memory, work = self._memory, self._records.work
         mark, value = memory.mark_of(work), state_marks.marked(self._agent, encoded, work)
@@ -594,7 +603,7 @@ class StateView:
             memory.forget(work)
 
     def _undo_older(self) -> None:
-        """Take back the changes before a checkpoint that an earlier release has made without notes."""
+        """Undo the changes before a checkpoint that an earlier release made without recording notes."""
         self.flush()
         at = self._at
         while self._changes:
@@ -608,14 +617,15 @@ class StateView:
     # The end --------------------------------------------------------------------------------------------------------
 
     def close(self, error: BaseException | None) -> None:
-        """End the attempt, whose code has raised this."""
+        """End the attempt. `error` is the exception that its code raised, if any."""
         try:
-            with contextlib.suppress(AIPError):  # The attempt can record nothing more.
+            # A write error is ignored, since the attempt is ending anyway.
+            with contextlib.suppress(AIPError):
                 self._note_end(error)
         finally:
             self._open.clear()
             if error is None:
-                self.end_replay()  # For tasks that outlive the turn.
+                self.end_replay()  # Tasks that outlive the turn must see the real attributes.
             self._leave()
 
     def _note_end(self, error: BaseException | None) -> None:
@@ -627,7 +637,9 @@ class StateView:
         while raised is not None and raised.tb_next is not None:
             raised = raised.tb_next
         tested = source.tested(raised.tb_frame.f_code, raised.tb_lasti) if raised else ()
-        again = [one for one in tested if one in self._left and not (self._has_saved and self._is_kept(one))]
+        again = [
+            name for name in tested if name in self._left and not (self._has_saved and self._is_kept(name))
+        ]
         if self._stopped() == "waiting":
             for name, left in self._left.items():
                 if self._is_cached(name) and (SECRET.search(name) or not left.is_data):
@@ -657,14 +669,14 @@ class StateView:
         self._sync()
         if not views.all:
             _VIEWS.pop(id(self._agent), None)
-            originals = {id(one.original): one.copy for one in views.twins}
+            originals = {id(twin.original): twin.copy for twin in views.twins}
             for twin in reversed(views.twins):
                 twin.sync()
                 for parent in (twin.parent, originals.get(id(twin.parent))):
                     twin.swap_back(parent)
 
     def forget(self) -> None:
-        """The work's success is on record, which says that the agent has all its changes."""
+        """Drop the work's marks and cached values, once its recorded success shows that the agent has all its changes."""
         self._memory.forget(self._records.work)
         self._watch.forget()
 
@@ -679,7 +691,7 @@ def _may_be_state(kind: type, name: str) -> bool:
 
 
 def _has_default(kind: type, name: str) -> bool:
-    """Whether an assignment may give the agent this attribute. A list of its class is shared, like a global one."""
+    """Return whether the class has an immutable default for this attribute. A class-level list is shared, like a global."""
     return isinstance(of_class(kind, name), (*IMMUTABLE, tuple))
 
 
@@ -688,7 +700,7 @@ def _migrates(kind: Any) -> bool:
 
 
 def _view_for(agent: object, name: str, is_set: bool = False) -> StateView | None:
-    """The view through which the caller of a hook reaches this attribute."""
+    """Return the view through which the calling code must access this attribute; None for direct access."""
     views = _VIEWS.get(id(agent))
     if views is None or str(sys._getframe(2).f_globals.get("__name__")).startswith("aip."):
         return None
@@ -704,13 +716,13 @@ def _view_for(agent: object, name: str, is_set: bool = False) -> StateView | Non
             )
         return view if is_state else None
     if views.open is not None and asyncio._get_running_loop() is not None:
-        with contextlib.suppress(AIPError):  # Its own next step meets that.
+        with contextlib.suppress(AIPError):  # The next step of that view's work raises this error.
             views.open.flush()
     return None
 
 
 def _hook(kind: Any) -> None:
-    """Have the attributes of a class's agents pass their views."""
+    """Patch an agent class so that attribute access goes through the current `StateView`."""
     if getattr(kind.__getattribute__, "__module__", "") == __name__:
         return
     plain_get, plain_set, plain_delete = kind.__getattribute__, kind.__setattr__, kind.__delattr__

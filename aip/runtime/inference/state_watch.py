@@ -1,13 +1,13 @@
-"""Stops a replay that repeats a change to an attribute of which it cannot get a copy (semantics W21).
+"""Stops a replay that repeats a change to an attribute that cannot be copied (semantics W21).
 
-An array, a library's container, a list that belongs to the class, or a list into which the work puts a lock cannot be recorded,
-so a replay works on the agent's own value. That is right if the replay leaves the value as it found it, apart from these cases:
+An array, a library's container, a class-level list, or a list in which the work stores a lock cannot be recorded, so a replay
+works on the agent's real value. That is correct if the replay leaves the value unchanged, apart from these cases:
 
     an opaque object has taken the place of the earlier attempt's       self.waiters[key] = asyncio.Event()
     a key that the work had set, and that has gone since, is back       self.cache[key] = price
     what a `finally` block took back at the wait is there again         self.busy[0] += 1
 
-Any other difference (`state_pictures.py`) is a change that counts twice. It is taken back, and the work stops.
+Any other difference (`state_pictures.py`) is a change that was applied twice. It is undone, and the work stops.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ from .state_pictures import PICKLE_BYTES_MAX, Picture, Trace, differences, is_co
 from .state_values import ABSENT, IMMUTABLE, Snapshot, of_class
 from .values import SECRET
 
-# A value of this weight is compared after each step, since the code may change it through a variable. A heavier one is compared
-# only in the stretches that name its attribute.
+# A value up to this weight is compared after each step, since the code may change it through a variable. A heavier value is
+# compared only in the code segments that access its attribute.
 LIGHT_WEIGHT_MAX = 1_024
 _CURE = (
     "make the change in the function of a `ctx.step`; or keep the value as lists, dicts, numbers and dataclasses, in an "
@@ -41,7 +41,7 @@ _CURE = (
 
 @functools.lru_cache(CODES_MAX)
 def is_outside(kind: type, name: str) -> bool:
-    """Whether this name leads to state that is no ordinary attribute: a slot, a cached property, or a container of the class."""
+    """Return whether this name is state outside the instance dict: a slot, a cached property, or a class-level container."""
     value = of_class(kind, name)
     if name.startswith("__") or name == "config" or isinstance(value, (type, tuple, *IMMUTABLE)):
         return False
@@ -52,7 +52,7 @@ def is_outside(kind: type, name: str) -> bool:
 
 @dataclass(slots=True, eq=False)
 class _Replay:
-    """The replay of an attribute whose value has the work's earlier changes, up to the position `until`."""
+    """The replay of an attribute whose value already includes the work's earlier changes, up to the position `until`."""
 
     until: Position
     earlier: Trace
@@ -61,11 +61,11 @@ class _Replay:
 
 
 class Watch:
-    """Follows what one attempt does to the agent's own values. `places` are those of the outcomes that it replays."""
+    """Tracks one attempt's changes to the agent's real values. `places` are the positions of the replayed outcomes."""
 
     def __init__(self, agent: object, work: str, places: Container[float]) -> None:
         self.refusal: StepsDiverged | None = None
-        self.light: set[str] = set()  # Attributes that hold a light container which is no data.
+        self.light: set[str] = set()  # The attributes with a non-data container that is cheap to compare.
         self._agent, self._places = agent, places
         self._kind: type = type(agent)
         self._attributes: dict[str, Any] = vars(agent)
@@ -75,22 +75,22 @@ class Watch:
             StateCache(memory_of(self._kind), work),
         )
         self._replays: dict[str, _Replay] = {}
-        self._pictures: dict[str, Picture] = {}  # As the open stretch has found them.
+        self._pictures: dict[str, Picture] = {}  # The values at the start of the open code segment.
 
     def expect(self, name: str, changes: Mapping[Position, Read], is_kept: bool) -> None:
-        """Watch the replay of those of an attribute's changes that its value still has."""
+        """Watch the replay of the earlier changes that the attribute's value still includes."""
         trace = self._cache_of(name).trace(name)
-        made = [
+        positions = [
             at
             for at, read in changes.items()
             if read.memory == self._memory.id
             or (trace if self._is_of_class(name) else is_kept and not read.is_lost)
         ]
-        if made:
-            self._replays[name] = _Replay(max(made), trace.copy() if trace else Trace())
+        if positions:
+            self._replays[name] = _Replay(max(positions), trace.copy() if trace else Trace())
 
     def value_of(self, name: str) -> Any:
-        """The value that the code gets under this name when it has no copy."""
+        """Return the value that the code gets for this attribute when there is no copy."""
         if name in self._attributes:
             return self._attributes[name]
         value = of_class(self._kind, name)
@@ -98,19 +98,20 @@ class Watch:
         return attributes_of(self._agent).get(name, ABSENT) if is_unset else value
 
     def begin(self, name: str, snapshot: Snapshot) -> None:
-        """A stretch begins to use an attribute."""
+        """Start watching an attribute that a code segment begins to use."""
         self._pictures.pop(name, None)
         if not snapshot.is_data or name in self._replays:
-            kept_bytes_max = math.inf if name in self._replays else PICKLE_BYTES_MAX  # To take a change back.
+            # Undoing needs the full value.
+            kept_bytes_max = math.inf if name in self._replays else PICKLE_BYTES_MAX
             self._pictures[name] = picture = picture_of(self.value_of(name), kept_bytes_max)
             is_light = not picture.is_opaque and picture.weight <= LIGHT_WEIGHT_MAX
             (self.light.add if is_light else self.light.discard)(name)
 
     def end(self, name: str, before: Snapshot, at: Position | None, is_followed: bool, undoes: bool) -> bool:
-        """The stretch has ended. Returns whether it has changed the inside of something that a copy would share with the agent.
+        """End a code segment's use of an attribute. Return whether it changed an object that a copy would share with the agent.
 
-        `at` is None if the attempt was stopped. `is_followed` asks for a comparison although the value was data. `undoes` says
-        that such a change is to be taken back.
+        `at` is None if the attempt was stopped. `is_followed` forces a comparison although the value was data. With `undoes`,
+        such a change is reverted.
         """
         old = self._pictures.pop(name, None)
         if old is None and not is_followed:
@@ -129,15 +130,16 @@ class Watch:
         elif changes or not has_same_objects:
             trace = self._cache_of(name).growing_trace(name)
             trace.add_objects(old, new)
-            trace.add([] if replay else changes, at)  # What a replay changes must not excuse the next one.
+            # A replay's own changes must not be accepted in the next replay.
+            trace.add([] if replay else changes, at)
         if replay:
             if replay.latest is not None and replay.latest.digest != old.digest:
-                self._judge(name, replay)  # Another turn has changed the value between two stretches.
+                self._judge(name, replay)  # Another turn has changed the value between two code segments.
             replay.start, replay.latest = replay.start or old, new
         return is_shared
 
     def judge(self, at: Position | None) -> None:
-        """Set `refusal` if a replay that has come as far as this has repeated a change. None stands for the replay's end."""
+        """Set `refusal` if the replay up to position `at` has repeated a change. None means the end of the replay."""
         for name, replay in self._replays.items():
             if at is None or at >= replay.until:
                 self._judge(name, replay)
@@ -152,7 +154,8 @@ class Watch:
             return
         if not replay.earlier.repeats(old, new, lambda at: not at[0] or at[0] in self._places):
             return
-        if picture_of(self.value_of(name)).digest == new.digest:  # Else the changes of others would be lost.
+        # Restore only if the value has not changed since, or other turns' changes would be lost.
+        if picture_of(self.value_of(name)).digest == new.digest:
             self._restore(name, old, new)
         why = "has the name of a secret" if SECRET.search(name) else "holds something that cannot be recorded"
         self.refusal = self.refusal or StepsDiverged(
@@ -184,5 +187,5 @@ class Watch:
 
 
 def _is_new_text(old: Any, new: Any) -> bool:
-    """Whether a text has replaced another, as a fresh token does, and is not that text with something appended."""
+    """Return whether a string has replaced another, as a fresh token does, rather than extended it."""
     return isinstance(old, str) and isinstance(new, str) and not new.startswith(old)

@@ -1,4 +1,4 @@
-"""`StepRules` of `aip/v1`: a step is known by its function's code and closure, and by the source around it."""
+"""The `StepRules` of `aip/v1`, which identify a step by its function's code and closure, and by the source around it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ..transcripts.transcript import Origin, Values
 from .effects import NumberedEffects
 from .fingerprints import fingerprint, handled
 
-if TYPE_CHECKING:  # The loops of models do without it.
+if TYPE_CHECKING:  # Imported lazily, since model loops do not need it.
     from .values import Edits
 
 
@@ -24,7 +24,7 @@ class InferredSteps:
     def __init__(self, keys: TurnKeys) -> None:
         self._keys = keys
         self._edits: Edits | None = None
-        self._classes: set[str] = set()  # The results of steps have had classes of these names.
+        self._classes: set[str] = set()  # The class names of the step results so far.
 
     @functools.cached_property
     def _effects(self) -> NumberedEffects:
@@ -81,7 +81,7 @@ class InferredSteps:
         return self._edits.by(action) if self._edits and is_watched else contextlib.nullcontext()
 
     def wants_map(self, value: Any, origin: Origin, lines: Sequence[Line], is_declared: bool) -> bool:
-        """Code got its results as they are in messages until commit b1c29a8d."""
+        """Return whether the code expects this result as plain values, which early releases returned for all steps."""
         from .source import reads_map
 
         if is_declared or not (origin.values and origin.values.held):
@@ -97,7 +97,7 @@ class InferredSteps:
         return True
 
     def hint_for(self, error: BaseException) -> str:
-        """Name the cure for an exception that comes from taking a step's result for a map."""
+        """Return a hint if the exception comes from treating a step's result as a map; otherwise ""."""
         if isinstance(error, TypeError | AttributeError) and any(
             name in str(error) for name in self._classes
         ):

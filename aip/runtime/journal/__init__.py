@@ -1,1 +1,1 @@
-"""The journal, the one way in which state becomes durable. `log.py` has the guarantees."""
+"""The journal, which is the only mechanism that makes state durable. `log.py` documents its guarantees."""

@@ -1,10 +1,10 @@
-"""The folder of a journal on a real file system (POSIX): implements `journal.Storage`.
+"""Stores a journal's files in a folder of a real POSIX file system. Implements `journal.Storage`.
 
-In a sealed home all files are sealed (`sealed.py`). Those from before are replaced when a writer opens the folder.
+In an encrypted data directory all files are encrypted (`sealed.py`). Older plain files are converted when a writer opens the
+folder.
 
-One writer per folder: opening takes an exclusive `flock` on the file `lock`, which names its holder; the
-kernel drops it with the process, however that ends. This holds on a network file
-system only where it supports `flock` and `fsync`.
+A folder has one writer: opening it takes an exclusive `flock` on the file `lock`, which names its holder. The kernel releases
+the lock however the process ends. On a network file system this requires support for `flock` and `fsync`.
 """
 
 from __future__ import annotations
@@ -25,10 +25,11 @@ from . import sealed as sealed_journal
 from .sealed import SealedFile
 
 _FLAGS = os.O_CLOEXEC | os.O_NOFOLLOW
-_CLOSED = -9  # No call accepts it as a descriptor, whereas `os.listdir(-1)` lists the working folder.
+# An invalid descriptor for every call. -1 would not do: `os.listdir(-1)` lists the working folder.
+_CLOSED = -9
 _LOCK = "lock"
 _DRAFT = ".tmp"
-_SEALING = "sealing"  # The holder that gives a folder back within seconds: it is waited for.
+_SEALING = "sealing"  # This lock holder releases a folder within seconds, so other writers wait for it.
 SEALING_LOOK_S = 0.01
 
 
@@ -41,16 +42,16 @@ class JournalHeld(AIPError):
 
 
 class DiskStorage:
-    """Only the owner can read the files. `holder` names this writer in the error of another one."""
+    """A journal folder on disk, readable only by its owner. `holder` names this writer in another writer's `JournalHeld`."""
 
     def __init__(self, folder: Path, holder: str) -> None:
         self._folder = folder
-        # Asked first: without the key of its home nothing is changed.
+        # Check this first, so that nothing is changed if the encryption key is missing.
         self._is_sealed = sealed_journal.is_wanted(folder)
         self._make_folder()
         self._file = -1
         self._writing = threading.RLock()  # The folder stays locked until a thread has written its snapshot.
-        self._seal: SealedFile | None = None  # Seals what is appended to the open file.
+        self._seal: SealedFile | None = None  # Encrypts the data appended to the open file.
         self._size_bytes = 0
         self._folder_fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
@@ -131,12 +132,12 @@ class DiskStorage:
         sync_data(self._file)
 
     def touch(self) -> None:
-        """Set the times of the folder and of the one above it to now."""
+        """Set the modification times of the folder and of its parent to now."""
         os.utime(self._folder_fd)
         os.utime("..", dir_fd=self._folder_fd)
 
     def close(self) -> None:
-        """Release the folder. Each later use raises `OSError`, and reaches no file that has got the same descriptor."""
+        """Release the folder. Later calls raise `OSError`, and cannot reach another file that reuses the descriptor."""
         with self._writing:
             self._close_file()
             folder, self._folder_fd = self._folder_fd, _CLOSED
@@ -145,11 +146,12 @@ class DiskStorage:
                 os.close(self._lock_fd)
 
     def _convert(self) -> int:
-        """Seal the files from before the home was sealed, or open those from before it was opened. Returns their number."""
+        """Encrypt or decrypt the journal's files to match the data directory. Return the number of converted files."""
         if sealed_home_of(self._folder) is None:
             return 0
         names = list(filter(_is_of_journal, self.names()))
-        for draft in [name for name in names if name.endswith(_DRAFT)]:  # Of a killed writer.
+        # A killed writer left these drafts behind.
+        for draft in [name for name in names if name.endswith(_DRAFT)]:
             self.remove(draft)
             names.remove(draft)
         count = 0
@@ -158,7 +160,7 @@ class DiskStorage:
                 try:
                     self._replace(name, self.read(name))
                 except OSError as error:
-                    # A full disk does not keep a journal from its work: it goes on as it is.
+                    # A full disk must not stop the journal, so the remaining files stay unencrypted.
                     if error.errno not in NO_ROOM or not self._is_sealed:
                         raise
                     break
@@ -166,7 +168,7 @@ class DiskStorage:
         return count
 
     def _replace(self, name: str, content: bytes) -> None:
-        """Write a file anew, whole or not at all."""
+        """Replace a file's content atomically."""
         draft = name + _DRAFT
         self.write(draft, content)
         self.rename(draft, name)
@@ -178,7 +180,7 @@ class DiskStorage:
             self._file = -1
 
     def _make_folder(self) -> None:
-        """The folder and its missing parents, each one's name synced in the folder above it."""
+        """Create the folder and its missing parents, and sync each new name in its parent folder."""
         missing = [path for path in (self._folder, *self._folder.parents) if not path.exists()]
         self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         for path in missing:
@@ -198,16 +200,16 @@ class DiskStorage:
         try:
             os.ftruncate(file, 0)
             _write_all(file, holder.encode() + b"\n")
-        except OSError:  # The disk is full. With the lock, this process could never try again.
+        except OSError:  # The disk is full. Release the lock, or this process could never try again.
             os.close(file)
             raise
         return file
 
 
 def convert_journals(home: Home) -> int:
-    """Seal the journals of a sealed home, or open them if it is being opened. Returns the number of files.
+    """Encrypt the journals of an encrypted data directory, or decrypt them if it is being decrypted. Return the file count.
 
-    Those that have a writer are left out: it did so when it opened them.
+    Journals that have a writer are skipped, since the writer converted them when it opened them.
     """
     count = 0
     for folder in _journals(home) if sealed_home_of(home.state) is not None else ():
@@ -215,7 +217,7 @@ def convert_journals(home: Home) -> int:
             storage = DiskStorage(folder, _SEALING)
         except JournalHeld:
             if not sealed_journal.is_wanted(folder):
-                raise  # Once the home is open, nothing names the key.
+                raise  # After decryption the key is no longer known, so this journal cannot be skipped.
             continue
         count += storage.converted
         storage.close()
@@ -223,7 +225,7 @@ def convert_journals(home: Home) -> int:
 
 
 def open_journals(home: Home) -> list[str]:
-    """Files of journals that are not sealed."""
+    """List the journal files that are not encrypted."""
     files = (path for folder in _journals(home) for path in folder.iterdir() if _is_of_journal(path.name))
     return [str(path.relative_to(home.root)) for path in files if sealed_journal.is_open_file(path)]
 
@@ -233,12 +235,12 @@ def _journals(home: Home) -> list[Path]:
 
 
 def _is_of_journal(name: str) -> bool:
-    """The folder may have other files, such as kill orders."""
+    """Return whether a file belongs to the journal. The folder may hold other files, such as kill orders."""
     return name.startswith(("segment-", "snapshot-", "page-"))
 
 
 def _write_all(file: int, data: bytes) -> None:
-    """Write in one call. After a partial write the next one raises the reason: nearly always a full disk."""
+    """Write all data, normally in one call. After a partial write, the next call raises the cause, usually a full disk."""
     written = os.write(file, data)
     while written < len(data):
         written += os.write(file, memoryview(data)[written:])

@@ -1,17 +1,17 @@
-"""Room on the disk of a home: the errors that say it is full, waiting for room, and a reserve for the way out.
+"""Handles a full disk under the data directory: recognises its errors, waits for free space, and keeps an emergency reserve.
 
-Removing data needs room too, for its records in the journal and the audit log. So a platform keeps a reserve of files in
-`reserve/`, and gives it back to the disk in steps:
+Deleting data needs space too, for its records in the journal and the audit log. So a platform keeps a reserve of files in
+`reserve/`, and releases it in steps:
 
     state    free space                            the reserve
     room     at least an eighth of the reserve     whole
     full     less, at some time                    half is removed: work in progress ends, and processes can start
-    full     less, when a cure is asked for        more is removed (`make_room`), for `aip gc`, `aip run rm`, `aip up`, `aip down`
+    full     less, when cleanup is requested        more is removed (`make_room`): `aip gc`, `aip run rm`, `aip up`, `aip down`
     room     the missing part, and a quarter more  whole again
 
-New work is refused from the first step until the last (`actors/root/readiness.py`), so it cannot use the reserve up. Another
-program that goes on writing can. The reserve is many files, since a disk may run out of inodes first. It holds no room on a file
-system that compresses zeros, such as ZFS.
+New work is refused from the first step until the last (`actors/root/readiness.py`), so it cannot use up the reserve; another
+program that keeps writing can. The reserve consists of many files, since a disk may run out of inodes first. It holds no space
+on a file system that compresses zeros, such as ZFS.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from .log import DiskFull
 T = TypeVar("T")
 
 RESERVE_BYTES = 8 * 2**20
-SHARE_MAX = 16  # A small disk gives a sixteenth.
+SHARE_MAX = 16  # The reserve takes at most 1/16 of a small disk.
 PIECES = 32
 BLOCK_BYTES = 4_096
 AGAIN_S = 0.5
@@ -49,14 +49,14 @@ def is_no_room(error: BaseException) -> bool:
 
 
 def typed(error: Exception) -> Exception:
-    """`DiskFull` for the system's error of a full disk; any other error as it is."""
+    """Convert the operating system's disk-full error to `DiskFull`. Return any other error unchanged."""
     if isinstance(error, OSError) and error.errno in NO_ROOM:
         return DiskFull(f"no room for a file: {error.strerror}")
     return error
 
 
 async def with_room(work: Callable[[], Awaitable[T]]) -> T:
-    """Do the work, and begin it again for as long as it ends on a full disk."""
+    """Run `work`, and retry it for as long as it fails because the disk is full."""
     while True:
         try:
             return await work()
@@ -67,7 +67,7 @@ async def with_room(work: Callable[[], Awaitable[T]]) -> T:
 
 
 class Reserve:
-    """One process calls `keep`, and any may call `make_room`. The methods block."""
+    """Manages the emergency disk space. Only one process calls `keep`; any process may call `make_room`. The methods block."""
 
     def __init__(self, home: Home) -> None:
         self._root = home.root
@@ -76,7 +76,7 @@ class Reserve:
         self._is_full = False
 
     def keep(self) -> bool:
-        """Give back or refill the reserve, as the free space requires. Returns whether there is room for new work."""
+        """Release or refill the reserve, depending on the free space. Return whether there is room for new work."""
         if self._is_whole and self._has_room(self._size_bytes() // 8, tried_bytes=BLOCK_BYTES):
             return True
         self._is_whole = self._refill()
@@ -87,11 +87,11 @@ class Reserve:
         return self._is_whole
 
     def is_low(self) -> bool:
-        """Whether only the room for a cure is left."""
+        """Return whether the free space is below an eighth of the reserve's size, which leaves room only for cleanup."""
         return self._free_bytes() < self._size_bytes() // 8
 
     def make_room(self) -> None:
-        """Give back as much of the reserve as a cure lacks; none of it if the disk has room. Never raises `OSError`."""
+        """Release as much of the reserve as a cleanup needs; nothing if the disk has room. Never raises `OSError`."""
         with suppress(OSError):
             wanted_bytes = self._size_bytes() // 4
             for piece in reversed(self._pieces()):
@@ -112,7 +112,7 @@ class Reserve:
         return 0 if is_out_of_inodes else disk.f_bavail * disk.f_frsize
 
     def _has_room(self, size_bytes: int, tried_bytes: int = 0) -> bool:
-        """Ask the file system, then try it: a user's quota does not show in its numbers."""
+        """Check the reported free space, then try an allocation, since the report ignores a user's quota."""
         if self._free_bytes() < size_bytes:
             return False
         try:
@@ -125,7 +125,7 @@ class Reserve:
         return True
 
     def _refill(self) -> bool:
-        """Make the missing pieces, all or none."""
+        """Create all missing reserve files, or none. Return whether the reserve is complete."""
         size_bytes = self._size_bytes()
         piece_bytes = max(size_bytes // PIECES, BLOCK_BYTES)
         missing = [piece for piece in self._pieces() if not piece.exists()]

@@ -1,4 +1,4 @@
-"""Keeps a platform from starting in the home of a later AIP: by its record of formats, and by its journals themselves."""
+"""Refuses to start a platform on a data directory written by a newer AIP, judging by its recorded formats and its journals."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from .sealed import CLEAR_BYTES, HEAD_BYTES
 
 
 def refuse_later_home(home: Home) -> None:
-    """Raise `FromLater`. Of runs and memories, of which there can be any number, each is checked when it is opened."""
+    """Raise `FromLater` if a newer AIP wrote the data directory. Runs and memories are checked only when opened."""
     formats.refuse_later(home)
     for store in stores.ALL:
         first = Declared(store, store.files[0])
@@ -30,7 +30,7 @@ def refuse_later_home(home: Home) -> None:
 
 
 def record_formats(home: Home) -> None:
-    """Call it before anything is written in today's formats. Raises `FromLater`."""
+    """Record this release's formats, before anything is written in them. Raise `FromLater` if newer formats are recorded."""
     formats.refuse_later(home)
     if formats.recorded(home) != formats.versions():
         home.state.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -39,7 +39,7 @@ def record_formats(home: Home) -> None:
 
 def _newest_version(folder: Path) -> int:
     with suppress(OSError):
-        *_, name = [*segments(one.name for one in folder.iterdir()).values()] or [""]
+        *_, name = [*segments(path.name for path in folder.iterdir()).values()] or [""]
         with (folder / name).open("rb") as file:
             head = file.read(HEAD_BYTES)
         return segment_version(head[-CLEAR_BYTES:] if is_sealed(head) else head)
@@ -47,7 +47,7 @@ def _newest_version(folder: Path) -> int:
 
 
 def _is_later(folder: Path, known: int) -> bool:
-    """A flipped bit in the version is damage, which the journal's owner reports."""
+    """Return whether a newer AIP wrote the journal. A flipped bit in its version is damage, which its owner reports."""
     try:
         open_copy(folder, Form((Lift(),) * (known - 1)))
     except AIPError as error:

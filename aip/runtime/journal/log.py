@@ -1,33 +1,32 @@
-"""The journal: the one way in which state becomes durable.
+"""The journal: an append-only log, and the only mechanism that makes state durable.
 
-A state machine that must survive is fed from a journal: events are appended first, acted on afterwards,
-and replayed after a crash. One replica is this, on a local disk; with more, a Raft group has the same
-bytes (`replicated.py`).
+A state machine that must survive a crash is fed from a journal: events are appended first, acted on afterwards, and replayed
+after a crash. With one replica the journal is on a local disk; with more, a Raft group holds the same bytes (`replicated.py`).
 
 What it guarantees
   - `append` returns after one `write()` of the whole batch into the kernel and keeps no buffer of its own:
     the records survive kill -9 of the process. (A kill in the very middle of that `write()` leaves a prefix
-    of a batch that nobody was told of.)
+    of a batch that was never acknowledged.)
   - `sync` returns after `fdatasync`: the records survive a power cut. `GroupCommit` lets many wait for one
     `fdatasync`.
-  - Replay gives back a gapless sequence of indexes from 1 (or from the snapshot), with terms that never
-    fall, in the order of the appends: a prefix of what was appended that has everything that was synced.
+  - Replay returns a gapless sequence of indexes from 1 (or from the snapshot), with terms that never
+    decrease, in the order of the appends: a prefix of what was appended that has everything that was synced.
     All that replay returns is durable by then: no record that is acted on can be lost in a power cut.
-  - Damage is told apart from a crash. An append that a crash cut off leaves a bad tail with nothing valid
-    behind it: that tail is cut. A bad record with a valid one behind it, or in any segment but the last, is
+  - Damage is distinguished from a crash. An append that a crash cut off leaves a bad tail with nothing valid
+    after it: that tail is cut. A bad record with a valid one after it, or in any segment but the last, is
     `Corrupt`, with file and offset.
-  - A snapshot or a new segment is there whole or not at all: temporary file, fsync, rename, fsync of the
+  - A snapshot or a new segment appears atomically: temporary file, fsync, rename, fsync of the
     folder.
-  - A full disk refuses the append (`DiskFull`) and leaves the journal as it was: go on once there is room.
+  - A full disk refuses the append (`DiskFull`) and leaves the journal as it was: retry once there is room.
   - A failed fsync ends this journal object (`JournalFailed`). It is never retried: the kernel may have
     dropped the pages, and a second fsync would report success over lost data (Rebello et al., "Can
     Applications Recover from fsync Failures?", ATC 2020).
 
 What it does not guarantee
-  - Records that nobody synced may be lost in a power cut; only ever from the end.
+  - Unsynced records may be lost in a power cut; only ever from the end.
   - Where a file system wrote later pages of an unsynced tail before earlier ones and then lost power, the
-    tail looks like damage and is refused. It cannot be told from damage to synced records.
-  - Files that somebody deletes from the end of a journal are not missed. A checksum finds damage, it does
+    tail looks like damage and is refused. It cannot be distinguished from damage to synced records.
+  - Deleting files from the end of a journal goes undetected. A checksum finds damage, it does
     not find forgery.
 
 States of a `Journal`
@@ -36,12 +35,12 @@ States of a `Journal`
     failed   JournalFailed      JournalFailed      JournalFailed        closed
     closed   UsageError         UsageError         UsageError           (the end: open the folder anew)
 
-A snapshot keeps an older one and the records since, in case it rots. `compact` keeps neither, for what must be erased.
+`snapshot` keeps one older snapshot and the records since, in case the new one is damaged. `compact` keeps neither, so it can
+erase data.
 
-Threads: one thread appends (an actor's event loop) and compacts; `sync` and `snapshot` may run beside it in
-another, one snapshot at a time. Source: the write-ahead logs of etcd (`server/storage/wal`) and SQLite
-("Write-Ahead Log File Format"); the bytes are in `records.py`, real files in `disk.py`, a disk that
-fails on purpose in `simulated_disk.py`.
+Threads: one thread (an actor's event loop) appends and compacts; `sync` and `snapshot` may run concurrently in another thread,
+one snapshot at a time. Source: the write-ahead logs of etcd (`server/storage/wal`) and SQLite ("Write-Ahead Log File Format").
+The byte format is in `records.py`, real files in `disk.py`, and fault injection in `simulated_disk.py`.
 """
 
 from __future__ import annotations
@@ -90,9 +89,9 @@ from .records import (
 from .sealed import opened
 from .simulated_disk import SimulatedDisk
 
-SNAPSHOTS_KEPT = 2  # One to fall back on should the newest rot; the segments behind the older one stay too.
-COPY_TRIES_MAX = 5  # A snapshot comes every few thousand records, and not twice while a folder is read.
-# An fsync that is faster may run on the event loop: the way through a thread and back would take about as long.
+SNAPSHOTS_KEPT = 2  # The older snapshot, with its segments, is the fallback if the newest is damaged.
+COPY_TRIES_MAX = 5  # Snapshots are thousands of records apart, so a copy rarely needs a second try.
+# A faster fsync may run on the event loop, since a round trip through a thread would take about as long.
 FAST_SYNC_S = 0.001
 
 _TEMPORARY = ".tmp"
@@ -100,7 +99,7 @@ _DAMAGED = ".damaged"
 
 
 class DiskFull(AIPError):
-    """The disk is full. Nothing of the write was done, and the platform goes on once there is room."""
+    """The disk is full. Nothing was written, and the platform continues once there is free space."""
 
     code = "journal.disk_full"
     retryable = True
@@ -110,18 +109,17 @@ class DiskFull(AIPError):
 
 
 class JournalFailed(AIPError):
-    """The disk failed under the journal. Whether unsynced records survive is unknown until the folder is opened anew."""
+    """A disk error hit the journal. Whether unsynced records survived is unknown until the folder is reopened."""
 
     code = "journal.failed"
     default_hint = "restart the actor that owns the journal; if it happens again, look at the disk"
 
 
 class Storage(Protocol):
-    """A folder of files on something that may crash. Failures are `OSError`s; names are plain file names.
+    """A folder of files on a device that may crash. Failures raise `OSError`; names are plain file names.
 
-    What is written survives the end of the process at once; it survives a power cut only after `sync`
-    (contents) and `sync_folder` (names: new, renamed and removed files). `append` and `sync` speak of the
-    file opened last.
+    Written data survives the end of the process immediately. It survives a power cut only after `sync` (contents) and
+    `sync_folder` (new, renamed and removed names). `append` and `sync` apply to the most recently opened file.
     """
 
     def names(self) -> list[str]: ...
@@ -129,22 +127,22 @@ class Storage(Protocol):
     def read(self, name: str) -> bytes: ...
 
     def write(self, name: str, *parts: bytes) -> None:
-        """A file with this content, synced (its name is not)."""
+        """Create a file with this content, and sync the content but not the file's name."""
 
     def rename(self, old: str, new: str) -> None: ...
 
     def remove(self, name: str) -> None: ...
 
     def truncate(self, name: str, size_bytes: int) -> None:
-        """Cuts the file and syncs it."""
+        """Truncate the file and sync it."""
 
     def sync_folder(self) -> None: ...
 
     def open(self, name: str) -> int:
-        """Makes this existing file the one that `append` and `sync` speak of; returns its size in bytes."""
+        """Select this existing file for `append` and `sync`, and return its size in bytes."""
 
     def append(self, data: bytes) -> None:
-        """All of `data` in one write, or an `OSError` and none of it."""
+        """Append all of `data` in one write, or raise `OSError` and append nothing."""
 
     def sync(self) -> None: ...
 
@@ -153,7 +151,7 @@ class Storage(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """A place in the journal: right behind record `index`, which was written in `term`."""
+    """A position in the journal, just after record `index`, which was written in `term`."""
 
     term: int
     index: int
@@ -165,9 +163,9 @@ class Journal:
     def __init__(
         self, storage: Storage, limits: Limits = DEFAULT_LIMITS, name: str = "", form: Form = FIRST
     ) -> None:
-        """`name` tells this journal's files from another's, from the first one on; it matters when the folder is new.
+        """Open or create the journal. `name` seeds the checksums of a new journal, to distinguish its files from others'.
 
-        What was written in an earlier version of its `form` is given back as the newest one's.
+        Data written in an earlier version of `form` is converted to the newest version when it is read.
         """
         if limits.segment_bytes_max < limits.record_bytes_max + RECORD_HEAD_BYTES:
             raise UsageError("segment_bytes_max must leave room for one record of record_bytes_max")
@@ -175,13 +173,14 @@ class Journal:
         self._limits = limits
         self._form = form
         self._state = "open"
-        self._switching = threading.Lock()  # Held to sync a segment, and to go on to the next one.
-        self._turn_page = False  # A snapshot asks the appending thread to begin a new segment.
-        self._is_earlier = False  # The last segment is of an earlier version: nothing more goes there.
-        self.term = 0  # That new records carry.
+        self._switching = threading.Lock()  # Held while syncing a segment, and while switching to the next.
+        self._turn_page = False  # Set by a snapshot, to make the appending thread start a new segment.
+        # True if the last segment has an older version, so it takes no more records.
+        self._is_earlier = False
+        self.term = 0  # The term written into new records.
         self._end = Chain(term=0, index=0, crc=crc32(name.encode()))
         self.durable_index = 0
-        self.snapshot_index = 0  # The record that the newest snapshot stands behind; 0 without one.
+        self.snapshot_index = 0  # The last record that the newest snapshot covers; 0 without a snapshot.
         self._size_bytes = 0
         self._seed = 0
         try:
@@ -189,7 +188,7 @@ class Journal:
         except OSError as error:
             self._fail(error)
 
-    # What it holds
+    # Reading
 
     @property
     def last_index(self) -> int:
@@ -197,17 +196,17 @@ class Journal:
 
     @property
     def position(self) -> Position:
-        """The end of the journal. With a copy of the state as of now, `snapshot` can run off the loop."""
+        """The current end of the journal. Pass it to `snapshot` with a copy of the state to run that off the event loop."""
         return Position(self._end.term, self._end.index)
 
     def advance_term(self, term: int) -> None:
-        """New records carry this term: a new owner, a new leader. Terms never fall."""
+        """Set the term for new records, after a change of owner or leader. Raise `UsageError` if the term would decrease."""
         if not self.term <= term <= INDEX_MAX:
             raise UsageError(f"term {term} is behind {self.term}", hint="a newer owner has written here")
         self.term = term
 
     def newest_snapshot(self) -> Snapshot | None:
-        """Read from storage at every call: the journal keeps no second copy of the state in memory."""
+        """Read the newest snapshot from storage, or return None. It is not cached, to avoid a second copy of the state."""
         if not self.snapshot_index:
             return None
         name = snapshot_name(self.snapshot_index)
@@ -217,21 +216,21 @@ class Journal:
         return self._form.snapshot(snapshot)
 
     def replay(self, after: int | None = None) -> Iterator[Record]:
-        """The records behind the newest snapshot (or `after`), in order, as they stand at this call."""
+        """Yield the records after the newest snapshot (or after index `after`), up to the last record at the time of the call."""
         base = self.snapshot_index if after is None else after
         oldest = next(iter(segments(self._storage.names())))
         if base < oldest - 1:
             raise UsageError(f"the records before {oldest} are gone", hint="begin with the newest snapshot")
         return self._replay(base, self._end.index)
 
-    # What it does
+    # Writing
 
     def append(self, kind: int, payload: bytes) -> int:
-        """Appends one record and returns its index. It survives the process; it is durable after `sync`."""
+        """Append one record and return its index. The record survives a process crash, and after `sync` a power cut."""
         return self.append_many(((kind, payload),))
 
     def append_many(self, batch: Iterable[tuple[int, bytes]]) -> int:
-        """Appends (kind, payload) pairs in one write: all, or an error and none. Returns the last index."""
+        """Append (kind, payload) pairs in one write, all or none. Return the last index."""
         self.check()
         batch = tuple(batch)
         sizes = [len(payload) for _, payload in batch]
@@ -259,28 +258,28 @@ class Journal:
         return last
 
     def sync(self) -> int:
-        """Makes every record durable that was appended before the call; returns the durable index."""
+        """Make all records appended so far durable, and return the durable index."""
         with self._switching:
             self.check()
             return self._sync_locked()
 
     def snapshot(self, state: bytes, at: Position | None = None) -> None:
-        """Keeps `state` as what the records up to `at` (default: all) lead to; drops what it covers."""
+        """Store `state` as the result of the records up to `at` (default: all), and drop the files no longer needed."""
         at = at or self.position
         if not self.snapshot_index <= at.index <= self._end.index:
             raise UsageError(
-                f"a snapshot at {at.index}: the journal holds {self.snapshot_index} to {self._end.index}"
+                f"cannot take a snapshot at {at.index}: the journal holds {self.snapshot_index} to {self._end.index}"
             )
-        self.sync()  # A snapshot ahead of its log would hide that the log lost its end.
+        self.sync()  # Sync first: a snapshot ahead of its log would hide that the log lost its end.
         self._write_snapshot(Snapshot(at.term, at.index, state, self._form.version))
         self.snapshot_index = at.index
         self._turn_page = True
         self._drop_covered(SNAPSHOTS_KEPT)
 
     def compact(self, state: bytes) -> None:
-        """Keep `state` as what all records lead to, and remove every older byte: what it leaves out is gone from the folder.
+        """Store `state` as the result of all records, and delete all older files, so that anything it omits is erased.
 
-        Belongs to the appending thread. `DiskFull` leaves the older files in place.
+        Call this only from the appending thread. `DiskFull` leaves the older files in place.
         """
         with self._switching:
             self.check()
@@ -298,7 +297,7 @@ class Journal:
             self._fail(error)
 
     def close(self) -> None:
-        """Lets go of the folder. Does not sync: what must be durable was waited for."""
+        """Release the folder without syncing. Callers have already waited for the records that must be durable."""
         with self._switching:
             if self._state != "closed":
                 self._state = "closed"
@@ -316,7 +315,7 @@ class Journal:
             raise corrupt(page_name(number), 0, "the page is missing") from None
 
     def write_pages(self, by_number: Mapping[int, bytes]) -> None:
-        """Write pages durably, each whole or not at all."""
+        """Write pages durably, each one atomically."""
         self.check()
         for number, page in by_number.items():
             self._place(page_name(number), page)
@@ -324,7 +323,7 @@ class Journal:
             self._sync_folder()
 
     def keep_pages(self, numbers: Container[int]) -> None:
-        """Remove all other pages, durably."""
+        """Durably remove all pages except those in `numbers`."""
         going = [name for number, name in pages(self._storage.names()).items() if number not in numbers]
         try:
             for name in going:
@@ -352,16 +351,16 @@ class Journal:
             )
         for name, data, found_records in self._read_segments(base):
             end = SEGMENT_HEAD_BYTES
-            for found in found_records:
-                end = found.end
+            for entry in found_records:
+                end = entry.end
             if end != len(data):
                 self._cut_torn_tail(name, data, end, is_last=name == wanted[-1])
             last_name = name
         if last_name and self._end.index >= base:
             self._size_bytes = self._storage.open(last_name)
-            self._sync_locked()  # Replay may return only what a power cut can no longer take back.
+            self._sync_locked()  # Replay must return only records that a power cut can no longer lose.
         elif snapshot:
-            # The log continues behind a snapshot that it does not lead up to.
+            # The log ends before the snapshot, so continue it in a new segment after the snapshot.
             self._begin_segment(Chain(snapshot.term, snapshot.index, crc32(snapshot.state)))
         else:
             self._begin_segment(self._end)
@@ -371,7 +370,7 @@ class Journal:
             self._storage.rename(name, name + _DAMAGED)
 
     def _find_snapshot(self) -> tuple[Snapshot | None, tuple[str, ...]]:
-        """The newest that verifies. An older one is no guess: the records behind it must lead on."""
+        """Return the newest valid snapshot, and the names of damaged newer ones. Later records must make up the difference."""
         damaged: list[str] = []
         for index, name in reversed(snapshots(self._storage.names()).items()):
             snapshot = decode_snapshot(self._storage.read(name), index, self._form.version)
@@ -381,7 +380,7 @@ class Journal:
         return None, tuple(damaged)
 
     def _read_segments(self, base: int) -> Iterator[tuple[str, bytes, Iterator[Found]]]:
-        """Name, bytes and records of every segment behind `base`; leaves the end of the log in `_end`."""
+        """Yield the name, bytes and records of each segment after `base`, and leave the end of the log in `_end`."""
         chain: Chain | None = None
         for first, name in needed(segments(self._storage.names()), base).items():
             data = self._storage.read(name)
@@ -412,11 +411,11 @@ class Journal:
             data = self._storage.read(name)
             head = decode_head(name, first, data, self._form.version)
             chain = Chain(head.term, first - 1, head.previous_crc)
-            for found in chain.walk(name, data, head.seed):
-                if found.record.index > last:
+            for entry in chain.walk(name, data, head.seed):
+                if entry.record.index > last:
                     return
-                if found.record.index > base:
-                    yield self._form.record(found.record, head.version)
+                if entry.record.index > base:
+                    yield self._form.record(entry.record, head.version)
         if chain.index < last:
             raise corrupt(
                 segment_name(last), 0, f"record {chain.index + 1} verified before and no longer does"
@@ -428,12 +427,13 @@ class Journal:
         room_bytes = self._limits.segment_bytes_max
         if batch_bytes > room_bytes:
             raise InvalidPayload(
-                f"a batch of {batch_bytes} bytes; a segment holds {room_bytes}", hint="append it in parts"
+                f"a batch of {batch_bytes} bytes is too large; a segment holds {room_bytes}",
+                hint="append it in parts",
             )
         has_records = self._size_bytes > SEGMENT_HEAD_BYTES
         is_full = has_records and (self._turn_page or self._size_bytes + batch_bytes > room_bytes)
         if is_full or self._is_earlier:
-            # The loop waits for one fdatasync a segment; group commit has left it little to do.
+            # This blocks the event loop for one fdatasync per segment; group commit has already synced most of it.
             with self._switching:
                 self.check()
                 self._sync_locked()
@@ -454,7 +454,7 @@ class Journal:
         self._publish(snapshot_name(snapshot.index), *encode_snapshot(snapshot))
 
     def _publish(self, name: str, *parts: bytes) -> None:
-        """A file that is there whole or not at all, under its name, after a power cut too."""
+        """Create a file atomically, so that it is complete or absent even after a power cut."""
         self._place(name, *parts)
         self._sync_folder()
 
@@ -467,7 +467,8 @@ class Journal:
         try:
             self._storage.rename(temporary, name)
         except OSError as error:
-            self._refuse_or_fail(error, name)  # The folder itself may need a block.
+            # A rename can hit a full disk too, since the folder may need a block.
+            self._refuse_or_fail(error, name)
 
     def _sync_folder(self) -> None:
         try:
@@ -476,7 +477,7 @@ class Journal:
             self._fail(error)
 
     def _drop_covered(self, snapshots_kept: int) -> None:
-        """Removes older snapshots, and the segments that end before the oldest one kept."""
+        """Remove older snapshots, and the segments that end before the oldest remaining snapshot."""
         present = snapshots(self._storage.names())
         kept = sorted(present)[-snapshots_kept:]
         by_first_index = segments(self._storage.names())
@@ -501,7 +502,7 @@ class Journal:
     def check(self) -> None:
         """Raise `JournalFailed` if the disk has failed under this journal."""
         if self._state == "failed":
-            raise JournalFailed("the journal failed earlier and takes nothing more")
+            raise JournalFailed("the journal failed earlier and accepts no more writes")
         if self._state == "closed":
             raise UsageError("the journal is closed")
 
@@ -516,15 +517,15 @@ class Journal:
 
 
 class GroupCommit:
-    """Lets many wait for durability, and serves them all with one fsync.
+    """Lets many callers wait for durability, and serves them all with one fsync.
 
-    An idle journal pays one fsync for one record; under load the groups grow with the disk's latency (`batcher.py`). An fsync
-    runs in `executor`, so that the event loop goes on. If it fails, all that wait get the `JournalFailed`, and so do all that
-    come later. Belongs to the loop whose thread appends to the journal. Source: DeWitt et al., "Implementation Techniques for
-    Main Memory Database Systems" (SIGMOD 1984), section on group commit.
+    An idle journal pays one fsync per record; under load the groups grow with the disk's latency (`batcher.py`). The fsync runs
+    in `executor`, so that the event loop is not blocked. If it fails, all current and later callers get `JournalFailed`. Use it
+    only on the loop whose thread appends to the journal. Source: DeWitt et al., "Implementation Techniques for Main Memory
+    Database Systems" (SIGMOD 1984), section on group commit.
 
-    With `may_block` the event loop itself syncs as long as the disk is fast, behind all that is ready to run, as that of Redis
-    does. After one slow fsync it uses the executor until one was fast again.
+    With `may_block` the event loop syncs by itself while the disk is fast, after running all ready tasks, as Redis does. After
+    a slow fsync it uses the executor until an fsync is fast again.
     """
 
     def __init__(self, journal: Journal, executor: Executor, *, may_block: bool = False) -> None:
@@ -533,7 +534,7 @@ class GroupCommit:
         self._may_block = may_block
         self._blocks = False
         self._waiting: Batcher[int, None] = Batcher(self._sync, lambda index: 0)
-        self.syncs = 0  # fsyncs started, to see how large the groups are.
+        self.syncs = 0  # The number of fsyncs started, which shows how large the groups are.
 
     async def durable(self, index: int | None = None) -> None:
         """Return once record `index` (default: the last one) survives a power cut."""
@@ -547,19 +548,20 @@ class GroupCommit:
         if not self._blocks:
             await self._waiting.submit(index)
             return
-        await asyncio.sleep(0)  # Others that are ready append first.
+        await asyncio.sleep(0)  # Let other ready tasks append first.
         if index > self._journal.durable_index:
             self.syncs += 1
             self._timed_sync()
 
-    synced = durable  # Stays the local disk where a subclass waits for more.
+    synced = durable  # This alias waits only for the local disk, even if a subclass overrides `durable`.
 
     async def _sync(self, indexes: list[int]) -> list[None]:
-        if max(indexes) > self._journal.durable_index:  # Else the last fsync covered them while they came.
+        # Otherwise the previous fsync has already covered these records.
+        if max(indexes) > self._journal.durable_index:
             self.syncs += 1
             try:
                 await asyncio.get_running_loop().run_in_executor(self._executor, self._timed_sync)
-            except RuntimeError as error:  # The executor takes no more work.
+            except RuntimeError as error:  # The executor has been shut down.
                 raise JournalFailed(f"no fsync can run any more: {error}") from error
             except asyncio.CancelledError:
                 task = asyncio.current_task()
@@ -574,11 +576,11 @@ class GroupCommit:
         self._blocks = self._may_block and time.monotonic() - began < FAST_SYNC_S
 
 
-class _Copy(SimulatedDisk):
-    """Segments and snapshots of a folder in memory. Pages never change, and are read when they are needed."""
+class _FolderCopy(SimulatedDisk):
+    """An in-memory copy of a folder's segments and snapshots. Pages never change, so they are read from disk on demand."""
 
     def __init__(self, folder: Path) -> None:
-        super().__init__(random.Random(0))  # It is never made to fail: no chance is drawn from it.
+        super().__init__(random.Random(0))  # No faults are injected, so the generator is never used.
         self._folder = folder
         for path in journal_files(folder):
             if not path.name.startswith("page-"):
@@ -592,14 +594,16 @@ class _Copy(SimulatedDisk):
 
 
 def open_copy(folder: Path, form: Form = FIRST) -> Journal:
-    """Read the journal of `folder` beside its writer, from a copy of its files in memory; an empty one where there is no folder.
+    """Open an in-memory copy of the journal in `folder`, even while it is being written.
 
-    It takes no lock and changes nothing, and gives a prefix of what was written. A writer that takes a snapshot meanwhile removes
-    old segments; then the copy is begun anew. Raises `Corrupt` as the journal does.
+    A missing folder gives an empty journal.
+
+    This takes no lock, changes nothing, and returns a prefix of what was written. If the writer takes a snapshot and removes
+    old segments meanwhile, the copy is restarted. Raises `Corrupt` as `Journal` does.
     """
     for _ in range(COPY_TRIES_MAX):
         try:
-            disk = _Copy(folder)
+            disk = _FolderCopy(folder)
         except FileNotFoundError:
             continue
         return Journal(disk, form=form)
@@ -607,6 +611,6 @@ def open_copy(folder: Path, form: Form = FIRST) -> Journal:
 
 
 def journal_files(folder: Path) -> list[Path]:
-    """The files of a journal, without its lock and files that do not belong to it."""
-    found = sorted(folder.iterdir()) if folder.is_dir() else []
-    return [path for path in found if path.is_file() and not path.name.startswith((".", "lock"))]
+    """List the files of a journal's folder, without its lock and hidden files."""
+    paths = sorted(folder.iterdir()) if folder.is_dir() else []
+    return [path for path in paths if path.is_file() and not path.name.startswith((".", "lock"))]

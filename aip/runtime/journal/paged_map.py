@@ -3,11 +3,12 @@
     page        magic 8s | number u64 | zero 8 | checksum u32 | the entries of a range of keys, as a map of MessagePack
     snapshot    the first key and the number of each page, and the changes that are not yet in one
 
-Memory has the snapshot's part and a few pages. No key is in two pages, so a compaction erases what was removed. The price is
-that a changed page is written whole, once for each snapshot. `sleepers.py` writes less, but has a line in memory for each key.
+Memory holds the snapshot's part and a few pages. No key is in two pages, so a compaction erases what was removed. The cost is
+that a changed page is rewritten in full at each snapshot. `sleepers.py` writes less, but keeps an index line in memory for each
+key.
 
-With a buffer, a page is written only when it has a removal, or changes that fill its share of the buffer. Other changes stay in
-the snapshot, and so does, in its page, a value that they replace.
+With a buffer, a page is rewritten only when it has a removal, or changes that fill its share of the buffer. Other changes stay
+in the snapshot, and the values that they replace stay in their pages.
 """
 
 from __future__ import annotations
@@ -26,26 +27,27 @@ from ...errors import Corrupt
 from .pages import Pages
 from .records import corrupt, page_name
 
-PAGE_BYTES = 64 * 2**10  # A larger one is divided, unless it has one entry.
+PAGE_BYTES = 64 * 2**10  # A larger page is split, unless it has only one entry.
 CACHED_PAGES = 32
-INSERTED_MAX = 1_000  # More new keys are sorted together.
-ENTRY_BYTES = 150  # Of a change in memory, beside key and value.
+INSERTED_MAX = 1_000  # With more new keys than this, one sort replaces the single insertions.
+ENTRY_BYTES = 150  # The memory overhead of one change, in addition to its key and value.
 
-# An encrypted home knows a journal's file by "AIP", and leaves its first 24 bytes readable (`sealed.py`).
+# Encryption recognises a journal's file by the prefix "AIP", and leaves its first 24 bytes readable (`sealed.py`).
 _MAGIC, _HEAD = b"AIPsort1", Struct("<8sQ8xI")
-_BEHIND = b"\xff" * 32  # After a prefix: above all its keys.
+_BEHIND = b"\xff" * 32  # Appended to a prefix, this sorts after all keys with that prefix.
 _entries = msgspec.msgpack.Decoder(dict[bytes, bytes]).decode
 
 
 class Root(msgspec.Struct, array_like=True):
     firsts: list[bytes] = msgspec.field(default_factory=lambda: [b""])
-    numbers: list[int] = msgspec.field(default_factory=lambda: [0])  # 0: the range has no page.
-    changes: dict[bytes, bytes | None] = {}  # None removes.
-    cleared: dict[int, tuple[bytes, ...]] = {}  # By page: the prefixes of its entries that no longer count.
+    numbers: list[int] = msgspec.field(default_factory=lambda: [0])  # 0 means that the range has no page.
+    changes: dict[bytes, bytes | None] = {}  # None removes the key.
+    # For each page, the key prefixes whose entries have been removed.
+    cleared: dict[int, tuple[bytes, ...]] = {}
 
 
 class PagedMap:
-    """Reading raises `Corrupt` for a damaged page. Without `pages` all stays in memory."""
+    """A sorted map of bytes stored in pages. Reads raise `Corrupt` for a damaged page. Without `pages` it stays in memory."""
 
     def __init__(self, buffer_bytes: int = 0) -> None:
         self._buffer_bytes = buffer_bytes
@@ -56,10 +58,11 @@ class PagedMap:
     def restore(self, root: Root) -> None:
         self.root = root
         self._changed = sorted(root.changes)
-        self._unsorted: list[bytes] = []  # Further changed keys. A migration brings a million at once.
-        # The places whose pages are due to be written.
+        # Changed keys not yet in `_changed`. A migration adds a million at once.
+        self._unsorted: list[bytes] = []
+        # The indexes of the key ranges whose pages must be rewritten.
         self._touched = {place for place, number in enumerate(root.numbers) if number in root.cleared}
-        self._buffered_bytes: Counter[int] = Counter()  # By place.
+        self._buffered_bytes: Counter[int] = Counter()  # Keyed by the index of the key range.
         self._size_bytes = 0
         for key, value in root.changes.items():
             self._touch(key, value)
@@ -76,7 +79,7 @@ class PagedMap:
         return self._page(self.root.numbers[self._place(key)])[1].get(key)
 
     def put(self, key: bytes, value: bytes | None) -> None:
-        """None removes the key."""
+        """Set a key's value. None removes the key."""
         if key not in self.root.changes:
             self._unsorted.append(key)
             self._size_bytes += ENTRY_BYTES + len(key)
@@ -85,7 +88,7 @@ class PagedMap:
         self._touch(key, value)
 
     def clear(self, prefix: bytes) -> None:
-        """Remove all keys that begin so. It reads no page, and `page_out` only the first and the last of theirs."""
+        """Remove all keys with this prefix. This reads no page; `page_out` later reads only the range's first and last page."""
         root, changed = self.root, self._sorted_changes()
         within = slice(bisect_left(changed, prefix), bisect_left(changed, prefix + _BEHIND))
         for key in changed[within]:
@@ -104,7 +107,7 @@ class PagedMap:
             self._page(number)
 
     def scan(self, prefix: bytes, start: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
-        """The entries whose keys begin so, in order, from `start` on. The map must not change meanwhile."""
+        """Yield the entries with this key prefix in order, from `start` on. The map must not change during the scan."""
         low, high = max(prefix, start), prefix + _BEHIND
         for place in range(self._place(low), self._place(high) + 1):
             yield from self._merged(place, low, high)
@@ -123,12 +126,14 @@ class PagedMap:
             max(low, firsts[place]),
             min(filter(None, (high, *firsts[place + 1 : place + 2])), default=b""),
         )
-        found = (
+        candidates = (
             key
-            for some in (keys, self._sorted_changes())
-            for key in some[bisect_left(some, low) : bisect_left(some, high) if high else None]
+            for sorted_keys in (keys, self._sorted_changes())
+            for key in sorted_keys[
+                bisect_left(sorted_keys, low) : bisect_left(sorted_keys, high) if high else None
+            ]
         )
-        for key in dict.fromkeys(sorted(found)):
+        for key in dict.fromkeys(sorted(candidates)):
             if (value := changes[key] if key in changes else stored[key]) is not None:
                 yield key, value
 
@@ -142,32 +147,34 @@ class PagedMap:
         page = memoryview(self.pages.read(number))
         if page[: _HEAD.size] != _HEAD.pack(_MAGIC, number, crc32(page[_HEAD.size :])):
             raise corrupt(page_name(number), 0, "the page does not verify")
-        found = _entries(page[_HEAD.size :])
+        entries = _entries(page[_HEAD.size :])
         if cleared := self.root.cleared.get(number):
-            found = {key: value for key, value in found.items() if not key.startswith(cleared)}
-        return list(found), found
+            entries = {key: value for key, value in entries.items() if not key.startswith(cleared)}
+        return list(entries), entries
 
     def waiting_bytes(self) -> int:
-        """The memory that `page_out` frees, and the bytes that it writes again."""
+        """Estimate the memory that `page_out` would free, plus the bytes that it would rewrite."""
         return self._size_bytes + len(self._touched) * PAGE_BYTES // 2
 
     def named_pages(self) -> frozenset[int]:
         return frozenset(self.root.numbers) - {0}
 
     def page_out(self) -> None:
-        """Write the changes into new pages. Those of a damaged page stay in the snapshot."""
+        """Write the changes into new pages. Changes to a damaged page stay in the snapshot."""
         assert self.pages is not None
         old, new, written = self.root, Root([], []), set()
         for place, (first, number) in enumerate(zip(old.firsts, old.numbers, strict=True)):
             placed = [(first, number)]
             if place in self._touched:
                 with suppress(Corrupt):
-                    placed = [_add(self.pages, one) for one in _divided(list(self._merged(place)))]
+                    placed = [_add(self.pages, entries) for entries in _divided(list(self._merged(place)))]
                     written.add(place)
-            new.firsts += [one[0] for one in placed]
-            new.numbers += [one[1] for one in placed]
+            new.firsts += [page[0] for page in placed]
+            new.numbers += [page[1] for page in placed]
         if not written.issuperset(self._buffered_bytes):
-            new.changes = {key: one for key, one in old.changes.items() if self._place(key) not in written}
+            new.changes = {
+                key: value for key, value in old.changes.items() if self._place(key) not in written
+            }
         cleared = {number: old.cleared[number] for number in old.cleared.keys() & new.numbers}
         self.restore(Root([b"", *new.firsts[1:]], new.numbers or [0], new.changes, cleared))
         self._page.cache_clear()

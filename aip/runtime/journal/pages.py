@@ -1,4 +1,4 @@
-"""Pages: parts of a journaled state that stay on disk, in files beside the snapshot that names them.
+"""Pages: parts of a journaled state that stay on disk, in files next to the snapshot that refers to them.
 
 Guarantees
   - A page never changes. It is durable before the snapshot that names it, and is removed when no kept snapshot does. So a crash
@@ -6,7 +6,7 @@ Guarantees
   - A page can be read from the moment it is added, from memory until the disk has it.
   - After `compact` the folder has no page but those of the one snapshot.
 
-Pages are files of the journal: they are encrypted, replicated and copied with it. Their contents are the state's own
+Pages are files of the journal, so they are encrypted, replicated and copied with it. The state defines their contents
 (`sleepers.py`).
 """
 
@@ -19,31 +19,31 @@ from .log import Journal
 
 
 class Pages:
-    """The pages of one journal. Belongs to the appending thread, except for the call that `storing` returns."""
+    """The pages of one journal. Use it only from the appending thread; the function that `storing` returns may run in another."""
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
-        # Behind the last record too, so that a restart does not reuse the name of a page that was removed.
+        # Start above the last record's index too, so that a restart does not reuse the number of a removed page.
         self.next_number = 1 + max([journal.last_index, *journal.pages()])
-        self.named: frozenset[int] = frozenset()  # By the newest snapshot on disk.
+        self.named: frozenset[int] = frozenset()  # The pages that the newest snapshot on disk refers to.
         self._unwritten: dict[int, bytes] = {}
-        self._storing = threading.Lock()  # A cancelled snapshot goes on in its thread.
+        self._storing = threading.Lock()  # Needed because a cancelled snapshot keeps running in its thread.
 
     def add(self, page: bytes) -> None:
-        """Add the page `next_number`."""
+        """Add a page under the number `next_number`."""
         self._unwritten[self.next_number] = page
         self.next_number += 1
 
     def read(self, number: int) -> bytes:
-        """Raises `Corrupt` if the page is missing."""
+        """Return the content of a page. Raise `Corrupt` if it is missing."""
         return self._unwritten.get(number) or self._journal.read_page(number)
 
     def storing(
         self, named: frozenset[int], write_snapshot: Callable[[], None], *, is_alone: bool
     ) -> Callable[[], None]:
-        """A call that writes the new pages, then the snapshot that names them, then removes old pages. It raises `DiskFull`.
+        """Return a function that writes the new pages and their snapshot, then removes old pages. It may raise `DiskFull`.
 
-        Unless the snapshot `is_alone`, the pages of the one before it stay.
+        The pages of the previous snapshot are kept, unless `is_alone` is set.
         """
         new = {number: page for number, page in self._unwritten.copy().items() if number in named}
         self._unwritten = dict(new)

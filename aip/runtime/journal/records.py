@@ -1,4 +1,4 @@
-"""The bytes of a journal: records, segments, snapshots. `log.py` has the guarantees.
+"""The byte format of a journal's records, segments and snapshots. `log.py` documents the guarantees.
 
 Files of a journal's folder (numbers are little-endian; CRC is zlib's CRC-32)
     segment-<first index>.log
@@ -10,14 +10,13 @@ Files of a journal's folder (numbers are little-endian; CRC is zlib's CRC-32)
     page-<number>.page
         a part of the state that a snapshot names (`pages.py`)
 
-A record's CRC covers all that follows it and starts from the CRC of its segment's head, so that a record is
-valid in its own segment only; each head names the CRC of the record before it, so that a segment is valid
-in its own journal only. The mark lets the search for valid records behind a bad one run at the speed of
-`bytes.find`.
+A record's CRC covers everything after it and is seeded with the CRC of its segment's head, so a record is valid only in its own
+segment. Each head contains the CRC of the preceding record, so a segment is valid only in its own journal. The mark lets the
+search for valid records after a bad one run at the speed of `bytes.find`.
 
-A magic ends in the version of the file's contents, which the journal's owner gives (`Form`): `AIPjrnl9`, `AIPjrn10`. Files of a
-later version are refused with `FromLater`, and never treated as damage. A bit that flipped in a digit is damage: all else
-verifies.
+A magic ends with the version of the file's contents, which the journal's owner defines (`Form`): `AIPjrnl9`, `AIPjrn10`. Files
+of a later version are refused with `FromLater`, and never treated as damage. A flipped bit in a version digit is recognised as
+damage, because the rest of the file verifies under a known version.
 """
 
 from __future__ import annotations
@@ -32,10 +31,11 @@ import msgspec
 from ...errors import Corrupt, FromLater
 
 INDEX_MAX = 2**63 - 1
-# CRC work on a bad tail. Only contents made to look like records need more, and they are refused.
+# The most bytes to checksum when searching a bad tail. Only data crafted to look like records needs more, and is refused.
 SEARCH_BYTES_MAX = 2**30
 
-VERSION_MAX = 999  # The digits take the place of letters, and five of those tell the kind of file.
+# Version digits overwrite the magic's letters, and five letters must remain to identify the file type.
+VERSION_MAX = 999
 
 _MAGIC_BYTES = 8
 _SEGMENT_MAGIC = b"AIPjrnl"
@@ -52,7 +52,7 @@ RECORD_HEAD_BYTES = _PREFIX.size + _BODY.size
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
-    """An event. Its `kind` (0 to 255) and payload are defined by the journal's owner."""
+    """One event in a journal. Its `kind` (0 to 255) and payload are defined by the journal's owner."""
 
     term: int
     index: int
@@ -61,7 +61,7 @@ class Record(msgspec.Struct, frozen=True, gc=False):
 
 
 class Snapshot(msgspec.Struct, frozen=True, gc=False):
-    """The state that the records up to `index`, the last of them written in `term`, lead to."""
+    """The state after applying all records up to `index`. The last of them was written in `term`."""
 
     term: int
     index: int
@@ -70,7 +70,7 @@ class Snapshot(msgspec.Struct, frozen=True, gc=False):
 
 
 class Found(msgspec.Struct, frozen=True, gc=False):
-    """A valid record in a segment, its CRC, and the offset of the byte behind it."""
+    """A valid record read from a segment, with its CRC and the offset at which it ends."""
 
     record: Record
     crc: int
@@ -92,7 +92,7 @@ def _magic(family: bytes, version: int) -> bytes:
 
 
 def _version(data: bytes, family: bytes) -> int:
-    """The version in the head of a file; 0 where it is none of this family."""
+    """Return the version in a file's magic; 0 if the magic is not of this family."""
     magic = data[:_MAGIC_BYTES]
     version = int(magic[len(magic.rstrip(b"0123456789")) :] or 0)
     return version if version <= VERSION_MAX and magic == _magic(family, version) else 0
@@ -122,22 +122,22 @@ def page_name(number: int) -> str:
 
 
 def pages(names: Iterable[str]) -> dict[int, str]:
-    """The pages among these names by their number, ascending."""
+    """Return the page files among these names, keyed by number in ascending order."""
     return _numbered(names, "page-", ".page")
 
 
 def segments(names: Iterable[str]) -> dict[int, str]:
-    """The segments among these names by their first index, ascending."""
+    """Return the segment files among these names, keyed by first index in ascending order."""
     return _numbered(names, "segment-", ".log")
 
 
 def snapshots(names: Iterable[str]) -> dict[int, str]:
-    """The snapshots among these names by their index, ascending."""
+    """Return the snapshot files among these names, keyed by index in ascending order."""
     return _numbered(names, "snapshot-", ".snap")
 
 
 def needed(by_first_index: dict[int, str], base: int) -> dict[int, str]:
-    """The segments that may hold records behind `base`. A segment ends where the next begins."""
+    """Return the segments that may hold records after index `base`. A segment ends where the next begins."""
     firsts = list(by_first_index)
     return {
         first: by_first_index[first]
@@ -147,21 +147,21 @@ def needed(by_first_index: dict[int, str], base: int) -> dict[int, str]:
 
 
 def _numbered(names: Iterable[str], prefix: str, suffix: str) -> dict[int, str]:
-    found = {}
+    by_number = {}
     for name in names:
         if not name.startswith(prefix):
             continue
         digits = name[len(prefix) : -len(suffix)]
         if name == f"{prefix}{digits}{suffix}" and digits.isascii() and digits.isdigit():
-            found[int(digits)] = name
-    return dict(sorted(found.items()))
+            by_number[int(digits)] = name
+    return dict(sorted(by_number.items()))
 
 
 # Records
 
 
 def encode_record(parts: list[bytes], seed: int, record: tuple[int, int, int, bytes]) -> int:
-    """Adds the bytes of a (term, index, kind, payload) to `parts`; returns its CRC."""
+    """Append the encoded (term, index, kind, payload) record to `parts`, and return its CRC."""
     term, index, kind, payload = record
     body = _BODY.pack(len(payload), term, index, kind)
     crc = crc32(payload, crc32(body, seed))
@@ -170,7 +170,7 @@ def encode_record(parts: list[bytes], seed: int, record: tuple[int, int, int, by
 
 
 def record_at(data: bytes, offset: int, seed: int) -> Found | None:
-    """The record that starts here, if it is whole and its CRC holds."""
+    """Return the record at this offset; None if it is incomplete or its CRC is wrong."""
     payload_at = offset + RECORD_HEAD_BYTES
     if payload_at > len(data):
         return None
@@ -187,7 +187,7 @@ def record_at(data: bytes, offset: int, seed: int) -> Found | None:
 
 
 def valid_behind(data: bytes, offset: int, seed: int) -> int | None:
-    """Offset of the first valid record behind `offset`, where the record at `offset` itself is bad."""
+    """Return the offset of the first valid record after the bad record at `offset`, or None."""
     budget_bytes = SEARCH_BYTES_MAX
     at = data.find(_MARK, offset + 1)
     while at >= 0:
@@ -206,9 +206,9 @@ def valid_behind(data: bytes, offset: int, seed: int) -> int | None:
 @dataclass(frozen=True, slots=True)
 class SegmentHead:
     first_index: int
-    term: int  # of the record before the first
-    previous_crc: int  # of the record before the first
-    version: int = 1  # of the contents
+    term: int  # The term of the record that precedes this segment.
+    previous_crc: int  # The CRC of the record that precedes this segment.
+    version: int = 1  # The format version of the segment's contents.
 
     def encode(self) -> bytes:
         magic = _magic(_SEGMENT_MAGIC, self.version)
@@ -217,12 +217,12 @@ class SegmentHead:
 
     @property
     def seed(self) -> int:
-        """Where the CRCs of the segment's records start."""
+        """The initial value for the CRCs of the segment's records."""
         return _CRC.unpack_from(self.encode(), _SEGMENT_HEAD.size)[0]  # type: ignore[no-any-return]
 
 
 def decode_head(name: str, first_index: int, data: bytes, newest: int = 1) -> SegmentHead:
-    """The head of a segment, up to the `newest` version. It is published whole, so that a bad one is damage, never a crash."""
+    """Decode a segment's head, of version `newest` at most. Heads are written atomically, so a bad head means damage."""
     if len(data) < SEGMENT_HEAD_BYTES:
         raise corrupt(name, 0, "the head of the segment is cut off")
     magic, first, term, previous_crc = _SEGMENT_HEAD.unpack_from(data)
@@ -230,8 +230,8 @@ def decode_head(name: str, first_index: int, data: bytes, newest: int = 1) -> Se
     head = SegmentHead(first, term, previous_crc, version)
     if version > newest:
         rest = data[len(magic) : SEGMENT_HEAD_BYTES]
-        ours = (SegmentHead(first, term, previous_crc, known) for known in range(1, newest + 1))
-        if all(one.encode()[len(magic) :] != rest for one in ours):
+        ours = (SegmentHead(first, term, previous_crc, number) for number in range(1, newest + 1))
+        if all(candidate.encode()[len(magic) :] != rest for candidate in ours):
             raise _from_later(name, version)
     if not version or head.encode() != data[:SEGMENT_HEAD_BYTES]:
         raise corrupt(name, 0, "the head of the segment does not verify")
@@ -242,7 +242,7 @@ def decode_head(name: str, first_index: int, data: bytes, newest: int = 1) -> Se
 
 @dataclass(slots=True)
 class Chain:
-    """The end of the log while its segments are walked in order: what the next record must continue."""
+    """Tracks the end of the log while its segments are read in order, to check that each record continues it."""
 
     term: int
     index: int
@@ -257,37 +257,37 @@ class Chain:
             raise corrupt(name, 0, "the segment does not continue the one before it")
 
     def walk(self, name: str, data: bytes, seed: int) -> Iterator[Found]:
-        """The valid records from the start of the segment, up to the first bad byte or the end."""
+        """Yield the valid records of a segment, up to its first bad byte or its end."""
         offset = SEGMENT_HEAD_BYTES
-        while (found := record_at(data, offset, seed)) is not None:
-            record = found.record
+        while (entry := record_at(data, offset, seed)) is not None:
+            record = entry.record
             if record.index != self.index + 1 or record.term < self.term:
                 raise corrupt(
                     name,
                     offset,
                     f"record {record.index} of term {record.term} follows {self.index} of {self.term}",
                 )
-            self.term, self.index, self.crc, offset = record.term, record.index, found.crc, found.end
-            yield found
+            self.term, self.index, self.crc, offset = record.term, record.index, entry.crc, entry.end
+            yield entry
 
 
 # Snapshots
 
 
 def encode_snapshot(snapshot: Snapshot) -> tuple[bytes, bytes]:
-    """Head and state, apart, so that a large state is not copied."""
+    """Return a snapshot's head and state separately, so that a large state is not copied."""
     magic = _magic(_SNAPSHOT_MAGIC, snapshot.version)
     head = _SNAPSHOT_HEAD.pack(magic, snapshot.index, snapshot.term, len(snapshot.state))
     return head + _CRC.pack(crc32(snapshot.state, crc32(head))), snapshot.state
 
 
 def decode_snapshot(data: bytes, index: int, newest: int = 1) -> Snapshot | None:
-    """The snapshot, up to the `newest` version, or None where its bytes do not verify. Raises `FromLater`."""
+    """Decode a snapshot; return None if it does not verify. Raise `FromLater` if its version is above `newest`."""
     version = _version(data, _SNAPSHOT_MAGIC)
     if version > newest:
         rest = data[_MAGIC_BYTES:]
-        ours = (_magic(_SNAPSHOT_MAGIC, known) + rest for known in range(1, newest + 1))
-        if all(decode_snapshot(one, index, newest) is None for one in ours):
+        ours = (_magic(_SNAPSHOT_MAGIC, number) + rest for number in range(1, newest + 1))
+        if all(decode_snapshot(candidate, index, newest) is None for candidate in ours):
             raise _from_later(snapshot_name(index), version)
         return None
     if not version or len(data) < _SNAPSHOT_HEAD.size + _CRC.size:
@@ -312,23 +312,23 @@ def _same_record(kind: int, payload: bytes) -> tuple[int, bytes]:
 
 @dataclass(frozen=True, slots=True)
 class Lift:
-    """From one version to the next. Pure: it makes one record of one record."""
+    """Migrates records and snapshots from one format version to the next. Its functions are pure, and map one record to one."""
 
-    record: Callable[[int, bytes], tuple[int, bytes]] = _same_record  # kind and payload
-    state: Callable[[bytes], bytes] = _same  # of a snapshot
+    record: Callable[[int, bytes], tuple[int, bytes]] = _same_record  # Converts a record's kind and payload.
+    state: Callable[[bytes], bytes] = _same  # Converts a snapshot's state.
 
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """The contents of one kind of journal, by version.
+    """The version history of one kind of journal's contents.
 
         RUN = Form()                                     version 1, as it was first written
         RUN = Form((Lift(record=with_reason),))          version 2; `with_reason` makes a record of version 1 one of version 2
 
-    A change of what a record or a state means adds a `Lift` at the end; the earlier ones never change, since a journal of version
-    1 goes through all of them. A field with a default at the end of a record needs none. A journal is not written anew: it goes
-    on in the new version with its next segment. `tests/storage/journals` holds a journal of each kind and version as it was
-    written then.
+    When the meaning of a record or a state changes, append a `Lift`. Earlier lifts never change, since a journal of version 1
+    passes through all of them. Adding a field with a default at the end of a record needs no lift. Existing files are not
+    rewritten: a journal uses the new version from its next segment on. `tests/storage/journals` holds a journal of each kind
+    and version, as that version wrote it.
     """
 
     lifts: tuple[Lift, ...] = ()

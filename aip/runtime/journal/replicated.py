@@ -1,8 +1,9 @@
-"""Journals of a home with replicas (`aip/consensus`): written as always, and durable when a majority has them too.
+"""Replicated journals (`aip/consensus`), which are written as usual and become durable once a majority of replicas has the
+data.
 
-The replicator reads the appended bytes from the files, so a writer only waits for it. Without a majority `durable` waits as it
-does for a slow disk, and its caller goes on when the majority is back. An error at that place would leave work half done, since
-the record is written already. A client's *request* ends instead (`within_patience`), with an outcome that is unknown.
+The replicator reads the appended bytes from the files, so a writer only waits for it. Without a majority, `durable` waits as it
+does for a slow disk, and returns when the majority is back. An error at that point would leave work half done, since the record
+is already written. Instead the client's *request* times out (`within_patience`), with an unknown outcome.
 """
 
 from __future__ import annotations
@@ -20,14 +21,14 @@ from .disk import DiskStorage
 from .log import GroupCommit, Journal, Storage
 from .records import FIRST, Form
 
-PATIENCE_S = 10.0  # Several elections, and less than callers wait for an answer.
+PATIENCE_S = 10.0  # Long enough for several elections, and shorter than callers' timeouts.
 TOUCH_EVERY_S = 10.0
 
 _overdue: ContextVar[asyncio.Future[None] | None] = ContextVar("overdue", default=None)
 
 
 class Replicas:
-    """The replicas, for the writers of one process. `flush` returns when a majority has all that was written before."""
+    """Lets one process's writers wait for replication. `flush` must return once a majority has all earlier writes."""
 
     def __init__(self, flush: Callable[[], Awaitable[None]]) -> None:
         self._loop = asyncio.get_running_loop()
@@ -52,7 +53,7 @@ class Replicas:
                 timer.cancel()
 
     def majority_from_thread(self) -> None:
-        """Wait for a majority in another thread than the event loop's. Raises `NoMajority`."""
+        """Wait for a majority from a thread other than the event loop's. Raise `NoMajority` after `PATIENCE_S`."""
         waiting = asyncio.run_coroutine_threadsafe(self.majority(), self._loop)
         try:
             waiting.result(PATIENCE_S)
@@ -68,7 +69,7 @@ def no_majority() -> NoMajority:
 
 
 async def within_patience(handle: Callable[[bytes], Awaitable[bytes]], request: bytes) -> bytes:
-    """Handle a request. Raises `NoMajority` once it has waited `PATIENCE_S` for one; its work goes on."""
+    """Handle a request. Raise `NoMajority` once it has waited `PATIENCE_S` for a majority; its handler keeps running."""
     overdue: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     before = _overdue.set(overdue)
     work = asyncio.ensure_future(handle(request))
@@ -95,7 +96,7 @@ class ReplicatedJournal(Journal):
         self._touch(self._storage)
 
     def _touch(self, storage: Storage) -> None:
-        """Have the folder watched again, in case it has rested (`aip/consensus/watcher.py`)."""
+        """Touch the folder, so that the replicator resumes watching it if it was idle (`aip/consensus/watcher.py`)."""
         if isinstance(storage, DiskStorage) and abs(time.time() - self._touched_at) > TOUCH_EVERY_S:
             self._touched_at = time.time()
             storage.touch()
@@ -116,7 +117,7 @@ class MajorityCommit(GroupCommit):
             self.replicated_index = max(self.replicated_index, index)
 
 
-_replicas: list[Replicas] = []  # Of this process: none, or one.
+_replicas: list[Replicas] = []  # Holds this process's `Replicas`, if it has any.
 
 
 def use_replicas(replicas: Replicas | None) -> None:
@@ -125,20 +126,20 @@ def use_replicas(replicas: Replicas | None) -> None:
 
 
 def open_journal(storage: Storage, name: str = "", form: Form = FIRST) -> Journal:
-    """The journal of a folder, replicated if the platform of this process has replicas."""
+    """Open the journal of a folder, replicated if this process's platform has replicas."""
     if _replicas:
         return ReplicatedJournal(storage, _replicas[0], name, form)
     return Journal(storage, name=name, form=form)
 
 
 def commit_of(journal: Journal, executor: Executor, *, may_block: bool = False) -> GroupCommit:
-    """The group commit of a journal. That of a replicated one never blocks: the replicas write meanwhile."""
+    """Return a group commit for a journal. A replicated journal never blocks the loop, so replicas can write meanwhile."""
     if isinstance(journal, ReplicatedJournal):
         return MajorityCommit(journal, executor)
     return GroupCommit(journal, executor, may_block=may_block)
 
 
 def wait_for_majority() -> None:
-    """Block a thread until a majority has all that was written, if this process has replicas. Raises `NoMajority`."""
+    """Block this thread until a majority of replicas, if there are any, has all writes. Raise `NoMajority` on timeout."""
     for replicas in _replicas:
         replicas.majority_from_thread()

@@ -1,14 +1,14 @@
-"""The files of a journal in a sealed home. Journals and their owners see none of it: `disk.py` reads and writes.
+"""Encrypts the files of a journal in an encrypted data directory. `disk.py` applies it, invisibly to journals and their owners.
 
-    file    mark 0xf8 | salt 16s | the first 24 bytes of the open file: format, index, term | frames
-    frame   a record (`records.py`) of what one write brought, sealed
+    file    mark 0xf8 | salt 16s | the first 24 bytes of the plain file: format, index, term | frames
+    frame   a record (`records.py`) with the encrypted data of one write
 
-Each file has a key of its own, derived from the home's key, the journal's folder and a random salt. So a file opens in its own
-journal only, and no nonce is used twice: each has 96 random bits, and a file has a million frames at most. A file that is written
-anew, because its end was torn, gets a new salt.
+Each file has its own key, derived from the data directory's key, the journal's folder and a random salt. So a file can be
+decrypted only in its own journal, and no nonce is used twice: each has 96 random bits, and a file has at most a million frames.
+A file that is rewritten because its end was torn gets a new salt.
 
-A torn last frame, the trace of a crash, is given to the journal as it is, which then cuts it off like a torn record. A bad frame
-with a valid one behind it is `Corrupt`.
+A last frame torn by a crash is passed to the journal undecrypted, and the journal cuts it off like a torn record. A bad frame
+followed by a valid one raises `Corrupt`.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from ...storage.at_rest.sealing import VERSION, Cipher, is_sealed
 from .records import corrupt, encode_record, record_at, valid_behind
 
 SALT_BYTES = 16
-CLEAR_BYTES = 24  # Of a segment, a snapshot and a page.
-FAMILY = b"AIP"  # All of them begin with it.
-FRAME_BYTES_MAX = 64 * 2**20  # Of a new file. The cipher takes less than 2 GiB at once.
+CLEAR_BYTES = 24  # The leading bytes of a segment, snapshot or page that stay unencrypted.
+FAMILY = b"AIP"  # Every unencrypted journal file starts with this.
+FRAME_BYTES_MAX = 64 * 2**20  # The frame size limit in a new file. The cipher takes less than 2 GiB at once.
 HEAD_BYTES = len(VERSION) + SALT_BYTES + CLEAR_BYTES
 
 
 class SealedFile:
-    """Seals what is appended to one file."""
+    """Encrypts the data appended to one file."""
 
     def __init__(self, cipher: Cipher, head: bytes) -> None:
         self._cipher = cipher
@@ -43,7 +43,7 @@ class SealedFile:
 
 
 def sealed(folder: Path, data: bytes) -> bytes:
-    """A new file with this content; the content itself in an open home. Raises `HomeKeyNeeded`."""
+    """Return `data` as a new encrypted file, or unchanged if encryption is off. Raises `HomeKeyNeeded`."""
     salt = os.urandom(SALT_BYTES)
     cipher = cipher_at(_place(folder, salt))
     if cipher is None:
@@ -55,33 +55,33 @@ def sealed(folder: Path, data: bytes) -> bytes:
 
 
 def continued(folder: Path, name: str) -> SealedFile | None:
-    """Seals what is appended to a sealed file; None for an open one."""
+    """Return an encryptor for appending to an encrypted file; None for an unencrypted file."""
     with (folder / name).open("rb") as file:
         head = file.read(HEAD_BYTES)
     return SealedFile(opener_at(_place(folder, _salt(head))), head) if is_sealed(head) else None
 
 
 def is_wanted(folder: Path) -> bool:
-    """Whether the files of this journal have to be sealed. Raises `HomeKeyNeeded`."""
+    """Return whether the files of this journal must be encrypted. Raise `HomeKeyNeeded` if the key is missing."""
     return cipher_at(folder / JOURNAL) is not None
 
 
 def is_open_file(path: Path) -> bool:
-    """Whether a file of a journal is not sealed. One with a damaged first byte is neither."""
+    """Return whether a journal file is unencrypted. A file with a damaged first byte counts as neither kind."""
     with path.open("rb") as file:
         return file.read(len(FAMILY)) == FAMILY
 
 
 def opened(folder: Path, name: str, data: bytes) -> bytes:
-    """The content of a file, sealed or not. Raises `HomeKeyNeeded` and `Corrupt`."""
+    """Return a file's content, decrypted if it is encrypted. Raises `HomeKeyNeeded` and `Corrupt`."""
     if not is_sealed(data):
         return data
     head, offset = data[:HEAD_BYTES], HEAD_BYTES
     cipher, seed = opener_at(_place(folder, _salt(head))), crc32(head)
     parts = [head[-CLEAR_BYTES:]]
-    while (found := record_at(data, offset, seed)) is not None:
-        parts.append(cipher.open(found.record.payload))
-        offset = found.end
+    while (frame := record_at(data, offset, seed)) is not None:
+        parts.append(cipher.open(frame.record.payload))
+        offset = frame.end
     if offset < len(data) and valid_behind(data, offset, seed) is not None:
         raise corrupt(name, offset, "a bad frame, and a valid one behind it")
     return b"".join((*parts, data[offset:]))
@@ -92,5 +92,5 @@ def _salt(head: bytes) -> bytes:
 
 
 def _place(folder: Path, salt: bytes) -> Path:
-    """Names the key, not a file."""
+    """Return the path from which a file's key is derived. No file exists at this path."""
     return folder / salt.hex() / JOURNAL

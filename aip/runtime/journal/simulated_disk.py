@@ -1,7 +1,7 @@
-"""A disk in memory that fails on purpose, by a seed: the journal's `Storage` for tests and for the simulator.
+"""An in-memory journal `Storage` with seeded fault injection, for tests and the simulator.
 
-It has two states of every file: what the process sees, and what would be left after a power cut. Only `sync`
-(contents) and `sync_folder` (names) make the second one equal to the first.
+It keeps two states of every file: what the process sees, and what would survive a power cut. Only `sync` (contents) and
+`sync_folder` (names) make the second equal to the first.
 
     crash                 what is left
     `kill()`              all that was written: the kernel outlives the process
@@ -23,14 +23,14 @@ from dataclasses import dataclass, field, replace
 
 
 class Crash(BaseException):
-    """The machine stops here. Not an `Exception`, so that the product cannot catch it."""
+    """Simulates a machine crash. It is not an `Exception`, so that the code under test cannot catch it."""
 
 
 @dataclass(slots=True)
 class _File:
     data: bytearray = field(default_factory=bytearray)
     synced: bytes = b""
-    lost: bool = False  # A sync of it failed: what was dirty then never reaches the medium.
+    lost: bool = False  # True after a failed sync: the data that was dirty then never reaches the disk.
 
     def sync(self) -> None:
         if not self.lost:
@@ -109,13 +109,13 @@ class SimulatedDisk:
     # Faults
 
     def kill(self) -> SimulatedDisk:
-        """The disk as the next process finds it, where only the process ended."""
+        """Return the disk as the next process sees it after only the process was killed."""
         return self._next(
             {name: replace(file, data=bytearray(file.data)) for name, file in self._names.items()}
         )
 
     def power_cut(self) -> SimulatedDisk:
-        """The disk as it comes up again after a power cut."""
+        """Return the disk as it is after a power cut and a restart."""
         names = self._rng.choice([self._synced_names, *self._unsynced_steps])
         left: dict[str, _File] = {}
         for name, file in names.items():
@@ -130,7 +130,7 @@ class SimulatedDisk:
         file.data[offset] ^= 1 << bit
         file.synced = bytes(file.data)
 
-    # How
+    # Internals
 
     def _next(self, names: dict[str, _File]) -> SimulatedDisk:
         disk = SimulatedDisk(self._rng)
@@ -141,14 +141,14 @@ class SimulatedDisk:
         return disk
 
     def _left_of(self, file: _File) -> bytes:
-        """The synced contents, then by chance a part of what was written after."""
+        """Return a file's content after a power cut: the synced data, plus a random prefix of later writes."""
         synced = file.synced
         if file.lost or not file.data.startswith(synced):
             return synced
         tail = bytes(file.data[len(synced) :])
-        kept = self._rng.randint(0, len(tail))
-        zeros = self._rng.randint(0, len(tail) - kept) if self._rng.random() < 0.3 else 0
-        return synced + tail[:kept] + bytes(zeros)
+        survived = self._rng.randint(0, len(tail))
+        zeros = self._rng.randint(0, len(tail) - survived) if self._rng.random() < 0.3 else 0
+        return synced + tail[:survived] + bytes(zeros)
 
     def _operate(self) -> None:
         self.operations += 1
@@ -161,7 +161,7 @@ class SimulatedDisk:
         except Crash:
             file.data += data[: self._rng.randint(0, len(data))]
             raise
-        stored_bytes = sum(len(each.data) for each in self._names.values())
+        stored_bytes = sum(len(stored.data) for stored in self._names.values())
         if self.room_bytes is not None and stored_bytes + len(data) > self.room_bytes:
             raise OSError(errno.ENOSPC, "no space left on the simulated disk")
         file.data += data

@@ -1,16 +1,16 @@
-"""Keeps a state machine in a journal: replays it, appends to it, syncs what gathered, and shortens it by snapshots.
+"""Persists a state machine in a journal: replays it, appends to it, syncs it in batches, and shortens it with snapshots.
 
     journal = StateJournal(DiskStorage(folder, holder), table)     the table as it was when the last process ended
     journal.append((SAVED, payload)); table.save(…)                survives kill -9
     await journal.durable()                                        survives a power cut; with replicas, the loss of the disk
 
-Change the state right after `append`, before anything is awaited: a snapshot is taken between two turns of the event loop and
-stands for all records up to then.
+Change the state right after `append`, before awaiting anything: a snapshot is taken between two iterations of the event loop,
+and must include all records up to then.
 
 What it guarantees, beside the journal's own promises (`log.py`)
   - Every fsync and every write of a snapshot runs in an executor; the event loop waits only when a segment is full, or
     where it `may_block` and the disk is fast (`GroupCommit`).
-  - A record that nobody waits for is durable `SYNC_EVERY_S` and one fsync later at most. One that `can_wait` shares
+  - A record that no caller waits for is durable `SYNC_EVERY_S` and one fsync later at most. One that `can_wait` shares
     the fsync of a later record, and gets its own after `SYNC_LATE_S`.
   - A snapshot is taken after `snapshot_records` records or `SNAPSHOT_BYTES`, whichever comes first, where the disk has room for
     it. That bounds the folder, and what a start replays. It waits for half as many bytes as the last one had, so a state that
@@ -18,7 +18,7 @@ What it guarantees, beside the journal's own promises (`log.py`)
   - A snapshot leaves older files in place. After `purge` the folder has no byte that the state has dropped. With
     `keep_purging` that happens `FIRST_PURGE_S` after a start and every `PURGE_EVERY_S`, however few records come.
 
-A journal without a state takes no snapshots and keeps every record: that of a run with tasks, whose history people read.
+A journal without a state takes no snapshots and keeps every record. A run with tasks uses that, since people read its history.
 """
 
 from __future__ import annotations
@@ -36,19 +36,20 @@ from .records import FIRST, Form, Record
 from .replicated import commit_of, open_journal
 
 SNAPSHOT_RECORDS = 10_000
-SNAPSHOT_BYTES = 16 * 2**20  # A folder has up to three times as many bytes of records.
+SNAPSHOT_BYTES = 16 * 2**20  # A folder holds up to three times this many bytes of records.
 SYNC_EVERY_S = 0.05
 SYNC_LATE_S = 1.0
-FIRST_PURGE_S = 60.0  # The last process may have ended before its purge. A start has more urgent work.
-PURGE_EVERY_S = 86_400.0  # The event loop waits while the whole state is written.
-PURGE_AGAIN_S = 60.0  # After a full disk.
+# The previous process may have exited before its purge. The delay lets startup work go first.
+FIRST_PURGE_S = 60.0
+PURGE_EVERY_S = 86_400.0  # Purges are rare, since the event loop blocks while the whole state is written.
+PURGE_AGAIN_S = 60.0  # The delay before retrying a purge that failed on a full disk.
 
 
 class JournaledState(Protocol):
-    """State that follows from the records of a journal alone."""
+    """A state that can be rebuilt from the records of a journal alone."""
 
     def restore(self, snapshot: bytes) -> None:
-        """Take over what `snapshot` returned. Called first, on a new state."""
+        """Load the bytes that `snapshot` returned. This is called first, on a new state."""
 
     def apply(self, record: Record) -> None: ...
 
@@ -57,21 +58,21 @@ class JournaledState(Protocol):
 
 @runtime_checkable
 class PagedState(JournaledState, Protocol):
-    """State of which a part stays on disk (`pages.py`)."""
+    """A journaled state that keeps a part of its data on disk (`pages.py`)."""
 
-    pages: Pages | None  # Set before `restore`.
+    pages: Pages | None  # The journal sets this before it calls `restore`.
 
     def waiting_bytes(self) -> int:
-        """The memory and disk that `page_out` would free, roughly. They count like bytes of records."""
+        """Estimate the memory and disk bytes that `page_out` would free. They count towards the next snapshot."""
 
     def page_out(self) -> None:
-        """Move to new pages what need not be in memory. Called right before `snapshot`."""
+        """Move the data that need not stay in memory to new pages. This is called right before `snapshot`."""
 
     def named_pages(self) -> frozenset[int]: ...
 
 
 def replay(journal: Journal, state: JournaledState) -> tuple[int, int]:
-    """Bring a new state to the end of the journal. Returns the bytes of its snapshot, and those of the records behind it."""
+    """Replay a journal into a new state. Return the sizes in bytes of its snapshot and of the records after it."""
     snapshot_bytes = behind_bytes = 0
     if isinstance(state, PagedState):
         state.pages = Pages(journal)
@@ -87,7 +88,7 @@ def replay(journal: Journal, state: JournaledState) -> tuple[int, int]:
 
 
 class StateJournal:
-    """Belongs to one event loop, and is its folder's one writer."""
+    """Persists one state machine in a journal. An instance belongs to one event loop, and is its folder's only writer."""
 
     def __init__(
         self,
@@ -101,24 +102,24 @@ class StateJournal:
         may_block: bool = False,
         takes_snapshots: bool = True,
     ) -> None:
-        """`start_task` runs what syncs in the background, so that the owner learns of a disk that failed.
+        """Open the journal and replay it into `state`. `start_task` starts background syncs, so the owner sees disk errors.
 
-        Without `takes_snapshots` the owner shortens the journal itself, by `compact`.
+        If `takes_snapshots` is false, the owner must shorten the journal by calling `compact`.
         """
         self._takes_snapshots = takes_snapshots
         self.journal = open_journal(storage, form=form)
         self._state = state
         self._paged = state if isinstance(state, PagedState) else None
         self._snapshot_records = snapshot_records
-        # Two threads: nobody who waits for an fsync waits for a snapshot.
+        # Use two threads, so that an fsync never waits behind a snapshot.
         self._executor = executor or ThreadPoolExecutor(2, thread_name_prefix="journal")
         self._commit = commit_of(self.journal, self._executor, may_block=may_block)
         self._start_task = start_task
         self._is_syncing = self._syncs_late = False
-        self._due_index = 0  # Of the last record that is to be synced soon.
+        self._due_index = 0  # The index of the last record that must be synced soon.
         self._purged_index = 0
         self._is_taking_snapshot = asyncio.Lock()
-        self._snapshot_bytes = self._behind_bytes = 0  # Of the newest snapshot, and of the records behind it.
+        self._snapshot_bytes = self._behind_bytes = 0  # Sizes of the newest snapshot and of later records.
         if state is not None:
             self._snapshot_bytes, self._behind_bytes = replay(self.journal, state)
         self._snapshot_at = self.journal.snapshot_index + snapshot_records
@@ -126,13 +127,13 @@ class StateJournal:
 
     @property
     def syncs(self) -> int:
-        """fsyncs so far, to see how many records share one."""
+        """The number of fsyncs so far, which shows how many records share one."""
         return self._commit.syncs
 
     def append(self, *records: tuple[int, bytes], can_wait: bool = False) -> None:
-        """Write records of (kind, payload) at once: all, or an error and none.
+        """Append (kind, payload) records atomically: all are written, or none and an error is raised.
 
-        Records `can_wait` for their sync if a power cut that takes them undoes no finished work.
+        Set `can_wait` to delay the sync if losing these records in a power cut would undo no finished work.
         """
         if not records:
             return
@@ -156,24 +157,24 @@ class StateJournal:
         self._sync_soon()
 
     async def durable(self) -> None:
-        """Return when all that was appended survives a power cut. Callers that wait together share one fsync."""
+        """Wait until all appended records would survive a power cut. Concurrent callers share one fsync."""
         await self._commit.durable()
 
     async def keep_up(self) -> None:
-        """Wait while a snapshot is being written and the next is due: changed pages must not gather faster than they leave."""
+        """Apply backpressure: wait if a snapshot is being written and the next is already due, so that changes cannot pile up."""
         if self._is_taking_snapshot.locked() and self._waiting_bytes() >= SNAPSHOT_BYTES:
             async with self._is_taking_snapshot:
                 pass
 
     async def synced(self) -> None:
-        """Return when the local disk has all that was appended, without waiting for replicas."""
+        """Wait until the local disk has all appended records, without waiting for replicas."""
         await self._commit.synced()
 
     async def _sync_behind(self) -> None:
-        """Sync and shorten the journal until nothing new has come."""
+        """Sync the journal in the background, and take snapshots when due, until no new records arrive."""
         try:
             while self.journal.durable_index < self._due_index:
-                # Not at once: whoever waits for the next record would also wait for this fsync.
+                # Delay the fsync, or a caller that waits for the next record would have to wait for this fsync too.
                 await asyncio.sleep(SYNC_EVERY_S)
                 await self._commit.synced()
                 if self._state is not None and self._takes_snapshots and self._is_snapshot_due():
@@ -192,7 +193,7 @@ class StateJournal:
     def _prepare(
         self, state: JournaledState, write: Callable[[bytes], None], *, is_alone: bool
     ) -> tuple[Callable[[], None], int]:
-        """A call that stores the state of this moment with `write`, and the bytes of its snapshot."""
+        """Capture the current state. Return a function that stores it with `write`, and the snapshot's size."""
         paged = self._paged
         if paged is None or paged.pages is None:
             data = state.snapshot()
@@ -205,7 +206,8 @@ class StateJournal:
         async with self._is_taking_snapshot:
             at = self.journal.position
             if self._paged is not None and at.index == self.journal.snapshot_index:
-                return  # It would replace the newest one, and the one before would lose its pages.
+                # This snapshot would replace the newest, and the one before that would lose its pages.
+                return
             store, size_bytes = self._prepare(
                 state, lambda data: self.journal.snapshot(data, at), is_alone=False
             )
@@ -213,7 +215,7 @@ class StateJournal:
             loop = asyncio.get_running_loop()
             try:
                 await loop.run_in_executor(self._executor, store)
-            except DiskFull:  # The records are all there. It is tried again when there are a tenth more.
+            except DiskFull:  # No record is lost. Try again after another tenth of the snapshot interval.
                 self._snapshot_at = at.index + self._snapshot_records // 10
                 self._behind_bytes += covered_bytes
                 self._snapshot_at_bytes = self._waiting_bytes() + SNAPSHOT_BYTES // 10
@@ -222,7 +224,7 @@ class StateJournal:
                 self._snapshot_bytes, self._snapshot_at_bytes = size_bytes, SNAPSHOT_BYTES
 
     async def compact(self) -> None:
-        """Keep the present state alone, durably: what it has erased is gone from the folder. Raises `DiskFull`."""
+        """Replace the journal's files with a snapshot of the current state, erasing dropped data. Raises `DiskFull`."""
         assert self._state is not None
         async with self._is_taking_snapshot:
             store, size_bytes = self._prepare(self._state, self.journal.compact, is_alone=True)
@@ -231,7 +233,7 @@ class StateJournal:
             self._snapshot_bytes, self._behind_bytes, self._snapshot_at_bytes = size_bytes, 0, SNAPSHOT_BYTES
 
     async def purge(self) -> None:
-        """Compact the journal if it has new records, until no page has dropped bytes either. Raises `DiskFull`."""
+        """If the journal has new records, compact it until no file or page contains dropped data. Raises `DiskFull`."""
         if (index := self.journal.last_index) == self._purged_index:
             return
         await self.compact()
@@ -244,7 +246,7 @@ class StateJournal:
         self._purged_index = index
 
     async def keep_purging(self) -> NoReturn:
-        """Purge the journal at its stated times. The owner runs this as a task."""
+        """Purge the journal after `FIRST_PURGE_S`, then every `PURGE_EVERY_S`. The owner runs this as a task."""
         pause_s = FIRST_PURGE_S
         while True:
             await asyncio.sleep(pause_s)
@@ -255,7 +257,7 @@ class StateJournal:
                 pause_s = PURGE_AGAIN_S
 
     async def close(self, *, snapshot: bool = False) -> None:
-        """Sync, and let go of the folder. With a `snapshot` the next start replays nothing."""
+        """Sync and release the folder. With `snapshot`, take a snapshot first, so that the next start replays nothing."""
         try:
             await self._commit.synced()
             if snapshot and self._state is not None:

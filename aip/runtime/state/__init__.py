@@ -1,1 +1,1 @@
-"""The stored state of agents: checkpoints, incarnations, effects and versions. Begin at `checkpoint.py`."""
+"""The stored state of agents: checkpoints, incarnations, effects and versions. Start reading at `checkpoint.py`."""

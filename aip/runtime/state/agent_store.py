@@ -1,12 +1,12 @@
-"""The agents of a checkpoint shard by their addresses: in memory while they are in use, else on disk (`sleepers.py`).
+"""Stores a checkpoint shard's agents by address: in memory while they are in use, otherwise paged out to disk (`sleepers.py`).
 
-    in use      was asked for since the last snapshot
-    resting     is in memory, and was not asked for since
-    asleep      is in a page
+    in use      was accessed since the last snapshot
+    resting     is in memory, and was not accessed since
+    asleep      is paged out to disk
 
-Asking for an agent wakes it, so the table sees no difference but in time. A snapshot puts all to sleep, except those in use
-that a cell holds, and a rest that does not fill a page. So memory grows with the agents at work and the records since the last
-snapshot. Each sleeping agent costs a line of the directory.
+Accessing an agent loads it, so callers notice paging only as latency. A snapshot pages out all agents, except those in use that
+a cell holds, and a remainder too small to fill a page. So memory grows with the active agents and the records since the last
+snapshot. Each paged-out agent costs one line of the directory.
 """
 
 from __future__ import annotations
@@ -26,9 +26,10 @@ from .sleepers import BEFORE, HELD, PAGE_BYTES, STATE, Directory, Sleeper, Sleep
 if TYPE_CHECKING:
     from ..journal.pages import Pages
 
-# Waking an agent counts as so many bytes of records at least, since a start reads its page again.
+# Loading an agent counts as at least this many bytes of records, since a restart has to read its page again.
 WAKING_BYTES = 4_096
-DISSOLVED_BYTES_MAX = 64 * 2**20  # Of pages at one snapshot, while the event loop waits.
+# The most page bytes to repack in one snapshot, which blocks the event loop.
+DISSOLVED_BYTES_MAX = 64 * 2**20
 
 
 class StoredAgent(msgspec.Struct, array_like=True):
@@ -36,11 +37,11 @@ class StoredAgent(msgspec.Struct, array_like=True):
     cell: str = ""
     state: bytes | None = None
     effects: dict[str, tuple[str, bytes | None]] = {}
-    epoch: int = 0  # The membership that its cell knew when it was granted the agent.
-    written_by: str = ""  # The older type that wrote the state, until this one has saved its own.
+    epoch: int = 0  # The membership epoch of the holding cell when it was granted the agent.
+    written_by: str = ""  # The older type that wrote the state; empty once this type has saved a state.
     # The state that the last upgrade took over, and the type that wrote it.
     before: tuple[bytes, str] | None = None
-    forgets: bool = False  # Its upgrade was taken back during a turn: what it still saves does not count.
+    forgets: bool = False  # True if its upgrade was rolled back during a turn, so further saves are ignored.
 
     @property
     def flags(self) -> int:
@@ -52,7 +53,10 @@ _decode = msgspec.msgpack.Decoder(StoredAgent).decode
 
 
 class AgentStore:
-    """A mapping without iteration: each search says what it needs, and reads no page. Without `pages` no agent falls asleep."""
+    """Maps addresses to stored agents. It offers searches that read no page instead of iteration.
+
+    Without `pages` all agents stay in memory.
+    """
 
     def __init__(
         self,
@@ -65,8 +69,11 @@ class AgentStore:
         self._resting = awake or {}
         self._sleepers = Sleepers(pages, directory or Directory())
         self._waiting_bytes = 0
-        if directory is None:  # A snapshot of an earlier version has all agents.
-            self._waiting_bytes = sum(len(one.state or b"") + WAKING_BYTES for one in self._resting.values())
+        # A snapshot of an earlier version contains all agents, so count them for paging out.
+        if directory is None:
+            self._waiting_bytes = sum(
+                len(agent.state or b"") + WAKING_BYTES for agent in self._resting.values()
+            )
 
     def __len__(self) -> int:
         return len(self._in_use) + len(self._resting) + self._sleepers.directory.count
@@ -75,23 +82,23 @@ class AgentStore:
         return address in self._in_use or address in self._resting or address in self._sleepers
 
     def get(self, address: str) -> StoredAgent | None:
-        """The agent itself, which may be changed until the next snapshot. Raises `Corrupt` if its page is damaged."""
-        known = self._in_use.get(address)
-        if known is not None:
-            return known
-        known = self._resting.pop(address, None)
-        if known is None:
+        """Return the stored agent, which may be mutated until the next snapshot. Raise `Corrupt` if its page is damaged."""
+        agent = self._in_use.get(address)
+        if agent is not None:
+            return agent
+        agent = self._resting.pop(address, None)
+        if agent is None:
             if (data := self._sleepers.take(address)) is None:
                 return None
-            known = _decode(data)
+            agent = _decode(data)
             self._waiting_bytes += max(len(data), WAKING_BYTES)
-        self._in_use[address] = known
-        return known
+        self._in_use[address] = agent
+        return agent
 
     def __getitem__(self, address: str) -> StoredAgent:
-        if (known := self.get(address)) is None:
+        if (agent := self.get(address)) is None:
             raise KeyError(address)
-        return known
+        return agent
 
     def __setitem__(self, address: str, agent: StoredAgent) -> None:
         self.get(address)
@@ -102,11 +109,11 @@ class AgentStore:
         del self._in_use[address]
 
     def forgets(self, address: str) -> bool:
-        known = self._in_use.get(address) or self._resting.get(address)
-        return known is not None and known.forgets
+        agent = self._in_use.get(address) or self._resting.get(address)
+        return agent is not None and agent.forgets
 
     def released(self, agent: StoredAgent) -> None:
-        """Take note that an agent may fall asleep."""
+        """Count a released agent's state towards the next snapshot, which can page it out."""
         self._waiting_bytes += len(agent.state or b"")
 
     # Searches
@@ -115,57 +122,62 @@ class AgentStore:
         return chain(self._resting.items(), self._in_use.items())
 
     def held(self, *, sleepers_too: bool) -> list[str]:
-        """The agents that a cell holds."""
-        awake = [address for address, known in self._awake() if known.cell]
+        """Return the addresses of the agents that a cell holds. `sleepers_too` includes paged-out agents."""
+        awake = [address for address, agent in self._awake() if agent.cell]
         return [*awake, *self._sleepers.held()] if sleepers_too else awake
 
     def of_lineages(self, lineages: Set[str], flag: int = 0) -> Iterator[str]:
-        """The agents of these lineages that have the flag. No agent may wake during the iteration."""
-        found: list[Iterable[tuple[str, int]]] = [((one, known.flags) for one, known in self._awake())]
-        runs = {run for one in lineages if (run := one.partition("/")[2])}
-        found += [self._sleepers.beginning(f"{run}.") for run in runs]
+        """Yield the agents of these lineages that have `flag`. No agent may be loaded during the iteration."""
+        sources: list[Iterable[tuple[str, int]]] = [
+            ((address, agent.flags) for address, agent in self._awake())
+        ]
+        runs = {run for name in lineages if (run := name.partition("/")[2])}
+        sources += [self._sleepers.beginning(f"{run}.") for run in runs]
         for kind in lineages & self._sleepers.directory.standing.keys():
-            found.append(one for one in self._sleepers.containing(f"/{kind} ") if is_standing(one[0]))
-        for address, flags in chain.from_iterable(found):
+            sources.append(entry for entry in self._sleepers.containing(f"/{kind} ") if is_standing(entry[0]))
+        for address, flags in chain.from_iterable(sources):
             if flags & flag == flag and lineage(address) in lineages:
                 yield address
 
     def marked(self, pattern: re.Pattern[str], marks: Set[str]) -> Iterator[tuple[str, str, int]]:
-        """Mark, address and flags of the agents in whose address the pattern finds one of the marks."""
-        awake = ((address, known.flags) for address, known in self._awake())
+        """Yield (mark, address, flags) for each agent in whose address `pattern` finds one of `marks`."""
+        awake = ((address, agent.flags) for address, agent in self._awake())
         for address, flags in chain(awake, self._sleepers.marked(pattern, marks)):
             yield from ((mark, address, flags) for mark in pattern.findall(address) if mark in marks)
 
     def standing(self) -> dict[str, list[int]]:
-        """Type -> number of its agents that belong to no run, and how many of those a cell holds."""
-        found = {kind: list(count) for kind, count in self._sleepers.directory.standing.items()}
-        for address, known in self._awake():
+        """Return, for each type, the number of its agents that belong to no run, and how many of those a cell holds."""
+        counts = {kind: list(count) for kind, count in self._sleepers.directory.standing.items()}
+        for address, agent in self._awake():
             if is_standing(address):
-                count = found.setdefault(type_of(address), [0, 0])
+                count = counts.setdefault(type_of(address), [0, 0])
                 count[0] += 1
-                count[1] += bool(known.cell)
-        return found
+                count[1] += bool(agent.cell)
+        return counts
 
     # Removal
 
     def forget(self, runs: Sequence[str], agents: Sequence[str]) -> Iterator[tuple[str, int]]:
-        """Remove the agents of these runs, and these agents. Yields each with its incarnation."""
+        """Remove the given agents and all agents of the given runs. Yield each address with its incarnation."""
         going, wanted = list(agents), set(runs)
         if wanted:
-            going += [one for one, _ in self._awake() if lineage(one).partition("/")[2] in wanted]
-            asleep = (one for run in runs for one, _ in self._sleepers.beginning(f"{run}."))
-            going += [one for one in asleep if not is_standing(one)]
+            going += [address for address, _ in self._awake() if lineage(address).partition("/")[2] in wanted]
+            asleep = (address for run in runs for address, _ in self._sleepers.beginning(f"{run}."))
+            going += [address for address in asleep if not is_standing(address)]
         for address in going:
-            known = self._in_use.pop(address, None) or self._resting.pop(address, None)
+            agent = self._in_use.pop(address, None) or self._resting.pop(address, None)
             incarnation = self._sleepers.drop(address)
-            if known is not None:
-                yield address, known.incarnation
+            if agent is not None:
+                yield address, agent.incarnation
             elif incarnation is not None:
                 yield address, incarnation
 
     def take_from_disk(self, is_meant: Callable[[str], bool], containing: str) -> list[str]:
-        """Wake the agents that are meant, and dissolve all pages with a copy of one, also of a forgotten one. Returns them."""
-        for address in [one for one, _ in self._sleepers.containing(containing) if is_meant(one)]:
+        """Load the agents that match `is_meant`, and discard every page with a copy of one. Return their addresses.
+
+        This includes the copies of agents that were already forgotten.
+        """
+        for address in [address for address, _ in self._sleepers.containing(containing) if is_meant(address)]:
             self.get(address)
         copies = self._sleepers.outdated_copies(containing)
         for page in {page for address, page in copies if is_meant(address)}:
@@ -184,7 +196,7 @@ class AgentStore:
         return self._waiting_bytes + PAGE_BYTES * len(self._sleepers.directory.condemned)
 
     def page_out(self) -> None:
-        """Dissolve wasteful pages, and put agents to sleep."""
+        """Repack sparse pages and pages with forgotten agents, and page out idle agents."""
         if not self._has_pages:
             return
         room_bytes = DISSOLVED_BYTES_MAX
@@ -192,25 +204,25 @@ class AgentStore:
             if room_bytes <= 0:
                 break
             room_bytes -= size_bytes
-            # A damaged page stays. Its agents get the error when they wake, and all others go on.
+            # Keep a damaged page. Only its own agents get the error, when they are loaded.
             with suppress(Corrupt):
                 self._dissolve(page)
-        tired: dict[str, StoredAgent] = {}
+        idle: dict[str, StoredAgent] = {}
         staying: dict[str, StoredAgent] = {}
-        for address, known in self._awake():
-            stays = known.forgets or (known.cell and address in self._in_use) or not can_sleep(address)
-            (staying if stays else tired)[address] = known
+        for address, agent in self._awake():
+            stays = agent.forgets or (agent.cell and address in self._in_use) or not can_sleep(address)
+            (staying if stays else idle)[address] = agent
         self._in_use, self._resting, self._waiting_bytes = {}, staying, 0
-        for one in self._sleepers.put(_falling_asleep(tired)):
-            staying[one.address] = _decode(one.data)
+        for leftover in self._sleepers.put(_drain_for_paging(idle)):
+            staying[leftover.address] = _decode(leftover.data)
 
     def _dissolve(self, page: int) -> None:
         for address, data in self._sleepers.dissolve(page).items():
             self._resting[address] = _decode(data)
 
 
-def _falling_asleep(agents: dict[str, StoredAgent]) -> Iterator[Sleeper]:
-    """Take all agents out, in the order of their keys: those of one run or person then share few pages."""
+def _drain_for_paging(agents: dict[str, StoredAgent]) -> Iterator[Sleeper]:
+    """Pop and yield all agents in key order, so that the agents of one run or person share few pages."""
     for address in sorted(agents, key=lambda address: address.partition("/")[2]):
-        known = agents.pop(address)
-        yield Sleeper(address, known.flags, known.incarnation, _encode(known))
+        agent = agents.pop(address)
+        yield Sleeper(address, agent.flags, agent.incarnation, _encode(agent))

@@ -1,8 +1,8 @@
 """Checkpoints, incarnations and effects of agents: the state machine of a checkpoint shard (semantics A2, A3, A5, E1-E4).
 
-Per agent it knows the highest incarnation ever given, the cell that holds it, its last state, and its effects. `decide_*` check
-and return the record to journal, or raise; `apply` folds a record in. The shell journals between the two, so that what a cell was
-told is what a restarted shard knows.
+For each agent it stores the highest incarnation ever granted, the cell that holds it, its last state, and its effects. The
+`decide_*` methods validate a request and return the record to journal, or raise; `apply` applies a record. The shard's actor
+journals between the two, so a restarted shard agrees with every answer that a cell has received.
 
     activate   free, or held by the asking cell → incarnation + 1, held by the asking cell
                held by another cell             → nothing changes, the answer names the holder and its epoch
@@ -17,8 +17,8 @@ told is what a restarted shard knows.
                one in doubt is listed for people (`doubt.py`) until its next record
                an agent's record has the newest done ones; older ones are kept on disk for 90 days (`effect_archive.py`)
 
-An upgrade (`succession.py`) is one record, which moves no state: it names the successor of older versions, and the rest follows
-when agents are activated.
+An upgrade (`succession.py`) is one record, and moves no state: it names the successor of older versions, and each agent moves
+when it is next activated.
 
     activate   an older version, held by its cell        → as above: it finishes its work there
                the same, free (or taken by force)        → refused, the answer names the successor
@@ -29,16 +29,16 @@ when agents are activated.
     save       the successor, active since before the upgrade and without a state: Fenced, so that it starts again with the
                inherited state
 
-An upgrade can be taken back until a day after all agents have moved. Meanwhile each agent keeps the state that it took over. It
-goes on as the older version with its state of now, or with that from `before`. Incarnations and effects are never taken back: an
-effect that was done is not done again. An agent at work finishes its turn; if the state from before is wanted, what it still
-saves is accepted and forgotten.
+An upgrade can be rolled back until a day after all agents have moved. Meanwhile each agent keeps the state that it inherited.
+After a rollback it continues as the older version, with its current state or with the state from `before`. Incarnations and
+effects are never rolled back, so a completed effect is not repeated. A busy agent finishes its turn; if the earlier state is
+restored, its further saves are accepted and discarded.
 
-An agent can be *forgotten*, with its run or its conversation. All that still runs of it is Fenced, and an agent that begins under
-its address gets an incarnation above the forgotten one's.
+An agent can be *forgotten* (deleted) with its run or its conversation. Any instance that still runs is Fenced, and a new agent
+at the same address gets a higher incarnation than the forgotten one.
 
-A state is journaled whole, or, where that is much shorter, as the one place in which it differs from the state before: an agent
-whose state grows at one end writes only the addition. Agents that sleep leave the table's memory (`agent_store.py`).
+A state is journaled in full or, if that is much shorter, as the one range in which it differs from the previous state: an agent
+whose state grows at one end writes only the addition. Idle agents are paged out of memory (`agent_store.py`).
 """
 
 from __future__ import annotations
@@ -65,17 +65,18 @@ from .succession import ALL, Succession, Upgrade, Watch
 if TYPE_CHECKING:
     from ..journal.pages import Pages
 
-# Effects in the record of one agent. The oldest *done* ones move to the archive, an open one never.
+# The most effects in one agent's record. The oldest completed effects move to the archive; open effects never do.
 EFFECTS_KEPT_MAX = 4_096
 
-WHOLE_BYTES = 256  # A state this small is journaled whole: comparing it saves nothing.
-# After this long with all agents an upgrade is final. Their older states are kept until then.
+WHOLE_BYTES = 256  # A state up to this size is journaled in full, since a delta would save nothing.
+# An upgrade becomes final this long after it has reached all agents. Their older states are kept until then.
 RETURN_S = 86_400.0
-FORGOTTEN_AT_ONCE = 1_000  # Runs, or agents, of one record.
+FORGOTTEN_AT_ONCE = 1_000  # The most runs, and the most agents, in one `ForgetRecord`.
 
 MADE = "made"
 _OPEN = ("begun", MADE)
-_MARK = re.compile(r"\+([0-9a-f]{32})")  # Of a conversation, in the keys of its agents (`conversations.py`).
+# Matches a conversation's id in the keys of its agents (`conversations.py`).
+_MARK = re.compile(r"\+([0-9a-f]{32})")
 
 
 class ActivationRecord(msgspec.Struct, frozen=True, array_like=True, tag="a"):
@@ -91,7 +92,7 @@ class StateRecord(msgspec.Struct, frozen=True, array_like=True, tag="s"):
 
 
 class EditRecord(msgspec.Struct, frozen=True, array_like=True, tag="d"):
-    """The state before, with all but its first `before` and its last `after` bytes replaced by `middle`."""
+    """A state delta: keep the first `before` and the last `after` bytes of the previous state, with `middle` between them."""
 
     agent: str
     before: int
@@ -104,7 +105,7 @@ class ReleaseRecord(msgspec.Struct, frozen=True, array_like=True, tag="r"):
 
 
 class EffectRecord(msgspec.Struct, frozen=True, array_like=True, tag="e"):
-    """status: begun, done, failed, made."""
+    """Records the status of an agent's effect: begun, done, failed or made."""
 
     agent: str
     key: str
@@ -113,9 +114,9 @@ class EffectRecord(msgspec.Struct, frozen=True, array_like=True, tag="e"):
 
 
 class SuccessionRecord(msgspec.Struct, frozen=True, array_like=True, tag="u"):
-    """The type `successor` continues the standing agents of the `older` types, which are listed newest first.
+    """Records an upgrade: the type `successor` takes over the long-lived agents of the `older` types, listed newest first.
 
-    Where they are `TYPE/RUN`, with the agents of that run. `share`: only this percentage of the agents.
+    Types of the form `TYPE/RUN` refer to the agents of that run. `share` is the percentage of the agents that move.
     """
 
     successor: str
@@ -124,42 +125,42 @@ class SuccessionRecord(msgspec.Struct, frozen=True, array_like=True, tag="u"):
 
 
 class ReturnRecord(msgspec.Struct, frozen=True, array_like=True, tag="b"):
-    """The last upgrade to the type `successor` is taken back. `before`: with the states from before it."""
+    """Records the rollback of the last upgrade to `successor`. With `before`, agents get their states from before the upgrade."""
 
     successor: str
     before: bool
 
 
 class FinalRecord(msgspec.Struct, frozen=True, array_like=True, tag="f"):
-    """The last upgrade to the type `successor` can be taken back until then; 0: no longer."""
+    """Records until when the last upgrade to `successor` can be rolled back. An `until_s` of 0 makes the upgrade final."""
 
     successor: str
     until_s: float
 
 
 class WatchRecord(msgspec.Struct, frozen=True, array_like=True, tag="w"):
-    """The trial of the type `successor` is watched, or no longer."""
+    """Records that monitoring of the canary `successor` starts or, if `watch` is None, ends."""
 
     successor: str
     watch: Watch | None
 
 
 class ForgetRecord(msgspec.Struct, frozen=True, array_like=True, tag="x"):
-    """All agents of these runs, and these agents, are gone."""
+    """Records the deletion of these agents, and of all agents of these runs."""
 
     runs: list[str]
     agents: list[str]
 
 
 class DoubtRecord(msgspec.Struct, frozen=True, array_like=True, tag="q"):
-    """This effect is in doubt, or no longer."""
+    """Records that an effect is in doubt or, if `is_open` is false, that it no longer is."""
 
     doubt: Doubt
     is_open: bool = True
 
 
 class DayRecord(msgspec.Struct, frozen=True, array_like=True, tag="t"):
-    """A day has passed for the archive of effects."""
+    """Records that a day has passed, which ages the archive of effects."""
 
     at_s: float
 
@@ -185,11 +186,11 @@ decode_record: Callable[[bytes], Record] = msgspec.msgpack.Decoder(Record).decod
 
 
 class _Forgotten(msgspec.Struct, array_like=True):
-    """The highest incarnations of forgotten agents, in a size that does not grow with their number."""
+    """Upper bounds on the incarnations of deleted agents, stored in space that does not grow with their number."""
 
-    by_type: dict[str, int] = {}  # Of standing agents.
+    by_type: dict[str, int] = {}  # The bound for each type's agents that belong to no run.
     of_runs: int = 0
-    last_run: str = ""  # Ids sort by time: later runs have lost no agent.
+    last_run: str = ""  # Run ids sort by time, so no agent of a later run has been deleted.
 
     def add(self, agent: str, incarnation: int) -> None:
         kind, _, run = lineage(agent).partition("/")
@@ -199,7 +200,7 @@ class _Forgotten(msgspec.Struct, array_like=True):
             self.by_type[kind] = max(self.by_type.get(kind, 0), incarnation)
 
     def incarnation(self, agent: str) -> int:
-        """No forgotten agent of this address had a higher one."""
+        """Return an upper bound on the incarnation of any deleted agent with this address."""
         if not self.by_type and not self.last_run:
             return 0
         kind, _, run = lineage(agent).partition("/")
@@ -219,15 +220,15 @@ class _Snapshot(msgspec.Struct, array_like=True):
 
 
 class CheckpointTable:
-    """Without `pages` all agents stay in memory."""
+    """Holds the checkpoints, incarnations, effects and upgrades of one shard. Without `pages` all agents stay in memory."""
 
     def __init__(self, pages: Pages | None = None) -> None:
         self._agents = AgentStore(pages)
         self.archive = EffectArchive(pages)
         self._succession = Succession()
         self._forgotten = _Forgotten()
-        self.doubts: dict[str, Doubt] = {}  # By id, the oldest first.
-        self._doubted: dict[str, set[str]] = {}  # Their ids, by the keys of their effects.
+        self.doubts: dict[str, Doubt] = {}  # The effects in doubt by id, oldest first.
+        self._doubted: dict[str, set[str]] = {}  # The ids of the doubts, by effect key.
 
     @property
     def store(self) -> AgentStore:
@@ -241,51 +242,53 @@ class CheckpointTable:
     def decide_activate(
         self, agent: str, cell: str, epoch: int, force: bool
     ) -> tuple[Activated, ActivationRecord | ReleaseRecord | None]:
-        known = self._agents.get(agent)
-        held = known is not None and known.cell and known.cell != cell
-        if known is not None and held and not (force and epoch >= known.epoch):
-            return Activated(held_by=known.cell, epoch=known.epoch), None
+        stored = self._agents.get(agent)
+        held = stored is not None and stored.cell and stored.cell != cell
+        if stored is not None and held and not (force and epoch >= stored.epoch):
+            return Activated(held_by=stored.cell, epoch=stored.epoch), None
         if successor := self._succession.successor(agent):
-            return Activated(successor=successor), ReleaseRecord(agent) if known and known.cell else None
+            return Activated(successor=successor), ReleaseRecord(agent) if stored and stored.cell else None
         predecessors = self._predecessors(agent)
         for predecessor in predecessors:
             old = self._agents[predecessor]
             if old.cell:
                 return Activated(held_by=old.cell, epoch=old.epoch, predecessor=predecessor), None
         if predecessors:
-            known = self._inherited(agent, predecessors)
-        incarnation = (known.incarnation if known else 0) + 1
-        if known is None or predecessors:
+            stored = self._inherited(agent, predecessors)
+        incarnation = (stored.incarnation if stored else 0) + 1
+        if stored is None or predecessors:
             incarnation = max(incarnation, self._forgotten.incarnation(agent) + 1)
-        state, written_by = (known.state, known.written_by) if known else (None, "")
+        state, written_by = (stored.state, stored.written_by) if stored else (None, "")
         answer = Activated(incarnation, state, written_by=written_by)
         return answer, ActivationRecord(agent, incarnation, cell, epoch)
 
     def decide_save(self, agent: str, incarnation: int, state: bytes) -> StateRecord | EditRecord | None:
-        known = self._check(agent, incarnation)
-        if known.forgets:
+        stored = self._check(agent, incarnation)
+        if stored.forgets:
             if self._succession.successor(agent):
                 return None
-            raise Fenced(f"{agent} continues with its state from before", current=incarnation)
-        if known.state is not None and len(state) > WHOLE_BYTES:
-            before, after = _kept(known.state, state)
+            raise Fenced(
+                f"{agent} was rolled back, and continues with its state from before", current=incarnation
+            )
+        if stored.state is not None and len(state) > WHOLE_BYTES:
+            before, after = _kept(stored.state, state)
             if 2 * (before + after) > len(state):
                 return EditRecord(agent, before, state[before : len(state) - after], after)
         return StateRecord(agent, state)
 
     def decide_release(self, agent: str, incarnation: int) -> ReleaseRecord | None:
-        """An old incarnation's release says nothing about the newer holder."""
-        known = self._agents.get(agent)
-        return ReleaseRecord(agent) if known is not None and known.incarnation == incarnation else None
+        """Return the record that releases an agent; None if the incarnation is outdated, since a newer one may hold the agent."""
+        stored = self._agents.get(agent)
+        return ReleaseRecord(agent) if stored is not None and stored.incarnation == incarnation else None
 
     def decide_begin(
         self, agent: str, incarnation: int, key: str, idempotent: bool, cell: str = ""
     ) -> tuple[EffectGrant, EffectRecord | None]:
-        """`cell`: the cell on whose behalf the effect begins. It must hold the agent."""
-        known = self._check(agent, incarnation)
-        if cell and known.cell != cell:
-            raise Fenced(f"{agent} is not held by {cell}", current=known.incarnation)
-        status, result = known.effects.get(key) or self.archive.find(agent, key) or ("", None)
+        """Decide whether an effect may begin. If `cell` is given, it must hold the agent."""
+        stored = self._check(agent, incarnation)
+        if cell and stored.cell != cell:
+            raise Fenced(f"{agent} is not held by {cell}", current=stored.incarnation)
+        status, result = stored.effects.get(key) or self.archive.find(agent, key) or ("", None)
         if status == "done":
             return EffectGrant("done", result), None
         if status in _OPEN and not idempotent:
@@ -293,26 +296,26 @@ class CheckpointTable:
         return EffectGrant("go", result), EffectRecord(agent, key, "begun", result)
 
     def decide_end(self, agent: str, key: str, result: bytes | None) -> EffectRecord | None:
-        """Accepted from a fenced incarnation too: its effect did happen, and the newer one must know."""
+        """Return the record of an effect's outcome. A fenced incarnation may report it too, since its effect did happen."""
         agent = self._keeper(agent)
-        known = self._agents.get(agent)
-        if known is None or known.effects.get(key, ("", None))[0] not in _OPEN:
+        stored = self._agents.get(agent)
+        if stored is None or stored.effects.get(key, ("", None))[0] not in _OPEN:
             return None
         return EffectRecord(agent, key, "failed" if result is None else "done", result)
 
     def decide_logged(self, agent: str, key: str, is_done: bool) -> EffectRecord | None:
-        """Return the record of an effect that the original has begun after the backup, unless this ledger knows as much."""
+        """After a restore, return the record of an effect that began after the backup; None if the ledger already has it."""
         agent, status = self._keeper(agent), MADE if is_done else "begun"
-        known = self._agents.get(agent)
-        found = known and (known.effects.get(key) or self.archive.find(agent, key))
-        return None if found and found[0] in ("done", MADE, status) else EffectRecord(agent, key, status)
+        stored = self._agents.get(agent)
+        entry = stored and (stored.effects.get(key) or self.archive.find(agent, key))
+        return None if entry and entry[0] in ("done", MADE, status) else EffectRecord(agent, key, status)
 
     def decide_count(
         self, agent: str, incarnation: int, key: str, at_least: int
     ) -> tuple[int, EffectRecord | None]:
-        """As `Checkpoints.count_tries`. A count is stored like the result of an effect, and is kept for as long."""
-        known = self._check(agent, incarnation)
-        _, stored = known.effects.get(key) or self.archive.find(agent, key) or ("", None)
+        """Implement `Checkpoints.count_tries`. The count is stored like an effect's result, and kept for as long."""
+        current = self._check(agent, incarnation)
+        _, stored = current.effects.get(key) or self.archive.find(agent, key) or ("", None)
         count = msgspec.msgpack.decode(stored, type=int) if stored else 0
         if at_least <= count:
             return count, None
@@ -324,13 +327,13 @@ class CheckpointTable:
     def decide_forget(
         self, runs: Sequence[str], conversations: Collection[str]
     ) -> tuple[list[ForgetRecord], list[str]]:
-        """Records that forget the agents of runs and of conversations, and the conversations that are left alone.
+        """Return the records that delete the agents of these runs and conversations, and the skipped conversations.
 
-        A conversation is named by the mark in its key. It is left alone if a cell holds one of its agents.
+        A conversation is identified by the mark in its agents' keys. It is skipped if a cell holds one of its agents.
         """
-        found = list(self._agents.marked(_MARK, set(conversations))) if conversations else []
-        held = {mark for mark, _, flags in found if flags & HELD}
-        agents = list(dict.fromkeys(agent for mark, agent, _ in found if mark not in held))
+        matches = list(self._agents.marked(_MARK, set(conversations))) if conversations else []
+        held = {mark for mark, _, flags in matches if flags & HELD}
+        agents = list(dict.fromkeys(agent for mark, agent, _ in matches if mark not in held))
         step = FORGOTTEN_AT_ONCE
         records = [
             ForgetRecord(list(runs[at : at + step]), agents[at : at + step])
@@ -339,39 +342,45 @@ class CheckpointTable:
         return records, sorted(held)
 
     def _check(self, agent: str, incarnation: int) -> StoredAgent:
-        known = self._agents.get(agent)
-        if known is None or known.incarnation != incarnation:
-            current = known.incarnation if known else 0
+        stored = self._agents.get(agent)
+        if stored is None or stored.incarnation != incarnation:
+            current = stored.incarnation if stored else 0
             raise Fenced(
                 f"{agent}: incarnation {incarnation} is not the current one ({current})", current=current
             )
-        if known.state is None and self._predecessors(agent):
-            raise Fenced(f"{agent} continues with what its older version left", current=incarnation)
-        return known
+        if stored.state is None and self._predecessors(agent):
+            raise Fenced(
+                f"{agent} must restart, since it continues with what its older version left",
+                current=incarnation,
+            )
+        return stored
 
     # Effects in doubt -----------------------------------------------------------------------------------------------
 
     def effect(self, agent: str, key: str) -> tuple[str, bytes | None]:
-        """Status and result of an effect that this agent has begun. The status is "" if its record may have been dropped."""
-        known = self._agents.get(agent := self._keeper(agent))
-        if known is None:
+        """Return the status and result of an effect that this agent began.
+
+        The status is "" if its record may have been dropped.
+        """
+        stored = self._agents.get(agent := self._keeper(agent))
+        if stored is None:
             return "", None
-        found = known.effects.get(key) or self.archive.find(agent, key)
-        return found or ("failed" if len(known.effects) < EFFECTS_KEPT_MAX - 1 else "", None)
+        entry = stored.effects.get(key) or self.archive.find(agent, key)
+        return entry or ("failed" if len(stored.effects) < EFFECTS_KEPT_MAX - 1 else "", None)
 
     def _keeper(self, agent: str) -> str:
-        """The version of an agent that has its effects by now."""
+        """Return the address that holds this agent's effects: its own, or its successor's after an upgrade."""
         return agent if agent in self._agents else self._succession.successor(agent) or agent
 
     def doubt_of(self, agent: str, key: str) -> Doubt | None:
-        found = (self.doubts[id] for id in self._doubted.get(key, ()))
-        return next((one for one in found if self._keeper(one.agent) == self._keeper(agent)), None)
+        doubts = (self.doubts[id] for id in self._doubted.get(key, ()))
+        return next((doubt for doubt in doubts if self._keeper(doubt.agent) == self._keeper(agent)), None)
 
     def decide_doubt(self, doubt: Doubt) -> tuple[str, DoubtRecord | None]:
-        """As `Doubts.doubt_effect`. A later report adds what the first did not know."""
-        if known := self.doubt_of(doubt.agent, doubt.key):
-            told = {name: getattr(known, name) or getattr(doubt, name) for name in Doubt.__struct_fields__}
-            return known.id, None if (more := Doubt(**told)) == known else DoubtRecord(more)
+        """Implement `Doubts.doubt_effect`. A later report fills in the fields that the first report left empty."""
+        if listed := self.doubt_of(doubt.agent, doubt.key):
+            fields = {name: getattr(listed, name) or getattr(doubt, name) for name in Doubt.__struct_fields__}
+            return listed.id, None if (more := Doubt(**fields)) == listed else DoubtRecord(more)
         status, begun_by = self.effect(doubt.agent, doubt.key)
         if status in ("done", "failed"):
             return doubt.id, None
@@ -385,7 +394,7 @@ class CheckpointTable:
         )
 
     def decide_resolve(self, id: str, happened: bool, result: Any) -> EffectRecord | DoubtRecord:
-        """A person's word on an effect in doubt. Raises `NotFound`, `UsageError` and `InvalidPayload`."""
+        """Return the record of a person's verdict on an effect in doubt. Raises `NotFound`, `UsageError` and `InvalidPayload`."""
         if (doubt := self.doubts.get(id)) is None:
             raise not_in_doubt(id)
         return self.decide_end(doubt.agent, doubt.key, doubt.outcome(happened, result)) or DoubtRecord(
@@ -403,18 +412,18 @@ class CheckpointTable:
             del self._doubted[doubt.key]
 
     def _blank_doubts(self, is_meant: Callable[[str], bool]) -> None:
-        """Drop what may be personal from the doubts of these agents. They stay listed."""
-        for one in [one for one in self.doubts.values() if is_meant(one.agent)]:
-            self._list(msgspec.structs.replace(one, why="its details were erased", says="", person=""))
+        """Erase possibly personal data from the doubts of the matching agents. The doubts stay listed."""
+        for doubt in [doubt for doubt in self.doubts.values() if is_meant(doubt.agent)]:
+            self._list(msgspec.structs.replace(doubt, why="its details were erased", says="", person=""))
 
     # Upgrades -------------------------------------------------------------------------------------------------------
 
     def successor(self, agent: str) -> str:
-        """The agent that continues this one under another version; "" if it is this one."""
+        """Return the address of this agent under the version that replaces it; "" if it is not replaced."""
         return self._succession.successor(agent)
 
     def in_charge(self, types: Iterable[str]) -> dict[str, str]:
-        """The version that continues the agents of each type, in the order of the types."""
+        """Map each type to the version that currently runs its agents, in the order of `types`."""
         return {kind: self._succession.in_charge(kind) for kind in types}
 
     def decide_succeed(
@@ -424,17 +433,17 @@ class CheckpointTable:
         share: int = ALL,
         seen: Mapping[str, str] | None = None,
     ) -> SuccessionRecord | ReturnRecord | None:
-        """The record that makes `successor` continue the agents of the `older` types. None if it does already.
+        """Return the record that upgrades the agents of the `older` types to `successor`; None if that is already done.
 
-        `seen` is what `in_charge(older)` said when the upgrade began. Raises `UsageError` if another upgrade came first, or is on
-        trial.
+        `seen` is the result of `in_charge(older)` when the upgrade began. Raises `UsageError` if another upgrade came first, or
+        is still a canary.
         """
         versions = self._succession
-        known = versions.upgrades.get(successor)
+        upgrade = versions.upgrades.get(successor)
         is_successor = successor not in versions.successors and all(
             versions.in_charge(old) == successor for old in older
         )
-        has = 0 if not is_successor else known.share if known else ALL
+        has = 0 if not is_successor else upgrade.share if upgrade else ALL
         if has in (share, ALL):
             return None
         if share < has:
@@ -444,12 +453,12 @@ class CheckpointTable:
             )
         in_charge = self.in_charge(older)
         for kind in dict.fromkeys(in_charge.values()):
-            trial = versions.upgrades.get(kind)
-            if kind != successor and trial is not None and trial.share < ALL:
-                if (successor, share) == (trial.before, ALL):
+            canary = versions.upgrades.get(kind)
+            if kind != successor and canary is not None and canary.share < ALL:
+                if (successor, share) == (canary.before, ALL):
                     return ReturnRecord(kind, before=False)
                 raise UsageError(
-                    f"{kind} is a canary for {trial.share} % of the agents",
+                    f"{kind} is a canary for {canary.share} % of the agents",
                     hint="promote it with --share 100%, or roll it back with --back; then upgrade again",
                 )
         if seen is not None and seen != in_charge:
@@ -457,26 +466,26 @@ class CheckpointTable:
                 f"another upgrade of {base_type(successor)} came first",
                 hint="see which code it is to have, and upgrade again",
             )
-        # A class that came back from another module is succeeded by a type that its own older versions do not include.
+        # Include the versions in charge: a class that moved back from another module has a version that `older` does not list.
         every = [kind for kind in dict.fromkeys((*in_charge.values(), *older)) if kind != successor]
         return SuccessionRecord(successor, every, share)
 
     def decide_whole(self, successor: str) -> SuccessionRecord:
-        """The record that gives a version on trial all agents."""
+        """Return the record that promotes a canary version to all agents."""
         return SuccessionRecord(successor, list(self._succession.older(successor)))
 
     def decide_watch(
         self, successor: str, duration_s: float, before: bool, now: float, *, is_new: bool
     ) -> WatchRecord:
-        """The record that has a trial watched for so long. A watch that is on goes on, unless the share `is_new`."""
-        known = self._succession.upgrades.get(successor)
-        if known is None or known.watch is None or is_new:
+        """Return the record that monitors a canary for `duration_s`. An active watch keeps its start time unless `is_new`."""
+        upgrade = self._succession.upgrades.get(successor)
+        if upgrade is None or upgrade.watch is None or is_new:
             return WatchRecord(successor, Watch(now, now + duration_s, before))
-        until_s = known.watch.since_s + duration_s
-        return WatchRecord(successor, msgspec.structs.replace(known.watch, until_s=until_s, before=before))
+        until_s = upgrade.watch.since_s + duration_s
+        return WatchRecord(successor, msgspec.structs.replace(upgrade.watch, until_s=until_s, before=before))
 
     def decide_return(self, successor: str, before: bool) -> ReturnRecord:
-        """The record that takes back the last upgrade to this version. Raises `NotFound` if that is not possible."""
+        """Return the record that rolls back the last upgrade to this version. Raise `NotFound` if that is not possible."""
         if successor not in self._succession.upgrades:
             raise NotFound(
                 f"there is no upgrade to {successor} that could be rolled back",
@@ -485,7 +494,7 @@ class CheckpointTable:
         return ReturnRecord(successor, before)
 
     def decide_final(self, now: float) -> Iterator[FinalRecord]:
-        """Records for upgrades that have just reached all agents, and for those that have had them for long enough."""
+        """Yield records that start the rollback period of completed upgrades, and that finalize upgrades whose period is over."""
         for successor, upgrade in self._succession.upgrades.items():
             if upgrade.share == ALL and not upgrade.until_s:
                 yield FinalRecord(successor, now + RETURN_S)
@@ -493,58 +502,60 @@ class CheckpointTable:
                 yield FinalRecord(successor, 0.0)
 
     def upgrades(self) -> dict[str, Upgrade]:
-        """The upgrades that can be taken back, by successor."""
+        """Return the upgrades that can still be rolled back, by successor."""
         return dict(self._succession.upgrades)
 
     def version_beside(self, successor: str, older: Sequence[str], share: int) -> str:
-        """The version that keeps the agents outside of the share; "" if the successor has, or gets, all."""
-        known = self._succession.upgrades.get(successor)
+        """Return the version that keeps the agents outside the canary's share; "" if the successor has or gets all agents."""
+        upgrade = self._succession.upgrades.get(successor)
         is_whole = set(self.in_charge(older).values()) <= {successor} and (
-            known is None or known.share == ALL
+            upgrade is None or upgrade.share == ALL
         )
         return "" if share == ALL or is_whole else self.version_before(successor, older)
 
     def version_before(self, successor: str, older: Sequence[str]) -> str:
-        """The version to which an upgrade can be taken back: among those in charge the one with the most agents.
+        """Return the version that a rollback would restore: of the versions in charge, the one with the most agents.
 
-        Types that were deployed without an upgrade are in charge of their own agents, perhaps of a single one.
+        A type that was deployed without an upgrade is in charge of its own agents, perhaps only of one.
         """
         if "/" in successor:
-            return ""  # Of a run.
-        known = self._succession.upgrades.get(successor)
+            return ""  # The upgrade of a run's agents cannot be rolled back.
+        upgrade = self._succession.upgrades.get(successor)
         in_charge = dict.fromkeys(
             kind for old in older if (kind := self._succession.in_charge(old)) != successor
         )
         if len(in_charge) < 2:
-            return next(iter(in_charge), known.before if known else "")
+            return next(iter(in_charge), upgrade.before if upgrade else "")
         sizes: Counter[str] = Counter()
         for kind, (count, _) in self.standing().items():
             sizes[self._succession.in_charge(kind)] += count
         return max(in_charge, key=sizes.__getitem__)
 
     def _predecessors(self, agent: str) -> list[str]:
-        """The older versions whose state this agent is still to inherit; none once it has a state."""
+        """Return the older versions of this agent whose state it has yet to inherit; [] once it has its own state."""
         predecessors = self._succession.predecessors(agent)
         if not predecessors:
             return []
-        found = [predecessor for predecessor in predecessors if predecessor in self._agents]
-        if found and (known := self._agents.get(agent)) is not None and known.state is not None:
+        existing = [predecessor for predecessor in predecessors if predecessor in self._agents]
+        if existing and (stored := self._agents.get(agent)) is not None and stored.state is not None:
             return []
-        return found
+        return existing
 
     def _inherited(self, agent: str, predecessors: Sequence[str]) -> StoredAgent:
-        """The agent as it begins: with the newest state, all effects, and an incarnation that none of them had."""
-        family = {one: self._agents[one] for one in (agent, *predecessors) if one in self._agents}
+        """Build the successor's initial record: the newest state, all effects, and the highest incarnation of any version."""
+        family = {
+            version: self._agents[version] for version in (agent, *predecessors) if version in self._agents
+        }
         effects: dict[str, tuple[str, bytes | None]] = {}
-        for address, one in reversed(family.items()):
+        for address, stored in reversed(family.items()):
             effects |= {
-                # Its receiver knows an open effect by the agent that began it.
+                # The receiver of an open effect identifies it by the agent that began it, so keep that address.
                 key: (status, result or address.encode())
                 if status == "begun" and address != agent
                 else (status, result)
-                for key, (status, result) in one.effects.items()
+                for key, (status, result) in stored.effects.items()
             }
-        successor = StoredAgent(max(one.incarnation for one in family.values()), "", None, effects)
+        successor = StoredAgent(max(member.incarnation for member in family.values()), "", None, effects)
         if last := self._last(predecessors):
             left = self._agents[last]
             author = left.written_by or type_of(last)
@@ -554,7 +565,7 @@ class CheckpointTable:
         return successor
 
     def _last(self, predecessors: Sequence[str]) -> str:
-        """The newest predecessor that left a state."""
+        """Return the newest predecessor that has a state, or ""."""
         return next(
             (predecessor for predecessor in predecessors if self._agents[predecessor].state is not None), ""
         )
@@ -564,76 +575,76 @@ class CheckpointTable:
             successor, last = self._inherited(agent, predecessors), self._last(predecessors)
             self.archive.inherit(agent, predecessors)
             for predecessor in predecessors:
-                # An even older state stays, for a return to that code.
+                # Keep an even older state, in case of a rollback to that code.
                 if predecessor == last or self._agents[predecessor].state is None:
                     del self._agents[predecessor]
                     self.archive.forget(predecessor)
             self._agents[agent] = successor
 
     def _return(self, record: ReturnRecord) -> None:
-        """Choose the states with which the agents of a version go on as the one before it."""
+        """Apply a rollback: choose the state with which each agent continues under the previous version."""
         older = self._succession.upgrades[record.successor].before
         for agent in list(self._agents.of_lineages({record.successor})):
-            known = self._agents[agent]
+            stored = self._agents[agent]
             left = self._agents.get(f"{older}/{agent.partition('/')[2]}")
             if left is not None and left.state is not None:
-                if known.state is None:
-                    continue  # It has not moved yet.
-                # Both had a state when the upgrade came, and each has kept its own.
-                known.before, left.state = (left.state, left.written_by or older), None
+                if stored.state is None:
+                    continue  # This agent has not moved to the new version yet.
+                # Both versions had a state at the time of the upgrade, and each has kept its own.
+                stored.before, left.state = (left.state, left.written_by or older), None
             if record.before and not self._succession.successor(agent):
-                known.state, known.written_by = known.before or (None, "")
-                known.forgets = bool(known.cell)
+                stored.state, stored.written_by = stored.before or (None, "")
+                stored.forgets = bool(stored.cell)
         self._succession.take_back(record.successor)
         self._forget_before(older)
 
     def _keep_before(self, successor: str) -> None:
-        """Keep the states that agents of this version have from earlier upgrades and calls, before it is to continue them."""
+        """Save the existing states of this version's agents for a rollback, before the version takes over."""
         is_new = successor not in self._succession.upgrades
         for agent in list(self._agents.of_lineages({successor}, STATE)):
             if is_new or self._succession.successor(agent):
-                known = self._agents[agent]
-                assert known.state is not None
-                known.before = known.state, known.written_by or successor
+                stored = self._agents[agent]
+                assert stored.state is not None
+                stored.before = stored.state, stored.written_by or successor
 
     def _forget_before(self, successor: str) -> None:
-        """Forget the states that agents had before the last upgrade."""
+        """Drop the states that were kept for rolling back the last upgrade."""
         kinds = {successor, *self._succession.older(successor)}
         in_charge = {kind for kind in kinds if self._succession.in_charge(kind) == successor}
         for agent in list(self._agents.of_lineages(in_charge, BEFORE)):
             self._agents[agent].before = None
 
     def outdated(self, among: Iterable[str] | None = None) -> dict[str, dict[str, int]]:
-        """Cell -> its agents, with their incarnations, that must stop so that their successors can begin.
+        """Return, for each cell, the agents and incarnations that must stop so that their successors can start.
 
-        After an upgrade there are only ever fewer: `among` limits the search to those that were found before.
+        After an upgrade this set only shrinks, so `among` can limit the search to the agents found earlier.
         """
-        found: dict[str, dict[str, int]] = {}
+        by_cell: dict[str, dict[str, int]] = {}
         if among is None:
-            # Without an upgrade only those are outdated that forget, and they never sleep.
+            # Without an upgrade only agents with `forgets` set are outdated, and those are never paged out.
             among = self._agents.held(sleepers_too=bool(self._succession.successors))
         for agent in among:
             if self._agents.forgets(agent) or self._succession.successor(agent) or self._predecessors(agent):
-                known = self._agents.get(agent)
-                if known is not None and known.cell:
-                    found.setdefault(known.cell, {})[agent] = known.incarnation
-        return found
+                stored = self._agents.get(agent)
+                if stored is not None and stored.cell:
+                    by_cell.setdefault(stored.cell, {})[agent] = stored.incarnation
+        return by_cell
 
     def count_inherited(self, successor: str) -> tuple[int, int]:
-        """How many agents of this type inherit from older ones, and how many have a state of their own instead."""
+        """Count this type's agents that inherit a state from an older version, and those that have their own state instead."""
         versions = self._succession
         head = versions.in_charge(successor)
         others = self._agents.of_lineages({head, *versions.older(head)} - {successor})
-        found = {one for agent in others if lineage(one := versions.successor(agent)) == successor}
-        own = sum(agent in found for agent in self._agents.of_lineages({successor}, STATE))
-        return len(found) - own, own
+        heirs = {heir for agent in others if lineage(heir := versions.successor(agent)) == successor}
+        with_state = sum(agent in heirs for agent in self._agents.of_lineages({successor}, STATE))
+        return len(heirs) - with_state, with_state
 
     def count_staying(self, types: Container[str]) -> int:
-        """How many agents of these types are still held by a cell, though another version is to continue them."""
+        """Count the agents of these types that a cell still holds although another version replaces them."""
         return sum(type_of(agent) in types for agents in self.outdated().values() for agent in agents)
 
     def standing(self) -> dict[str, list[int]]:
-        """Type -> number of its agents that belong to no run, and how many of those a cell holds."""
+        """Return, for each type, the number of its agents that belong to no run, and how many of those a cell holds."""
         return self._agents.standing()
 
     # Apply ----------------------------------------------------------------------------------------------------------
@@ -663,32 +674,32 @@ class CheckpointTable:
             return
         if isinstance(record, ActivationRecord):
             self._inherit(record.agent)
-        known = self._agents.get(record.agent)
-        if known is None:
-            known = self._agents[record.agent] = StoredAgent(effects={})
+        stored = self._agents.get(record.agent)
+        if stored is None:
+            stored = self._agents[record.agent] = StoredAgent(effects={})
         match record:
             case ActivationRecord():
-                known.incarnation, known.cell, known.epoch = record.incarnation, record.cell, record.epoch
-                known.forgets = False
+                stored.incarnation, stored.cell, stored.epoch = record.incarnation, record.cell, record.epoch
+                stored.forgets = False
             case StateRecord():
-                known.state, known.written_by = record.state, ""
+                stored.state, stored.written_by = record.state, ""
             case EditRecord():
-                state = known.state or b""
+                state = stored.state or b""
                 if record.before + record.after > len(state):
-                    raise Corrupt(f"{record.agent}: an edit of a state that is not there")
-                known.state = state[: record.before] + record.middle + state[len(state) - record.after :]
-                known.written_by = ""
+                    raise Corrupt(f"{record.agent}: the journal has an edit of a state that is not there")
+                stored.state = state[: record.before] + record.middle + state[len(state) - record.after :]
+                stored.written_by = ""
             case ReleaseRecord():
-                known.cell, known.forgets = "", False
-                self._agents.released(known)
+                stored.cell, stored.forgets = "", False
+                self._agents.released(stored)
             case EffectRecord(status="failed"):
-                known.effects.pop(record.key, None)
+                stored.effects.pop(record.key, None)
             case EffectRecord():
-                known.effects[record.key] = (record.status, record.result)
-                if len(known.effects) > EFFECTS_KEPT_MAX:
-                    oldest = next((k for k, (status, _) in known.effects.items() if status != "begun"), None)
+                stored.effects[record.key] = (record.status, record.result)
+                if len(stored.effects) > EFFECTS_KEPT_MAX:
+                    oldest = next((k for k, (status, _) in stored.effects.items() if status != "begun"), None)
                     if oldest is not None:
-                        self.archive.add(record.agent, oldest, known.effects.pop(oldest)[1])
+                        self.archive.add(record.agent, oldest, stored.effects.pop(oldest)[1])
 
     def _apply_upgrade(self, record: SuccessionRecord | ReturnRecord | FinalRecord | WatchRecord) -> None:
         match record:
@@ -707,36 +718,37 @@ class CheckpointTable:
                 self._succession.watch(record.successor, record.watch)
 
     def erase(self, is_meant: Callable[[str], bool], containing: str = "") -> list[str]:
-        """Drop the states of these agents, and the results of their effects. Only a snapshot keeps that.
+        """Erase the states and effect results of the matching agents. This is not journaled: only a snapshot persists it.
 
-        `containing` is a part of all their keys, by which they are found faster.
+        `containing` is a substring of all their keys, which speeds up the search.
 
-        One that a cell holds saves nothing more, and is `outdated` until it has stopped. Its effects stay done.
+        An agent that a cell holds can save nothing more, and is `outdated` until it has stopped. Its effects still count as
+        done.
         """
         self._blank_doubts(is_meant)
         erased = self._agents.take_from_disk(is_meant, containing)
         self.archive.erase(erased)
         for agent in erased:
-            known = self._agents[agent]
-            known.state, known.before, known.written_by, known.forgets = None, None, "", bool(known.cell)
-            known.effects = {
+            stored = self._agents[agent]
+            stored.state, stored.before, stored.written_by, stored.forgets = None, None, "", bool(stored.cell)
+            stored.effects = {
                 key: (status, None if status == "done" else result)
-                for key, (status, result) in known.effects.items()
+                for key, (status, result) in stored.effects.items()
             }
         return erased
 
     def incarnation(self, agent: str) -> int:
-        known = self._agents.get(agent)
-        return known.incarnation if known else 0
+        stored = self._agents.get(agent)
+        return stored.incarnation if stored else 0
 
     def holder(self, agent: str) -> str:
-        """The cell that holds this agent; "" for none."""
-        known = self._agents.get(agent)
-        return known.cell if known else ""
+        """Return the cell that holds this agent; "" if none does."""
+        stored = self._agents.get(agent)
+        return stored.cell if stored else ""
 
     def state(self, agent: str) -> bytes | None:
-        known = self._agents.get(agent)
-        return known.state if known else None
+        stored = self._agents.get(agent)
+        return stored.state if stored else None
 
     def snapshot(self) -> bytes:
         awake, sleepers = self._agents.contents()
@@ -756,31 +768,33 @@ class CheckpointTable:
     @classmethod
     def restore(cls, snapshot: bytes, pages: Pages | None = None) -> CheckpointTable:
         table = cls()
-        found = msgspec.msgpack.decode(snapshot, type=_Snapshot)
-        table._agents = AgentStore(pages, found.agents, found.sleepers)
-        table.archive = EffectArchive(pages, found.archive)
-        table._succession, table._forgotten = Succession(found.successors, found.upgrades), found.forgotten
-        for doubt in found.doubts:
+        decoded = msgspec.msgpack.decode(snapshot, type=_Snapshot)
+        table._agents = AgentStore(pages, decoded.agents, decoded.sleepers)
+        table.archive = EffectArchive(pages, decoded.archive)
+        table._succession, table._forgotten = (
+            Succession(decoded.successors, decoded.upgrades),
+            decoded.forgotten,
+        )
+        for doubt in decoded.doubts:
             table._list(doubt)
         return table
 
 
 def _with_successors(state: bytes) -> bytes:
-    """The first version, from before there were upgrades, had the agents alone."""
-    found = msgspec.msgpack.decode(state)
-    return _encoder.encode((found, {})) if isinstance(found, dict) else state
+    """Convert a version 1 snapshot, which has only the agents, by adding an empty table of successors."""
+    decoded = msgspec.msgpack.decode(state)
+    return _encoder.encode((decoded, {})) if isinstance(decoded, dict) else state
 
 
-# Version 3 has shares of upgrades. An earlier AIP must not take a share for all agents.
-# Version 4 has forgotten agents, and sleeping ones in pages.
-# Version 5 lists effects in doubt, and 6 may compress the directory of sleeping agents.
-# Version 7 has the archive of effects. A saved state may have the marks of durable work (`durable/state_marks.py`).
-# Version 8 has effects that were `made` after a backup.
+# Version 3 adds the shares of canary upgrades, which an earlier AIP would mistake for full upgrades. Version 4 adds forgotten
+# and paged-out agents. Version 5 lists effects in doubt, and 6 may compress the directory of paged-out agents. Version 7 adds
+# the archive of effects, and the marks of durable work in saved states (`durable/state_marks.py`). Version 8 adds effects that
+# were `made` after a backup.
 FORM = Form((Lift(state=_with_successors), *(Lift(),) * 6))
 
 
 def _kept(old: bytes, new: bytes) -> tuple[int, int]:
-    """How many bytes both begin with, and how many of the others both end with."""
+    """Return the lengths of the common prefix and of the non-overlapping common suffix of two byte strings."""
     most = min(len(old), len(new))
     before = _longest(most, lambda count: old[:count] == new[:count])
     after = _longest(most - before, lambda count: old[len(old) - count :] == new[len(new) - count :])
@@ -788,12 +802,12 @@ def _kept(old: bytes, new: bytes) -> tuple[int, int]:
 
 
 def _longest(most: int, same: Callable[[int], bool]) -> int:
-    """The largest count, up to `most`, that is the `same`: each comparison is one pass of memcmp, and there are few."""
+    """Return the largest count up to `most` for which `same` is true. Bisection needs only a few memcmp passes."""
     return bisect_left(range(1, most + 1), True, key=lambda count: not same(count))
 
 
 class ShardState:
-    """The table of checkpoints, as the shard's journal keeps it: a `PagedState`."""
+    """Adapts a `CheckpointTable` to the `PagedState` interface of the shard's journal."""
 
     def __init__(self) -> None:
         self._pages: Pages | None = None
@@ -829,7 +843,7 @@ class ShardState:
 
 
 class MemoryCheckpoints:
-    """A checkpoint shard in this process's memory, for tests and the simulator: the same table, no journal."""
+    """An in-memory checkpoint shard without a journal, for tests and the simulator."""
 
     def __init__(self) -> None:
         self.table = CheckpointTable()

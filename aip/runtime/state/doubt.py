@@ -1,11 +1,12 @@
-"""Effects in doubt: they began, and their outcome is unknown until a person has looked (semantics, E3).
+"""Effects in doubt: effects that began, and whose outcome is unknown until a person has checked (semantics E3).
 
     a cell, or the gateway     reports an effect that was cut off, or that it finds begun (`report`)
     the checkpoint shard       lists it under an id; it finds those of dead processes itself (`actors/shard/doubts.py`)
     a run, or the broker       lets the work wait whose `EffectInDoubt` has that id, and sends it again once the id is not listed
     a person                   records the outcome: the work then gets that result, or does the effect
 
-An id stands for one try. Any record of the effect ends it, so a late word of a person cannot be taken for the next try.
+An id identifies one try of the effect. Any new record of the effect invalidates it, so a late verdict cannot apply to the next
+try.
 """
 
 from __future__ import annotations
@@ -19,14 +20,18 @@ from ...errors import AIPError, EffectInDoubt, InvalidPayload, NotFound, UsageEr
 from .. import codec
 from ..waits import DOUBT, how_to_resolve
 
-DOUBTS_MAX = 10_000  # They are in the shard's memory. Work with a further one fails instead of waiting.
+# Doubts are held in the shard's memory. Beyond this limit, work fails instead of waiting.
+DOUBTS_MAX = 10_000
 WHY_CHARS_MAX = 500
 SAYS_CHARS_MAX = 2_000
 SCHEMA_BYTES_MAX = 4_096  # A result with a larger schema is not checked.
 
 
 class Doubt(msgspec.Struct, frozen=True, omit_defaults=True):
-    """`says` is the request of a connector or the arguments of a capability, `gives` the JSON Schema of the latter's result."""
+    """An effect whose outcome is unknown.
+
+    `says` is the connector's request or the capability's arguments, and `gives` is the JSON Schema of the capability's result.
+    """
 
     id: str
     agent: str
@@ -41,10 +46,10 @@ class Doubt(msgspec.Struct, frozen=True, omit_defaults=True):
     says: str = ""
     approvers: tuple[str, ...] = ()
     gives: dict[str, Any] | None = None
-    request: bytes = b""  # The digest of what a connector has sent: the outcome holds for no other request.
+    request: bytes = b""  # The digest of the connector's request. The outcome applies only to that request.
 
     def outcome(self, happened: bool, result: Any) -> bytes | None:
-        """A person's word as the ledger keeps it. Raises `UsageError` and `InvalidPayload`."""
+        """Encode a person's verdict as the result to store in the ledger. Raises `UsageError` and `InvalidPayload`."""
         from ...base.formats.json_schema import UntrustedSchema
 
         if not happened:
@@ -56,7 +61,7 @@ class Doubt(msgspec.Struct, frozen=True, omit_defaults=True):
                 f"the result does not fit {self.effect}: {'; '.join(problems)}",
                 hint=f"give the result that it would have returned: {msgspec.json.encode(self.gives).decode()}",
             )
-        # The gateway keeps a result behind the digest of its request.
+        # The gateway stores a connector's result together with the digest of its request.
         return codec.encode((self.request, result) if self.is_of_connector else result)
 
     def audited(self) -> dict[str, Any]:
@@ -68,7 +73,7 @@ class Doubt(msgspec.Struct, frozen=True, omit_defaults=True):
 @runtime_checkable
 class Doubts(Protocol):
     async def doubt_effect(self, doubt: Doubt, is_audited: bool) -> str:
-        """List an effect, unless its outcome is recorded. Returns the id that it had before, else its own; "" without room."""
+        """List an effect as in doubt, unless its outcome is recorded. Return its existing or new id; "" if the list is full."""
 
 
 def doubt_id(unique: str) -> str:
@@ -76,15 +81,14 @@ def doubt_id(unique: str) -> str:
 
 
 async def report(ledger: object, doubt: Doubt, *, is_audited: bool = False) -> EffectInDoubt:
-    """Have an effect listed, where the ledger has people to ask. Returns the error for its work."""
+    """List an effect as in doubt, if the ledger supports that. Return the `EffectInDoubt` for its work to raise."""
     id = ""
     if isinstance(ledger, Doubts):
         try:
             id = await ledger.doubt_effect(doubt, is_audited)
         except AIPError:
-            id = (
-                doubt.id
-            )  # It is not listed, so the work is sent again when the shard is back, and reports it then.
+            # The id is not listed, so the work is resent when the shard is back, and reports the effect then.
+            id = doubt.id
     error = EffectInDoubt(
         f"effect {doubt.key!r} was begun and its outcome is not known: {doubt.why}", key=doubt.key
     )

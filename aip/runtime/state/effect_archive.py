@@ -1,19 +1,19 @@
-"""The done effects that have left their agents' records (semantics E2): on disk, for `KEPT_DAYS` at least.
+"""Archives on disk, for at least `KEPT_DAYS`, the completed effects that no longer fit their agent's record (semantics E2).
 
-An agent's record has its open effects and its newest done ones, for good (`checkpoint.py`). Older ones move into a *generation*,
-a range of one `PagedMap`:
+An agent's record permanently holds its open effects and its newest completed effects (`checkpoint.py`). Older effects move into
+a *generation*, which is a key range of one `PagedMap`:
 
     GENERATION k KEY        the number of the effect's result
     GENERATION r NUMBER     that result
 
-A generation takes an agent's effects for `GENERATION_DAYS`, and is removed whole `KEPT_DAYS` later. An upgrade hands over the
-names of generations, and moves no entry. Results lie apart and in their order, so a look-up of a new key reads none of them, no
-later key has them written again, and an erasure removes one range.
+A generation receives an agent's effects for `GENERATION_DAYS`, and is removed as a whole `KEPT_DAYS` later. An upgrade passes
+on the names of generations, and moves no entry. Results are stored apart from keys and in order, so looking up a new key reads
+no result, adding keys rewrites none, and an erasure removes one range.
 
 Days are counted, not read from the clock: a pause of the platform or a jump of its clock is one day, however long it is.
 
-Memory has the names of the generations, `BUFFER_BYTES` of entries, and the map's cache. A look-up reads one page for each
-generation of its agent: five, unless it has inherited from several versions that ran side by side.
+Memory holds the names of the generations, `BUFFER_BYTES` of entries, and the map's cache. A lookup reads one page for each
+generation of its agent: five, unless the agent has inherited from several versions that ran side by side.
 """
 
 from __future__ import annotations
@@ -32,26 +32,26 @@ if TYPE_CHECKING:
 KEPT_DAYS = 90
 GENERATION_DAYS = 30
 DAY_S = 86_400.0
-# Random keys fall into all pages. With a million of them, some 50 share one write of a page.
+# Random keys spread over all pages. With a million keys, this buffer lets about 50 changes share one page write.
 BUFFER_BYTES = 2 * 2**20
 
-_GENERATION = Struct(">IQ")  # Its first day, and the number of its first effect.
+_GENERATION = Struct(">IQ")  # A generation's name: its first day, and the number of its first effect.
 _NUMBER = Struct(">Q")
 _KEYS, _RESULTS = b"k", b"r"
 
 
 class Contents(msgspec.Struct, array_like=True):
-    """The archive in a snapshot."""
+    """The part of the archive that is stored in a snapshot."""
 
     root: Root = msgspec.field(default_factory=Root)
-    generations: dict[str, list[bytes]] = {}  # By agent, the oldest first.
-    count: int = 0  # Of all effects so far.
+    generations: dict[str, list[bytes]] = {}  # Each agent's generations, oldest first.
+    count: int = 0  # The number of effects archived so far.
     day: int = 0
     day_began_s: float = 0.0
 
 
 class EffectArchive:
-    """Without `pages` all stays in memory."""
+    """Stores the older completed effects of a shard's agents. Without `pages` it stays in memory."""
 
     def __init__(self, pages: Pages | None, contents: Contents | None = None) -> None:
         self._contents = contents or Contents()
@@ -65,36 +65,38 @@ class EffectArchive:
         return self._contents
 
     def add(self, agent: str, key: str, result: bytes | None) -> None:
-        """Reads no page."""
-        contents, own = self._contents, self._generations.setdefault(agent, [])
+        """Archive a completed effect, without reading any page."""
+        contents, generations = self._contents, self._generations.setdefault(agent, [])
         contents.count += 1
-        if not own or self._age_days(own[-1]) >= GENERATION_DAYS:
-            own.append(_GENERATION.pack(contents.day, contents.count))
+        if not generations or self._age_days(generations[-1]) >= GENERATION_DAYS:
+            generations.append(_GENERATION.pack(contents.day, contents.count))
         number = _NUMBER.pack(contents.count)
-        self.map.put(_entry(own[-1], key), number)
+        self.map.put(_entry(generations[-1], key), number)
         if result is not None:
-            self.map.put(own[-1] + _RESULTS + number, result)
+            self.map.put(generations[-1] + _RESULTS + number, result)
 
     def find(self, agent: str, key: str) -> tuple[str, bytes | None] | None:
-        """Status and result of an effect, as an agent's record has them. Raises `Corrupt` if a page is damaged."""
+        """Return the status and result of an archived effect, or None. Raise `Corrupt` if a page is damaged."""
         for generation in reversed(self._generations.get(agent, ())):
             if (number := self.map.get(_entry(generation, key))) is not None:
                 return "done", self.map.get(generation + _RESULTS + number)
         return None
 
     def inherit(self, agent: str, predecessors: Iterable[str]) -> None:
-        if found := {one for owner in (agent, *predecessors) for one in self._generations.get(owner, ())}:
-            self._generations[agent] = sorted(found)
+        if generations := {
+            generation for owner in (agent, *predecessors) for generation in self._generations.get(owner, ())
+        }:
+            self._generations[agent] = sorted(generations)
 
     def forget(self, agent: str) -> None:
-        """Remove the effects of an agent, unless another version of it has them too."""
-        if own := self._generations.pop(agent, None):
-            for generation in set(own).difference(*self._generations.values()):
+        """Remove the effects of an agent, except those that another version of it shares."""
+        if generations := self._generations.pop(agent, None):
+            for generation in set(generations).difference(*self._generations.values()):
                 self.map.clear(generation)
 
     def erase(self, agents: Iterable[str]) -> None:
-        """Remove the results of these agents. Raises `Corrupt` if those, or a forgotten agent's, cannot leave the disk."""
-        for generation in {one for agent in agents for one in self._generations.get(agent, ())}:
+        """Remove the results of these agents' effects. Raise `Corrupt` if a damaged page keeps any removed entry on disk."""
+        for generation in {name for agent in agents for name in self._generations.get(agent, ())}:
             self.map.clear(generation + _RESULTS)
         self.map.check_cleared()
 
@@ -105,11 +107,11 @@ class EffectArchive:
         """Count a day, and remove the generations whose newest effects have been kept for long enough."""
         self._contents.day += 1
         self._contents.day_began_s = now
-        every = (one for own in self._generations.values() for one in own)
-        expired = {one for one in every if self._age_days(one) > GENERATION_DAYS + KEPT_DAYS}
-        for agent, own in list(self._generations.items()):
-            own[:] = [one for one in own if one not in expired]
-            if not own:
+        every = (name for names in self._generations.values() for name in names)
+        expired = {name for name in every if self._age_days(name) > GENERATION_DAYS + KEPT_DAYS}
+        for agent, generations in list(self._generations.items()):
+            generations[:] = [name for name in generations if name not in expired]
+            if not generations:
                 del self._generations[agent]
         for generation in expired:
             self.map.clear(generation)

@@ -1,14 +1,14 @@
-"""Sleeping agents on disk: pages with their bytes, and a directory in memory that says where each one is.
+"""Stores idle agents on disk: pages hold their bytes, and an in-memory directory holds the location of each agent.
 
     page        magic 8s | number u64 | count u64 | a record (`journal/records.py`) for each agent: ADDRESS \\n BYTES
     directory   a line for each copy of an agent in a page, in chunks that divide the names among them
 
-        KEY/TYPE FLAGS INCARNATION PAGE OFFSET      the agent sleeps there
+        KEY/TYPE FLAGS INCARNATION PAGE OFFSET      the agent is stored there
         KEY/TYPE<tab>PAGE                           the page has an outdated copy, which an erasure must find
 
-The directory is a part of the shard's snapshot. It takes some 20 bytes more than an agent's address, and is copied at a start
-without being parsed. Names begin with the key, so the agents of a run are neighbours. A page never changes: when less than half
-of it counts, or it has a forgotten agent, it is *dissolved*, and its agents go into new pages. Source: Sheehy and Smith,
+The directory is part of the shard's snapshot. It takes about 20 bytes per agent plus the address, and is loaded at a start
+without being parsed. Names begin with the key, so the agents of a run are adjacent. A page never changes: when less than half
+of it is live, or it contains a forgotten agent, it is *dissolved*, and its agents move to new pages. Source: Sheehy and Smith,
 "Bitcask: A Log-Structured Hash Table for Fast Key/Value Data" (2010).
 """
 
@@ -30,12 +30,12 @@ from ..journal.records import corrupt, encode_record, page_name, record_at
 if TYPE_CHECKING:
     from ..journal.pages import Pages
 
-PAGE_BYTES = 256 * 2**10  # Waking an agent reads a whole page; a million agents of 2 KB are 8,000 files.
+PAGE_BYTES = 256 * 2**10  # Loading an agent reads its whole page; a million agents of 2 KB make 8,000 files.
 CHUNK_BYTES_MAX = 8 * 2**10  # A look-up searches one chunk, and a change copies it.
-# With more agents, chunks are compressed to about a third: a snapshot doubles the directory for a moment.
+# With more agents, chunks are compressed to about a third, since a snapshot briefly doubles the directory's memory.
 PLAIN_AGENTS_MAX = 100_000
 
-# Flags: a cell holds the agent; it has a state; it has one from before an upgrade.
+# The flags of an agent: a cell holds it; it has a state; it has a state from before an upgrade.
 HELD, STATE, BEFORE = 1, 2, 4
 
 _MAGIC = b"AIPpage1"
@@ -60,17 +60,18 @@ class _Use(msgspec.Struct, array_like=True, gc=False):
 
 
 class Directory(msgspec.Struct, array_like=True):
-    firsts: list[bytes] = msgspec.field(default_factory=lambda: [b""])  # The lowest name of each chunk.
+    # The lowest name in each chunk, for bisection.
+    firsts: list[bytes] = msgspec.field(default_factory=lambda: [b""])
     chunks: list[bytes] = msgspec.field(default_factory=lambda: [b""])
     pages: dict[int, _Use] = {}
-    condemned: set[int] = set()  # Pages with a forgotten agent.
-    # By type: agents that belong to no run, and those of them that are held.
+    condemned: set[int] = set()  # The pages that contain a forgotten agent, and must be rewritten.
+    # For each type, the number of agents that belong to no run, and how many of those a cell holds.
     standing: dict[str, list[int]] = {}
     count: int = 0
 
 
 def can_sleep(address: str) -> bool:
-    """Whether an address fits into a line, as every valid one does."""
+    """Return whether an address can be written to a directory line. Every valid address can."""
     return _ADDRESS.fullmatch(address) is not None
 
 
@@ -78,7 +79,7 @@ class Sleepers:
     def __init__(self, pages: Pages | None, directory: Directory) -> None:
         self._pages = pages
         self.directory = directory
-        self._last_read = 0, b""  # Neighbours often wake together.
+        self._last_read = 0, b""  # Cache the last page read, since adjacent agents are often loaded together.
         self._last_changed = b""
 
     # One agent
@@ -87,19 +88,19 @@ class Sleepers:
         return self._line(address) is not None
 
     def take(self, address: str) -> bytes | None:
-        """The bytes of an agent, which then no longer sleeps. Raises `Corrupt`, and then changes nothing."""
+        """Remove a paged-out agent and return its bytes, or None. If this raises `Corrupt`, nothing has changed."""
         if (line := self._line(address)) is None:
             return None
         number, offset = map(int, line.split()[3:])
-        found, data, end = _agent_at(self._read(number), number, offset)
-        if found != address:
-            raise corrupt(page_name(number), offset, f"{found} is in the place of {address}")
+        stored, data, end = _agent_at(self._read(number), number, offset)
+        if stored != address:
+            raise corrupt(page_name(number), offset, f"{stored} is in the place of {address}")
         self._outdate(address, line)
         self.directory.pages[number].live_bytes -= end - offset
         return data
 
     def drop(self, address: str) -> int | None:
-        """Forget an agent without reading it, and condemn all pages with a copy. Returns its incarnation, if it slept."""
+        """Delete an agent unread, and mark all pages with a copy for rewriting. Return its incarnation if it was paged out."""
         if not self.directory.pages or not can_sleep(address):
             return None
         if (line := self._line(address)) is not None:
@@ -109,10 +110,10 @@ class Sleepers:
         self.directory.condemned.update(int(rest.partition(b"\n")[0]) for rest in chunk.split(begins)[1:])
         return None if line is None else int(line.split()[2])
 
-    # Many agents. The directory must not change while one of these is iterated.
+    # Searches. The directory must not change while one of these iterators is in use.
 
     def beginning(self, key: str) -> Iterator[tuple[str, int]]:
-        """Agents whose keys begin so, with their flags."""
+        """Yield the address and flags of each agent whose key has this prefix."""
         begins = key.encode()
         for chunk in map(self._chunk, range(self._place(begins), self._place(begins + b"\xff") + 1)):
             for name, flags in _SLEEPING.findall(chunk):
@@ -120,7 +121,7 @@ class Sleepers:
                     yield _address(name), int(flags)
 
     def containing(self, text: str) -> Iterator[tuple[str, int]]:
-        """Agents with this text in `KEY/TYPE` and the space behind it, with their flags."""
+        """Yield the address and flags of each agent whose `KEY/TYPE`, followed by a space, contains this text."""
         part = text.encode()
         for chunk in map(_plain, self.directory.chunks):
             if part in chunk:
@@ -129,7 +130,7 @@ class Sleepers:
                         yield _address(name), int(flags)
 
     def marked(self, pattern: re.Pattern[str], marks: Set[str]) -> Iterator[tuple[str, int]]:
-        """Agents among which are all those in whose address the pattern finds one of the marks."""
+        """Yield a superset of the agents in whose address `pattern` finds one of `marks`, with their flags."""
         for chunk in map(_plain, self.directory.chunks):
             if not marks.isdisjoint(pattern.findall(chunk.decode())):
                 yield from ((_address(name), int(flags)) for name, flags in _SLEEPING.findall(chunk))
@@ -139,7 +140,7 @@ class Sleepers:
             yield from map(_address, _SLEEPING_HELD.findall(chunk))
 
     def outdated_copies(self, text: str) -> Iterator[tuple[str, int]]:
-        """Agents with this text in their key that a page has an outdated copy of, with that page."""
+        """Yield (address, page) for outdated copies of agents, including at least all whose key contains this text."""
         part = text.encode()
         for chunk in map(_plain, self.directory.chunks):
             if part in chunk:
@@ -148,12 +149,13 @@ class Sleepers:
     # Pages
 
     def put(self, sleepers: Iterable[Sleeper]) -> list[Sleeper]:
-        """Write agents into new pages. Returns the rest, which does not fill one."""
+        """Write agents into new pages. Return the remaining agents, which do not fill a page."""
         rest: list[Sleeper] = []
         size_bytes = 0
         for sleeper in sleepers:
             if len(sleeper.data) >= PAGE_BYTES:
-                self._add_page([sleeper])  # Alone, so that no neighbour has to read it.
+                # A large agent gets its own page, so that loading others does not read it.
+                self._add_page([sleeper])
                 continue
             rest.append(sleeper)
             size_bytes += len(sleeper.address) + len(sleeper.data)
@@ -163,13 +165,15 @@ class Sleepers:
         return rest
 
     def wasteful(self) -> list[tuple[int, int]]:
-        """The pages that should be dissolved, with their sizes."""
+        """Return the number and size of each page that should be dissolved."""
         pages, condemned = self.directory.pages, self.directory.condemned
         sparse = {number for number, use in pages.items() if 2 * use.live_bytes < use.size_bytes}
-        return [(one, pages[one].size_bytes) for one in (*sorted(condemned), *sorted(sparse - condemned))]
+        return [
+            (number, pages[number].size_bytes) for number in (*sorted(condemned), *sorted(sparse - condemned))
+        ]
 
     def dissolve(self, number: int) -> dict[str, bytes]:
-        """Give up a page. Returns the agents that slept in it. Raises `Corrupt`, and then changes nothing."""
+        """Discard a page, and return its live agents. If this raises `Corrupt`, nothing has changed."""
         page, offset, copies = self._read(number), _HEAD.size, []
         while offset < self.directory.pages[number].size_bytes:
             address, data, offset = _agent_at(page, number, offset)
@@ -206,7 +210,9 @@ class Sleepers:
 
     def _files(self) -> Pages:
         if self._pages is None:
-            raise UsageError("sleeping agents are in the journal's pages", hint="read it with `replay`")
+            raise UsageError(
+                "cannot read sleeping agents without the journal's pages", hint="read it with `replay`"
+            )
         return self._pages
 
     # The directory
@@ -218,7 +224,7 @@ class Sleepers:
         return _plain(self.directory.chunks[place])
 
     def _change(self, place: int, *chunks: bytes) -> None:
-        """Replace a chunk. Names mostly come in order, so it is compressed only when another one changes."""
+        """Replace a chunk. Names mostly arrive in order, so a chunk is compressed only when another chunk changes."""
         stored, last = self.directory.chunks, self._last_changed
         stored[place : place + 1], self._last_changed = chunks, self.directory.firsts[place]
         if self.directory.count > PLAIN_AGENTS_MAX:
@@ -227,7 +233,7 @@ class Sleepers:
                     stored[at] = compress(stored[at], 1)
 
     def _line(self, address: str) -> bytes | None:
-        """The line of a sleeping agent."""
+        """Return the directory line of a paged-out agent, or None."""
         if not self.directory.count or not can_sleep(address):
             return None
         name = _name(address)
@@ -285,11 +291,11 @@ def _address(name: bytes) -> str:
 
 
 def _agent_at(page: bytes, number: int, offset: int) -> tuple[str, bytes, int]:
-    """Address and bytes of the agent at an offset of a page, and the offset behind it."""
+    """Return the address and bytes of the agent at an offset in a page, and the offset at which it ends."""
     head = page[: _HEAD.size]
-    is_it = len(head) == _HEAD.size and _HEAD.unpack(head)[:2] == (_MAGIC, number)
-    found = record_at(page, offset, crc32(head)) if is_it else None
-    if found is None:
+    is_expected_page = len(head) == _HEAD.size and _HEAD.unpack(head)[:2] == (_MAGIC, number)
+    entry = record_at(page, offset, crc32(head)) if is_expected_page else None
+    if entry is None:
         raise corrupt(page_name(number), offset, "a sleeping agent does not verify")
-    address, _, data = found.record.payload.partition(b"\n")
-    return address.decode(), data, found.end
+    address, _, data = entry.record.payload.partition(b"\n")
+    return address.decode(), data, entry.end

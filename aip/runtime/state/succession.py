@@ -1,18 +1,18 @@
-"""Succession of agent types: which version of the code continues an agent (semantics A6′, A6‴).
+"""Version routing: decides which version of an agent type's code runs each agent (semantics A6′, A6‴).
 
-`aip upgrade` makes a type the *successor* of its older versions. That holds for their standing agents: a run, and the agents
-whose keys name it, keep the code that the run began with until a person lets it continue with current code. Then its types have
-successors of their own (`TYPE/RUN`), apart from other runs. A successor has no successor itself: it takes over all types that led
-to it, the newest first. So a return to older code is an upgrade like any other.
+`aip upgrade` makes a type the *successor* of its older versions. That applies to agents that belong to no run: a run, and the
+agents whose keys name it, keep the code that the run began with until a person continues it with current code. Its types then
+get their own successors (`TYPE/RUN`), separate from other runs. A successor has no successor itself: it takes over all types
+that led to it, newest first. So returning to older code is an upgrade like any other.
 
-The update of a service may give two agents of one type different successors. So there each agent of the plan has its own, by its
-name (`TYPE/RUN.NAME`), and `TYPE/RUN` holds for spawned agents only.
+The update of a service may give two agents of one type different successors. So in a service each agent of the plan has its own
+successor, by name (`TYPE/RUN.NAME`), and `TYPE/RUN` applies only to spawned agents.
 
-An upgrade may begin with a *share* of the agents. A hash of the agent's key decides, so that the same agents go first in each
-upgrade, and whoever was among the first 10 % is among the first 50 %. All others belong to the version that was in charge before,
-whichever version a message names:
+An upgrade may begin as a canary, with a *share* of the agents. A hash of the agent's key decides, so the same agents go first
+in each upgrade, and an agent in the first 10 % is also in the first 50 %. All others stay with the previous version, whichever
+version a message names:
 
-    key        before the upgrade    share 10 %    share 100 %    taken back
+    key        before the upgrade    share 10 %    share 100 %    rolled back
     among      old                   new           new            old
     not        old                   old           new            old
 """
@@ -27,13 +27,13 @@ import msgspec
 from ...base.ids import lineage, name_in_plan, type_of
 from .trial import Tally
 
-ALL = 100  # The share of a whole upgrade, in percent.
-# Versions that a message tries. An agent can move again while a message follows it, but hardly more often than this.
+ALL = 100  # The share of a full upgrade, in percent.
+# The most versions that a message tries. An agent can move again while a message follows it, but hardly more often than this.
 MOVES_MAX = 3
 
 
 def goes_first(key: str, share: int) -> bool:
-    """Whether the agent with this key is among the first `share` percent."""
+    """Return whether the agent with this key is among the first `share` percent of a canary."""
     return int.from_bytes(blake2b(key.encode(), digest_size=8).digest(), "little") % ALL < share
 
 
@@ -42,21 +42,21 @@ Counts = dict[str, dict[str, Tally]]
 
 
 class Watch(msgspec.Struct, frozen=True, array_like=True):
-    """The time in which the turns of a version on trial decide on it (`trial.py`)."""
+    """The monitoring period of a canary version, during which its turns are evaluated (`trial.py`)."""
 
     since_s: float
     until_s: float
-    before: bool  # If it is taken back: with the states from before.
-    looks: int = 0  # That were taken.
-    counts: Counts = {}  # At the last look.
+    before: bool  # If true, a rollback also restores the states from before the upgrade.
+    looks: int = 0  # The number of evaluations made so far.
+    counts: Counts = {}  # The turn counts at the latest evaluation.
 
 
 class Upgrade(msgspec.Struct, frozen=True, array_like=True):
-    """The last upgrade of a type's agents, as long as it can be taken back."""
+    """The latest upgrade of a type's agents, kept for as long as it can be rolled back."""
 
-    before: str  # The version that was in charge.
+    before: str  # The version that ran the agents before the upgrade.
     share: int = ALL
-    until_s: float = 0.0  # When it is final. 0: not known yet, or on trial.
+    until_s: float = 0.0  # The time at which the upgrade becomes final; 0 for a canary, or if not yet set.
     watch: Watch | None = None
 
 
@@ -64,15 +64,15 @@ class Succession:
     def __init__(
         self, successors: Mapping[str, str] | None = None, upgrades: Mapping[str, Upgrade] | None = None
     ) -> None:
-        # Older lineage -> its successor. Those with the same successor are in order, the newest first.
+        # Maps each older lineage to its successor. Entries with the same successor are ordered newest first.
         self.successors = dict(successors or {})
-        self.upgrades = dict(upgrades or {})  # By successor.
+        self.upgrades = dict(upgrades or {})  # Keyed by successor.
         self._index()
 
     def settle(self, successor: str, older: Sequence[str], share: int = ALL, before: str = "") -> None:
-        """Make `successor` continue the agents of the older types, which are listed newest first.
+        """Make `successor` take over the agents of the `older` types, which are listed newest first.
 
-        `before` is the version to which this can be taken back, and to which agents outside of the share belong.
+        `before` is the version that a rollback restores, and that keeps the agents outside the share.
         """
         earlier = [old for old, new in self.successors.items() if new in older or new == successor]
         for old in dict.fromkeys([*older, *earlier]):
@@ -86,11 +86,11 @@ class Succession:
         self._index()
 
     def take_back(self, successor: str) -> None:
-        """Let the version from before the last upgrade continue all agents."""
+        """Roll back an upgrade, so that the previous version runs all agents."""
         self.settle(self.upgrades[successor].before, [successor])
 
     def date(self, successor: str, until_s: float) -> None:
-        """Set when an upgrade becomes final; 0: now."""
+        """Set the time at which an upgrade becomes final. 0 makes it final immediately."""
         if until_s:
             self.upgrades[successor] = msgspec.structs.replace(self.upgrades[successor], until_s=until_s)
         else:
@@ -100,7 +100,7 @@ class Succession:
         self.upgrades[successor] = msgspec.structs.replace(self.upgrades[successor], watch=watch)
 
     def forget(self, runs: Container[str]) -> None:
-        """Drop the successors that the agents of these runs have."""
+        """Drop the successor entries for the agents of these runs."""
         gone = [old for old in self.successors if _key(old).partition(".")[0] in runs]
         for old in gone:
             del self.successors[old]
@@ -112,48 +112,50 @@ class Succession:
             successor: tuple(old for old, new in self.successors.items() if new == successor)
             for successor in self.successors.values()
         }
-        # The runs whose agents have successors by their names.
+        # The runs in which successors are assigned per agent name.
         self._by_name = {
-            of_run.partition(".")[0] for one in self._predecessors if "." in (of_run := one.partition("/")[2])
+            of_run.partition(".")[0]
+            for successor in self._predecessors
+            if "." in (of_run := successor.partition("/")[2])
         }
-        # The version that is partly in charge -> the one on trial beside it.
+        # Maps each previous version to the canary that runs beside it.
         self._trials = {
             upgrade.before: successor for successor, upgrade in self.upgrades.items() if upgrade.share < ALL
         }
 
     def _lineage(self, agent: str) -> str:
-        own = lineage(agent)
-        if self._by_name and own.partition("/")[2] in self._by_name and (name := name_in_plan(agent)):
-            return f"{own}.{name}"
-        return own
+        base = lineage(agent)
+        if self._by_name and base.partition("/")[2] in self._by_name and (name := name_in_plan(agent)):
+            return f"{base}.{name}"
+        return base
 
     def older(self, successor: str) -> Sequence[str]:
-        """The types whose agents this one continues, newest first."""
+        """Return the types whose agents this successor takes over, newest first."""
         return self._predecessors.get(successor, ())
 
     def in_charge(self, kind: str) -> str:
-        """The version that continues the agents of this one, or is to do so when its share is 100 %."""
+        """Return the version that runs the agents of this type, or will once its canary's share is 100 %."""
         return self.successors.get(kind, kind)
 
     def successor(self, agent: str) -> str:
-        """The agent that succeeds this one; "" without an upgrade."""
+        """Return the address of this agent under the version that replaces it; "" if it is not replaced."""
         if not self.successors:
             return ""
-        own = self._lineage(agent)
-        successor = self.successors.get(own, own)
+        current = self._lineage(agent)
+        successor = self.successors.get(current, current)
         upgrade = self.upgrades.get(successor) if self._trials else None
         if upgrade is not None and not goes_first(_key(agent), upgrade.share):
             successor = upgrade.before
-        return "" if successor == own else _namesake(agent, successor)
+        return "" if successor == current else _namesake(agent, successor)
 
     def predecessors(self, agent: str) -> Sequence[str]:
-        """The agents that this one succeeds, newest first."""
+        """Return the addresses of this agent under the versions that it replaces, newest first."""
         if not self.successors:
             return ()
-        own = self._lineage(agent)
-        older = self._predecessors.get(own, ())
-        if trial := self._trials.get(own):
-            older = (trial, *(old for old in self._predecessors[trial] if old != own))
+        current = self._lineage(agent)
+        older = self._predecessors.get(current, ())
+        if canary := self._trials.get(current):
+            older = (canary, *(old for old in self._predecessors[canary] if old != current))
         if not older or self.successor(agent):
             return ()
         return [_namesake(agent, predecessor) for predecessor in older]

@@ -1,21 +1,21 @@
-"""The verdict on a new version of an agent's code that is on trial beside the one before (`succession.py`).
+"""Judges a canary version of an agent's code against the previous version, which runs beside it (`succession.py`).
 
-Each cell counts turns, failures and time of both versions. A hash chose the agents of the new version, so callers, data and load
-differ by chance alone, and any other difference is the version's. It is *clearly worse* if chance hardly explains the difference,
-by one of two measures:
+Each cell counts the turns, failures and durations of both versions. A hash chose the canary's agents, so callers, data and load
+differ only by chance, and any other difference is due to the version. The canary is *clearly worse* if chance is unlikely to
+explain the difference in one of two measures:
 
     failures   more of its turns end in an error
-    time       more of its turns take over twice as long as half of the turns of the version before
+    time       more of its turns take over twice as long as the previous version's median turn
 
-Both are tested by Fisher's exact test: if `k` of all turns have failed, and the version made no difference, each way to spread
-the `k` over all turns is equally likely. The probability that so many of them, or more, fall on the new version is that of
-drawing them from an urn (hypergeometric). It is exact for any number of turns.
+Both use Fisher's exact test: if `k` of all turns have failed and the version made no difference, every way to spread the `k`
+failures over the turns is equally likely. The probability that at least this many fall on the new version is hypergeometric,
+and exact for any number of turns.
 
-There are `LOOKS` in the course of a trial, so that a bad version ends early. Each look is a chance of a false alarm, so all looks
-and measures share one `FALSE_ALARM` (Bonferroni): a version that is as good as the old one is taken back in one trial of a
-hundred at most.
+A canary is evaluated `LOOKS` times, so that a bad version ends early. Each evaluation risks a false alarm, so all evaluations
+and measures share one `FALSE_ALARM` rate (Bonferroni): a version as good as the old one is rolled back in at most one canary of
+a hundred.
 
-Not covered: turns count as independent. One agent with a broken caller can decide a trial in which few others take part.
+Limitation: turns are treated as independent. One agent with a broken caller can decide a canary that has few other agents.
 
 Sources: Fisher, "The Design of Experiments" (1935), chapter II; Dunn, "Multiple Comparisons Among Means" (1961).
 """
@@ -45,11 +45,11 @@ from ..delivery.calls import BUCKETS
 LOOKS = 10
 FALSE_ALARM = 0.01
 MEASURES = 2
-# Of each version. With fewer nothing is known: in 100 turns a version that fails one in 20 has no failure once in 170 times.
+# The turns needed per version for a good verdict. A version that fails 1 turn in 20 passes 100 turns only once in 170 times.
 TURNS_MIN = 100
-# Below a millisecond the load of the machine decides how long a turn takes.
+# Durations below this bucket (a millisecond) count as equal, since they depend on the machine's load.
 FAST_BUCKET = 10
-# These say that a turn has not taken place, or is to go on elsewhere.
+# These errors mean that a turn did not take place, or continues elsewhere, so it is not counted.
 NO_OUTCOMES = (
     ApprovalNeeded,
     Cancelled,
@@ -63,7 +63,7 @@ NO_OUTCOMES = (
 
 
 class Tally(msgspec.Struct, array_like=True):
-    """Turns of one version. `took[n]` of them have taken less than 2^n µs, and no less than half of that."""
+    """Counts the turns of one version. `took[n]` is the number that took at least 2^(n-1) µs and less than 2^n µs."""
 
     failures: int = 0
     took: list[int] = msgspec.field(default_factory=lambda: [0] * BUCKETS)
@@ -81,7 +81,7 @@ class Tally(msgspec.Struct, array_like=True):
         return sum(self.took[bucket + 1 :])
 
     def median(self) -> int:
-        """The first bucket that has, with those before it, half of the turns."""
+        """Return the bucket that contains the median turn duration."""
         turns, seen = self.turns, 0
         for bucket, count in enumerate(self.took):
             seen += count
@@ -90,21 +90,21 @@ class Tally(msgspec.Struct, array_like=True):
         return 0
 
 
-CRASH = Tally()  # Of a process with agents of the version.
+CRASH = Tally()  # The tally added when a process with agents of the version crashes.
 CRASH.add(0.0, AgentLost("its process has ended"))
 
 
 def total(tallies: Iterable[Tally]) -> Tally:
-    found = list(tallies)
-    took = [sum(counts) for counts in zip(*(one.took for one in found), strict=True)] or [0] * BUCKETS
-    return Tally(sum(one.failures for one in found), took)
+    items = list(tallies)
+    took = [sum(counts) for counts in zip(*(tally.took for tally in items), strict=True)] or [0] * BUCKETS
+    return Tally(sum(tally.failures for tally in items), took)
 
 
 class Verdict(StrEnum):
-    FAILS = "fails"  # Clearly more often.
-    SLOW = "slow"  # Clearly.
-    UNKNOWN = "unknown"  # Too few turns to say.
-    GOOD = "good"  # Not clearly worse.
+    FAILS = "fails"  # The canary clearly fails more often.
+    SLOW = "slow"  # The canary is clearly slower.
+    UNKNOWN = "unknown"  # There are too few turns for a verdict.
+    GOOD = "good"  # The canary is not clearly worse.
 
     @property
     def is_worse(self) -> bool:
@@ -112,7 +112,7 @@ class Verdict(StrEnum):
 
 
 def judge(new: Tally, old: Tally) -> Verdict:
-    """The verdict at one look."""
+    """Compare the canary's turns with the old version's, and return the verdict of one evaluation."""
     certain = FALSE_ALARM / (LOOKS * MEASURES)
     if chance(new.failures, new.turns, old.failures, old.turns) < certain:
         return Verdict.FAILS
@@ -123,11 +123,12 @@ def judge(new: Tally, old: Tally) -> Verdict:
 
 
 def chance(new_hits: int, new_turns: int, old_hits: int, old_turns: int) -> float:
-    """The probability that so many of all hits, or more, fall on the new version's turns by chance."""
+    """Return the probability that at least `new_hits` of all hits fall on the new version's turns by chance."""
     hits, turns = new_hits + old_hits, new_turns + old_turns
     if new_hits * turns <= hits * new_turns:
-        return 1.0  # No more than its part of them: the exact value decides nothing.
-    # The terms shrink from here on, each by a ratio to the one before.
+        # The new version has no more than its proportional share, so the exact value is irrelevant.
+        return 1.0
+    # Sum the tail. Its terms decrease, and each is computed from the previous one.
     term = exp(_ways(new_turns, new_hits) + _ways(old_turns, old_hits) - _ways(turns, hits))
     sum_ = term
     for more in range(new_hits, min(hits, new_turns)):
@@ -140,5 +141,5 @@ def chance(new_hits: int, new_turns: int, old_hits: int, old_turns: int) -> floa
 
 
 def _ways(turns: int, hits: int) -> float:
-    """The logarithm of the number of ways to choose so many of the turns."""
+    """Return the logarithm of the binomial coefficient C(turns, hits)."""
     return lgamma(turns + 1) - lgamma(hits + 1) - lgamma(turns - hits + 1)

@@ -1,7 +1,7 @@
-"""The verdict on an update of a service (semantics R14). Pure.
+"""Judges whether the update of a service has made it fail more often (semantics R14). Pure.
 
-A canary has two versions at work side by side (`trial.py`). An update replaces all agents at once, so its turns are compared
-with those before it, and the world may have changed meanwhile. Only errors that point at the code count against it:
+A canary runs two versions side by side (`trial.py`). An update replaces all agents at once, so its turns are compared with
+earlier turns, and the environment may have changed meanwhile. So only errors that point at the code count against it:
 
     counts                                                      does not count
     an exception that ends a turn                               one that tells of a connection, a time-out or a server's status,
@@ -28,51 +28,54 @@ from ..unknown_outcome import UNKNOWN
 from .trial import FALSE_ALARM, LOOKS, MEASURES, TURNS_MIN, chance
 
 FAILURES_MIN = 3
-# A rarer failure may be a new check of bad input. An hour of looks would also find a small difference by chance.
+# A lower failure rate may just be new input validation. An hour of evaluations would also find a small difference by chance.
 FAILED_SHARE_MIN = 0.25
 WORSE_FACTOR_MIN = 2
-TYPES_MAX = 1_000  # Of one cell. The oldest is forgotten.
-FAILED_WORK_MAX = 100  # Of one type, whose further attempts are known.
+TYPES_MAX = 1_000  # The most types counted in one cell. The oldest is dropped.
+FAILED_WORK_MAX = 100  # The most failed messages remembered per type, so that their retries count once.
 
-_OF_THE_WORLD = (OSError, EOFError, MemoryError)
+_EXTERNAL_ERRORS = (OSError, EOFError, MemoryError)
 _PROGRAMMING = (NameError, AttributeError, TypeError, LookupError, ImportError, ZeroDivisionError)
-# In the name of an exception, or of the cause that its message names (`agent_error.py`).
-_WORLD_WORDS = "Connect|Time[dD]?[oO]ut|Unavailable|RateLimit|Throttl|HTTP|URL|Status|Server|Operational|Network|Rpc|gaierror"
-_NAMES_THE_WORLD = re.compile(rf"(^|, caused by )\w*({_WORLD_WORDS})")
+# These words in an exception's name, or in the cause that its message names (`agent_error.py`), indicate an external fault.
+_EXTERNAL_WORDS = "Connect|Time[dD]?[oO]ut|Unavailable|RateLimit|Throttl|HTTP|URL|Status|Server|Operational|Network|Rpc|gaierror"
+_NAMES_EXTERNAL_FAULT = re.compile(rf"(^|, caused by )\w*({_EXTERNAL_WORDS})")
 _REJECTED, _BAD_REQUESTS = "model.rejected", (400, 404, 422)
 
 
 class Outcomes(msgspec.Struct, array_like=True):
-    """The work of one version. `turns` has the `failures`; `rejected` is apart from both."""
+    """Counts the work of one version. `turns` includes `failures`; `rejected` is counted separately from both."""
 
     turns: int = 0
     failures: int = 0
     rejected: int = 0
-    cause: str = ""  # The kind and place of the last failure. It has no data of the work.
+    cause: str = ""  # The type and location of the last failure. It contains no user data.
 
     def with_rejected(self) -> Outcomes:
-        """The same where the update has changed a model."""
+        """Return the counts with rejected model requests as failures, for an update that changed a model."""
         cause = self.cause or _REJECTED * bool(self.rejected)
         return Outcomes(self.turns + self.rejected, self.failures + self.rejected, 0, cause)
 
     def with_lost(self, count: int) -> Outcomes:
-        """The same with the messages that have failed for lost processes, which no cell can count."""
+        """Return the counts with `count` more failures: messages whose processes were lost, which no cell can count."""
         cause = self.cause or AgentLost.code * bool(count)
         return Outcomes(self.turns + count, self.failures + count, self.rejected, cause)
 
 
 def summed(counts: Iterable[Outcomes]) -> Outcomes:
-    found = Outcomes()
-    for one in counts:
-        found.turns += one.turns
-        found.failures += one.failures
-        found.rejected += one.rejected
-        found.cause = one.cause or found.cause
-    return found
+    total = Outcomes()
+    for count in counts:
+        total.turns += count.turns
+        total.failures += count.failures
+        total.rejected += count.rejected
+        total.cause = count.cause or total.cause
+    return total
 
 
 def fails(new: Outcomes, old: Outcomes) -> bool:
-    """Whether the new version clearly fails more often. An old one without a known failure stands for `TURNS_MIN` good turns."""
+    """Return whether the new version clearly fails more often.
+
+    An old version without failures is credited with at least `TURNS_MIN` good turns.
+    """
     old_turns = old.turns if old.failures else max(old.turns, TURNS_MIN)
     share_min = max(FAILED_SHARE_MIN, WORSE_FACTOR_MIN * old.failures / old_turns)
     return new.failures >= max(FAILURES_MIN, share_min * new.turns) and chance(
@@ -81,7 +84,10 @@ def fails(new: Outcomes, old: Outcomes) -> bool:
 
 
 def blame(error: AIPError, *, is_of_tool: bool = False) -> str:
-    """The kind and place of an error that points at the code; "" for any other. Tools raise `ValueError` to correct a model."""
+    """Return the type and location of an error that points at the code; "" for any other.
+
+    For tools only programming errors count, since tools raise `ValueError` to correct a model.
+    """
     if error.code == UsageError.code and not is_of_tool:
         return error.code
     if error.code != AgentFailed.code or error.details.get(UNKNOWN):
@@ -92,24 +98,24 @@ def blame(error: AIPError, *, is_of_tool: bool = False) -> str:
         is_blamed = True
     elif is_of_tool:
         is_blamed = isinstance(kind, type) and issubclass(kind, _PROGRAMMING)
-    elif isinstance(kind, type) and issubclass(kind, _OF_THE_WORLD):
+    elif isinstance(kind, type) and issubclass(kind, _EXTERNAL_ERRORS):
         is_blamed = kind is FileNotFoundError
     else:
-        is_blamed = bool(module) and not _NAMES_THE_WORLD.search(error.message)
+        is_blamed = bool(module) and not _NAMES_EXTERNAL_FAULT.search(error.message)
     return f"{name} at {str(error.details.get('location', '?'))[-200:]}" if is_blamed else ""
 
 
 class OutcomeCounter:
-    """Counts the work of runs in one cell, by type."""
+    """Counts the turns and failures of runs in one cell, by agent type."""
 
     def __init__(self) -> None:
         self._by_type: dict[str, tuple[Outcomes, dict[str, None]]] = {}
 
     def read(self, kinds: Iterable[str], *, restart: bool = False) -> dict[str, Outcomes]:
-        found = {kind: self._by_type[kind][0] for kind in kinds if kind in self._by_type}
-        for kind in found if restart else ():
+        counts = {kind: self._by_type[kind][0] for kind in kinds if kind in self._by_type}
+        for kind in counts if restart else ():
             del self._by_type[kind]
-        return found
+        return counts
 
     def answered(self, envelope: Envelope, error: AIPError | None) -> None:
         if not envelope.run:
@@ -139,8 +145,8 @@ class OutcomeCounter:
 
     def _of(self, envelope: Envelope) -> tuple[Outcomes, dict[str, None]]:
         kind = type_of(envelope.recipient)
-        if (found := self._by_type.get(kind)) is None:
-            found = self._by_type[kind] = Outcomes(), {}
+        if (entry := self._by_type.get(kind)) is None:
+            entry = self._by_type[kind] = Outcomes(), {}
             if len(self._by_type) > TYPES_MAX:
                 del self._by_type[next(iter(self._by_type))]
-        return found
+        return entry

@@ -1,8 +1,8 @@
-"""Run a supervisor: carry out the commands of `supervision.Supervisor` on real processes, and report to it what happened.
+"""Runs a supervisor: executes the commands of `supervision.Supervisor` on real processes, and reports the results to it.
 
-The processes are behind a port, `ChildProcesses`: Ray actors on a platform (`aip/actors/base/supervisor.py`), simulated ones in
-the simulator. A child that already lives is adopted rather than started, so that a new runner takes over the children of an
-earlier one.
+The processes are behind the interface `ChildProcesses`: Ray actors on a platform (`aip/actors/base/supervisor.py`), simulated
+processes in the simulator. A child that is already running is adopted rather than started, so that a new runner takes over the
+children of an earlier runner.
 """
 
 from __future__ import annotations
@@ -50,37 +50,38 @@ C_contra = TypeVar("C_contra", bound=Declared, contravariant=True)
 
 @dataclass(slots=True, eq=False)
 class Living:
-    """A running child: the handle of its process, and what the process has said of itself."""
+    """A running child: the handle of its process, and the information that the process has reported about itself."""
 
     handle: Any
     info: dict[str, Any] = field(default_factory=dict)
-    leaving: bool = False  # It was asked to end, or is about to end by itself: its end is no failure.
+    # True if the child was asked to exit, or is exiting on purpose, so its exit is no failure.
+    leaving: bool = False
 
 
 class ChildProcesses(Protocol[C_contra]):
     async def adopt(self, name: str) -> Living | None:
-        """The living process of this name, if there is one and it answers."""
+        """Return the running process of this name; None if there is none or it does not respond."""
 
     async def start(self, child: C_contra, generation: int, is_wanted: Callable[[], bool]) -> Living | None:
-        """Start a process. Raises what it fails with; None where the child was stopped meanwhile (`is_wanted`)."""
+        """Start a process, or raise the error of its start. Return None if `is_wanted` turns false meanwhile."""
 
     async def watch(self, living: Living) -> str:
-        """Return when the process has ended, with the reason. Sets `leaving` where it left by itself."""
+        """Wait until the process has exited, and return the reason. Set `leaving` if it exited on purpose."""
 
     async def leave(self, living: Living) -> None:
-        """Ask the process to end."""
+        """Ask the process to exit."""
 
     def kill(self, living: Living) -> None: ...
 
     def kill_unadopted(self, name: str) -> bool:
-        """Kill a process that is still being started or adopted. False: there is none, or its start will not report its end."""
+        """Kill a process that is still being started or adopted. Return False if no exit will be reported for it."""
 
 
 OnChange = Callable[[str, Living | None, str], Awaitable[None]]
 
 
 class SupervisorRunner(Generic[C]):
-    """One supervisor. `on_change(child, living or None, reason)` is called at every start and every end of a child."""
+    """Runs one supervisor. It calls `on_change(child, living or None, reason)` whenever a child starts or exits."""
 
     def __init__(
         self,
@@ -96,7 +97,10 @@ class SupervisorRunner(Generic[C]):
         note: Callable[[str, str, Mapping[str, Any]], None],
         task: Callable[[Coroutine[Any, Any, None]], asyncio.Task[Any]],
     ) -> None:
-        """`clock` is monotonic; `note` writes an audit entry; `task` starts a task that the owner keeps."""
+        """Create the runner.
+
+        `clock` is monotonic, `note` writes an audit entry, and `task` starts a task that the owner tracks.
+        """
         self.name = name
         self._processes = processes
         self._clock = clock
@@ -108,7 +112,7 @@ class SupervisorRunner(Generic[C]):
         self._children: dict[str, C] = {}
         self.living: dict[str, Living] = {}
         self.restarts: dict[str, int] = {}
-        self.start_errors: dict[str, Exception] = {}  # Of the children whose last start has failed.
+        self.start_errors: dict[str, Exception] = {}  # The error of each child whose last start failed.
         self._tasks: set[asyncio.Task[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._waiters: dict[str, list[asyncio.Future[Living]]] = {}
@@ -118,7 +122,7 @@ class SupervisorRunner(Generic[C]):
     # Desired state --------------------------------------------------------------------------------------------------
 
     def declare(self, children: Mapping[str, C]) -> None:
-        """Set the desired children: missing ones start, others stop. Raises `UsageError` for too many, and changes nothing."""
+        """Set the desired children: start missing ones and stop the rest. Too many raise `UsageError` and change nothing."""
         self._step(Desired(tuple(child.spec for child in children.values())))
         self._children = dict(children)
         self.start_errors = {name: error for name, error in self.start_errors.items() if name in children}
@@ -130,7 +134,7 @@ class SupervisorRunner(Generic[C]):
         self.declare({key: child for key, child in self._children.items() if key != name})
 
     def forget_finished(self) -> None:
-        """Remove the children that have done their work. Otherwise they count towards `CHILDREN_MAX` for ever."""
+        """Remove the finished children, which would otherwise count towards `CHILDREN_MAX` forever."""
         finished = {name for name, (state, _) in self._core.states().items() if state is ChildState.FINISHED}
         if finished:
             self.declare({name: child for name, child in self._children.items() if name not in finished})
@@ -140,7 +144,7 @@ class SupervisorRunner(Generic[C]):
         self._step(Timer())
 
     async def started(self, name: str, timeout_s: float = 60.0) -> Living:
-        """Wait until the child lives. Raises TimeoutError."""
+        """Wait until the child is running, and return it. Raise `TimeoutError` after `timeout_s`."""
         if name in self.living:
             return self.living[name]
         future: asyncio.Future[Living] = asyncio.get_running_loop().create_future()
@@ -161,7 +165,7 @@ class SupervisorRunner(Generic[C]):
             task.cancel()
 
     def kill(self, name: str, generation: int) -> bool:
-        """Kill this generation of a child; whether it was there. It is restarted like after any other death."""
+        """Kill this generation of a child, and return whether it was running. It is restarted as after any other crash."""
         living = self.living.get(name)
         if living is None or living.info.get("generation") != generation:
             return False
@@ -173,12 +177,12 @@ class SupervisorRunner(Generic[C]):
         return self._core.next_generation
 
     def state(self, name: str) -> ChildState | None:
-        known = self._core.states().get(name)
-        return None if known is None else known[0]
+        entry = self._core.states().get(name)
+        return None if entry is None else entry[0]
 
     @property
     def names(self) -> frozenset[str]:
-        """The children that are wanted or still alive."""
+        """The names of the children that are desired or still running."""
         return frozenset(self._children) | frozenset(self.living)
 
     def tree(self) -> list[ProcessTree]:

@@ -1,10 +1,9 @@
-"""Supervision: decides what follows when a child starts, ends or fails, as OTP does. Pure: without processes or a clock.
+"""Decides how to react when a child starts, exits or fails, as an OTP supervisor does. Pure: it uses no processes and no clock.
 
-`Supervisor.step(event, now)` returns the commands that follow; `SupervisorRunner` carries them out and
-reports the results. It promises two things: every `Start` is answered by `ChildStarted`, `StartFailed` or
-`ChildExited` of the same generation, and every `Stop` by `ChildExited` - where a process cannot be asked
-any more (its node is lost), once it is known that it can no longer act. `wake_s` says when the next `Timer`
-is due.
+`Supervisor.step(event, now)` returns the resulting commands; `SupervisorRunner` executes them and reports the results. The
+runner promises two things: it answers every `Start` with `ChildStarted`, `StartFailed` or `ChildExited` of the same generation,
+and every `Stop` with `ChildExited`. If a process is unreachable because its node is lost, that answer comes once the process is
+known to be unable to act. `wake_s` is the time at which the next `Timer` is due.
 
 What it guarantees
   - A generation is used once and the next is greater, also over restarts of the supervisor
@@ -31,13 +30,13 @@ States of the supervisor
 What a child's own end means                 permanent    transient    temporary
     normal                                   restart      finished     finished
     abnormal, failed start                   restart      restart      finished
-Whom a restart concerns                      one_for_one: itself
+Children that restart                         one_for_one: itself
                                              one_for_all: all; the others are stopped first, in reverse order
                                              rest_for_one: itself and those that stand after it, likewise
 A temporary child that is stopped for its neighbours' sake is finished; a transient one that had finished
 starts again with the others. A restart of many counts once.
 
-Where this leaves OTP, and why
+Differences from OTP, and their reasons
   - A failed first start is a failed start like any other (OTP: the supervisor gives up at once). A start
     here asks a cluster for room, and room may come a second later.
   - From the second restart within the window on, restarts wait: exponential backoff with jitter. OTP
@@ -63,8 +62,8 @@ from enum import StrEnum
 from ...errors import UsageError
 from ..backoff import Backoff
 
-CHILDREN_MAX = 2_000  # A step looks at every child; a tree that needs more wants one more level.
-REASON_CHARS_MAX = 2_000  # A traceback's last lines; more belongs in the log.
+CHILDREN_MAX = 2_000  # Each step checks every child, so a larger tree needs another level of supervisors.
+REASON_CHARS_MAX = 2_000  # Enough for a traceback's last lines; the rest belongs in the log.
 
 
 class Strategy(StrEnum):
@@ -103,12 +102,13 @@ class Phase(StrEnum):
 class ChildSpec:
     child: str
     restart: Restart = Restart.PERMANENT
-    shutdown_s: float | None = 5.0  # From Stop to Stop(kill=True). 0: killed at once; None: never killed.
-    # From the start of a child to ChildStarted; longer is a failed start. None: no limit.
+    shutdown_s: float | None = 5.0  # The time from Stop until the kill. 0 kills at once; None never kills.
+    # The time limit from Start to ChildStarted, after which the start has failed. None means no limit.
     start_s: float | None = 120.0
 
 
-RESTART_BACKOFF = Backoff(initial_s=0.1, max_s=30.0)  # From a child's second restart within the window on.
+# Applies from a child's second restart within the window.
+RESTART_BACKOFF = Backoff(initial_s=0.1, max_s=30.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +125,7 @@ class SupervisorSpec:
 
 @dataclass(frozen=True, slots=True)
 class Desired:
-    """The whole desired set in start order: new children start, missing ones stop, changed specs apply."""
+    """Sets all desired children, in start order: new children start, omitted ones stop, and changed specs take effect."""
 
     children: tuple[ChildSpec, ...]
 
@@ -169,7 +169,7 @@ Event = Desired | ChildStarted | StartFailed | ChildExited | Timer | StopRequest
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """Start the child after `delay_s`. A Stop that comes first cancels it, and is answered as ever."""
+    """Start the child after `delay_s`. An earlier Stop cancels the start, and must still be answered as usual."""
 
     child: str
     generation: int
@@ -178,7 +178,7 @@ class Start:
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """End the child: politely, or (`kill`) at once. One with `kill` may follow one without."""
+    """Stop the child gracefully, or immediately with `kill`. A kill may follow a graceful stop."""
 
     child: str
     generation: int
@@ -187,14 +187,14 @@ class Stop:
 
 @dataclass(frozen=True, slots=True)
 class Escalate:
-    """All children have ended; it is for the parent to decide."""
+    """Reports that the restart limit was exceeded and all children have stopped. The parent decides what happens next."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class Stopped:
-    """All children have ended, as was asked."""
+    """Reports that all children have stopped, as requested."""
 
     reason: str
 
@@ -209,11 +209,13 @@ class _Child:
     generation: int = 0
     started_once: bool = False
     desired: bool = True
-    must_stop: bool = False  # For its neighbours' sake, because it is not desired, or because all stop.
-    anew: bool = False  # Desired again before its stop was over.
+    # Set for a group restart, for a child that is no longer desired, or when all stop.
+    must_stop: bool = False
+    anew: bool = False  # True if the child was desired again before its stop had finished.
     start_not_before_s: float = 0.0
-    deadline_s: float | None = None  # Of the start or of the stop that is under way.
-    restarts: int = 0  # In a row, each within the window after the one before it; the first does not count.
+    deadline_s: float | None = None  # The deadline of the start or stop in progress.
+    # Consecutive restarts, each within the window of the previous one, excluding the first.
+    restarts: int = 0
     restarted_s: float = float("-inf")
 
     @property
@@ -222,7 +224,7 @@ class _Child:
 
 
 class Supervisor:
-    """One supervisor's decisions. Feed it every event in the order in which they happened."""
+    """The state machine of one supervisor. Pass it every event, in the order in which the events happened."""
 
     def __init__(
         self,
@@ -235,7 +237,7 @@ class Supervisor:
             raise UsageError("restarts_max must be 0 or more and window_s above 0")
         if not spec.ordered and spec.strategy is not Strategy.ONE_FOR_ONE:
             raise UsageError(
-                f"{spec.strategy} lives by the order of its children; ordered=False is for one_for_one"
+                f"{spec.strategy} depends on the order of its children; ordered=False is for one_for_one"
             )
         self.spec = spec
         self.phase = Phase.RUNNING
@@ -252,18 +254,18 @@ class Supervisor:
 
     @property
     def wake_s(self) -> float | None:
-        """When the next `Timer` is due; None where nothing waits."""
+        """The time at which the next `Timer` is due; None if no deadline is pending."""
         deadlines = [child.deadline_s for child in self._children.values() if child.deadline_s is not None]
         return min(deadlines, default=None)
 
     def states(self) -> dict[str, tuple[ChildState, int]]:
-        """State and newest generation of every child, in start order."""
+        """Return the state and newest generation of every child, in start order."""
         return {name: (child.state, child.generation) for name, child in self._children.items()}
 
     # Deciding
 
     def step(self, event: Event, now: float) -> list[Command]:
-        """The commands that follow from an event. The first event is a `Timer` or `Desired`."""
+        """Apply an event, and return the resulting commands. The first event must be a `Timer` or `Desired`."""
         if self.phase is Phase.ENDED:
             return []
         match event:
@@ -295,7 +297,7 @@ class Supervisor:
         leaving = {name: child for name, child in old.items() if name not in wanted and child.alive}
         for child in leaving.values():
             child.desired, child.must_stop = False, True
-        # Leaving children stand last: no other child waits for them, and they are the first to stop.
+        # Removed children go last, so that no other child waits for them and they stop first.
         self._children = wanted | leaving
 
     def _started(self, name: str, generation: int) -> None:
@@ -307,7 +309,7 @@ class Supervisor:
     def _ended(self, name: str, generation: int, exit_: Exit, reason: str, now: float) -> None:
         child = self._children.get(name)
         if child is None or child.generation != generation or not child.alive:
-            return  # An older generation, or reported twice.
+            return  # Ignore an event for an older generation, or a duplicate.
         if child.state is ChildState.STOPPING and not child.must_stop:
             exit_, reason = Exit.ABNORMAL, f"did not start within {child.spec.start_s} s"
         on_its_own = not child.must_stop
@@ -338,7 +340,7 @@ class Supervisor:
                 other.state = ChildState.DOWN
 
     def _pause_s(self, child: _Child, now: float) -> float:
-        """The first restart is immediate; later ones within the window wait ever longer."""
+        """Return the delay before a restart: none for the first, and growing for later restarts within the window."""
         child.restarts = 0 if now - child.restarted_s > self.spec.window_s else child.restarts + 1
         pause_s = self.spec.backoff.pause_s(child.restarts, self._rng)
         child.restarted_s = now + pause_s
@@ -380,7 +382,7 @@ class Supervisor:
                 commands.append(Stop(name, child.generation, kill=shutdown_s == 0))
             in_turn = child.desired or self.phase is not Phase.RUNNING
             if child.must_stop and in_turn and self.spec.ordered:
-                break  # The next one stops when this one has ended.
+                break  # The next child stops only after this child has exited.
         return commands
 
     def _starts(self, now: float) -> list[Command]:
@@ -408,7 +410,7 @@ class Supervisor:
         return Start(name, child.generation, delay_s)
 
     def _may_pass(self, child: _Child) -> bool:
-        """Whether children after this one may start. Independent ones wait for its first start only."""
+        """Return whether the children after this child may start. Under one_for_one they wait only for its first start."""
         if child.state in (ChildState.RUNNING, ChildState.FINISHED) or not child.desired:
             return True
         return child.started_once and self.spec.strategy is Strategy.ONE_FOR_ONE
@@ -424,7 +426,7 @@ class Supervisor:
         if len({spec.child for spec in specs}) != len(specs):
             raise UsageError("two children have the same name")
         if len(specs) > CHILDREN_MAX:
-            raise UsageError(f"{len(specs)} children; one supervisor holds at most {CHILDREN_MAX}")
+            raise UsageError(f"too many children: {len(specs)}; one supervisor holds at most {CHILDREN_MAX}")
 
 
 def _restarts(restart: Restart, exit_: Exit) -> bool:

@@ -1,4 +1,4 @@
 """The records of durable work (`transcript.py`), in the step store and in files.
 
-`aip/orchestration/stored_runs` reads them for people.
+`aip/orchestration/stored_runs` reads them for display.
 """

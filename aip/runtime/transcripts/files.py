@@ -1,11 +1,12 @@
-"""The files of transcripts, in `state/transcripts` of a home. Logs and entries are sealed where the home is.
+"""Stores transcripts as files in `state/transcripts` of the data directory, encrypted if that directory is.
 
-    ab/w-ab…             the `Log` of a piece of work, behind the version of the format; replaced whole after each attempt
+    ab/w-ab…             the `Log` of a piece of work, after the format version; replaced in full after each attempt
     ab/w-ab….DIGEST      an entry of more than `INLINE_BYTES_MAX`, for which log and journal have a reference
     due/                 the index (`index.py`)
     runs/RUN             empty: the end of this run shortens the life of some transcripts
 
-Large entries are not in the artifact store, where runs share objects by their content: these leave with their transcript.
+Large entries are not in the artifact store, where runs share objects by content, because they must be deleted with their
+transcript.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ VERSION = 1
 INLINE_BYTES_MAX = 256 * 2**10  # Larger entries would fill the journal and the memory of its process.
 WORK = re.compile(r"w-[0-9a-f]{32}\Z")
 RUN = re.compile(r"r-[0-9a-z]{18}\Z")
-_REFERENCE = b"\xc1"  # MessagePack begins no value with it.
-# A draft of `private_file` has a random name, so only a list of the folder would find it after a crash.
+_REFERENCE = b"\xc1"  # No MessagePack value begins with this byte.
+# Drafts use a fixed suffix. Those of `private_file` have random names, so after a crash only a folder listing would find them.
 _DRAFT = ".tmp"
 
 _file = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw])
@@ -42,7 +43,7 @@ _log = msgspec.msgpack.Decoder(Log)
 
 
 class TranscriptFiles:
-    """Its methods block. One process writes; any may read."""
+    """Reads and writes transcript files, with blocking I/O. Only one process may write; any process may read."""
 
     def __init__(self, state: Path) -> None:
         self.folder = state / PurePath(stores.TRANSCRIPTS.path).name
@@ -54,7 +55,7 @@ class TranscriptFiles:
         return Path(self._place(id))
 
     def _place(self, id: str) -> str:
-        """The path of a log as a text. A `Path` takes longer to make than the file system takes to answer."""
+        """Return the path of a work's log as a string, since building a `Path` costs more than the file system call."""
         if not WORK.match(id):
             raise UsageError(f"not the id of a piece of work: {id[:80]!r}")
         return f"{self.folder}/{id[2:4]}/{id}"
@@ -67,7 +68,7 @@ class TranscriptFiles:
         return True
 
     def read(self, id: str) -> Log | None:
-        if not self.has(id):  # Most work is new.
+        if not self.has(id):  # Check cheaply first, since most work is new and has no file.
             return None
         path = self.path(id)
         try:
@@ -81,7 +82,7 @@ class TranscriptFiles:
             raise Corrupt(f"{path} cannot be read: {error}") from None
 
     def write(self, logs: Sequence[Log], now: float) -> None:
-        """Store logs with all their entries, and enter them in the index, durably."""
+        """Durably store logs with all their entries, and add them to the index."""
         placed = []
         for log in sorted(logs, key=lambda log: log.touched_s):
             self._filed_us = max(self._filed_us + 1, round(now * 1e6))
@@ -97,7 +98,7 @@ class TranscriptFiles:
         self._replace({self._place(log.work.id): msgspec.msgpack.encode((VERSION, log)) for log in placed})
 
     def _replace(self, contents: Mapping[str, bytes]) -> None:
-        """Write files by their paths, durably. Each gets its name only once its content is durable."""
+        """Durably write files, given by path. Each file is renamed into place only after its content is durable."""
         folders = {path.rpartition("/")[0] for path in contents}
         for folder in folders:
             if not os.path.isdir(folder):
@@ -120,7 +121,7 @@ class TranscriptFiles:
                     os.unlink(path + _DRAFT)
             raise
         if not is_sealed and sealed_home_of(self.folder) is not None:
-            self._replace(contents)  # The home was sealed meanwhile, and that may have missed these files.
+            self._replace(contents)  # Encryption was enabled meanwhile, and may have missed these files.
 
     def put_large(self, id: str, digest: str, entry: bytes) -> bytes:
         """Store an entry durably, and return the reference to it."""
@@ -128,7 +129,7 @@ class TranscriptFiles:
         return _REFERENCE + digest.encode()
 
     def entry(self, id: str, stored: bytes) -> bytes:
-        """An entry, or the one that this reference stands for."""
+        """Return a stored entry, reading it from its own file if `stored` is a reference."""
         if not is_reference(stored):
             return stored
         path = self._part(id, stored[1:].decode())
@@ -142,15 +143,15 @@ class TranscriptFiles:
             _remove(self._part(id, digest))
 
     def parts_on_disk(self, id: str) -> list[str]:
-        """The digests of the parts of a work whose log cannot be read. This lists a whole folder."""
+        """Find the digests of a work's large entries by listing its folder, for when its log cannot be read."""
         return [path.name.split(".")[1] for path in self.path(id).parent.glob(f"{id}.{'?' * 32}*")]
 
     def ids_on_disk(self) -> list[str]:
-        """The ids of all logs. This lists every folder."""
+        """Return the ids of all logs. This is slow, since it lists every folder."""
         return sorted(path.name for path in self.folder.glob("??/w-*") if WORK.match(path.name))
 
     def remove(self, ids: Sequence[str]) -> None:
-        """Remove logs durably, after their parts: a repeat finds what is left."""
+        """Remove logs durably. Remove their parts first, so that a retry after a crash still finds what is left."""
         for id in ids:
             _remove(self.path(id))
         self._sync(ids)

@@ -1,10 +1,13 @@
-"""The index of filed transcripts, in `state/transcripts/due`: no list, sweep or erasure reads transcripts that are not its own.
+"""The index of transcript files, in `state/transcripts/due`.
+
+It lets a listing, sweep or erasure read only the relevant transcripts.
 
     due/TIME/            the transcripts that are to be removed at this time; a sweep removes them, and then the folder
     due/TIME/KEY.index   those of them with a key: all, a project's, a run's, an agent's, a person's; in the order of filing
 
-An index only grows. A work that is filed again gets new rows, and its log says which ones count (`filed_us`). A row is durable
-before its file, so that no transcript is ever without one. Rows hold ids, times and hashes, and are not sealed.
+An index file is append-only. Work that is written to its file again gets new rows, and its log identifies the current rows
+(`filed_us`). A row is durable before its file, so every transcript has a row. Rows hold ids, times and hashes, and are not
+encrypted.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ _ROW = struct.Struct(">Q16s4s4s4s?")
 
 
 class Row(NamedTuple):
-    """`run`, `task` and `agent` are `tag`s: they spare a list the files that it does not want."""
+    """One index row. `run`, `task` and `agent` are short hashes (`tag`), so a listing can filter without opening files."""
 
     filed_us: int
     raw_id: bytes
@@ -52,7 +55,7 @@ class Row(NamedTuple):
 
 
 class Span:
-    """Rows of several index files, by their places in them."""
+    """A sequence of rows in several index files, held as position ranges and read on demand."""
 
     def __init__(self) -> None:
         self.parts: list[tuple[Path, range]] = []
@@ -61,7 +64,7 @@ class Span:
         return sum(len(places) for _, places in self.parts)
 
     def row(self, number: int) -> Row:
-        """Raises `FileNotFoundError` if a sweep has removed it."""
+        """Read the row with this index. Raise `FileNotFoundError` if a sweep has removed it."""
         for path, places in self.parts:
             if number < len(places):
                 return _rows(path, places[number], 1)[0]
@@ -78,7 +81,7 @@ def _hash(key: Key) -> bytes:
 
 
 def agent_name(address: str) -> str:
-    """An agent's name in its plan, else that of its type."""
+    """Return an agent's name in its plan, or else the name of its type."""
     return name_in_plan(address) or plain_type(address)
 
 
@@ -108,7 +111,7 @@ def _keys(log: Log, now: float) -> Iterator[Key]:
 
 
 class TranscriptIndex:
-    """Its methods block. One process writes; any may read."""
+    """Reads and writes the index of transcripts, with blocking I/O. Only one process may write; any process may read."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -123,7 +126,7 @@ class TranscriptIndex:
         return self._folder / _name(due_s, key)
 
     def add(self, logs: Iterable[Log], now: float) -> None:
-        """Enter logs, durably. They come in the order of `filed_us`."""
+        """Durably add rows for these logs, which must be ordered by `filed_us`."""
         rows: defaultdict[tuple[int, Key], list[bytes]] = defaultdict(list)
         for log in logs:
             row = _ROW.pack(*row_of(log.work, log.filed_us))
@@ -140,7 +143,7 @@ class TranscriptIndex:
                 sync_folder(self._folder / str(due_s))
 
     def newest(self, key: Key, until_us: int) -> Iterator[Row]:
-        """The rows of a key up to a time of filing, the newest first."""
+        """Yield the rows of a key that were written up to `until_us`, newest first."""
         return heapq.merge(
             *(self._backwards(self._path(at, key), until_us) for at in self.times()), reverse=True
         )
@@ -156,7 +159,7 @@ class TranscriptIndex:
                 end = start
 
     def between(self, key: Key, edges_us: Sequence[int]) -> list[Span]:
-        """The rows of a key from each of these times of filing to the next, found by bisection and not read."""
+        """Return a span of a key's rows for each interval between the times `edges_us`. Rows are located by bisection."""
         spans = [Span() for _ in edges_us[1:]]
         for path in (self._path(at, key) for at in self.times()):
             with suppress(FileNotFoundError), path.open("rb", buffering=0) as file:
@@ -167,15 +170,15 @@ class TranscriptIndex:
         return spans
 
     def ids(self, key: Key, due_s: int | None = None) -> list[str]:
-        """The works with a key, at one time or at all."""
-        found: dict[str, None] = {}
+        """Return the ids of the work with this key, either for one removal time `due_s` or for all."""
+        ids: dict[str, None] = {}
         for at in self.times() if due_s is None else [due_s]:
             with suppress(FileNotFoundError):
-                found.update(dict.fromkeys(row.id for row in _rows(self._path(at, key))))
-        return list(found)
+                ids.update(dict.fromkeys(row.id for row in _rows(self._path(at, key))))
+        return list(ids)
 
     def keep_only(self, key: Key, ids: Collection[str]) -> None:
-        """Remove all other rows of a key, and with its last row the hash of its name."""
+        """Remove a key's rows except those of `ids`. An emptied index file is deleted, since its name is the key's hash."""
         for path in (self._path(at, key) for at in self.times()):
             if path.exists():
                 if rows := [_ROW.pack(*row) for row in _rows(path) if row.id in ids]:
@@ -193,7 +196,7 @@ def _name(due_s: int, key: Key) -> str:
 
 
 def _append(path: str, rows: bytes, *, sync: bool) -> bool:
-    """Add rows to an index file, and return whether they are its first."""
+    """Append rows to an index file, and return whether the file had no rows before."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
     try:
         size_bytes = os.lseek(descriptor, 0, os.SEEK_END)

@@ -1,4 +1,4 @@
-"""How long a transcript is shown, and how long it is on disk. Pure.
+"""Computes how long a transcript is shown, and how long it stays on disk. Pure.
 
 The plan's `transcripts` reaches a piece of work as the label `aip.transcripts`: `off`, or seconds. Times count from the last
 entry.
@@ -10,9 +10,9 @@ entry.
     failed          the plan's                 a day
     succeeded       the plan's                 5 minutes     its caller may have died before it had the answer
 
-The work of a task also stays on disk while its run lasts, which may be paused for any time. That of a message stays
-until the message is done, cancelled or forgotten. The end of a run ends its work. Unfinished work of a service leaves a
-tombstone, so that it does not begin again in the service's next run.
+The work of a task also stays on disk for as long as its run lasts, which may be paused indefinitely. The work of a message
+stays until the message is done, cancelled or forgotten. The end of a run ends its work. Unfinished work of a service leaves a
+tombstone, so that it does not start again in the service's next run.
 """
 
 from __future__ import annotations
@@ -27,20 +27,21 @@ from .step_log import Log
 from .transcript import REHEARSAL, Work, work_id
 
 LABEL = "aip.transcripts"
-FIRST_DUE = "aip.first_due"  # The label of a message that may have been tried before: from when on.
+# This label holds the earliest time at which a message may have been tried before.
+FIRST_DUE = "aip.first_due"
 # The labels of a rehearsal's outcome: the id of the rehearsed transcript, and its run.
 ORIGINAL, ORIGINAL_RUN = "aip.original", "aip.original_run"
 OFF = "off"
 MINUTE_S, HOUR_S, DAY_S = 60, 3_600, 86_400
 KEEP_S = 30 * DAY_S
 KEEP_S_MAX = 3_660 * DAY_S
-WAITING_S = 367 * DAY_S  # The longest sleep, and a day to wake.
+WAITING_S = 367 * DAY_S  # The longest allowed sleep, plus a day to wake up.
 UNFINISHED_S = DAY_S
 ANSWERED_S = 5 * MINUTE_S
 
 
 class ServiceEnded(Refused):
-    """The service in which this work began has ended, with the records of its effects. In a new one it could act twice."""
+    """The service in which this work began has ended, and its effect records are gone. Rerunning the work could repeat them."""
 
     code = "refused.service_ended"
     default_hint = (
@@ -50,10 +51,10 @@ class ServiceEnded(Refused):
 
 
 def keep_s(work: Work) -> int:
-    said = work.labels.get(LABEL, "")
-    if said == OFF:
+    label = work.labels.get(LABEL, "")
+    if label == OFF:
         return 0
-    return min(int(said), KEEP_S_MAX) if said.isdecimal() and len(said) < 20 else KEEP_S
+    return min(int(label), KEEP_S_MAX) if label.isdecimal() and len(label) < 20 else KEEP_S
 
 
 def shown_until_s(log: Log) -> float:
@@ -66,12 +67,15 @@ def has_ended(log: Log) -> bool:
 
 
 def is_shown(log: Log, now: float) -> bool:
-    is_off = has_ended(log) and not keep_s(log.work)  # Whatever the reader's clock says.
+    is_off = has_ended(log) and not keep_s(log.work)  # This check does not depend on the reader's clock.
     return not log.is_erased and not is_off and now < shown_until_s(log)
 
 
 def due_s(log: Log, now: float) -> int:
-    """When a sweep removes the transcript. Rounded up, so that many share a time. One that is overdue is kept for its run."""
+    """Return the time at which a sweep removes the transcript, rounded up so that many share a time.
+
+    An overdue transcript of a task or a message is kept for another day.
+    """
     until_s = max(
         shown_until_s(log), log.touched_s + (ANSWERED_S if log.state == "succeeded" else UNFINISHED_S)
     )
@@ -83,7 +87,7 @@ def due_s(log: Log, now: float) -> int:
 
 
 def outlasts_its_run(work: Work) -> bool:
-    """Whether its plan keeps the transcript after retention has removed the run. A rehearsal's time is only an upper limit."""
+    """Return whether the plan keeps the transcript after its run is removed. A rehearsal's time is only an upper limit."""
     return LABEL in work.labels and work.capability != REHEARSAL
 
 
@@ -92,19 +96,19 @@ def is_of_task(work: Work) -> bool:
 
 
 def is_in_run(work: Work) -> bool:
-    """Whether its agent ends with the run. Another one may go on with what the run has told or sent it."""
+    """Return whether the work's agent ends with its run. Other agents may continue work that the run has sent them."""
     return bool(work.run) and work.agent.partition("/")[2].startswith(f"{work.run}.")
 
 
 def awaits_its_run(log: Log, now: float) -> bool:
-    """Whether the end of its run shortens the life of the transcript."""
+    """Return whether the end of the transcript's run would shorten its lifetime."""
     if has_ended(log) and is_shown(log, now):
         return False
     return is_in_run(log.work) or (is_of_task(log.work) and log.state != "running")
 
 
 def after_its_run(log: Log, now: float) -> Log | None:
-    """The log once its run has ended; None if it is to be removed."""
+    """Return the log as it should be once its run has ended; None if it should be removed."""
     if not awaits_its_run(log, now):
         return log
     ended = log if has_ended(log) else msgspec.structs.replace(log, state="interrupted", touched_s=now)
@@ -112,7 +116,7 @@ def after_its_run(log: Log, now: float) -> Log | None:
 
 
 def tombstone_id(work: Work) -> str:
-    """The same for a call in any run of its service; "" for other work."""
+    """Return an id that is the same for this call in every run of its service; "" for work outside a service."""
     if is_of_task(work) or not is_in_run(work):
         return ""
     agent = work.agent.partition("/")[2].removeprefix(work.run)
@@ -124,13 +128,16 @@ def tombstone(work: Work, now: float) -> Log:
 
 
 def is_of_person(work: Work, person: str, tenant: str | None) -> bool:
-    """In a project a person has one exact name. Without one, any spelling counts in all projects, as for the audit log."""
+    """Return whether the work belongs to this person.
+
+    With a `tenant` the name must match exactly. Without one, any spelling matches in all projects, as in the audit log.
+    """
     if tenant is None:
         return bool(work.person) and person_name(work.person) == person_name(person)
     return bool(work.person) and (work.person, work.tenant) == (person, tenant)
 
 
 def erased(log: Log, now: float) -> Log:
-    """What is left of erased work for as long as it could be sent again."""
+    """Return the anonymous stub that replaces erased work for as long as that work could be sent again."""
     nameless = Work(id=log.work.id, agent="", capability="", labels={LABEL: OFF})
     return Log(nameless, state=log.state, touched_s=now, is_erased=True)

@@ -5,10 +5,10 @@
     a field that is renamed or gone     stops it
     a value of another type             stops it
 
-The fields of a plain class or an exception are the parameters of its `__init__`. A record lists as *loose* the names that did not
-fit when it was written, such as an attribute that is no field, so only a change of the class can stop the work. A record of an
-earlier release has no such list, and an object of a library changes with the library. Both are checked only for a renamed or a
-required field.
+The fields of a plain class or an exception are the parameters of its `__init__`. A record lists as *loose* the names that did
+not fit when it was written, such as an attribute that is not a field, so only a change of the class can stop the work. Records
+of earlier releases have no such list, and a library's classes change with the library. These two are checked only for renamed
+or newly required fields.
 """
 
 from __future__ import annotations
@@ -44,12 +44,12 @@ class Field(NamedTuple):
     annotation: Any = Any
     default: Callable[[], Any] | None = None
     aliases: tuple[str, ...] = ()
-    is_set_later: bool = False  # `__init__` does not take it.
+    is_set_later: bool = False  # True if `__init__` does not take this field.
 
 
 @cached_for_class
 def is_authors_class(kind: type) -> bool:
-    """Whether a class is neither of AIP, nor of Python, nor of an installed package."""
+    """Return whether a class is user code: not part of AIP, Python or an installed package."""
     top = str(kind.__module__).partition(".")[0]
     file = getattr(sys.modules.get(kind.__module__), "__file__", None) or ""
     return not (top == "aip" or top in sys.stdlib_module_names or "-packages/" in file)
@@ -62,7 +62,7 @@ def misfit(kind: type, fault: str, cure: str) -> StepsDiverged:
 
 
 def loose_names(kind: type, values: Mapping[str, Any]) -> list[str] | None:
-    """The names that do not fit the class now, while an object is being recorded; None for the class of a library."""
+    """Return the names that already do not fit the class when an object is recorded; None for a library's class."""
     if not is_authors_class(kind):
         return None
     fields = fields_of(kind)
@@ -74,7 +74,7 @@ def _is_fitting(fields: Mapping[str, Field], values: Mapping[str, Any], name: st
 
 
 def fitted(kind: type, recorded: Mapping[str, Any], loose: list[str] | None) -> dict[str, Any]:
-    """The recorded values, and the defaults of new fields. Raises `StepsDiverged` if they do not fit the class."""
+    """Return the recorded values plus the defaults of new fields. Raise `StepsDiverged` if they do not fit the class."""
     fields, values = fields_of(kind), dict(recorded)
     for name, field in fields.items():
         for alias in field.aliases:
@@ -82,7 +82,8 @@ def fitted(kind: type, recorded: Mapping[str, Any], loose: list[str] | None) -> 
                 values[name] = values.pop(alias)
     is_model = hasattr(kind, "model_construct")
     if loose is None and (_declared_fields(kind) is None or (is_model and not is_authors_class(kind))):
-        return values  # Such a class may make of its parameters, or of missing fields, what it likes.
+        # Such a class may treat its parameters and missing fields in any way, so skip the check.
+        return values
     gone = [name for name in values if name not in fields and name not in (loose or ())]
     new = [name for name in fields if name not in values and name not in (loose or ())]
     if loose is None:
@@ -96,7 +97,7 @@ def fitted(kind: type, recorded: Mapping[str, Any], loose: list[str] | None) -> 
         if (default := fields[name].default) is None:
             raise misfit(kind, f"it lacks the new field `{name}`", f"give the field `{name}` a default")
         if not is_model and not isinstance(getattr(kind, name, None), property):
-            values[name] = default()  # A model sets its own defaults.
+            values[name] = default()  # A pydantic model sets its own defaults.
     return values
 
 
@@ -115,7 +116,7 @@ def check_type(kind: type, name: str, value: Any) -> None:
 
 
 def fits(value: Any, annotation: Any) -> bool:
-    """Whether a value has this type. An annotation that cannot be checked fits every value."""
+    """Return whether a value has this type. An annotation that cannot be checked fits every value."""
     origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
     if origin in (typing.Union, UnionType):
         return any(fits(value, argument) for argument in arguments)
@@ -130,9 +131,9 @@ def fits(value: Any, annotation: Any) -> bool:
         return True
     try:
         is_instance = isinstance(value, int | float if kind is float else kind)
-    except TypeError:  # A TypedDict or a Protocol.
+    except TypeError:  # `isinstance` rejects a TypedDict or a Protocol.
         return True
-    if not is_instance:  # A function that defines a class makes it anew in each attempt.
+    if not is_instance:  # Compare by name, since a class defined in a function is recreated in each attempt.
         return any(base.__qualname__ == kind.__qualname__ for base in type(value).__mro__)
     if isinstance(value, dict) and len(arguments) == 2:
         return all(fits(key, arguments[0]) and fits(item, arguments[1]) for key, item in value.items())
@@ -164,7 +165,7 @@ def fields_of(kind: Any) -> dict[str, Field]:
 
 @cached_for_class
 def _declared_fields(kind: Any) -> dict[str, Field] | None:
-    """The fields of a pydantic model, a dataclass, a named tuple, or a class of msgspec or attrs."""
+    """Return the fields of a pydantic model, dataclass, named tuple, or msgspec or attrs class; None for other classes."""
     if hasattr(kind, "model_construct"):
         return {
             name: Field(field.annotation, None if field.is_required() else field.get_default, _aliases(field))
@@ -177,10 +178,10 @@ def _declared_fields(kind: Any) -> dict[str, Field] | None:
         defaults = {field.name: _dataclass_default(field) for field in declared}
         set_later = {field.name for field in declared if not field.init}
     elif issubclass(kind, msgspec.Struct):
-        names, given = kind.__struct_fields__, kind.__struct_defaults__
+        names, declared_defaults = kind.__struct_fields__, kind.__struct_defaults__
         defaults = dict.fromkeys(names) | {
             name: _default(default, msgspec.NODEFAULT)
-            for name, default in zip(reversed(names), reversed(given), strict=False)
+            for name, default in zip(reversed(names), reversed(declared_defaults), strict=False)
         }
     elif hasattr(kind, "__attrs_attrs__"):
         nothing = sys.modules["attr"].NOTHING
@@ -210,7 +211,7 @@ def _constant(value: Any) -> Callable[[], Any]:
 def _dataclass_default(field: dataclasses.Field[Any]) -> Callable[[], Any] | None:
     if field.default_factory is not dataclasses.MISSING:
         return field.default_factory
-    if hasattr(field.default, "is_required"):  # The `Field` of a pydantic dataclass.
+    if hasattr(field.default, "is_required"):  # The default is the `Field` of a pydantic dataclass.
         info: Any = field.default
         return None if info.is_required() else functools.partial(info.get_default, call_default_factory=True)
     return _default(field.default, dataclasses.MISSING)
@@ -230,7 +231,7 @@ def _annotation(kind: type, name: str) -> Any:
 
 
 def _resolved(annotation: Any, module: str) -> Any:
-    with contextlib.suppress(Exception):  # It may name a class that only type checkers import.
+    with contextlib.suppress(Exception):  # The annotation may name a class that only type checkers import.
         if annotation is not inspect.Parameter.empty:
             holder = SimpleNamespace(__annotations__={"field": annotation})
             return typing.get_type_hints(holder, getattr(sys.modules.get(module), "__dict__", {}))["field"]
@@ -246,12 +247,12 @@ def _other_names(kind: type[Enum], name: str) -> int:
 
 
 def member_mark(member: Enum) -> list[Any]:
-    """The name of a member and a checksum of the other names, which tell a renamed member from one that has moved up."""
+    """Return a member's name and a checksum of the other names, to distinguish a renamed member from a shifted value."""
     return [member.name, _other_names(type(member), member.name)]
 
 
 def member_of(kind: type[Enum], value: Any, mark: list[Any] | None) -> Enum:
-    """The recorded member of an enum. Raises `StepsDiverged` if its value now means another one, or none."""
+    """Return the recorded member of an enum. Raise `StepsDiverged` if its value has changed meaning or is gone."""
     name, others = mark or (None, None)
     member = None
     with contextlib.suppress(ValueError):

@@ -1,14 +1,16 @@
-"""The entries of pieces of work that are at hand: a state machine of the checkpoint shard (semantics W1, W5).
+"""The checkpoint shard's state machine for the transcript entries of the work that is in memory (semantics W1, W5).
 
-It keeps entries as bytes, in their order, and reads none of them (`transcript.py` does). `decide_*` return the record to journal.
+It stores entries as bytes, in order, and never decodes them (`transcript.py` does). The `decide_*` methods return the records
+to journal.
 
     open      a new attempt; those before it are `Superseded`
     append    the next entry of the latest attempt; one that is there already changes nothing
-    part      a large entry is about to get a file of its own, which has to leave with the work
+    part      a large entry is about to get a file of its own, which must be deleted with the work
     filed     the work's file has all entries, and the work leaves memory
-    unnamed   a person's name leaves the sums of spending that earlier versions kept here, with which the ledger begins
+    unnamed   a person's name is erased from the spending totals that earlier versions kept here, which seed the ledger
 
-A work that is opened again, or appended to after it was filed, comes back without the entries of its file: `first` counts them.
+Work that is reopened or appended to after it was written to its file returns to memory without the file's entries: `first` is
+their count.
 """
 
 from __future__ import annotations
@@ -26,18 +28,18 @@ from .transcript import State, Work
 from .transcript import StepsLost as StepsLost
 from .transcript import Superseded as Superseded
 
-WORKS_MAX = 200_000  # At hand. As many as a cell has agents.
+WORKS_MAX = 200_000  # The most pieces of work in memory, equal to a cell's limit on agents.
 
 
 class StepsErased(AIPError):
-    """The records of unfinished work were erased with its person. Without them it could act twice, so it does not go on."""
+    """The records of unfinished work were erased with its person's data. It stops, since it could repeat its effects."""
 
     code = "steps.erased"
     default_hint = "start it afresh with `aip retry`, or with another idempotency key"
 
 
 class Log(msgspec.Struct, array_like=True):
-    """The entries of a work from number `first` on. In a file they are all there."""
+    """The entries of a piece of work, starting at number `first`. A log in a file has all entries."""
 
     work: Work
     attempt: int = 0
@@ -46,10 +48,10 @@ class Log(msgspec.Struct, array_like=True):
     state: State = "running"
     started_s: float = 0.0
     touched_s: float = 0.0
-    parts: list[str] = []  # Digests of its large entries, also of those that a crash kept from being entries.
-    filed_us: int = 0  # With `due_s`: its place in the index (`index.py`).
+    parts: list[str] = []  # Digests of the large entries, including those whose append a crash prevented.
+    filed_us: int = 0  # Together with `due_s`, this locates the log in the index (`index.py`).
     due_s: int = 0
-    is_erased: bool = False  # Then only its id and its state are left.
+    is_erased: bool = False  # If true, only the work's id and state remain.
 
     @property
     def count(self) -> int:
@@ -59,7 +61,7 @@ class Log(msgspec.Struct, array_like=True):
 class OpenRecord(msgspec.Struct, frozen=True, array_like=True, tag="o"):
     work: Work
     attempt: int
-    count: int  # Of its entries so far.
+    count: int  # The number of entries that the work has so far.
     started_s: float
     at_s: float
 
@@ -93,16 +95,15 @@ encode_record: Callable[[Record], bytes] = _encode
 decode_record: Callable[[bytes], Record] = msgspec.msgpack.Decoder(Record).decode
 _snapshot = msgspec.msgpack.Decoder(tuple[dict[str, Log], Days])
 
-# Version 2 has the sums of spending, version 3 entries for timers and cancellations.
-# Version 4 has entries for state and for the values of functions.
-# Version 5 has steps for the nodes, callbacks and handoffs of frameworks, with their changes to the context,
-# and entries for ungoverned requests.
-# Version 6 has work under the rules of `aip/v2`, steps that update an agent's state, and digests for a context's earlier data.
+# Version 2 adds spending totals, and version 3 entries for timers and cancellations. Version 4 adds entries for agent state and
+# for the values of functions. Version 5 adds steps for frameworks' nodes, callbacks and handoffs, with their context changes,
+# and entries for ungoverned requests. Version 6 adds work under `aip/v2`, steps that update an agent's state, and digests of a
+# context's earlier data.
 FORM = Form((Lift(state=lambda logs: _encode((msgspec.Raw(logs), {}))), Lift(), Lift(), Lift(), Lift()))
 
 
 def joined(filed: Log | None, known: Log) -> Log:
-    """A log that is at hand, with the entries of its file before its own."""
+    """Return the in-memory log `known`, with the entries from its file prepended."""
     before = filed or Log(known.work)
     if before.is_erased:
         return before
@@ -118,18 +119,18 @@ class StepTable:
         self.spending = Spending()
 
     def decide_open(self, work: Work, filed: Log | None, now: float) -> OpenRecord:
-        """`filed`: the work's file, if there is one."""
+        """Return the record that opens a new attempt. `filed` is the log from the work's file, if there is one."""
         if filed is not None and filed.is_erased:
             raise StepsErased(f"the records of {work.id} were erased with its person, or lost")
-        known = self.logs.get(work.id) or filed
+        log = self.logs.get(work.id) or filed
         if work.id not in self.logs and len(self.logs) >= WORKS_MAX:
-            raise BulkheadFull(f"{WORKS_MAX} pieces of durable work are in progress, the limit")
-        if known is None:
+            raise BulkheadFull(f"{WORKS_MAX} pieces of durable work are in progress, which is the limit")
+        if log is None:
             return OpenRecord(work, 1, 0, now, now)
-        return OpenRecord(work, known.attempt + 1, known.count, known.started_s, now)
+        return OpenRecord(work, log.attempt + 1, log.count, log.started_s, now)
 
     def decide_start(self, work: Work, first: bytes, filed: Log | None, now: float) -> list[Record]:
-        """Open a work, and give it this entry if it has none."""
+        """Return the records that open an attempt, and that append `first` if the work has no entries yet."""
         opened = self.decide_open(work, filed, now)
         return (
             [opened, EntryRecord(work.id, first, "running", now)] if first and not opened.count else [opened]
@@ -145,15 +146,15 @@ class StepTable:
         filed: Log | None,
         now: float,
     ) -> list[Record]:
-        """`number` is that of the entry in its work, from 0. `filed` is needed if the work is not at hand."""
-        known = self.logs.get(id) or filed
-        if known is None or known.attempt != attempt or known.is_erased:
+        """Return the records that append entry `number`, counted from 0. `filed` is needed if the work is not in memory."""
+        log = self.logs.get(id) or filed
+        if log is None or log.attempt != attempt or log.is_erased:
             raise Superseded(f"attempt {attempt} at {id} is no longer the latest one")
-        if number < known.count:
+        if number < log.count:
             return []
-        if number > known.count:
-            raise StepsLost(f"entry {known.count} of {id} was not recorded")
-        back = [] if id in self.logs else [OpenRecord(known.work, attempt, known.count, known.started_s, now)]
+        if number > log.count:
+            raise StepsLost(f"entry {log.count} of {id} was not recorded")
+        back = [] if id in self.logs else [OpenRecord(log.work, attempt, log.count, log.started_s, now)]
         return [*back, EntryRecord(id, entry, state, now)]
 
     def apply(self, record: Record | JournalRecord) -> None:
@@ -179,9 +180,9 @@ class StepTable:
                 self.logs.pop(record.id, None)
 
     def whole(self, id: str, filed: Log | None) -> Log | None:
-        """The log of a work with all its entries."""
-        known = self.logs.get(id)
-        return filed if known is None else joined(filed, known)
+        """Return the log of a piece of work with all its entries, from memory and from its file."""
+        log = self.logs.get(id)
+        return filed if log is None else joined(filed, log)
 
     def snapshot(self) -> bytes:
         return _encode((self.logs, self.spending.days))
@@ -192,7 +193,7 @@ class StepTable:
 
 
 class MemorySteps:
-    """`Steps` in this process's memory, for tests: the same table, without a journal or files."""
+    """An in-memory implementation of `Steps` for tests, without a journal or files."""
 
     def __init__(self) -> None:
         self.table = StepTable()

@@ -1,12 +1,12 @@
-"""The place of a piece of work in a trace of OpenTelemetry. Pure.
+"""Derives the OpenTelemetry trace and span ids of a piece of work. Pure.
 
     the work                              is in the trace of
     is called by other durable work       that work, which hands it on in `Envelope.trace`
     is a task                             its run
     is any other, such as a chat's turn   its own
 
-Ids are hashes, so all attempts in all processes agree on them, and so does a later export (`aip/telemetry/step_spans.py`).
-One span covers the attempts up to the first end that is no wait. Each retry after that has a span below the first.
+Ids are hashes, so all attempts in all processes agree on them, and so does a later export (`aip/telemetry/step_spans.py`). One
+span covers the attempts up to the first outcome that is not a wait. Each later retry has its own span below the first.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from ..guard.conversations import conversation_of
 from .lifetime import is_of_task
 from .transcript import Work, party
 
-LABEL = "aip.trace"  # In `Work.labels`, it has the `Envelope.trace` of the work's message.
+LABEL = "aip.trace"  # This entry of `Work.labels` holds the `Envelope.trace` of the work's message.
 SCOPE = "aip.telemetry"
-# An attempt that ends so is made again, and has not failed.
+# An attempt that ends with one of these codes has not failed, and is repeated.
 WAIT_CODES = (ApprovalNeeded.code, InputNeeded.code, Sleeping.code, EffectInDoubt.code)
 
 _TEXT = re.compile(r"([0-9a-f]{32})-([0-9a-f]{16})-(.*)", re.DOTALL)
@@ -30,13 +30,13 @@ _TEXT = re.compile(r"([0-9a-f]{32})-([0-9a-f]{16})-(.*)", re.DOTALL)
 
 class TraceContext(NamedTuple):
     trace_id: int
-    parent_id: int  # It is 0 for the root of a trace.
+    parent_id: int  # The parent span's id; 0 for the root of a trace.
     conversation: str
 
     @classmethod
     def parse(cls, text: str) -> TraceContext | None:
-        found = _TEXT.fullmatch(text)
-        return cls(int(found[1], 16), int(found[2], 16), found[3]) if found else None
+        match = _TEXT.fullmatch(text)
+        return cls(int(match[1], 16), int(match[2], 16), match[3]) if match else None
 
     @classmethod
     def of(cls, work: Work) -> TraceContext:
@@ -52,7 +52,7 @@ class TraceContext(NamedTuple):
         return f"{self.trace_id:032x}-{self.parent_id:016x}-{self.conversation}"
 
     def attributes(self, person: str) -> dict[str, str]:
-        """The conversation and its user. Phoenix and Langfuse group traces by `session.id`."""
+        """Return the span attributes for the conversation and its user. Phoenix and Langfuse group traces by `session.id`."""
         named = {
             "gen_ai.conversation.id": self.conversation,
             "session.id": self.conversation,
@@ -61,7 +61,7 @@ class TraceContext(NamedTuple):
         return {name: value for name, value in named.items() if value}
 
     def span_ids(self, work: str, retry: int) -> tuple[int, int]:
-        """The ids of the span of a piece of work, and of its parent."""
+        """Return the span id for this retry of a piece of work, and the id of its parent span."""
         return span_id(work, str(retry)), span_id(work, "0") if retry else self.parent_id
 
 
@@ -74,5 +74,5 @@ def span_id(run: str, node: str) -> int:
 
 
 def _number(name: str, size_bytes: int) -> int:
-    """A hash as an id. An id must not be all zeros (W3C Trace Context, 2.2.3)."""
+    """Hash a name to a nonzero id, since an id must not be all zeros (W3C Trace Context, 2.2.3)."""
     return int.from_bytes(hashlib.sha256(name.encode()).digest()[:size_bytes], "big") or 1

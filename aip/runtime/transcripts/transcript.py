@@ -10,10 +10,12 @@
     Ungoverned       the code has made a request past the guard, or was refused one; replays ignore it
     Outcome          the attempt has ended; missing after a crash
 
-Entries are only appended. The code gets outcomes in the order of their *places*: the index of an entry, or a fraction for one
-that changed code has made between earlier ones. A step that a later attempt makes again has one number, and several entries.
+Entries are only appended. The code receives outcomes in the order of their *places*. A place is the index of an entry, or a
+fraction for an entry that edited code inserted between earlier ones. A step that a later attempt repeats keeps its number, and
+has several entries.
 
-A model's request is stored as what it adds to an earlier one, so that bytes grow with the length of a loop, not with its square.
+A model request is stored as a delta to an earlier request, so that storage grows linearly with a loop's length, not
+quadratically.
 """
 
 from __future__ import annotations
@@ -45,25 +47,26 @@ from ...errors import (
 from .. import codec
 from ..waits import WAITS
 
-# `model`, `memory`: a call of one. `step`, `update`: those of `ctx`. `call`: of any other capability, also of the agent's own.
+# `model` and `memory` are calls to a model or a memory; `step` and `update` come from `ctx.step` and `ctx.update`; `call` is a
+# call of any other capability, including the agent's own.
 StepKind = Literal["model", "memory", "step", "call", "tell", "effect", "update"]
-# `waiting`: for a person, a time or a budget. `interrupted`: by a crash, a kill order, a deadline or its caller.
+# Work is `waiting` for a person, a time or a budget. It is `interrupted` by a crash, a kill order, a deadline or its caller.
 State = Literal["running", "waiting", "interrupted", "succeeded", "failed"]
-# These steps may change something, and must not be made under two keys.
+# Steps of these kinds (*acts*) may have side effects, so they must never run under two different keys.
 ACTS = ("call", "tell", "effect", "update")
 AGAIN = (
     ".aip-again-"  # This marks the key of a keyless call that equals an earlier one (`durable/keyless.py`).
 )
-EMBED = "embed"  # The step of a model that is no part of a conversation with it.
+EMBED = "embed"  # The capability of an embedding request, which is not part of a model conversation.
 CANCELLED = "cancelled"  # The name of the `TimerFired` at which the work was cancelled.
 REHEARSAL = "aip.rehearsal"  # The label of a rehearsed turn, and the capability of its outcome.
-ID_CHARS = 32  # 128 bits in hex.
+ID_CHARS = 32  # The length of a work's id: 128 bits in hex.
 BRANCH_DEPTH_MAX = 32  # Tasks that are nested deeper share the path of their parent.
-VALUE_BYTES = 6  # Of the digest of a variable.
-HELD_MAX = 16  # Further variables of a function share one digest.
+VALUE_BYTES = 6  # The size of one variable's digest.
+HELD_MAX = 16  # The most variable digests per step function. Further variables share the last digest.
 CALLERS_MAX = 4
 WHERE_CHARS_MAX = 120
-SHOWN_BYTES_MAX = 2**16  # Larger arguments of a function are compared, and left out of the transcript.
+SHOWN_BYTES_MAX = 2**16  # Larger arguments are still compared, but are omitted from the transcript.
 
 _encode = msgspec.msgpack.Encoder().encode
 _fields = msgspec.msgpack.Decoder(dict[str, msgspec.Raw])
@@ -104,9 +107,9 @@ class StepsLost(AIPError):
     retryable = True
 
 
-# These say nothing of the step itself. An agent that went on after one might make the step again under another key.
+# These errors leave the step's outcome unknown. An agent that continued after one might repeat the step under another key.
 CUT_OFF = (AgentLost, Fenced, PlatformUnavailable, Superseded, StepsLost, StepsDiverged, TooManySteps)
-# A model never reads these, and durable code only gets those that it names (semantics W15).
+# These errors are never shown to a model, and durable code receives only those that it names (semantics W15).
 ENDS_THE_ATTEMPT = (*WAITS, *CUT_OFF, Killed, Cancelled)
 
 _Path = Annotated[tuple[int, ...], msgspec.Meta(max_length=BRANCH_DEPTH_MAX)]
@@ -117,112 +120,113 @@ PARTED = b"\0"  # Marks a call that was sent with the label `aip.diverged`, and 
 
 
 class Values(msgspec.Struct, frozen=True, array_like=True):
-    """The line of the author's that asks for a step, and digests of what it depends on (`inference/values.py`)."""
+    """The source line that requested a step, and digests of the values that the step depends on (`inference/values.py`)."""
 
     where: Annotated[str, msgspec.Meta(max_length=WHERE_CHARS_MAX)] = ""
-    # One for each of the innermost functions that ask: an update may leave them as they are.
+    # A code digest for each of the innermost calling functions, to detect whether an update changed them.
     code: Annotated[bytes, msgspec.Meta(max_length=CALLERS_MAX * VALUE_BYTES)] = b""
-    given: _Digest = b""  # The arguments that `ctx.step` or `ctx.effect` has got for its function.
-    held: Annotated[bytes, msgspec.Meta(max_length=HELD_MAX * VALUE_BYTES)] = (
-        b""  # One for each of its variables.
-    )
-    stable: _Digest = b""  # These without the clock and fresh ids, if it has some.
-    live: _Digest = b""  # The variables that the code reads after the step; or `PARTED`.
-    items: _Digest = b""  # The variables of the loops around it.
+    given: _Digest = b""  # Digest of the arguments passed through `ctx.step` or `ctx.effect`.
+    # One digest for each variable of the step's function.
+    held: Annotated[bytes, msgspec.Meta(max_length=HELD_MAX * VALUE_BYTES)] = b""
+    stable: _Digest = b""  # Digest of those variables without timestamps and fresh ids, if they contain any.
+    live: _Digest = b""  # Digest of the variables that the code reads after the step, or `PARTED`.
+    items: _Digest = b""  # Digest of the variables of the enclosing loops.
     is_in_loop: bool = False
-    is_fresh_used: bool = False  # Other lines use its time or its fresh id too.
+    is_fresh_used: bool = False  # True if other lines also use the step's timestamp or fresh id.
 
 
 class StateRecords(msgspec.Struct, frozen=True, array_like=True):
-    """The records of a piece of work, as far as the view of its agent's attributes needs them (`inference/state_view.py`)."""
+    """The part of a work's records that is needed to replay its agent's attributes (`inference/state_view.py`)."""
 
     work: str
     notes: list[bytes]
-    places: list[float]  # Of the outcomes that the capability's own code gets again.
+    places: list[float]  # The positions of the outcomes that are replayed to the capability's own code.
     first_new_place: int
-    older_place: float = 0  # Code before this place has run under a release that kept no notes.
+    older_place: float = 0  # Code before this position ran under a release that recorded no state notes.
     is_retry: bool = False
     is_edited: bool = False
     has_succeeded: bool = False
 
 
 class Origin(msgspec.Struct, frozen=True, array_like=True):
-    """The place in the agent's code that asks for a step (`branches.py`). It is bounded, since a sandbox sends it."""
+    """Describes where the agent's code requested a step (`branches.py`). Its size is bounded, since a sandbox sends it."""
 
-    serial: int = 0  # Counts the steps and timers of an attempt.
-    parent: int = 0  # The serial of the step in whose function this is.
+    serial: int = 0  # The sequence number of this step or timer within the attempt.
+    parent: int = 0  # The serial of the enclosing step, or 0.
     branch: _Path = ()
-    born: _Path = ()  # For each task on that path, the latest serial at its start.
-    # The codes of the errors that an `except` around it names.
+    born: _Path = ()  # For each task on the `branch` path, the latest serial when that task started.
+    # The codes of the errors that the code around the step handles.
     handles: Annotated[
         tuple[Annotated[str, msgspec.Meta(max_length=128)], ...], msgspec.Meta(max_length=32)
     ] = ()
     fingerprint: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
-    is_numbered: bool = False  # Its idempotency key comes from the order of starts.
-    is_alone: bool = True  # The author's code has no other task and no timer.
-    site: int = 0  # A hash of the author's lines that ask for it: the same in each round of a loop.
-    unread: Annotated[
-        tuple[_Path, ...], msgspec.Meta(max_length=16)
-    ] = ()  # Failed tasks that were not awaited yet.
-    values: Values | None = None  # None for AIP's own steps.
+    is_numbered: bool = False  # True if the step's idempotency key is derived from its start order.
+    is_alone: bool = True  # True if the author's code has no other task and no timer.
+    site: int = 0  # A hash of the author's calling lines, which is the same in each round of a loop.
+    # Failed tasks that were not awaited yet.
+    unread: Annotated[tuple[_Path, ...], msgspec.Meta(max_length=16)] = ()
+    values: Values | None = None  # None for the steps that AIP itself makes.
     arguments: Annotated[bytes, msgspec.Meta(max_length=SHOWN_BYTES_MAX)] = (
-        b"\xc0"  # Of its function, encoded.
+        b"\xc0"  # The encoded arguments of the step's function.
     )
-    # The message and the hint of the `StepsDiverged` that stops the work here, unless this step is on record.
+    # The message and hint of a `StepsDiverged` that stops the work here, unless this step is already recorded.
     refusal: Annotated[
         tuple[Annotated[str, msgspec.Meta(max_length=1_024)], ...], msgspec.Meta(max_length=2)
     ] = ()
-    group: int = 0  # The tools, nodes and callbacks with the same number run in turn; 0 is no group.
+    group: int = 0  # Tools, nodes and callbacks with the same number run one at a time; 0 means no group.
 
 
 class Work(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A piece of work: one message, in all its attempts."""
 
     id: str
-    agent: str  # The address of its latest attempt.
+    agent: str  # The address of the agent that ran the latest attempt.
     capability: str
     idempotency_key: str = ""
     run: str = ""
     tenant: str = ""
     person: str = ""
     labels: dict[str, str] = {}
-    is_private: bool = False  # It is, or was asked for by, a conversation of its person.
-    roles: tuple[str, ...] = ()  # With `attributes`: of its person at the time, for rehearsals.
+    is_private: bool = False  # True if the work is, or was requested by, a person's conversation.
+    roles: tuple[str, ...] = ()  # The person's roles at the time, kept with `attributes` for rehearsals.
     attributes: dict[str, Any] = {}
-    is_nested: bool = False  # An agent of the same run has called for it.
+    is_nested: bool = False  # True if another agent of the same run requested the work.
 
 
 class Steps(Protocol):
-    """The entries of the transcripts of durable work (semantics W1)."""
+    """The store for the transcript entries of durable work (semantics W1)."""
 
     async def open(self, work: Work, first: bytes = b"") -> tuple[int, Sequence[bytes]]:
-        """Begin an attempt: its number, and the entries so far.
+        """Begin an attempt. Return its number and the entries so far.
 
-        Work without entries may get `first` in the same request, and then has that one. Otherwise the caller appends it.
+        If the work has no entries, the store may append `first` in the same request and return it. Otherwise the caller appends
+        it.
         """
 
     def append(self, id: str, attempt: int, number: int, entry: bytes, state: State) -> asyncio.Future[Any]:
-        """Done when the entry survives `kill -9`. Entries are written in the order of these calls. Fails with `Superseded`."""
+        """Append an entry, in call order. The future completes once it survives `kill -9`, or fails with `Superseded`."""
 
 
 class Attempt(msgspec.Struct, frozen=True, array_like=True, tag="a"):
     at_s: float
     agent: str
-    message: str  # The id of its message, as in the trace.
-    name: str = ""  # The run's name for it.
-    arguments: bytes | None = None  # In the first one.
-    is_retry: bool = False  # The attempt before it failed, of no outside cause, or its answer was rejected.
-    is_ordered: bool = False  # False in attempts from before lanes and `Outcome.again`.
-    has_notes: bool = False  # False in attempts from before `StateNoted`.
-    has_frameworks: bool = (
-        False  # False in attempts from before nodes, handoffs and nested agents were steps.
-    )
+    message: str  # The id of the attempt's message, as it appears in the trace.
+    name: str = ""  # The run's name for this attempt.
+    arguments: bytes | None = None  # Set only in the first attempt.
+    is_retry: bool = False  # True if the previous attempt failed without an outside cause, or was rejected.
+    is_ordered: bool = False  # False in attempts recorded before lanes and `Outcome.again` existed.
+    has_notes: bool = False  # False in attempts recorded before `StateNoted` existed.
+    # False in attempts from before nodes, handoffs and nested agents were steps.
+    has_frameworks: bool = False
     has_method_calls: bool = False  # False in attempts from before guarded methods were steps.
-    is_explicit: bool = False  # In the first attempt: the work has the rules of `aip/v2`, to its end.
+    is_explicit: bool = False  # If true in the first attempt, all attempts follow the rules of `aip/v2`.
 
 
 class StepBegun(msgspec.Struct, frozen=True, array_like=True, tag="b"):
-    """`lane`, `family`, `branch` and `digest` identify the step. `request` is encoded, for a model as an `Addition`."""
+    """Records the start of a step, which `lane`, `family`, `branch` and `digest` identify.
+
+    `request` holds the encoded arguments, or an `Addition` for a model request.
+    """
 
     number: int
     at_s: float
@@ -233,7 +237,7 @@ class StepBegun(msgspec.Struct, frozen=True, array_like=True, tag="b"):
     capability: str = ""
     key: str = ""
     request: bytes = b"\xc0"
-    lane: str | None = None  # "#7" within the function of step 7.
+    lane: str | None = None  # For example "#7" for a step inside the function of step 7.
     family: str = ""
     branch: tuple[int, ...] = ()
     place: float = 0
@@ -241,16 +245,19 @@ class StepBegun(msgspec.Struct, frozen=True, array_like=True, tag="b"):
 
 
 class StepEnded(msgspec.Struct, frozen=True, array_like=True, tag="e"):
-    """The `result` of a stream is the list of its parts. `labels`: of the data that the work had seen by then."""
+    """Records the outcome of a step.
+
+    The `result` of a stream is the list of its parts. `labels` are the data labels that the work had seen by then.
+    """
 
     number: int
     at_s: float
     result: bytes | None = None
     error: ErrorRecord | None = None
     labels: tuple[str, ...] = ()
-    replays: bool = True  # Whether a later attempt gets this outcome, or makes the step again.
+    replays: bool = True  # True if later attempts get this outcome; false if they run the step again.
     is_stream: bool = False
-    raised: bytes | None = None  # The exception of a function, by `typed_values.pack_error`.
+    raised: bytes | None = None  # The function's exception, encoded by `typed_values.pack_error`.
     place: float = 0
 
 
@@ -284,14 +291,14 @@ class Ungoverned(msgspec.Struct, frozen=True, array_like=True, tag="u"):
 
 
 class Outcome(msgspec.Struct, frozen=True, array_like=True, tag="o"):
-    """`parted` says where this attempt left the records of those before it."""
+    """Records the end of an attempt. `parted` describes where it diverged from the records of earlier attempts."""
 
     at_s: float
     state: State
     result: bytes | None = None
     error: ErrorRecord | None = None
     parted: str = ""
-    again: tuple[float, ...] = ()  # The places of the outcomes that the next attempt does not get.
+    again: tuple[float, ...] = ()  # The positions of the outcomes that the next attempt discards.
 
 
 Entry = (
@@ -320,7 +327,7 @@ def decode_entry(data: bytes) -> Entry:
 
 
 def party(address: str) -> str:
-    """An agent in any replica and any version of its code."""
+    """Return a name for an agent that is the same for all its replicas and code versions."""
     key = address.partition("/")[2]
     is_replica = bool(name_in_plan(address)) and ":" not in key
     return name_in_plan(address) if is_replica else f"{plain_type(address)}/{key}"
@@ -334,7 +341,10 @@ def work_id(*about: str | bytes) -> str:
 
 
 class Addition(msgspec.Struct, frozen=True, array_like=True):
-    """A request: the first `kept` messages and the fields `same` of that of step `base`, with further messages and fields."""
+    """A model request as a delta to the request of step `base`.
+
+    It keeps that request's first `kept` messages and the fields named in `same`, and adds `messages` and `fields`.
+    """
 
     base: int
     kept: int
@@ -355,7 +365,7 @@ class Request(msgspec.Struct, frozen=True):
         fields = _fields.decode(payload)
         try:
             messages = _items.decode(fields["messages"])
-        except (KeyError, msgspec.DecodeError):  # The model refuses it.
+        except (KeyError, msgspec.DecodeError):  # The request is malformed, and the model will refuse it.
             return cls(step, [], fields)
         if messages:
             del fields["messages"]
@@ -377,34 +387,34 @@ class Request(msgspec.Struct, frozen=True):
 
 @dataclass(slots=True, eq=False)
 class Step:
-    """A step with its latest outcome. `earlier` are the outcomes before that, such as a needed approval."""
+    """A recorded step with its latest outcome. `earlier` holds previous outcomes, such as a request for approval."""
 
     begun: StepBegun
     ended: StepEnded | None = None
     earlier: list[StepEnded] = field(default_factory=list)
     is_replayed: bool = False  # Whether the next attempt gets `ended`.
-    is_dropped: bool = False  # A retry has asked the model anew from here on.
+    is_dropped: bool = False  # True if a retry has discarded this step, to ask the model again.
     begun_place: float = 0
-    place: float = 0  # At which the code got its outcome, or cancelled it; 0 if it has not.
+    place: float = 0  # The position at which the code got the outcome or cancelled the step; else 0.
     cancelled_s: float | None = None
-    version: str = ""  # The type of the agent that began it, with the digest of its code.
-    has_notes: bool = False  # As the attempt that began it.
-    inner: list[Step] = field(default_factory=list)  # The steps of its function.
-    has_lost_outcome: bool = False  # It has begun again without one, or after `may_have_acted`.
+    version: str = ""  # The type of the agent that began the step, including the digest of its code.
+    has_notes: bool = False  # The `has_notes` of the attempt that began the step.
+    inner: list[Step] = field(default_factory=list)  # The steps made inside this step's function.
+    has_lost_outcome: bool = False  # True if the step was restarted while it was still open (`is_open`).
 
     @property
     def is_open(self) -> bool:
-        """Whether its latest try has not said what it has done: it was cut off, or has raised under rule 2."""
+        """Whether the latest try's result is unknown: it was interrupted, or it raised an error after possibly acting."""
         return self.ended is None or bool(self.ended.error and self.ended.error.details.get(MAY_HAVE_ACTED))
 
     @property
     def was_cut_off(self) -> bool:
-        """Whether a try at it has begun and not ended, and no later one has given its outcome."""
+        """Whether a try of this step was interrupted, and no later try has produced an outcome to replay."""
         return not self.is_replayed and (self.is_open or self.has_lost_outcome)
 
     @property
     def may_have_acted(self) -> bool:
-        if any(one.may_have_acted for one in self.inner):
+        if any(step.may_have_acted for step in self.inner):
             return True
         if self.begun.kind not in ACTS or self.ended is None or self.ended.error is None:
             return self.begun.kind in ACTS
@@ -419,20 +429,22 @@ class Transcript:
 
     def __init__(self, entries: Iterable[Entry] = ()) -> None:
         self.attempts: list[Attempt] = []
-        self.outcomes: dict[int, Outcome] = {}  # By the index of their attempt.
+        self.outcomes: dict[int, Outcome] = {}  # Keyed by the index of the attempt.
         self.steps: dict[int, Step] = {}  # By number, in the order of their first entries.
-        self.timers: dict[float, TimerFired] = {}  # By place.
+        self.timers: dict[float, TimerFired] = {}  # Keyed by position.
         self.notes: list[bytes] = []
-        self.ungoverned: dict[tuple[str, bool], Ungoverned] = {}  # The first of each, of all attempts.
+        # The first entry of each kind, over all attempts.
+        self.ungoverned: dict[tuple[str, bool], Ungoverned] = {}
         self.starts: list[int] = []  # The index of each attempt's first entry.
         self._count = 0
-        self._errors: list[Step] = []  # Steps of an older attempt that have failed since one last began.
+        # The steps of an old-format attempt that failed since the last step began.
+        self._errors: list[Step] = []
         for entry in entries:
             self.apply(entry)
 
     @property
     def outcome(self) -> Outcome | None:
-        """That of the latest attempt."""
+        """The outcome of the latest attempt; None if that attempt has not ended."""
         return self.outcomes.get(len(self.attempts) - 1)
 
     def apply(self, entry: Entry) -> None:
@@ -470,7 +482,7 @@ class Transcript:
                 self._forget(set(entry.again))
 
     def _begin(self, entry: StepBegun, place: float) -> None:
-        self._errors.clear()  # The work went on with these errors, so it has to meet them again.
+        self._errors.clear()  # The work continued after these errors, so a replay must raise them again.
         step = self.steps.get(entry.number)
         if step is not None and step.is_open:
             step.has_lost_outcome = True
@@ -478,9 +490,9 @@ class Transcript:
             step = self.steps[entry.number] = Step(entry, begun_place=place)
             if entry.lane and entry.lane.startswith("#"):
                 self.steps[int(entry.lane[1:])].inner.append(step)
-        elif entry.kind == "model":  # Its request may differ from that of a try that failed.
+        elif entry.kind == "model":  # The request may differ from that of the failed try.
             step.begun = entry
-        else:  # So may its function.
+        else:  # The function may also differ from that of the failed try.
             is_given = entry.values is not None and bool(entry.values.given)
             step.begun = entry if is_given else msgspec.structs.replace(entry, request=step.begun.request)
         if step.ended is not None:
@@ -490,19 +502,19 @@ class Transcript:
         step.has_notes = bool(self.attempts) and self.attempts[-1].has_notes
 
     def _forget(self, places: set[float]) -> None:
-        """Have the next attempt make anew what happened at these places."""
+        """Discard the outcomes at these positions, so that the next attempt runs those steps again."""
         if not places:
             return
         first, lanes = min(places), set[str]()
-        for number, step in self.steps.items():  # A step stands before those of its function.
+        for number, step in self.steps.items():  # A step always precedes its inner steps.
             if step.place in places or step.begun.lane in lanes:
                 has_failed, was_replayed = bool(step.ended and step.ended.error), step.is_replayed
-                # An answer that came too late for the code is still good.
+                # An answer that arrived after the code cancelled the step is still valid.
                 step.is_replayed &= (
                     step.cancelled_s is not None and not has_failed and step.begun.lane not in lanes
                 )
                 step.place, step.cancelled_s = 0, None
-                # Its function may now get other values, for which the records of its own steps do not hold.
+                # The step's function may get other values this time, so the records of its inner steps no longer apply.
                 follows_another = first < step.begun_place or (was_replayed and not has_failed)
                 if follows_another and not step.is_replayed and not step.may_have_acted:
                     lanes.add(f"#{number}")
@@ -513,7 +525,7 @@ class Transcript:
         }
 
     def _end_older_attempt(self) -> None:
-        """Have the steps made again whose errors have ended an attempt that did not name them itself."""
+        """Discard the errors that ended an old-format attempt, whose outcome does not list them, so that their steps rerun."""
         outcome = self.outcome
         last = outcome and outcome.error
         ending = [] if outcome and outcome.state == "waiting" else list(self._errors)
@@ -525,7 +537,7 @@ class Transcript:
         self._errors.clear()
 
     def _drop_last_answers(self) -> None:
-        """Drop the answers of models on which nothing has acted, with the steps after them: they may be the cause."""
+        """Drop the model answers that no side effect has followed, and the steps after them: they may have caused the failure."""
         steps = [step for step in self.steps.values() if not step.is_dropped]
         acted = max((place for place, step in enumerate(steps) if step.begun.kind in ACTS), default=-1)
         is_after_model = False
@@ -536,7 +548,7 @@ class Transcript:
         self.timers = {place: timer for place, timer in self.timers.items() if place < first}
 
     def request(self, step: Step) -> Any:
-        """The whole arguments of a step."""
+        """Return the complete decoded arguments of a step, resolving the deltas of a model request."""
         if step.begun.kind != "model":
             return codec.decode(step.begun.request)
         additions = [self.addition(step)]
@@ -544,11 +556,11 @@ class Transcript:
             additions.append(self.addition(self.steps[additions[-1].base]))
         messages: list[msgspec.Raw] = []
         fields: Mapping[str, msgspec.Raw] = {}
-        for one in reversed(additions):
-            messages[one.kept :] = one.messages
-            fields = {**{name: fields[name] for name in one.same}, **one.fields}
+        for addition in reversed(additions):
+            messages[addition.kept :] = addition.messages
+            fields = {**{name: fields[name] for name in addition.same}, **addition.fields}
         return codec.decode(_encode({"messages": messages, **fields} if messages else fields))
 
     def addition(self, step: Step) -> Addition:
-        """The request of a model's step, as far as it is new."""
+        """Return the recorded delta of a model step's request."""
         return msgspec.msgpack.decode(step.begun.request, type=Addition)

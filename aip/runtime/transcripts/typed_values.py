@@ -1,11 +1,11 @@
-"""Results and exceptions of steps with their Python types, as values of a message (semantics W14).
+"""Encodes the results and exceptions of steps as message values, preserving their Python types (semantics W14).
 
     Decimal("12")          {"$type": "decimal:Decimal", "value": "12"}
     Order(usd=3)           {"$type": "shop:Order", "value": {"usd": 3}, …}
 
-A result of JSON's types and bytes is stored as it is. Any other one is the map `{b"typed": TREE}`, whose key no JSON from outside
-can have. Only the process that runs the agent's code unpacks it. Models and dataclasses are not validated again, but
-`record_fit.py` checks that they still fit their classes.
+A result made of JSON types and bytes is stored unchanged. Any other result becomes the map `{b"typed": TREE}`, whose key cannot
+occur in external JSON. Only the process that runs the agent's code unpacks it. Models and dataclasses are not validated again,
+but `record_fit.py` checks that they still fit their classes.
 """
 
 from __future__ import annotations
@@ -31,11 +31,12 @@ from . import record_fit
 from .transcript import StepsDiverged
 
 TYPED, TYPE = b"typed", "$type"
-BY, VALUE = b"by", b"value"  # A plain result, with the fingerprint of its function (`turn_keys.py`).
-ITEM = b"item"  # Beside them, digests of the loop's item and of the function's variables.
-ATTRIBUTE_BYTES_MAX = 64 * 2**10  # Of one attribute of an exception.
+# The keys of a plain result that carries its function's fingerprint (`turn_keys.py`).
+BY, VALUE = b"by", b"value"
+ITEM = b"item"  # A further key, for digests of the loop's item and of the function's variables.
+ATTRIBUTE_BYTES_MAX = 64 * 2**10  # The size limit of one recorded attribute of an exception.
 
-IsPlain = Callable[[type], bool]  # Names further classes, whose objects are recorded by their attributes.
+IsPlain = Callable[[type], bool]  # Selects further classes whose objects are recorded by their attributes.
 
 _PLAIN = frozenset({type(None), bool, int, float, str, bytes})
 _SEQUENCES = (tuple, set, frozenset, deque)
@@ -48,7 +49,7 @@ _HINT = "return JSON-like values, bytes, dates, Decimals, enums, dataclasses or 
 
 
 def pack(value: Any, is_plain: IsPlain | None = None) -> Any:
-    """Convert a result for its record. Raises `InvalidPayload` if it could not come back as it is."""
+    """Convert a result to its recorded form. Raise `InvalidPayload` if it could not be restored exactly."""
     try:
         return value if _is_plain(value) else {TYPED: _tree(value, is_plain)}
     except RecursionError:
@@ -56,12 +57,12 @@ def pack(value: Any, is_plain: IsPlain | None = None) -> Any:
 
 
 def tree_of(packed: Any) -> Any:
-    """The tree of a packed result; None for a plain one."""
+    """Return the typed tree of a packed result; None for a plain result."""
     return packed.get(TYPED) if type(packed) is dict else None
 
 
 def unpack(packed: Any, is_plain: IsPlain | None = None) -> Any:
-    """The result that `pack` was given. Raises `StepsDiverged` if one of its classes is gone, or no longer fits it."""
+    """Restore the result that was passed to `pack`. Raise `StepsDiverged` if one of its classes is gone or no longer fits."""
     if type(packed) is dict and BY in packed:
         return packed[VALUE]
     tree = tree_of(packed)
@@ -72,9 +73,9 @@ def unpack(packed: Any, is_plain: IsPlain | None = None) -> Any:
 
 
 def without_types(tree: Any) -> Any:
-    """The values of a tree, for people."""
+    """Strip the type information from a tree, for display."""
     if isinstance(tree, list):
-        return [without_types(one) for one in tree]
+        return [without_types(item) for item in tree]
     if not isinstance(tree, dict):
         return tree
     return (
@@ -92,23 +93,24 @@ def _tree(value: Any, is_plain: IsPlain | None) -> Any:
     kind = type(value)
     if kind in _PLAIN:
         return value
-    if kind.__name__ == "TextAccessor" and isinstance(value, str):  # The `text` of LangChain's messages.
+    # This is the `text` of LangChain's messages.
+    if kind.__name__ == "TextAccessor" and isinstance(value, str):
         return str.__str__(value)
     if kind is list:
-        return [_tree(one, is_plain) for one in value]
+        return [_tree(item, is_plain) for item in value]
     if kind is dict and all(type(key) is str and key != TYPE for key in value):
         return {key: _tree(item, is_plain) for key, item in value.items()}
     is_object = is_plain is not None and is_plain(kind) and field_names(kind) is None
     content, more = (attributes_of(value), None) if is_object else _content(value)
-    told = {"more": _tree(more, is_plain)} if more else {}
+    extra = {"more": _tree(more, is_plain)} if more else {}
     if isinstance(value, Enum):
-        told["member"] = record_fit.member_mark(value)
+        extra["member"] = record_fit.member_mark(value)
     elif record_fit.is_authors_class(kind):
         if isinstance(value, tuple):
-            told["names"] = list(value._fields)  # type: ignore[attr-defined]
-        fields = dict(zip(told["names"], content, strict=True)) if "names" in told else content
-        told["loose"] = record_fit.loose_names(kind, fields)
-    return {TYPE: _name(kind), "value": _tree(content, is_plain), **told}
+            extra["names"] = list(value._fields)  # type: ignore[attr-defined]
+        fields = dict(zip(extra["names"], content, strict=True)) if "names" in extra else content
+        extra["loose"] = record_fit.loose_names(kind, fields)
+    return {TYPE: _name(kind), "value": _tree(content, is_plain), **extra}
 
 
 @record_fit.cached_for_class
@@ -118,7 +120,7 @@ def slots_of(kind: type) -> dict[str, MemberDescriptorType]:
 
 
 def attributes_of(value: Any) -> dict[str, Any]:
-    """The attributes of an object, in its slots and in its `__dict__`. No `__getattr__` runs."""
+    """Return the attributes in an object's slots and `__dict__`, without invoking `__getattr__`."""
     attributes = {}
     for name, slot in slots_of(type(value)).items():
         with contextlib.suppress(AttributeError):
@@ -137,7 +139,7 @@ def set_attribute(owner: Any, name: str, value: Any) -> None:
 
 
 def _content(value: Any) -> tuple[Any, Any]:
-    """The content of an object, and what else `_made` needs."""
+    """Return the content of an object, and the extra data that `_made` needs to rebuild it."""
     kind = type(value)
     more: Any = None
     if isinstance(value, Enum):
@@ -167,13 +169,13 @@ def _content(value: Any) -> tuple[Any, Any]:
 
 
 def field_names(kind: type) -> list[str] | None:
-    """The fields of a dataclass, or of a class of attrs or msgspec."""
+    """Return the field names of a dataclass, or of an attrs or msgspec class; None for other classes."""
     if issubclass(kind, msgspec.Struct):
         return list(kind.__struct_fields__)
     fields = (
         dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else getattr(kind, "__attrs_attrs__", None)
     )
-    return None if fields is None else [one.name for one in fields]
+    return None if fields is None else [field.name for field in fields]
 
 
 def _zone(value: datetime | time) -> dict[str, str]:
@@ -182,14 +184,15 @@ def _zone(value: datetime | time) -> dict[str, str]:
         return {}
     if key := getattr(zone, "key", None):
         return {"key": key}
-    if zone.utcoffset(None) is None and not hasattr(zone, "localize"):  # A time of pytz has a fixed offset.
+    # A pytz time has a fixed offset, so it can be recorded.
+    if zone.utcoffset(None) is None and not hasattr(zone, "localize"):
         raise InvalidPayload(f"cannot be recorded: the time zone {zone!r}", hint="use zoneinfo.ZoneInfo")
     return {"name": value.tzname() or ""}
 
 
 def _value(tree: Any, is_plain: IsPlain | None) -> Any:
     if type(tree) is list:
-        return [_value(one, is_plain) for one in tree]
+        return [_value(item, is_plain) for item in tree]
     if type(tree) is not dict:
         return tree
     if TYPE not in tree:
@@ -203,47 +206,51 @@ def _value(tree: Any, is_plain: IsPlain | None) -> Any:
         content = record_fit.fitted(kind, content, tree.get("loose"))
     if is_plain is None or not is_plain(kind):
         return _made(kind, content, _value(tree.get("more"), is_plain))
-    made: Any = kind.__new__(kind)
+    instance: Any = kind.__new__(kind)
     for name, item in content.items():
-        set_attribute(made, name, item)
-    return made
+        set_attribute(instance, name, item)
+    return instance
 
 
 def _made(kind: Any, content: Any, more: Any) -> Any:
     if kind in (datetime, time):
-        made = _in_zone(kind.fromisoformat(content), more[0]).replace(fold=more[1])
+        value = _in_zone(kind.fromisoformat(content), more[0]).replace(fold=more[1])
     elif kind is date:
-        made = date.fromisoformat(content)
+        value = date.fromisoformat(content)
     elif kind is timedelta:
-        made = timedelta(*content)
+        value = timedelta(*content)
     elif kind is deque:
-        made = deque(content, more)
+        value = deque(content, more)
     elif kind in _MAPS:
-        made = kind(more and getattr(builtins, more), content) if kind is defaultdict else kind(dict(content))
+        value = (
+            kind(more and getattr(builtins, more), content) if kind is defaultdict else kind(dict(content))
+        )
     elif issubclass(kind, bytearray | memoryview) or kind in _SEQUENCES or kind.__module__ in _TEXT_MODULES:
-        made = kind(content)
+        value = kind(content)
     elif issubclass(kind, tuple):
-        made = kind(
+        value = kind(
             *([content[name] for name in record_fit.fields_of(kind)] if type(content) is dict else content)
         )
     elif hasattr(kind, "model_construct"):
-        more = more or [list(content), {}]  # It was another kind of class when it was recorded.
+        more = more or [list(content), {}]  # The class was not a pydantic model when this was recorded.
         gone = sorted(more[1].keys() - kind.__private_attributes__.keys())
         if gone and kind.__private_attributes__.keys() - more[1].keys() and record_fit.is_authors_class(kind):
-            raise record_fit.missing_field(kind, gone[0])  # Another one would stand for it, with its default.
-        made = kind.model_construct(_fields_set=set(more[0]), **content)
-        object.__setattr__(made, "__pydantic_fields_set__", set(more[0]))  # OpenAI's models add all others.
+            # The attribute was probably renamed, and would get its default.
+            raise record_fit.missing_field(kind, gone[0])
+        value = kind.model_construct(_fields_set=set(more[0]), **content)
+        # OpenAI's models would mark all fields as set.
+        object.__setattr__(value, "__pydantic_fields_set__", set(more[0]))
         for name, item in more[1].items():
-            setattr(made, name, item)
+            setattr(value, name, item)
     elif issubclass(kind, msgspec.Struct):
-        made = kind(**content)
+        value = kind(**content)
     elif field_names(kind) is not None:
-        made = object.__new__(kind)
+        value = object.__new__(kind)
         for name, item in content.items():
-            object.__setattr__(made, name, item)
+            object.__setattr__(value, name, item)
     else:
-        raise TypeError(f"{_name(kind)} is no class of values")
-    return made
+        raise TypeError(f"{_name(kind)} is not a class whose values can be recorded")
+    return value
 
 
 def _in_zone(value: Any, zone: Mapping[str, str]) -> Any:
@@ -260,19 +267,19 @@ def _name(kind: type) -> str:
 
 
 def _class(name: str) -> type:
-    """The class of this name: in its module, in a calling function, or the latest one that was made at run time."""
+    """Find a class by name: in its module, among the locals of calling functions, or among the classes created at run time."""
     module, _, path = name.partition(":")
     with contextlib.suppress(ImportError, AttributeError):
-        found: Any = importlib.import_module(module)
+        target: Any = importlib.import_module(module)
         for part in path.split("."):
-            found = getattr(found, part)
-        if isinstance(found, type):
-            return found
+            target = getattr(target, part)
+        if isinstance(target, type):
+            return target
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
-        for one in list(frame.f_locals.values()):
-            if isinstance(one, type) and _name(one) == name:
-                return one
+        for local in list(frame.f_locals.values()):
+            if isinstance(local, type) and _name(local) == name:
+                return local
         frame = frame.f_back
     waiting: list[type] = [object]
     while waiting:
@@ -290,10 +297,10 @@ def _class(name: str) -> type:
 
 
 class RecordedResponse:
-    """The HTTP response of a replayed exception. Its request is not recorded, since that has the credentials."""
+    """The HTTP response of a replayed exception. Its request is not recorded, since that contains the credentials."""
 
     def __init__(self, parts: dict[str, Any]) -> None:
-        from email.message import Message  # A map that ignores case.
+        from email.message import Message  # `Message` serves as a case-insensitive map.
 
         self.text, self.headers = "", Message()
         for name, value in parts.pop("headers").items():
@@ -314,25 +321,28 @@ def pack_error(error: BaseException) -> bytes:
     if (loose := record_fit.loose_names(type(error), recorded)) is not None:
         record["loose"] = loose
     if isinstance(error, BaseExceptionGroup):
-        args, record["group"] = [error.message], [pack_error(one) for one in error.exceptions]
+        args, record["group"] = [error.message], [pack_error(inner) for inner in error.exceptions]
     elif hasattr(error, "from_exception_data"):
-        invalid: Any = error  # Pydantic's ValidationError.
+        invalid: Any = error  # The error is pydantic's ValidationError.
         args, record["problems"] = [invalid.title], invalid.json(include_url=False, include_context=False)
     record["args"] = pack(
-        [one if _recordable({"": one}) else ascii(one)[:ATTRIBUTE_BYTES_MAX] for one in args]
+        [arg if _recordable({"": arg}) else ascii(arg)[:ATTRIBUTE_BYTES_MAX] for arg in args]
     )
     if isinstance(headers := getattr(response := attributes.get("response"), "headers", None), Mapping):
         parts: dict[str, Any] = {}
         for name in _RESPONSE:
-            with contextlib.suppress(Exception):  # Each library has some, and a body may be unread.
+            # Each library has only some of these, and a body may be unread.
+            with contextlib.suppress(Exception):
                 parts[name] = getattr(response, name)
-        told = {str(name): str(value) for name, value in headers.items() if "cookie" not in name.lower()}
-        record["response"] = _recordable(parts) | {"headers": told}
+        safe_headers = {
+            str(name): str(value) for name, value in headers.items() if "cookie" not in name.lower()
+        }
+        record["response"] = _recordable(parts) | {"headers": safe_headers}
     return msgspec.msgpack.encode(record)
 
 
 def unpack_error(data: bytes) -> Exception:
-    """The exception that `pack_error` was given, without its `__init__` being run. Raises `StepsDiverged`."""
+    """Restore the exception that was passed to `pack_error`, without running its `__init__`. Raises `StepsDiverged`."""
     record = codec.decode(data)
     try:
         kind: Any = _class(record["class"])
@@ -353,29 +363,29 @@ def _error(kind: Any, args: list[Any], record: Mapping[str, Any]) -> Exception:
 
         problems = [
             {
-                "type": PydanticCustomError(one["type"], one["msg"]),
-                "loc": tuple(one["loc"]),
-                "input": one["input"],
+                "type": PydanticCustomError(problem["type"], problem["msg"]),
+                "loc": tuple(problem["loc"]),
+                "input": problem["input"],
             }
-            for one in json.loads(record["problems"])
+            for problem in json.loads(record["problems"])
         ]
         error = kind.from_exception_data(*args, problems)
         return error
     if "group" in record:
-        args.append([unpack_error(one) for one in record["group"]])
-    base: Any = next((one for one in kind.__mro__ if one.__module__ == "builtins"), object)
+        args.append([unpack_error(inner) for inner in record["group"]])
+    base: Any = next((cls for cls in kind.__mro__ if cls.__module__ == "builtins"), object)
     if not issubclass(base, Exception):
-        raise TypeError(f"{_name(kind)} is no exception")
+        raise TypeError(f"{_name(kind)} is not an exception class")
     try:
         error = base.__new__(kind, *args)
-    except TypeError:  # A class of an extension module, or one with two built-in bases.
+    except TypeError:  # The class comes from an extension module, or has two built-in bases.
         error = kind.__new__(kind, *args)
     base.__init__(error, *args)
     return error
 
 
 def error_named(error: AIPError) -> Exception:
-    """The exception behind a record from before `pack_error`, which has only its class's name and its arguments."""
+    """Rebuild an exception from an old record that has only its class name and arguments; return `error` if that fails."""
     module, _, name = str(error.details.get("type")).rpartition(".")
     if error.details.keys() != {"type", "args"} or not hasattr(sys.modules.get(module), name):
         return error
@@ -386,10 +396,10 @@ def error_named(error: AIPError) -> Exception:
 
 
 def _recordable(attributes: Mapping[str, Any]) -> dict[str, Any]:
-    """These attributes without connections, locks and large values."""
-    found = {}
+    """Return only the attributes that can be recorded, omitting connections, locks and large values."""
+    recordable = {}
     for name, value in attributes.items():
         with contextlib.suppress(InvalidPayload):
             if len(codec.encode(pack(value))) <= ATTRIBUTE_BYTES_MAX:
-                found[name] = value
-    return found
+                recordable[name] = value
+    return recordable
