@@ -1,6 +1,6 @@
 """AIP, the Agent Infrastructure Platform: supervised agents on Ray, one guarded path for every message.
 
-Each name is loaded on first use, so that a command or a cell pays only for what it uses.
+Each name is imported on first use, so that a command or a cell loads only the modules that it needs.
 """
 
 from importlib import import_module
@@ -72,9 +72,9 @@ _MODULES = {
 
 def __getattr__(name: str) -> Any:
     if name in __all__:
-        found = getattr(import_module(f".{_MODULES.get(name, 'agent')}", __name__), name)
-        globals()[name] = found
-        return found
+        value = getattr(import_module(f".{_MODULES.get(name, 'agent')}", __name__), name)
+        globals()[name] = value
+        return value
     # Programs may name these modules after `import aip` alone.
     if name in ("agent", "errors") or f"{__name__}.{name}" in former_names.MODULES:
         return import_module(f".{name}", __name__)

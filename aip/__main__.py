@@ -3,7 +3,7 @@
 import sys
 from pathlib import Path
 
-# `-m` puts the current folder first on the path, where a `yaml.py` would replace the library in the processes of AIP.
+# `-m` puts the current folder first on `sys.path`, where a user's `yaml.py` would shadow the library in AIP's processes.
 if not sys.flags.safe_path and Path(sys.path[0]).resolve() != Path(__file__).resolve().parents[1]:
     del sys.path[0]
 

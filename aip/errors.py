@@ -28,14 +28,14 @@ from typing import Any, ClassVar
 
 import msgspec
 
-# An error is for a person and a log line; a payload in an error text would be a leak and a flood.
+# Error texts are capped, because a payload quoted in an error would leak data and flood the logs.
 TEXT_CHARS_MAX = 8_000
-# This detail says that an effect or a tool has raised under `aip/v2`, and is not to be tried again.
+# This key in `details` marks an effect or tool that raised under `aip/v2`, and that must not be retried.
 MAY_HAVE_ACTED = "may_have_acted"
 
 
 class ErrorRecord(msgspec.Struct, frozen=True, array_like=True):
-    """An error on the wire. `details` holds plain JSON values only."""
+    """The serialised form of an error. `details` holds plain JSON values only."""
 
     code: str
     message: str
@@ -45,7 +45,7 @@ class ErrorRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 def _without_middle(text: str) -> str:
-    """Shorten an error's text, with a mark. Its end stays, since tracebacks and logs have the cause there."""
+    """Shorten a long error text by cutting out its middle. The end is kept, since tracebacks and logs have the cause there."""
     if len(text) <= TEXT_CHARS_MAX:
         return text
     mark, half = f" [cut: the middle of {len(text)} characters] ", TEXT_CHARS_MAX // 2
@@ -138,10 +138,11 @@ class Denied(Refused):
 
 
 class ApprovalNeeded(Refused):
-    """The call needs a person's approval, by its capability or by the policy. A client's call continues as the message
-    `details["message_id"]`.
+    """The capability or the policy requires a person to approve the call.
 
-    A run or the broker lets the work wait for the decision (`runtime/guard/approval.py`).
+    A client's call continues as the message `details["message_id"]`.
+
+    A run or the broker holds the work until the decision (`runtime/guard/approval.py`).
     """
 
     code = "refused.approval"
@@ -176,7 +177,7 @@ class BudgetExceeded(Refused):
 
 
 class BudgetNotDrawn(BudgetExceeded):
-    """The cell's budget lease is used up. The cell draws from the account, then asks the guard again."""
+    """The cell's budget lease is used up. The cell draws more from the account, then repeats the guard's check."""
 
     code = "refused.budget_not_drawn"
     retryable = True
@@ -190,7 +191,7 @@ class Undelivered(AIPError):
 
 
 class MailboxFull(Undelivered):
-    """The receiver's mailbox is full, and too many senders wait for it."""
+    """The receiver's mailbox is full, and too many senders are already waiting for space."""
 
     code = "undelivered.mailbox_full"
     retryable = True
@@ -218,7 +219,7 @@ class Cancelled(Undelivered):
 
 
 class Fenced(Undelivered):
-    """A newer incarnation of this agent exists, so checkpoints and effects of this one are refused."""
+    """A newer incarnation of this agent exists, so the older incarnation's checkpoints and effects are refused."""
 
     code = "undelivered.fenced"
     retryable = True
@@ -246,7 +247,7 @@ class PlatformUnavailable(Undelivered):
 
 
 class NoMajority(PlatformUnavailable):
-    """Too few replicas answer. The request is written on the control node, and may take effect when they are back."""
+    """Too few replicas respond. The request is stored on the control node, and may take effect when they recover."""
 
     code = "platform.unavailable.no_majority"
     default_hint = "`aip consensus status` shows which members are missing"
@@ -277,7 +278,7 @@ class InputDeclined(AIPError):
 
 
 class EventTimeout(AIPError):
-    """No event has come before the deadline of `ctx.wait_for_event`."""
+    """No event arrived before the deadline of `ctx.wait_for_event`."""
 
     code = "event.timeout"
     default_hint = "catch it to go on without the event, or give the wait a longer `timeout`"
@@ -295,7 +296,7 @@ class Sleeping(AIPError):
 
 
 class WorkRestored(AIPError):
-    """The work is from a restored backup, and is held because the original may have gone on with it."""
+    """The work comes from a restored backup, and is held because the original platform may have continued it."""
 
     code = "work.restored"
     default_hint = "`aip restored list` shows such work; release, cancel or resolve it there"
@@ -304,8 +305,8 @@ class WorkRestored(AIPError):
 class EffectFailed(AIPError):
     """An effect has failed and changed nothing, so it may be tried again under the same key.
 
-    Raise it in an effect that has not acted. After any other exception, the effect stays in the sums of rules, has used its
-    approval, and under `aip/v2` runs again only if a person says that it has not happened.
+    Raise it in an effect that has not acted. After any other exception, the effect still counts towards the limits of rules and
+    uses up its approval, and under `aip/v2` it runs again only if a person confirms that it did not happen.
     """
 
     code = "effect.failed"
@@ -320,7 +321,7 @@ class EffectInDoubt(AIPError):
 
 
 class Corrupt(AIPError):
-    """Stored state is damaged: it does not verify."""
+    """Stored state is damaged and fails verification."""
 
     code = "state.corrupt"
 
@@ -333,7 +334,7 @@ class FromLater(AIPError):
 
 
 def to_record(error: BaseException) -> ErrorRecord:
-    """Convert an exception to a record. One that is no `AIPError` becomes `agent.failed` with its type."""
+    """Convert an exception to a record. An exception that is not an `AIPError` becomes `agent.failed` with its type."""
     if isinstance(error, AIPError):
         return ErrorRecord(error.code, error.message, error.retryable, error.hint, plain(error.details))
     kind = type(error)
@@ -347,14 +348,14 @@ def to_record(error: BaseException) -> ErrorRecord:
 
 
 def from_record(record: ErrorRecord) -> AIPError:
-    """The error of a record, as its own class. If that is unknown here, as its nearest known ancestor by dotted code."""
-    known = AIPError.by_code.get(record.code)
-    cls = known or _ancestor(record.code)
+    """Rebuild an error from a record. If its class is unknown here, use the nearest known ancestor of its dotted code."""
+    exact = AIPError.by_code.get(record.code)
+    cls = exact or _ancestor(record.code)
     error = cls.__new__(cls)
     AIPError.__init__(error, record.message, hint=record.hint)
     error.details = dict(record.details)
-    if known is None:
-        # Keep what its own class defined, for receivers that know that class.
+    if exact is None:
+        # Keep the original code and retry flag, in case the error is forwarded to a process that has the class.
         vars(error).update(code=record.code, retryable=record.retryable)
         error.details.setdefault("code", record.code)
     if record.details.get(MAY_HAVE_ACTED):
@@ -365,13 +366,13 @@ def from_record(record: ErrorRecord) -> AIPError:
 def _ancestor(code: str) -> type[AIPError]:
     while code:
         code = code.rpartition(".")[0]
-        if (known := AIPError.by_code.get(code)) is not None:
-            return known
+        if (cls := AIPError.by_code.get(code)) is not None:
+            return cls
     return AgentFailed
 
 
 def plain(value: Any) -> Any:
-    """`value` as JSON values. Others become their `repr`, shortened."""
+    """Convert a value to plain JSON values. Other types are replaced by their truncated `repr`."""
     if value is None or isinstance(value, bool | int | float | str):
         return value[:TEXT_CHARS_MAX] if isinstance(value, str) else value
     if isinstance(value, dict):

@@ -1,8 +1,8 @@
-"""`File`: a person's file, as agents take and return it (docs/guides/files.md).
+"""`File`: a user's file, which agents accept and return (docs/guides/files.md).
 
-A file travels in one of two forms. Between a caller and its agent it may be a `blob` part with its bytes. In prompts, histories
-and records it is a link, `[invoice.pdf](aip-file:SHA256/invoice.pdf)`, and the broker has the bytes. A link is no permission: it
-is looked up among the files of the person and the conversation that the reader works for (`actors/broker/files.py`).
+A file has two forms. Between a caller and its agent it may be a `blob` part that contains the bytes. In prompts, histories and
+records it is a link, `[invoice.pdf](aip-file:SHA256/invoice.pdf)`, and the broker stores the bytes. A link grants no access: it
+is resolved only among the files of the reader's person and conversation (`actors/broker/files.py`).
 """
 
 from __future__ import annotations
@@ -22,9 +22,10 @@ from . import documents
 from .errors import InvalidPayload, UsageError
 
 SCHEME = "aip-file:"
-FILES_MAX = 20  # Of one message.
+FILES_MAX = 20  # The most files in one message.
 NAME_BYTES_MAX = 200
-LEFT_OUT = "Left out: "  # Begins a line for a person on what the model has not got of a file.
+# The prefix of a notice to the user about file content that the model did not receive.
+LEFT_OUT = "Left out: "
 
 LINK = re.compile(rf"{SCHEME}([0-9a-f]{{64}})(?:/([\w.~%-]{{0,{3 * NAME_BYTES_MAX}}}[\w~-]))?", re.ASCII)
 
@@ -32,14 +33,14 @@ _log = logging.getLogger("aip.agent")  # The logger of `ctx.log`.
 
 
 class File:
-    """A file with its name. A capability takes one as a parameter of this type, and returns one for download.
+    """A named file. A capability can accept it as a parameter, or return it for download.
 
     Args:
-        name: Such as `invoice.pdf`. Folders, brackets and control characters are left out.
-        data: Its bytes, or a text to be saved as UTF-8.
+        name: The file name, such as `invoice.pdf`. Folders, brackets and control characters are removed.
+        data: The file's bytes, or a text to be saved as UTF-8.
 
     Raises:
-        InvalidPayload: It has more than 25 MiB.
+        InvalidPayload: The file is larger than 25 MiB.
     """
 
     _is_encoding_checked = False
@@ -56,7 +57,7 @@ class File:
 
     @classmethod
     def from_path(cls, path: str | os.PathLike[str]) -> File:
-        """Read a file of this machine. Raises `UsageError`."""
+        """Read a local file. Raises `UsageError` if it cannot be read."""
         try:
             with Path(path).expanduser().open("rb") as file:
                 return cls(Path(path).name, file.read(documents.FILE_BYTES_MAX + 1))
@@ -65,7 +66,7 @@ class File:
 
     @cached_property
     def mime(self) -> str:
-        """The media type, by the content."""
+        """The media type, detected from the content."""
         return documents.mime_of(self.data, self.name)
 
     @cached_property
@@ -75,16 +76,16 @@ class File:
 
     @property
     def link(self) -> str:
-        """The Markdown link that stands for it in a text, once it is stored."""
+        """The Markdown link that represents the file in a text, once the file is stored."""
         return f"[{self.name}]({SCHEME}{self.sha256}/{quote(self.name, safe='')})"
 
     @cached_property
     def encoding_doubt(self) -> str:
-        """Why `text()` may give wrong letters for plain text, such as a guessed encoding. Otherwise it is empty."""
+        """A warning that `text()` may decode plain text wrongly, as when the encoding is guessed; otherwise empty."""
         return documents.encoding_doubt(self.data, self.mime)
 
     def text(self, encoding: str | None = None) -> str:
-        """Its text. Unless it is a stored file, this blocks for the parser. Raises `InvalidPayload` with the cause.
+        """Return the file's text. Blocks while parsing, unless the file is stored. Raises `InvalidPayload` if parsing fails.
 
         If the encoding of plain text is guessed, the first call logs `encoding_doubt` as a warning.
 
@@ -102,7 +103,7 @@ class File:
         return text
 
     def model_dump(self, mode: str = "python") -> Any:
-        """Its form in a message: a `blob` part, or the link of a file that is not loaded."""
+        """Serialise the file for a message: as a `blob` part, or as a link if its content is not loaded."""
         if is_link(self):
             return self.link
         return {
@@ -126,7 +127,7 @@ class File:
         from pydantic_core import core_schema
 
         dump = core_schema.plain_serializer_function_ser_schema(
-            lambda one: one.model_dump(), when_used="json"
+            lambda file: file.model_dump(), when_used="json"
         )
         return core_schema.no_info_plain_validator_function(
             _given, serialization=dump, metadata={SCHEME: True}
@@ -143,16 +144,16 @@ Files = Sequence[File | str | os.PathLike[str]]
 
 def _plain_name(name: str) -> str:
     last = re.split(r"[/\\]", name)[-1]
-    kept = "".join(one for one in last[-NAME_BYTES_MAX:] if one.isprintable() and one not in "[]<>:")
-    return kept.encode()[-NAME_BYTES_MAX:].decode(errors="ignore").strip(". ") or "file"
+    clean = "".join(char for char in last[-NAME_BYTES_MAX:] if char.isprintable() and char not in "[]<>:")
+    return clean.encode()[-NAME_BYTES_MAX:].decode(errors="ignore").strip(". ") or "file"
 
 
 def _given(value: Any) -> File:
     match value:
         case File():
             return value
-        case str() if len(found := links_in(value)) == 1:
-            return found[0]
+        case str() if len(links := links_in(value)) == 1:
+            return links[0]
         case {"type": "blob" | "image", "data": str() | bytes() as data}:
             name = str(value.get("name") or value.get("uri") or value["type"])
             return from_base64(name, data) if isinstance(data, str) else File(name, data)
@@ -160,7 +161,7 @@ def _given(value: Any) -> File:
 
 
 def from_base64(name: str, data: str) -> File:
-    """The file in base64, or in a `data:` URL. Raises `InvalidPayload`."""
+    """Decode a file from base64 or a `data:` URL. Raises `InvalidPayload`."""
     encoded = data.partition(";base64,")[2] if data.startswith("data:") else data
     try:
         return File(name, base64.b64decode("".join((encoded or data).split()), validate=True))
@@ -171,15 +172,15 @@ def from_base64(name: str, data: str) -> File:
 
 
 def links_in(text: str) -> list[File]:
-    """The files that a text links to, once under each of their names. They are not loaded."""
+    """Return the files that a text links to, one for each distinct digest and name, without loading their content."""
     links = LINK.findall(text) if SCHEME in text else []
     names = {sha256: name for sha256, name in links if name}
-    found: dict[tuple[str, str], File] = {}
+    files: dict[tuple[str, str], File] = {}
     for sha256, name in links:
         file = File.__new__(File)
         file.name, file.sha256 = _plain_name(unquote(name or names.get(sha256, ""))), sha256
-        found.setdefault((sha256, file.name), file)
-    return list(found.values())
+        files.setdefault((sha256, file.name), file)
+    return list(files.values())
 
 
 def is_link(file: File) -> bool:
@@ -187,18 +188,18 @@ def is_link(file: File) -> bool:
 
 
 def load(file: File, data: bytes, text: str) -> File:
-    """Give a link its content."""
+    """Attach content to a file that was parsed from a link."""
     file.data, file._text = data, text
     return file
 
 
 def opened(files: Files) -> list[File]:
-    """The files of one message, with paths read. Raises `UsageError`."""
+    """Return a message's attachments as `File` objects, reading those given as paths. Raises `UsageError`."""
     if isinstance(files, str | File | os.PathLike) or len(files) > FILES_MAX:
         raise UsageError(f"`files` must be a list of at most {FILES_MAX} files")
-    return [one if isinstance(one, File) else File.from_path(one) for one in files]
+    return [file if isinstance(file, File) else File.from_path(file) for file in files]
 
 
 def with_links(text: str, links: Iterable[str]) -> str:
-    """A message with its attachments."""
+    """Append the links of attachments to a message's text."""
     return "\n\n".join(filter(None, (text, *links)))

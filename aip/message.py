@@ -15,20 +15,20 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 TYPE: Literal["message"] = "message"
-# The schema of a question that a whole message answers. A text does, too, for callers who do not know the keyword.
+# The schema of a question whose answer is a complete message. Callers that do not know `x-aip` may answer with a string.
 MESSAGE_FIELD = {"type": "string", "x-aip": TYPE}
 
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """A message to an agent, or an agent's answer that is one.
+    """A message sent to an agent, or returned by an agent as its answer.
 
     `parts` have the forms of a tool's answer (docs/guides/tools.md): `{"type": "text", "text": …}`, `{"type": "data", "data":
     …}`, `{"type": "blob", "uri": …, "mime": …, "data": …}` and others.
     """
 
     parts: list[dict[str, Any]] = field(default_factory=list)
-    id: str = ""  # As its sender calls it.
+    id: str = ""  # The id that the sender chose.
     conversation: str = ""
     metadata: dict[str, Any] = field(default_factory=dict)
     type: Literal["message"] = TYPE
@@ -40,18 +40,18 @@ class Message:
 
 
 def text_of(parts: Sequence[Mapping[str, Any]]) -> str:
-    """The text of the parts that are text."""
+    """Join the text parts of a message with newlines."""
     return "\n".join(str(part.get("text", "")) for part in parts if part.get("type") == "text")
 
 
 def text_message(text: str) -> dict[str, Any]:
-    """A text as a message."""
+    """Wrap a text in a message with one text part."""
     return {"type": TYPE, "parts": [{"type": "text", "text": text}]}
 
 
 def is_message(value: object) -> bool:
-    """Whether a plain value is a message: a map with its type, and parts."""
-    # `Mapping` alone is asked about each dict, which takes several times as long.
+    """Return whether a plain value is a serialised `Message`."""
+    # `dict` comes first, because `isinstance` with only `Mapping` takes several times as long.
     return (
         isinstance(value, (dict, Mapping))
         and value.get("type") == TYPE
@@ -60,7 +60,7 @@ def is_message(value: object) -> bool:
 
 
 def takes_message(field: Mapping[str, Any], schema: Mapping[str, Any]) -> bool:
-    """Whether a field of a JSON Schema is a `Message`."""
+    """Return whether a field of a JSON Schema has the type `Message`."""
     name = str(field.get("$ref", "")).rpartition("/")[2]
-    known = schema.get("$defs", {}).get(name, field)
-    return bool(known.get("properties", {}).get("type", {}).get("const") == TYPE)
+    definition = schema.get("$defs", {}).get(name, field)
+    return bool(definition.get("properties", {}).get("type", {}).get("const") == TYPE)

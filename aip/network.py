@@ -1,4 +1,4 @@
-"""`ANPProtocol` and `A2AProtocol`: the multi-node interface that the architecture guide describes.
+"""`ANPProtocol` and `A2AProtocol`: publish agents on one node, and discover them from other nodes.
 
     anp = ANPProtocol()                                       # a registry of agents
     await anp.start_registry(host="0.0.0.0", port=8000)
@@ -9,8 +9,8 @@
     async with ANPProtocol(registry_url="http://node1:8000") as anp:
         card = await anp.discover_agent("http://node2:8000")
 
-The first two open the gateway of this machine's platform, which stays open when the program ends. Callers need a key (`aip
-project key`). Programs with only an `Orchestrator` do not wait for the imports of clients.
+The first two examples open the gateway of this machine's platform, which stays open after the program ends. Callers need a key
+(`aip project key`). Clients are imported lazily, so that a program which uses only an `Orchestrator` starts quickly.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from .client.remote import RemotePlatform
     from .results.registry import Announced, FoundAgent
 
-EVERY = "0.0.0.0"  # noqa: S104 - where the guide's other nodes look for it
+EVERY = "0.0.0.0"  # noqa: S104 - other nodes must be able to reach the gateway
 PORT = 8000
 READ_S = 10.0
 
@@ -43,7 +43,7 @@ Json = dict[str, Any]
 
 
 class A2AProtocol:
-    """Offers an agent to others by A2A. `card` is `agent.agent_card`."""
+    """Publishes an agent over A2A. `card` is `agent.agent_card`."""
 
     def __init__(self, card: AgentCard, home: Home | None = None) -> None:
         self.card = card
@@ -62,7 +62,7 @@ class A2AProtocol:
 
 
 class ANPProtocol:
-    """The registry of agents on this machine, or a client of another one.
+    """The agent registry on this machine, or a client of a remote registry.
 
     Args:
         registry_url: The URL of the other registry's gateway.
@@ -74,7 +74,7 @@ class ANPProtocol:
         self._home = home
 
     async def start_registry(self, host: str = EVERY, port: int = PORT) -> str:
-        """Open the gateway, at which agents are found and announce themselves. Returns its URL."""
+        """Open the gateway, where agents announce themselves and are discovered. Returns its URL."""
         _warn_of_plain_http(host)
         return await asyncio.to_thread(self._start, self._home or Home.find(), host, port)
 
@@ -103,11 +103,11 @@ class ANPProtocol:
         return RemotePlatform(self._place)
 
     async def find_agents(self, words: str = "", capability: str = "", limit: int = 10) -> list[FoundAgent]:
-        """Agents that the registry knows, the best ones first."""
+        """Search the registry for agents, best matches first."""
         return await asyncio.to_thread(self._registry.find_agents, words, capability, limit)
 
     async def announce(self, card: Mapping[str, Any]) -> Announced:
-        """Enter the signed card of an agent, which is found as long as `heartbeat` is called in time."""
+        """Register an agent's signed card. The agent stays discoverable as long as `heartbeat` is called in time."""
         return await asyncio.to_thread(self._registry.announce, card)
 
     async def heartbeat(self, agent: str) -> Announced:
@@ -115,7 +115,7 @@ class ANPProtocol:
         return await asyncio.to_thread(self._registry.heartbeat, agent)
 
     async def discover_agent(self, url: str, owner: str = "") -> Json:
-        """The A2A card of an agent, read from its host and not from the registry. Raises `NotFound`, `ProofRefused`.
+        """Fetch an agent's A2A card from its host, not from the registry. Raises `NotFound` or `ProofRefused`.
 
         Args:
             url: The agent's URL, or that of a host for its first public agent.
@@ -135,7 +135,7 @@ class ANPProtocol:
 
 
 async def _read(url: str, most: int) -> bytes:
-    """The card at a URL, or little more than `most` bytes of it. Raises `NotFound`, `PlatformUnavailable`."""
+    """Download an agent card, stopping once it exceeds `most` bytes. Raises `NotFound` or `PlatformUnavailable`."""
     import httpx2
 
     from .protocols.a2a.card import VERSION
@@ -158,7 +158,7 @@ async def _read(url: str, most: int) -> bytes:
 
 
 def _open_gateway(home: Home, host: str, port: int, public: str = "") -> str:
-    """Open the gateway there, beside the places where it is open, with one more public type. Returns its URL."""
+    """Add this endpoint, and optionally a public agent type, to the gateway's deployment. Return the gateway's URL."""
     from aip.actors.serving import deployment as serving
 
     from .gateway.listen import Endpoint
@@ -166,7 +166,7 @@ def _open_gateway(home: Home, host: str, port: int, public: str = "") -> str:
 
     chosen, endpoint = load(home), Endpoint(host, port)
     former = serving.read(home) or serving.Deployment(APP, ())
-    places = {(one["host"], one["port"]): one for one in (asdict(endpoint), *former.places)}
+    places = {(place["host"], place["port"]): place for place in (asdict(endpoint), *former.places)}
     types = tuple(dict.fromkeys((*former.public, *([public] if public else []))))
     url = chosen.url or (Endpoint(socket.gethostname(), port) if host == EVERY else endpoint).url
     wanted = serving.Deployment(APP, tuple(places.values()), former.replicas, former.serve_port, url, types)
@@ -177,5 +177,5 @@ def _open_gateway(home: Home, host: str, port: int, public: str = "") -> str:
 
 def _warn_of_plain_http(host: str) -> None:
     if host not in ("127.0.0.1", "::1", "localhost"):
-        told = "without TLS, keys and answers travel unencrypted: `aip gateway up --cert` adds it"
-        warnings.warn(told, stacklevel=3)
+        warning = "without TLS, keys and answers travel unencrypted: `aip gateway up --cert` adds it"
+        warnings.warn(warning, stacklevel=3)

@@ -1,10 +1,10 @@
-"""An agent that buys from another project (docs/advanced/economy.md). A plan names it like any other:
+"""An agent that buys calls from another project (docs/advanced/economy.md). A plan declares it like any other agent:
 
     agents:
       translator: {use: "aip.offers:Offer", config: {offer: acme/translate, price_max: 0.005}}
 
-The price is paid from the budget of its task, and by the project. It runs on the control node, where the bank is. In a market in
-dollars (`assign: {mode: market, max_price: {usd: 0.01}}`) it bids the price of the offer, and keeps to its bid.
+The price is charged to the task's budget and paid by the project. The agent runs on the control node, where the bank is. In a
+dollar market (`assign: {mode: market, max_price: {usd: 0.01}}`) it bids the offer's price, and never pays more than its bid.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from .orchestration.plan import BID, USD_MICRO
 from .runtime import codec
 from .storage.settings import Home
 
-BIDS_MAX = 10_000  # Remembered by each agent; the oldest are forgotten first.
+BIDS_MAX = 10_000  # The bids that each agent remembers. The oldest are dropped first.
 
 
 class OfferConfig(BaseModel):
@@ -52,15 +52,15 @@ class Offer(Agent):
 
     async def on_start(self, ctx: Context) -> None:
         record = find(Home.find())
-        assert record is not None  # This process is a part of it.
+        assert record is not None  # This process is part of the running platform.
         self._bank = BankClient(Peers(sockets_of(record)))
-        self._bids: dict[bytes, int] = {}  # By the work.
+        self._bids: dict[bytes, int] = {}  # Bid prices, by the digest of capability and arguments.
 
     async def on_stop(self, ctx: Context) -> None:
         self._bank.peers.close()
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
-        """The answer of the agent that is sold. It has one capability, whatever the plan calls it, except `bid`."""
+        """Buy one call of the offered agent. Every capability name except `bid` maps to the offer's single capability."""
         if capability == BID:
             return await self._bid(arguments, ctx)
         most = min(
@@ -83,7 +83,7 @@ class Offer(Agent):
         return sold["answer"]
 
     async def _bid(self, asked: dict[str, Any], ctx: Context) -> Any:
-        """The price of the offer, from which the work that is `asked` for is not called at a higher one."""
+        """Bid the offer's current price, and remember it as the price limit for the requested work."""
         most = asked.get("max_price")
         if not isinstance(most, dict) or USD_MICRO not in most:
             raise InvalidPayload("an offer has a price in dollars", hint="write max_price: {usd: 0.01}")

@@ -1,4 +1,4 @@
-"""`Orchestrator`: the single-node interface that the architecture guide describes.
+"""`Orchestrator`: a simple interface that registers agents and runs plans on a single node.
 
     orchestrator = Orchestrator()
     orchestrator.register_agent(agent, capabilities)
@@ -45,14 +45,14 @@ class Orchestrator:
             agent: A class or a function, in a module that is not the main script. Of an instance, only its class is used.
             capabilities: Names that the agent must have. They are checked, and do not restrict it.
         """
-        given = type(agent) if isinstance(agent, Agent) else agent
-        kind = agent_of(given)
+        source = type(agent) if isinstance(agent, Agent) else agent
+        kind = agent_of(source)
         missing = sorted(set(capabilities) - kind.capabilities.keys())
         if missing:
             has = ", ".join(sorted(kind.capabilities))
             raise UsageError(f"{kind.__name__} has no capability {missing[0]!r}", hint=f"it has: {has}")
         name = type_name(kind).replace("-", "_")
-        folder, entry = located(given)
+        folder, entry = located(source)
         if self._folder not in (None, folder):
             raise UsageError(
                 f"a plan cannot use agents from both {self._folder} and {folder}",
@@ -68,8 +68,8 @@ class Orchestrator:
         """Run a plan and return its outputs. Raises the error that made it fail.
 
         Args:
-            plan: The path of a plan's file, or a plan as a map. A map may have only `tasks`: a task without an `agent` goes to
-                the first registered one with its capability, and the outputs are those of all tasks, by name.
+            plan: The path of a plan file, or a plan as a map. A map needs only `tasks`: a task without an `agent` goes to
+                the first registered agent with its capability, and the outputs are those of all tasks, by name.
             inputs: Values for the plan's `inputs`, by name.
         """
         return await asyncio.to_thread(self._execute, plan, dict(inputs or {}))
@@ -92,7 +92,7 @@ class Orchestrator:
         return {**whole, **plan, "agents": {**agents, **plan.get("agents", {})}, "tasks": tasks}
 
     def _assigned(self, task: Mapping[str, Any]) -> dict[str, Any]:
-        """The task, with a registered agent that has its capability if it names none."""
+        """Return the task, assigning the first registered agent with its capability if it names no agent."""
         if "agent" in task or "assign" in task or "capability" not in task:
             return dict(task)
         names = [name for name, kind in self._agents.items() if task["capability"] in kind.capabilities]
@@ -100,7 +100,7 @@ class Orchestrator:
 
 
 def located(given: Any) -> tuple[Path, str]:
-    """The folder of an agent's class or function, and its `module:name` there. Raises `UsageError`."""
+    """Return the import folder of an agent's class or function, and its `module:name`. Raises `UsageError`."""
     source = inspect.getsourcefile(given)
     if source is None:
         raise UsageError(f"{given!r} has no source file", hint="define the agent in a module")

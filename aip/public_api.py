@@ -1,13 +1,13 @@
-"""The public API. Any other module or name is internal; those of earlier releases stay through `former_names`."""
+"""Lists the public API. All other modules and names are internal; `former_names` keeps those of earlier releases importable."""
 
 from importlib import import_module
 from pkgutil import iter_modules
 
 from . import results
 
-RESULTS = ["aip.results", *(one.name for one in iter_modules(results.__path__, "aip.results."))]
+RESULTS = ["aip.results", *(info.name for info in iter_modules(results.__path__, "aip.results."))]
 
-# Each public module with its names. None stands for its `__all__`, or without one for the classes that it defines.
+# The public names of each public module. None means its `__all__`, or else the classes that it defines.
 MODULES: dict[str, list[str] | None] = {
     "aip": None,
     "aip.adapters": None,
@@ -38,7 +38,9 @@ MODULES: dict[str, list[str] | None] = {
 
 
 def names_of(module: str) -> list[str]:
-    """The public names of one of `MODULES`."""
-    found = vars(import_module(module))
-    classes = [name for name, one in found.items() if isinstance(one, type) and one.__module__ == module]
-    return list(MODULES[module] or found.get("__all__", classes))
+    """Return the public names of a module in `MODULES`."""
+    members = vars(import_module(module))
+    classes = [
+        name for name, value in members.items() if isinstance(value, type) and value.__module__ == module
+    ]
+    return list(MODULES[module] or members.get("__all__", classes))

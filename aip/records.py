@@ -1,4 +1,4 @@
-"""An agent that tells other agents what became of runs. A plan names it like any other:
+"""An agent that reports the outcome and history of runs to other agents. A plan declares it like any other agent:
 
     agents:
       records: {use: "aip.records:Records"}
@@ -26,10 +26,10 @@ from .storage.settings import Home
 
 T = TypeVar("T")
 
-# Limits of a history, which must fit into one message with all its parts.
+# These limits keep a complete history within one message.
 TASKS_BYTES_MAX = 4 * 2**20
 ENTRIES_BYTES_MAX = 2 * 2**20
-MESSAGE_CHARS_MAX = 2_000  # Of an error; `aip run show` has the whole text.
+MESSAGE_CHARS_MAX = 2_000  # Error messages are cut to this length; `aip run show` has the full text.
 STATES_MAX = 1_000
 _LOSSES = ("process.ended", "cell.killed_blocked", "supervisor.gave_up")
 
@@ -49,7 +49,7 @@ class History(TypedDict):
 class Records(Agent):
     """Reports on active and ended runs of its project."""
 
-    reentrant = True  # It has no state, and other calls must not wait for a long journal.
+    reentrant = True  # The agent is stateless, and reading a long journal must not block other calls.
 
     @capability("run.history")
     def history(self, ctx: Context, run: str = "") -> History:
@@ -59,40 +59,40 @@ class Records(Agent):
             raise UsageError("no run is named, and this call is not part of one", hint="name one: run=r-…")
         if ownership(home, run).project != project_of(ctx.agent):
             raise unknown_run(run)
-        shown: dict[str, Any] = {**stored_run(home, run)}
-        shown.pop("outputs", None)
-        shown["error"] = _short(shown.get("error"))
-        tasks = [(name, {**task, "error": _short(task["error"])}) for name, task in shown["tasks"].items()]
+        view: dict[str, Any] = {**stored_run(home, run)}
+        view.pop("outputs", None)
+        view["error"] = _short(view.get("error"))
+        tasks = [(name, {**task, "error": _short(task["error"])}) for name, task in view["tasks"].items()]
         kept = _fitting(tasks, TASKS_BYTES_MAX)
-        entries, is_all = _entries(home, run, shown["finished_at_s"])
+        entries, is_all = _entries(home, run, view["finished_at_s"])
         newest = _fitting(entries, ENTRIES_BYTES_MAX)
         complete = is_all and len(kept) == len(tasks) and len(newest) == len(entries)
-        return {"view": {**shown, "tasks": dict(kept)}, "audit": newest[::-1], "complete": complete}
+        return {"view": {**view, "tasks": dict(kept)}, "audit": newest[::-1], "complete": complete}
 
     @capability("run.states")
     def states(self, runs: list[str], ctx: Context) -> dict[str, str]:
         """The state of each of these runs. Unknown runs are left out."""
         if len(runs) > STATES_MAX:
             raise InvalidPayload(f"{len(runs)} runs are asked for; the limit is {STATES_MAX}")
-        home, found = Home.find(), {}
+        home, states = Home.find(), {}
         for run in runs:
             try:
                 if ownership(home, run).project == project_of(ctx.agent):
-                    found[run] = stored_run(home, run)["state"]
+                    states[run] = stored_run(home, run)["state"]
             except NotFound:
                 continue
-        return found
+        return states
 
 
 def _short(error: dict[str, Any] | None) -> dict[str, Any] | None:
-    """The error without its details, which have the input of the agent."""
+    """Return the error without its details, which contain the agent's input."""
     if error is None:
         return None
     return {"code": error["code"], "message": error["message"][:MESSAGE_CHARS_MAX], "hint": error["hint"]}
 
 
 def _fitting(rows: list[T], room_bytes: int) -> list[T]:
-    """The rows that fit into this size, in their order. A row that is too large is skipped, and smaller ones may follow."""
+    """Return the rows that fit into this size, in order. A row that is too large is skipped, but smaller ones may follow."""
     kept = []
     for row in rows:
         size = len(msgspec.msgpack.encode(row))
@@ -103,16 +103,18 @@ def _fitting(rows: list[T], room_bytes: int) -> list[T]:
 
 
 def _entries(home: Home, run: str, until: float | None) -> tuple[list[dict[str, Any]], bool]:
-    """Audit entries of a run, newest first, and whether they are complete. Single calls are in `aip run trace` instead."""
+    """Return a run's audit entries, newest first, and whether they are complete. Entries of single calls are omitted."""
     spec = read_spec(home, run)
     pools = {use.spec.pool for use in spec.pools}
-    own = {f"run-{run}", *(f"pool-{pool}" for pool in pools)}
+    subjects = {f"run-{run}", *(f"pool-{pool}" for pool in pools)}
     with AuditIndex(home.audit) as index:
         index.catch_up()
         of_run = index.search(Query(run=run, but="messages", limit=LIMIT_MAX))
         ends = index.search(Query(kinds=_LOSSES, since=spec.submitted_at, until=until, limit=LIMIT_MAX))
-    lost = [one for one in ends.entries if one["subject"] in own or pool_of(one["subject"]) in pools]
-    found = sorted([*of_run.entries, *lost], key=lambda one: (one["at"], one["index"]), reverse=True)
-    if not spec.serves:  # The content of a service is that of its callers.
-        found = [*map(Disclosure.of(home).disclosed, found)]
-    return found, of_run.complete and ends.complete
+    lost = [
+        entry for entry in ends.entries if entry["subject"] in subjects or pool_of(entry["subject"]) in pools
+    ]
+    entries = sorted([*of_run.entries, *lost], key=lambda entry: (entry["at"], entry["index"]), reverse=True)
+    if not spec.serves:  # A service's content belongs to its callers, so it is not decrypted.
+        entries = [*map(Disclosure.of(home).disclosed, entries)]
+    return entries, of_run.complete and ends.complete

@@ -1,4 +1,4 @@
-"""The public path to rehearsal reports, for type checkers. An import of it gives `aip.orchestration.rehearsals` itself."""
+"""The public import path of rehearsal reports, for type checkers. At run time it is `aip.orchestration.rehearsals`."""
 
 from .orchestration.rehearsals import report, violations
 

@@ -1,6 +1,6 @@
-"""Secrets by name: a plan or a configuration has `secret:NAME`, and only the process that uses the value looks it up.
+"""Resolves secrets by name. A plan or configuration contains `secret:NAME`, and only the process that needs the value reads it.
 
-The places, in this order:
+The sources are searched in this order:
 
     1. the environment variable NAME      of that process; a platform keeps the environment that it was started in
     2. the file <AIP_HOME>/secrets/NAME   refused if others can read it
@@ -8,9 +8,9 @@ The places, in this order:
     4. the `.env` of a running `aip dev`  read where it is, and never copied
     5. on another node of a cluster       the control node, which looks in the same places
 
-Files are sealed if the home is (`aip/storage/at_rest`).
+The files are encrypted if the data directory is (`aip/storage/at_rest`).
 
-No message, journal, log line or error text contains a value: errors name the secret and the places.
+No message, journal, log line or error text contains a secret's value. Errors name only the secret and the sources.
 """
 
 from __future__ import annotations
@@ -33,27 +33,27 @@ from .storage.settings.secret_names import check_name as check_name
 from .storage.settings.secret_names import file_of as file_of
 from .storage.settings.secret_names import is_reference as is_reference
 
-# Where a cell on another node asks for secrets by name, because the home is on the control node. Raises `NotFound`.
+# On other nodes, a cell sets this to fetch a secret by name from the control node. It raises `NotFound`.
 elsewhere: Callable[[str], str] | None = None
 OF_ENV_FILE = "AIP_ENV_FILE_"  # Secrets with this prefix belong to bundles (`aip/compute/environment.py`).
 SECRET_BYTES_MAX = 64 * 2**10  # Enough for a key, a token, or a certificate with its chain.
 
 
 def resolve(reference: str, home: Home | None = None) -> str:
-    """The value of `secret:NAME`. Raises `NotFound` with the places, or `Denied` for a file that others can read."""
+    """Return the value of `secret:NAME`. Raises `NotFound` if no source has it, or `Denied` if others can read its file."""
     if not reference.startswith(PREFIX):
         raise UsageError("not a reference to a secret", hint="write secret:NAME")
     name = check_name(reference.removeprefix(PREFIX))
     path = file_of(name, home)
     if value := stored(name, home):
         return value
-    if len(found := in_env_files(name, home)) > 1:  # One project's key must not go to the other's endpoint.
+    if len(values := in_env_files(name, home)) > 1:  # One project's key must not go to the other's endpoint.
         raise Denied(
-            f"{name} differs between the .env files of {' and '.join(found.values())}",
+            f"{name} differs between the .env files of {' and '.join(values.values())}",
             hint="end one `aip dev`, rename the secret, or give each project its own AIP_HOME",
         )
-    if found:
-        return next(iter(found))
+    if values:
+        return next(iter(values))
     if elsewhere is not None and home is None:
         return elsewhere(name)
     raise NotFound(
@@ -65,21 +65,21 @@ def resolve(reference: str, home: Home | None = None) -> str:
 
 
 def stored(name: str, home: Home | None = None) -> str:
-    """The value in the environment, the secret's file or the keyring, or ""."""
+    """Return a secret from the environment, its file or the keyring, or ""."""
     return os.environ.get(name) or in_file(name, home) or from_keyring(name)
 
 
 def in_env_files(name: str, home: Home | None = None) -> dict[str, str]:
-    """The values of a name or a reference in `.env` files, each with the folder of its `aip dev`."""
+    """Map each value that a secret has in the `.env` file of a running `aip dev` to that command's folder."""
     from .base.formats.env_file import read_env
     from .storage.settings.dev_records import offered
 
     name, folders = name.removeprefix(PREFIX), offered(home or Home.find(), "folder")
-    return {value: one for one in folders if (value := read_env(Path(one)).values.get(name))}
+    return {value: folder for folder in folders if (value := read_env(Path(folder)).values.get(name))}
 
 
 def in_file(name: str, home: Home | None = None) -> str:
-    """The value in the secret's file, or "". For a secret that its user also changes, which has no other place."""
+    """Return a secret from its file only, or "". Use this for secrets that the calling code also updates."""
     return _from_file(file_of(name, home), home)
 
 
@@ -98,13 +98,14 @@ def _from_file(path: Path, home: Home | None) -> str:
     if len(data) > SECRET_BYTES_MAX:
         raise Denied(f"{path} is larger than {SECRET_BYTES_MAX} bytes, so it is refused as a secret")
     text = data.decode(errors="ignore")
-    if text.encode() != data:  # Compared rather than caught: the codec's own error would contain the bytes.
+    # Compare instead of catching `UnicodeDecodeError`, which would contain the secret.
+    if text.encode() != data:
         raise Denied(f"{path} does not hold text")
     return text.removesuffix("\n")
 
 
 def keep_in_file(name: str, value: str, home: Home | None = None) -> Path:
-    """Write the file, whole or not at all."""
+    """Store a secret in its file atomically, and return the file's path."""
     path = file_of(name, home)
     check_value(name, value)
     home = home or Home.find()
@@ -122,7 +123,7 @@ def keep_in_file(name: str, value: str, home: Home | None = None) -> Path:
 
 
 def keep_in_keyring(name: str, value: str, home: Home | None = None) -> None:
-    """Raises `Denied` for another value of the key that seals the home."""
+    """Store a secret in the keyring. Raises `Denied` if that would change the data directory's encryption key."""
     import keyring
     import keyring.errors
 
@@ -148,7 +149,7 @@ def check_value(name: str, value: str) -> None:
 
 
 def names(home: Home | None = None) -> list[str]:
-    """The names of the secrets in files. A keyring cannot list its secrets."""
+    """Return the names of the secrets in files. A keyring cannot list its secrets."""
     folder = stores.SECRETS.at(home or Home.find())
     if not folder.is_dir():
         return []
@@ -162,17 +163,17 @@ def forget(name: str, home: Home | None = None) -> list[str]:
     import keyring.errors
 
     check_successor(home or Home.find(), name, None)
-    found = []
+    sources = []
     path = file_of(name, home)
     if path.exists():
         with held(path.parent):
             path.unlink()
-        found.append(str(path))
+        sources.append(str(path))
     try:
         keyring.delete_password(KEYRING_SERVICE, name)
-        found.append("keyring")
+        sources.append("keyring")
     except keyring.errors.KeyringError:
-        pass  # The keyring does not have it, or there is none.
-    if not found:
+        pass  # The keyring lacks the secret, or there is no keyring.
+    if not sources:
         raise NotFound(f"no secret {name} is stored here", hint="see `aip secret list`")
-    return found
+    return sources

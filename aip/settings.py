@@ -1,4 +1,4 @@
-"""The public path to the limits of a platform, for type checkers. An import of it gives `aip.storage.settings` itself."""
+"""The public import path of a platform's limits, for type checkers. At run time it is `aip.storage.settings`."""
 
 from .storage.settings import DEFAULT_LIMITS, VERSION, Home, Limits
 

@@ -8,9 +8,9 @@ the KEY under which others call it. Agents of one class that are configured diff
 `reviewer.1a2b3c4d@…` and `reviewer.5e6f7a8b@…`. Ids sort by time: 48 bits of milliseconds, then 40 random bits, in Crockford's
 base 32 (the alphabet of the ULID spec).
 
-Some of AIP's own agents have well-known addresses, such as `memory/ada`. Their type names no version of the code
-(`memory@000000000000`, in a project `memory@acme.000000000000`), so that the address means the same after an upgrade of AIP. They
-are deployed by their first message. `key_of` makes a key of any name.
+Some built-in agents have well-known addresses, such as `memory/ada`. Their type has no code version (`memory@000000000000`, or
+`memory@acme.000000000000` in a project), so that the address survives an upgrade of AIP. They are deployed on their first
+message. `key_of` converts any name to a key.
 """
 
 from __future__ import annotations
@@ -23,29 +23,30 @@ from functools import lru_cache
 
 from ..errors import NotFound, UsageError
 
-COUNCIL = "council:"  # Before its name, as the approver of a gate.
-PROJECT = re.compile(r"[a-z][a-z0-9-]{0,23}\Z")  # Part of the names of sockets, whose paths must be short.
+COUNCIL = "council:"  # The prefix of a council's name in the approvers of a gate.
+PROJECT = re.compile(r"[a-z][a-z0-9-]{0,23}\Z")  # Project names appear in socket paths, which must be short.
 TYPE = re.compile(r"[a-z][a-z0-9_.-]{0,62}(@([a-z][a-z0-9-]{0,23}\.)?[0-9a-f]{12})?\Z")
 KEY = re.compile(r"[A-Za-z0-9=][A-Za-z0-9_.:+=-]{0,127}\Z")
 CAPABILITY = re.compile(r"[a-z][a-z0-9_]{0,62}(\.[a-z][a-z0-9_]{0,62}){0,3}\Z")
 RUN = re.compile(r"r-[0-9a-hjkmnp-tv-z]{18}\Z")
-ANY = "any"  # The key of the agent that stands for its type, for callers that only look for a capability.
-LAST = "last"  # The newest run, on the command line.
-OWN_CODE = "aip."  # AIP's own classes, in the `use:` of a plan's agents.
-WELL_KNOWN = {"memory": "aip.memory:Memory"}  # Own agents with well-known addresses: type -> class.
-# The classes that serve folders, by their settings (`aip/agent/folders.py`). They share the process of memories.
+ANY = "any"  # The key of the agent that represents its type, for callers that only need a capability.
+LAST = "last"  # Selects the newest run on the command line.
+OWN_CODE = "aip."  # The prefix of built-in classes in the `use:` of a plan's agents.
+WELL_KNOWN = {"memory": "aip.memory:Memory"}  # Built-in agents with well-known addresses: type -> class.
+# The classes that serve folders, by setting name (`aip/agent/folders.py`). They run in the process of the memory agents.
 SERVED_BY = {"knowledge": "aip.memory.knowledge:Knowledge", "skills": "aip.memory.skills:Skills"}
 # The name and the class of the agent that `workspace: true` adds to a plan.
 WORKSPACE, WORKSPACE_CLASS = "aip-workspace", "aip.compute.workspace.agent:Workspace"
 QUEUE, TOPIC = "queue", "topic"  # Receivers of messages beside agents: `queue/NAME`, `topic/NAME`.
-EVENTS = f"{QUEUE}/aip.event."  # Begins the queues of outside events.
+EVENTS = f"{QUEUE}/aip.event."  # The address prefix of the queues for outside events.
 EVENT_CHARS_MAX = 200
 SERVERS = ("tools", "models")  # Sections of a plan whose agents have a dot in their names.
 GUARDED = "guard."
 PROJECT_PAYS = "project:"
-CALLS = "calls"  # The part of a project's account that all calls share.
-PLAN_SETTING = "aip.untrusted"  # A run and its envelopes have their plan's `untrusted` under this label.
-PLAN_RULES = "aip:rules"  # This label names their plan's rules. No label of a task can have its colon.
+CALLS = "calls"  # The sub-account of a project that all calls share.
+# The label that holds the plan's `untrusted` setting on a run and its envelopes.
+PLAN_SETTING = "aip.untrusted"
+PLAN_RULES = "aip:rules"  # The label that names the plan's rules. A task's label cannot contain a colon.
 _OF_RUN = re.compile(r"[^/]*/r-[0-9a-hjkmnp-tv-z]{18}\.")
 _IN_PLAN = re.compile(r"[^/]*/r-[0-9a-hjkmnp-tv-z]{18}\.([a-z][a-z0-9_.-]*)(?:\.[0-9]+|:([^.]+))\Z")
 _CHILD = re.compile(r":child-([0-9])-[0-9a-f]{16}\Z")
@@ -57,21 +58,22 @@ _NO_VERSION = "0" * 12
 _UNSAFE = re.compile(r"[^A-Za-z0-9_.:+-]|\A[^A-Za-z0-9]|\Ar(?=-[0-9a-hjkmnp-tv-z]{18}\.)")
 _ESCAPED = re.compile(r"(?:=[0-9A-F]{2})+")
 ID_RANDOM_BITS = 40
-PERSONS_MAX = 10_000  # In the cache of their addresses.
+PERSONS_MAX = 10_000  # The size of the cache of persons' addresses.
 _BASE32 = "0123456789abcdefghjkmnpqrstvwxyz"
 _PAIRS = [first + second for first in _BASE32 for second in _BASE32]
-_DIGITS = _BASE32.encode() * 8  # The digit for each value of a byte.
+_DIGITS = _BASE32.encode() * 8  # Maps each byte value to a base 32 digit.
 
 
 def new_id(prefix: str, now_s: float, rng: random.Random) -> str:
-    """A new id such as `r-01jd…`: sortable by time, random enough not to collide, and easy to read aloud."""
-    chance = rng.getrandbits(64).to_bytes(8).translate(_DIGITS).decode()  # Five bits of each byte.
-    return f"{prefix}-{_time_part(int(now_s * 1000))}{chance}"
+    """Return a new id such as `r-01jd…`: sortable by time, random enough not to collide, and easy to read aloud."""
+    # Each digit uses five bits of a random byte.
+    suffix = rng.getrandbits(64).to_bytes(8).translate(_DIGITS).decode()
+    return f"{prefix}-{_time_part(int(now_s * 1000))}{suffix}"
 
 
 @lru_cache(16)
 def _time_part(at_ms: int) -> str:
-    """The first ten digits of an id."""
+    """Encode a time as the first ten digits of an id."""
     return "".join(_PAIRS[at_ms >> shift & 1_023] for shift in range(40, -1, -10))
 
 
@@ -81,7 +83,7 @@ def id_of_number(prefix: str, number: int) -> str:
 
 
 def number_of_id(id: str) -> int:
-    """The number that an id is written for: the time in milliseconds, and `ID_RANDOM_BITS` of chance."""
+    """Decode an id to its number: the time in milliseconds, followed by `ID_RANDOM_BITS` random bits."""
     number = 0
     for digit in id.partition("-")[2]:
         number = number * 32 + _BASE32.index(digit)
@@ -99,15 +101,15 @@ def check_address(address: str) -> str:
 
 
 def key_of(name: str) -> str:
-    """The key of the agent that people call `name`, whatever it contains: `ada@example.org` is `ada=40example.org`.
+    """Encode any name as an agent key: `ada@example.org` becomes `ada=40example.org`.
 
-    Other characters than letters, digits and `_.:+-` are written as the bytes of their UTF-8, each as `=` and two hexadecimal
-    digits. So is the first character of a name that would be taken for an agent of a run. Raises `UsageError` for a name that is
-    empty or too long.
+    Characters other than letters, digits and `_.:+-` are escaped as UTF-8 bytes, each written as `=` and two hexadecimal
+    digits. The first character is also escaped if the key would look like that of a run's agent. Raises `UsageError` if the
+    name is empty or too long.
     """
     try:
         key = _UNSAFE.sub(
-            lambda found: "".join(f"={byte:02X}" for byte in found[0].encode()),
+            lambda match: "".join(f"={byte:02X}" for byte in match[0].encode()),
             unicodedata.normalize("NFC", name),
         )
     except UnicodeEncodeError:
@@ -120,25 +122,25 @@ def key_of(name: str) -> str:
 
 @lru_cache(PERSONS_MAX)
 def sender_of(person: str) -> str:
-    """The address as whose messages those of a person are sent."""
+    """Return the sender address of a person's messages."""
     return f"client/{key_of(person)}"
 
 
 def name_of_key(key: str) -> str:
-    """The name that `key_of` made this key of."""
+    """Decode a key to its name; the inverse of `key_of`."""
     return _ESCAPED.sub(
-        lambda found: bytes.fromhex(found[0].replace("=", "")).decode("utf-8", "replace"), key
+        lambda match: bytes.fromhex(match[0].replace("=", "")).decode("utf-8", "replace"), key
     )
 
 
 def well_known(name: str, project: str = "") -> str:
-    """The type of an agent of `WELL_KNOWN` in a project."""
+    """Return the type of a `WELL_KNOWN` agent in a project."""
     return f"{name}@{project}{'.' if project else ''}{_NO_VERSION}"
 
 
 def served_key(run: str, name: str, key: str) -> str:
-    """The key of a service's agent that others call as `PLAN.NAME/KEY`. Raises `UsageError` for one that is too long."""
-    # Without dots, which begin what `spawn` adds.
+    """Return the key of the service agent that is called as `PLAN.NAME/KEY`. Raises `UsageError` if the key is too long."""
+    # Dots are escaped, because a dot begins the suffix that `spawn` adds.
     served = f"{run}.{name}:{key.replace('.', '=2E')}"
     if not KEY.match(served):
         raise UsageError(
@@ -149,18 +151,18 @@ def served_key(run: str, name: str, key: str) -> str:
 
 
 def child_key(run: str, name: str, levels: int, mark: str) -> str:
-    """The key of a child in a team, which counts as the plan's agent `name`, and may have so many levels of children below it."""
+    """Return the key of a team's child agent, which counts as the plan's agent `name` and may spawn `levels` levels deep."""
     return f"{run}.{name}:child-{levels}-{mark}"
 
 
 def levels_below(address: str) -> int | None:
-    """The `levels` of a `child_key`; None for an agent that is no child in a team."""
-    found = _CHILD.search(address)
-    return int(found[1]) if found else None
+    """Return the `levels` of a `child_key`, or None if the agent is not a child in a team."""
+    match = _CHILD.search(address)
+    return int(match[1]) if match else None
 
 
 def event_queue(name: str) -> str:
-    """The queue of the outside events with this name; a long one ends in a digest. Raises `UsageError`."""
+    """Return the queue address for outside events of this name, shortened with a digest if long. Raises `UsageError`."""
     if (
         not isinstance(name, str)
         or not 0 < len(name) <= EVENT_CHARS_MAX
@@ -172,7 +174,7 @@ def event_queue(name: str) -> str:
             hint=f"write 1 to {EVENT_CHARS_MAX} visible characters without spaces around them, such as paid:A17",
         )
     plain = unicodedata.normalize("NFC", name)
-    key = _UNSAFE.sub(lambda found: "".join(f"={byte:02X}" for byte in found[0].encode()), plain)
+    key = _UNSAFE.sub(lambda match: "".join(f"={byte:02X}" for byte in match[0].encode()), plain)
     if len(key) > 100:
         import hashlib
 
@@ -181,29 +183,29 @@ def event_queue(name: str) -> str:
 
 
 def is_channel(address: str) -> bool:
-    """Whether this is a queue or a topic."""
+    """Return whether the address is that of a queue or a topic."""
     return type_of(address) in (QUEUE, TOPIC)
 
 
 def is_well_known(address: str) -> bool:
-    """Whether this is the address or the type of an agent that every platform has."""
+    """Return whether the address or type is that of a built-in agent which every platform has."""
     kind = type_of(address)
     return kind.endswith(_NO_VERSION) and kind.partition("@")[0] in WELL_KNOWN
 
 
 def memory_address(agent: str, name: str | None = None) -> str:
-    """The address of a memory in an agent's project.
+    """Return the address of a memory in an agent's project.
 
-    Without a name it is the agent's own, which has the agent's key: `guestbook/ada` has `memory/ada`. The keys of agents of runs
-    differ in each run, so theirs has their name in the plan, or the key under which others call them. The children
-    of a team share that of their name.
+    Without `name`, return the agent's own memory, which has the agent's key: `guestbook/ada` has `memory/ada`. The key of a
+    run's agent differs in each run, so its memory uses the agent's name in the plan, or the key by which others call the agent.
+    Children in a team share the memory of their plan name.
     """
     if name is None:
-        found = _IN_PLAN.match(agent)
-        if found is None:
+        match = _IN_PLAN.match(agent)
+        if match is None:
             key = agent.partition("/")[2]
         else:
-            key = found[1] if _CHILD.search(agent) else (found[2] or found[1]).replace("=2E", ".")
+            key = match[1] if _CHILD.search(agent) else (match[2] or match[1]).replace("=2E", ".")
     else:
         key = key_of(name)
     # Outside of pools, as in tests, types have no digest.
@@ -211,15 +213,15 @@ def memory_address(agent: str, name: str | None = None) -> str:
 
 
 def person_name(person: str) -> str:
-    """A person's id without its kind and case, to compare it: `user:Ada` and `ada` are one person."""
+    """Normalise a person's id for comparison, so that `user:Ada` equals `ada`."""
     return person.removeprefix("user:").casefold()
 
 
 def owner_of_memory(address: str) -> str:
-    """The `person_name` of the person to whom a memory belongs; "" for one that is shared, and for other agents.
+    """Return the `person_name` of a memory's owner; "" for a shared memory and for other agents.
 
-    It belongs to a person if its name is the id of one: `user:ada`, or an address such as `ada@example.org`. That of a
-    conversation is not meant here: the guard keeps it to its person (`aip/runtime/guard/conversations.py`).
+    A memory belongs to a person if its name is a person's id: `user:ada`, or an e-mail address. A conversation's memory is
+    excluded, because the guard restricts it to its person (`aip/runtime/guard/conversations.py`).
     """
     if not is_well_known(address) or _OF_CONVERSATION.search(address):
         return ""
@@ -228,38 +230,38 @@ def owner_of_memory(address: str) -> str:
 
 
 def type_name(kind: type) -> str:
-    """The type part of the addresses of an agent class: its name in lower case, words joined by dashes."""
+    """Return the address type of an agent class: its name in lower case, with dashes between words."""
     return re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "-", kind.__name__).lower().strip("_")
 
 
 def type_of(address: str) -> str:
-    """The type part of an address (with its code digest, where it has one)."""
+    """Return the type part of an address, including any code digest."""
     return address.partition("/")[0]
 
 
 def base_type(address: str) -> str:
-    """The type part without the code digest."""
+    """Return the type part of an address without the code digest."""
     return address.partition("/")[0].partition("@")[0]
 
 
 def plain_type(address: str) -> str:
-    """The type part without the digests of code and configuration: the name of the class."""
+    """Return the type part of an address without the digests of code and configuration."""
     return _CONFIGURED.sub("", base_type(address))
 
 
 def is_guarded(address: str) -> bool:
-    """Whether this is a program under `aip guard`, or a key of the model proxy. Deployed types have a digest."""
+    """Return whether the address is a program under `aip guard` or a model proxy key. Only deployed types have a digest."""
     return address.startswith(GUARDED) and "@" not in address
 
 
 def name_in_plan(address: str) -> str:
-    """The agent's name in the plan of its run; "" for an agent that no plan names."""
-    found = _IN_PLAN.match(address)
-    return found[1] if found else ""
+    """Return the agent's name in the plan of its run, or "" if no plan names the agent."""
+    match = _IN_PLAN.match(address)
+    return match[1] if match else ""
 
 
 def name_of(key: str, run: str) -> str:
-    """The plan's name for the agent with this key, as `RUN.NAME.REPLICA` and `RUN.NAME:KEY` have it; "" for one of no plan."""
+    """Return NAME from a key of the form `RUN.NAME.REPLICA` or `RUN.NAME:KEY`, or "" if the key is not of this run."""
     if not run or not key.startswith(f"{run}."):
         return ""
     words = key[len(run) + 1 :].partition(":")[0].split(".")
@@ -267,20 +269,20 @@ def name_of(key: str, run: str) -> str:
 
 
 def unversioned(address: str) -> str:
-    """An address with its project and without the digest of its code: it stays the same across an upgrade.
+    """Return the address with its project but without its code digest, so that it is stable across upgrades.
 
-    That of a plan's agent has no digest of its configuration either, which the update of a service may change.
+    For a plan's agent, the configuration digest is removed too, because an update of a service may change it.
     """
-    found = _VERSIONED.fullmatch(address)
-    if found is None:
+    match = _VERSIONED.fullmatch(address)
+    if match is None:
         return address
-    if found[2].startswith("/r-") and name_in_plan(address):
-        return f"{plain_type(address)}@{found[1].partition('@')[2]}{found[2]}"
-    return found[1] + found[2]
+    if match[2].startswith("/r-") and name_in_plan(address):
+        return f"{plain_type(address)}@{match[1].partition('@')[2]}{match[2]}"
+    return match[1] + match[2]
 
 
 def run_named(typed: str, runs: Iterable[str]) -> str:
-    """The run with this id, or the beginning of its id, or `last`. Raises `NotFound`, or `UsageError` if several fit."""
+    """Resolve a run id, an id prefix or `last` to a run id. Raises `NotFound`, or `UsageError` if several runs match."""
     ids = sorted(runs, reverse=True)  # Newest first: ids sort by time.
     if not ids:
         raise NotFound("there are no runs yet", hint="start one: aip submit plan.yaml")
@@ -288,48 +290,48 @@ def run_named(typed: str, runs: Iterable[str]) -> str:
         return ids[0]
     if typed in ids:
         return typed
-    found = [one for one in ids if one.startswith((typed, f"r-{typed}"))]
-    if not found:
+    matches = [run for run in ids if run.startswith((typed, f"r-{typed}"))]
+    if not matches:
         raise NotFound(f"no run {typed!r}", hint="see `aip run list`")
-    if len(found) > 1:
-        some = ", ".join(found[:4]) + (", …" if len(found) > 4 else "")
-        raise UsageError(f"{typed!r} fits {len(found)} runs: {some}", hint="type more of the id")
-    return found[0]
+    if len(matches) > 1:
+        listed = ", ".join(matches[:4]) + (", …" if len(matches) > 4 else "")
+        raise UsageError(f"{typed!r} fits {len(matches)} runs: {listed}", hint="type more of the id")
+    return matches[0]
 
 
 def project_of(address: str) -> str:
-    """The project of an agent, from the name of its pool; "" for the home's own project and for agents in no pool."""
+    """Return an agent's project from its pool name; "" for the default project and for agents outside a pool."""
     return address.partition("/")[0].partition("@")[2].rpartition(".")[0]
 
 
 def project_account(tenant: str) -> str:
-    """The account that pays for calls to agents of a project. Accounts of runs begin with the run's id."""
+    """Return the account that pays for calls to a project's agents. A run's accounts begin with the run id instead."""
     return f"{PROJECT_PAYS}{tenant or 'default'}"
 
 
 def is_standing(address: str) -> bool:
-    """Whether an agent belongs to no run: the key of a run's agent begins with the run's id."""
+    """Return whether an agent belongs to no run. The key of a run's agent begins with the run id."""
     return not _OF_RUN.match(address)
 
 
 def record_name(address: str) -> str:
-    """The name under which an agent's reputation is kept: its own if it is a standing agent, else that of its type."""
+    """Return the name under which an agent's reputation is stored: its address if it belongs to no run, else its type."""
     return address if is_standing(address) and not address.endswith(f"/{ANY}") else type_of(address)
 
 
 def lineage(address: str) -> str:
-    """The agents that get a new version of their code together: a type's standing agents, or its agents in one run."""
+    """Return the name of the group that is upgraded together: a type's agents outside runs, or its agents in one run."""
     kind, _, key = address.partition("/")
     return kind if is_standing(address) else f"{kind}/{key.partition('.')[0]}"
 
 
 def pool_of(cell: str) -> str:
-    """The pool of a cell, from its name `cell-POOL-WHICH`; "" for another process."""
+    """Return POOL from a cell name of the form `cell-POOL-WHICH`, or "" for any other process."""
     return cell.removeprefix("cell-").rpartition("-")[0] if cell.startswith("cell-") else ""
 
 
 def project_of_pool(pool: str) -> str:
-    """The project that a pool's name begins with; "" for the home's own."""
+    """Return the project prefix of a pool name, or "" for the default project."""
     return pool.rpartition(".")[0]
 
 
@@ -340,11 +342,11 @@ def check_capability(name: str) -> str:
 
 
 def capability_name(tool: str) -> str:
-    """The name of an outside server's tool as a capability; the tool's own where it cannot be translated."""
+    """Convert an outside server's tool name to a capability name. Return it unchanged if it cannot be converted."""
     words = re.sub(r"[^a-z0-9_.]+", "_", _HUMP.sub("_", tool).lower()).strip("_.")
     return words if CAPABILITY.match(words) else tool
 
 
 def council_of(approvers: tuple[str, ...]) -> str:
-    """The name of the council that decides a gate with these approvers; "" if persons do."""
-    return next((one.removeprefix(COUNCIL) for one in approvers if one.startswith(COUNCIL)), "")
+    """Return the name of the council among a gate's approvers, or "" if people decide the gate."""
+    return next((name.removeprefix(COUNCIL) for name in approvers if name.startswith(COUNCIL)), "")

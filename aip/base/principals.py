@@ -1,4 +1,4 @@
-"""The ids of principals: those on whose behalf work is done. An id tells its kind and its issuer.
+"""Ids of principals, on whose behalf work is done. An id encodes the principal's kind and issuer.
 
     id                            kind      issuer
     user:ada                      person               keys, certificates, and the first issuer of tokens (`projects/names.py`)
@@ -8,7 +8,8 @@
     user:did:wba:example.com      agent                it has signed with the key of its DID
     user:webhook/desk.orders      trigger   webhook    and `cron`
 
-All begin with `user:`, which stored keys, addresses and policies have. Capitals in an e-mail address make no other person.
+Every id begins with `user:`, because stored keys, addresses and policies contain that prefix. E-mail addresses are compared
+without regard to case.
 """
 
 from __future__ import annotations
@@ -22,14 +23,16 @@ Kind = Literal["person", "trigger", "agent", ""]
 
 TRIGGERS = ("webhook", "cron")
 APP = "app"
-RESERVED = (*TRIGGERS, APP)  # No issuer has these names.
-AS_SENT = "aip.id_as_sent"  # An attribute: the id in the credential, where its capitals are not those that are stored.
+RESERVED = (*TRIGGERS, APP)  # These names cannot be used for an issuer.
+# The attribute that holds the credential's id if its case differs from the stored id.
+AS_SENT = "aip.id_as_sent"
 ISSUER_CHARS_MAX = 40
 ISSUER = rf"[a-z0-9.-]{{0,{ISSUER_CHARS_MAX}}}"
 
-_ADDRESS = re.compile(r"[^@\s]+@[^@\s.]+\.[^@\s]+")  # Not `CLIENT@clients`, as Auth0 calls programs.
+# Requires a dot, so that Auth0's `CLIENT@clients` ids of programs do not match.
+_ADDRESS = re.compile(r"[^@\s]+@[^@\s.]+\.[^@\s]+")
 _WORD = re.compile(r"[\w.@:+/%=-]+")
-# Only ASCII: Unicode's lower case of the Kelvin sign is `k`, which would make one person of two mailboxes.
+# Fold ASCII only: Unicode lowers the Kelvin sign to `k`, which would treat two mailboxes as one person.
 _LOWER = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
 _SWAPPED = str.maketrans(string.ascii_letters, string.ascii_letters.swapcase())
 
@@ -51,12 +54,12 @@ def subject_of(id: str) -> str:
 
 
 def person_of_issuer(issuer: str, subject: str) -> str:
-    """The id of a subject. A slash in it must not be read as the end of an issuer's name."""
+    """Return the id of an issuer's subject. A slash in the subject is kept from being read as the end of an issuer name."""
     return f"user:{issuer}/{subject}" if issuer or "/" in subject else f"user:{subject}"
 
 
 def trigger_id(kind: str, service: str, name: str) -> str:
-    """`kind` is one of `TRIGGERS`."""
+    """Return the principal id of a service's trigger. `kind` is one of `TRIGGERS`."""
     return f"user:{kind}/{service}.{name}"
 
 
@@ -65,7 +68,7 @@ def is_address(id: str) -> bool:
 
 
 def folded(id: str) -> str:
-    """An id in the form in which it is compared. Other subjects than addresses keep their case, which tells them apart."""
+    """Normalise an id for comparison. E-mail addresses are lower-cased; other subjects are case-sensitive."""
     if not is_address(id):
         return id
     before, slash, address = id.rpartition("/")
@@ -77,35 +80,35 @@ def is_same(one: str, other: str) -> bool:
 
 
 def spelled_in(ids: Collection[str], id: str) -> str:
-    """The id as a list of people spells it; unchanged if the list lacks it."""
+    """Return the spelling that `ids` uses for this id, or the id unchanged if it is not listed."""
     if id in ids or not is_address(id):
         return id
     wanted = folded(id)
-    return next((one for one in ids if len(one) == len(id) and folded(one) == wanted), id)
+    return next((listed for listed in ids if len(listed) == len(id) and folded(listed) == wanted), id)
 
 
 def unlisted_spelling(ids: Sequence[str]) -> str:
-    """A further spelling of the address that `ids` spell. It stands for an address that a policy does not name."""
+    """Return a spelling of the e-mail address in `ids` that differs in case, to represent an address unknown to a policy."""
     before, _, address = ids[-1].rpartition("/" if "/" in ids[-1] else ":")
     swapped = address.translate(_SWAPPED)
     mixed = (swapped[:at] + address[at] + swapped[at + 1 :] for at in range(len(address)))
-    found = (ids[-1][: len(before) + 1] + one for one in (swapped, *mixed))
-    return next((one for one in found if one not in ids), ids[0])
+    spellings = (ids[-1][: len(before) + 1] + variant for variant in (swapped, *mixed))
+    return next((spelling for spelling in spellings if spelling not in ids), ids[0])
 
 
 def address_parts(texts: Iterable[str]) -> tuple[str, ...]:
-    """The addresses in the texts of a policy, and their beginnings and ends, also in patterns. The shortest come first."""
+    """Return the e-mail addresses and address fragments in a policy's texts, including its patterns, shortest first."""
     words = {word.rstrip(".") for text in texts for word in _WORD.findall(text.replace("\\", ""))}
     parts = (word for word in words if "@" in word or word.startswith("user:"))
     return tuple(sorted(parts, key=lambda part: (len(part), part)))
 
 
 def spellings_by(parts: Iterable[str], id: str) -> list[str]:
-    """The spellings in which an id has these `address_parts`. The last has as many of them as it can."""
-    found = [id]
+    """Return the spellings of an id that contain these `address_parts`. The last spelling contains as many as possible."""
+    spellings = [id]
     lower = id.translate(_LOWER)
     for part in parts if is_address(id) else ():
         if (at := lower.find(part.translate(_LOWER))) >= 0:
-            spelled = found[-1][:at] + part + found[-1][at + len(part) :]
-            found += [spelled] * is_same(spelled, id)
-    return [*dict.fromkeys(reversed(found))][::-1]
+            spelled = spellings[-1][:at] + part + spellings[-1][at + len(part) :]
+            spellings += [spelled] * is_same(spelled, id)
+    return [*dict.fromkeys(reversed(spellings))][::-1]

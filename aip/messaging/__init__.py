@@ -1,7 +1,7 @@
-"""Durable messages: those that AIP has promised to deliver, such as the turns of a chat. The broker's process keeps them.
+"""Durable messages, such as the turns of a chat, whose delivery AIP guarantees. The broker process stores them.
 
-Begin with `states.py`, which has their states. `messages.py` stores them, `delivery.py` sends them, and `approvals.py` and
-`timers.py` hold those that wait. `chats.py` has the conversations, and `views.py` the form in which clients see a message.
+Begin with `states.py`, which defines their states. `messages.py` stores them, `delivery.py` sends them, and `approvals.py` and
+`timers.py` hold waiting messages. `chats.py` stores conversations, and `views.py` formats messages for clients.
 """
 
 from ..runtime.new_message import NewMessage

@@ -1,4 +1,4 @@
-"""Addresses as the broker compares them."""
+"""Classifies the recipient addresses of durable messages."""
 
 from __future__ import annotations
 

@@ -1,12 +1,12 @@
 """Messages whose work waits for people: for approvals (`aip.runtime.guard.approval`), answers, and outcomes of effects in doubt.
 
-`aip.runtime.guard.transitions` says how a wait ends, and what follows. Work that goes on has its message delivered again, with
-all grants and answers that it has got so far. Other work ends as refused, or as expired if no person has ended it.
+`aip.runtime.guard.transitions` defines how a wait ends, and what follows. If the work continues, its message is delivered again
+with all grants and answers so far. Otherwise the message ends as refused, or as expired if no person decided.
 
-Work may wait for several things (`aip.runtime.waits`). The first that ends has the message delivered again. The others stay open
-meanwhile, with their ids and times, and are withdrawn if that attempt no longer asks for them.
+Work may have several waits (`aip.runtime.waits`). When the first ends, the message is delivered again. The other waits stay
+open with their ids and times, and are withdrawn if the new attempt no longer requests them.
 
-A decision names the approval that it is about, so one that is repeated cannot decide the next approval of the same message.
+A decision names its approval, so a repeated decision cannot settle the next approval of the same message.
 """
 
 from __future__ import annotations
@@ -36,52 +36,55 @@ from .messages import KEPT_S, RETRY_AFTER_S, Messages, QueueFull, Written
 from .states import Decided, Message, Progress, State, Wait, age_from, unanswered, with_decided
 from .timers import AHEAD_S_MAX, wakes_at
 
-HELD_MAX = 200_000  # Of one project.
-HELD_BYTES_MAX = 2**30  # Of all that wait in it. Each may show 128 KiB of arguments, which are in memory.
-APPROVALS_MAX = 100  # Of one message: all of them travel with each call that its work makes.
-WAITS_BYTES_MAX = 2 * 2**20  # Of one message at a time. Further approvals are asked for as these are decided.
+HELD_MAX = 200_000  # The most held messages in one project.
+# The total size of a project's held messages. Each may keep 128 KiB of arguments in memory.
+HELD_BYTES_MAX = 2**30
+# The most approvals of one message. All of them are sent with each call that its work makes.
+APPROVALS_MAX = 100
+# The size of one message's open waits. Further approvals are requested as these are decided.
+WAITS_BYTES_MAX = 2 * 2**20
 
 
 class TooManyApprovals(QueueFull):
-    """Too many approvals wait in this project."""
+    """The project has too many pending approvals."""
 
     code = "refused.queue_full.approvals"
     default_hint = "decide some of those that wait: `aip approve` lists them"
 
 
 def asked_in(error: ErrorRecord | None) -> Asked | None:
-    """The approval that an error asks for; None for any other error."""
+    """Return the approval request that an error carries, or None for any other error."""
     asked = approval_in(error)
     return asked if asked and asked.approvers else None
 
 
 def waits_of(message: Message, progress: Progress) -> tuple[Wait, ...]:
-    """The open waits of a message. Up to version 4 the journal has only one, as the error."""
+    """Return the open waits of a message. Up to journal version 4, a message has a single wait, stored as its error."""
     if progress.waits or progress.error is None or progress.state not in (State.HELD, State.ASKING):
         return progress.waits
     return tuple(_waits_in(progress.error, progress.at, age_from(message, progress)))
 
 
 def _waits_in(error: ErrorRecord, now: float, since: float) -> Iterator[Wait]:
-    """A spent budget is left out: the attempt after these waits meets it again."""
-    for one in records(error):
-        if asked := asked_in(one):
-            yield Wait("approval", asked.digest, one, now, now + (asked.expires_s or KEPT_S))
-        elif one.code == InputNeeded.code:
-            yield Wait("question", "", one, now, since + KEPT_S)
-        elif doubt := doubt_in(one):
-            yield Wait("doubt", doubt, one, now, now + AHEAD_S_MAX)
-        elif (due_at := wakes_at(one, now)) is not None:
-            yield Wait("sleep", "", one, now, due_at)
+    """Yield the waits that an error describes. An exhausted budget is skipped, since the next attempt will hit it again."""
+    for record in records(error):
+        if asked := asked_in(record):
+            yield Wait("approval", asked.digest, record, now, now + (asked.expires_s or KEPT_S))
+        elif record.code == InputNeeded.code:
+            yield Wait("question", "", record, now, since + KEPT_S)
+        elif doubt := doubt_in(record):
+            yield Wait("doubt", doubt, record, now, now + AHEAD_S_MAX)
+        elif (due_at := wakes_at(record, now)) is not None:
+            yield Wait("sleep", "", record, now, due_at)
 
 
 def awaited(message: Message, progress: Progress) -> dict[str, Asked]:
-    """The open approvals of a message, by their digests."""
-    return {one.name: asked for one in waits_of(message, progress) if (asked := asked_in(one.error))}
+    """Return the open approval requests of a message, by digest."""
+    return {wait.name: asked for wait in waits_of(message, progress) if (asked := asked_in(wait.error))}
 
 
 def check_room(messages: Messages) -> None:
-    """Raises `TooManyApprovals`."""
+    """Raise `TooManyApprovals` if the project has reached its limit of pending approvals."""
     if _is_full(messages):
         limit = (
             f"{HELD_MAX} pending approvals"
@@ -96,18 +99,21 @@ def _is_full(messages: Messages) -> bool:
 
 
 def hold(messages: Messages, id: str, error: ErrorRecord, began: Progress, now: float) -> Written | None:
-    """Let a message wait for all that its attempt has ended with; None if that is nothing for people.
+    """Return the record that holds a message for the waits in its attempt's error, or None if no wait needs a person.
 
-    `began` is its progress at the start of the attempt. Raises the error with which the attempt fails instead.
+    `began` is the message's progress at the start of the attempt. Raises `AIPError` if the attempt must fail instead.
     """
     message, progress = messages.get(id)
-    found = list(_waits_in(error, now, age_from(message, progress)))
-    if all(one.kind == "sleep" for one in found):
+    requested = list(_waits_in(error, now, age_from(message, progress)))
+    if all(wait.kind == "sleep" for wait in requested):
         return None
-    answers, before = decode_answers(progress.answers), {one.name: one for one in progress.waits if one.name}
+    answers, before = (
+        decode_answers(progress.answers),
+        {wait.name: wait for wait in progress.waits if wait.name},
+    )
     room = APPROVALS_MAX - len({grant.digest for grant in progress.approved})
     waits, size_bytes, has_news = dict[tuple[str, object], Wait](), 0, False
-    for wait in found:
+    for wait in requested:
         if wait.name and _is_decided(wait, progress):
             _check_decided(wait, progress, began)
             has_news = True
@@ -127,30 +133,39 @@ def hold(messages: Messages, id: str, error: ErrorRecord, began: Progress, now: 
                 continue
             room, size_bytes = room - 1, size_bytes + len(msgspec.msgpack.encode(wait))
         waits.setdefault((wait.kind, event_in(wait.error) or wait.name), before.get(wait.name, wait))
-    kept = tuple(waits.values())
+    open_waits = tuple(waits.values())
     if has_news:
-        return messages.move(id, State.ACCEPTED, now, error=None, due_at=0.0, waits=kept)
-    is_held = any(one.name for one in kept)
+        return messages.move(id, State.ACCEPTED, now, error=None, due_at=0.0, waits=open_waits)
+    is_held = any(wait.name for wait in open_waits)
     if is_held and not before and _is_full(messages):
         if doubt_in(error):
-            return None  # It fails with its own error, which no retry follows.
+            return None  # The attempt fails with its own error, which is not retried.
         check_room(messages)
-    state, due_at = State.HELD if is_held else State.ASKING, min(one.due_at for one in kept)
+    state, due_at = State.HELD if is_held else State.ASKING, min(wait.due_at for wait in open_waits)
     return messages.move(
-        id, state, now, error=kept[0].error, due_at=due_at, failures=0, stalls=0, lease="", waits=kept
+        id,
+        state,
+        now,
+        error=open_waits[0].error,
+        due_at=due_at,
+        failures=0,
+        stalls=0,
+        lease="",
+        waits=open_waits,
     )
 
 
 def _is_decided(wait: Wait, progress: Progress) -> bool:
     asked = asked_in(wait.error)
-    approvers = asked.approvers if asked else ()  # Two rules may ask different persons about one effect.
-    given = (one.by for one in progress.approved if one.digest == wait.name)
-    is_given = any(by in approvers or by.startswith(CORRECTED) for by in given)
+    # Two rules may require different approvers for the same effect.
+    approvers = asked.approvers if asked else ()
+    grantors = (grant.by for grant in progress.approved if grant.digest == wait.name)
+    is_given = any(by in approvers or by.startswith(CORRECTED) for by in grantors)
     return is_given or wait.name in decode_answers(progress.answers)
 
 
 def _check_decided(wait: Wait, progress: Progress, began: Progress) -> None:
-    """Raises the error that ends work which asks for what is decided, unless the decision came during its attempt."""
+    """Raise if the work requests something that is already decided, unless the decision arrived during this attempt."""
     asked, error = asked_in(wait.error), from_record(wait.error)
     if asked and not asked.goes_on and isinstance(error, ApprovalNeeded):
         denied = in_durable_work(error, decode_answers(progress.answers))
@@ -169,9 +184,9 @@ def _check_decided(wait: Wait, progress: Progress, began: Progress) -> None:
 def ending_of(
     messages: Messages, id: str, digest: str, decision: Decision, now: float
 ) -> tuple[Asked, Ending]:
-    """The approval that a person decides, and its ending. Raises as `transitions.decide`."""
+    """Return the approval request that a decision refers to, and its outcome. Raises the errors of `transitions.decide`."""
     message, progress = messages.get(id)
-    waits = {one.name: one for one in waits_of(message, progress) if one.kind == "approval"}
+    waits = {wait.name: wait for wait in waits_of(message, progress) if wait.kind == "approval"}
     if digest not in waits or (asked := asked_in(waits[digest].error)) is None:
         why = "waits for another one" if waits else f"is {progress.state}"
         raise transitions.not_open(f"{id}/{digest}", f"its message {why}")
@@ -179,20 +194,21 @@ def ending_of(
 
 
 def decide(messages: Messages, id: str, digest: str, decision: Decision, now: float) -> Written:
-    """End an approval by a person's decision. Raises as `transitions.decide`."""
+    """End an approval with a person's decision. Raises the errors of `transitions.decide`."""
     return _end_approval(messages, id, *ending_of(messages, id, digest, decision, now), now)
 
 
 def resolved(messages: Messages, id: str, doubt: str, now: float) -> Written:
-    """Go on with a message whose effect is no longer in doubt."""
+    """Resume a message whose effect is no longer in doubt."""
     answers = messages.get(id)[1].answers
-    with suppress(AIPError):  # The mark only stops work that names the same doubt for ever.
+    # The marker is optional: it only stops work that keeps reporting the same doubt.
+    with suppress(AIPError):
         answers = encode_answers(decode_answers(answers) | {doubt: True})
     return _go_on(messages, id, doubt, now, answers=answers)
 
 
 def expire(messages: Messages, id: str, wait: Wait, now: float) -> Written:
-    """End a wait whose time is over. A sleep is a wait for an event that has only its deadline."""
+    """End a wait that has timed out. A sleep is treated as a wait for an event that has only a deadline."""
     if asked := asked_in(wait.error):
         return _end_approval(messages, id, asked, Ending(Verdict.EXPIRE), now)
     if TRANSITIONS["event" if wait.kind == "sleep" else wait.kind][Verdict.EXPIRE] is Next.REPEATED:
@@ -202,14 +218,15 @@ def expire(messages: Messages, id: str, wait: Wait, now: float) -> Written:
 
 def _end_approval(messages: Messages, id: str, asked: Asked, ending: Ending, now: float) -> Written:
     progress, sequel = messages.get(id)[1], transitions.follows(asked, ending)
-    is_held = progress.state is State.HELD  # An attempt is not cut off: it ends when it asks again.
+    # A running attempt is not interrupted: it ends when it requests the approval again.
+    is_held = progress.state is State.HELD
     decided = with_decided(progress, Decided(asked))
     if sequel.goes_on or not is_held:
         try:
             answers = progress.answers
             if sequel.answers:
                 answers = encode_answers({**decode_answers(answers), **sequel.answers})
-        except AIPError:  # Without room among the answers the work ends.
+        except AIPError:  # If the answers are too large to store, the work ends.
             if not is_held:
                 raise
         else:
@@ -222,5 +239,5 @@ def _end_approval(messages: Messages, id: str, asked: Asked, ending: Ending, now
 
 
 def _go_on(messages: Messages, id: str, name: str, now: float, **changes: Any) -> Written:
-    left = tuple(one for one in messages.get(id)[1].waits if one.name != name)
+    left = tuple(wait for wait in messages.get(id)[1].waits if wait.name != name)
     return messages.resume(id, now, waits=left, **changes)

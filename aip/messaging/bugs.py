@@ -1,4 +1,4 @@
-"""Tells a bug in an agent's code from a failure that may pass. Further attempts at a bug only cost time and model calls."""
+"""Distinguishes bugs in an agent's code from transient failures. Retrying a bug only wastes time and model calls."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ _BUGS = frozenset(
         *(ImportError, ModuleNotFoundError, NameError, SyntaxError, UnboundLocalError),
         *(NotImplementedError, OverflowError, RecursionError),
     )
-) | {"return"}  # An answer that does not fit its annotation.
-# Authors also raise these for data that is not ready yet. They count only where a person waits.
+) | {"return"}  # "return" marks a result that does not match its type annotation.
+# Agents also raise these for data that is not ready yet, so they count as bugs only if a person is waiting.
 _BAD_VALUES = frozenset(
     {"InvalidOperation", "JSONDecodeError", "UnicodeDecodeError", "ValidationError", "ValueError"}
 )
 
 
 def is_repeated_bug(before: ErrorRecord | None, now: ErrorRecord, person_waits: bool) -> bool:
-    """Whether two attempts in a row raised the same kind of programming error at the same line."""
+    """Return whether two consecutive attempts raised the same kind of programming error at the same line."""
     kind = str(now.details.get("type")).rpartition(".")[2]
     return (
         before is not None

@@ -1,7 +1,7 @@
-"""Finds the place in a person's conversations at which a client's history ends. Pure.
+"""Matches the history that a client sends to a position in one of the person's stored conversations.
 
-Clients show a conversation loosely: they change white space, keep only the beginning of a stopped answer, and leave out failed
-turns or the oldest ones. OpenAI's API names no conversation, so there the history must also tell which one it is:
+Clients reproduce a conversation loosely: they change white space, keep only the beginning of a stopped answer, and omit failed
+or old turns. OpenAI's API has no conversation id, so there the history must also identify the conversation:
 
     conversations that have the history                            the new turn
     one                                                            goes there
@@ -21,28 +21,30 @@ from .chat_log import DONE, GIVEN, OPEN, WAITS, Chat, Output, Turn, squeezed
 from .chats import TAGGED_MAX, TEMPORARY_S, Chats, answer_tag, prompt_tag
 from .turn_log import Event, text_of
 
-SEARCHED_TURNS = 4  # The last ones of a history are looked up in the index.
-COMPARED_MAX = 20  # Conversations that are read for one request, the newest.
+SEARCHED_TURNS = 4  # This many of a history's last turns are looked up in the index.
+COMPARED_MAX = 20  # The most conversations that are read for one request, newest first.
 REGENERATED_WITHIN_S = 3_600.0
 NOTICED_WITHIN_S = TEMPORARY_S  # A repeated effect is reported as long as the earlier chat is kept.
-CARRIED_MAX = 5  # Earlier answers to a first message whose effects the next one is told of.
+CARRIED_MAX = 5  # The most earlier answers to a first message whose effects are shown to the next answer.
 
 
 class Place(NamedTuple):
-    """The first `known` turns of a history are in `chat`, the last of them at `after`."""
+    """A match of a client's history: its first `known` turns are in `chat`, and the last of them has the index `after`."""
 
     chat: Chat
     after: int = -1
     known: int = 0
-    reach: int = 0  # As that of `Turn`.
+    reach: int = 0  # See `Turn.reach`.
 
     @property
     def is_last(self) -> bool:
-        """Whether only failed and stopped turns follow."""
-        return all(one.state != DONE and one.state not in OPEN for one in self.chat.turns[self.after + 1 :])
+        """Whether only failed and stopped turns follow this position."""
+        return all(
+            turn.state != DONE and turn.state not in OPEN for turn in self.chat.turns[self.after + 1 :]
+        )
 
     def repeats(self, prompt: str) -> bool:
-        """Whether the conversation's last turn has this prompt, at this place."""
+        """Return whether the conversation's last turn follows this position and has this prompt."""
         last = self.chat.turns[-1]
         return len(self.chat.turns) - 1 - last.back == self.after and squeezed(last.prompt) == squeezed(
             prompt
@@ -50,14 +52,14 @@ class Place(NamedTuple):
 
 
 def place_in(chat: Chat, given: Sequence[Exchange]) -> Place:
-    """The branch that has the longest beginning of a history; of several, the latest."""
-    shown = [(squeezed(one.prompt), squeezed(one.answer)) for one in given]
-    # By place: how much of the history leads there, and over how many turns.
+    """Find the branch that matches the longest prefix of a history. The latest branch wins a tie."""
+    shown = [(squeezed(exchange.prompt), squeezed(exchange.answer)) for exchange in given]
+    # For each turn index: how many exchanges of the history match up to that turn, and how many turns they span.
     reached: dict[int, list[tuple[int, int]]] = {}
     best = 0, -1, 0
     for place, turn in enumerate(chat.turns):
         before, prompt, here = place - turn.back, squeezed(turn.prompt), []
-        # The answer to a turn that has waited has a note on that, and the next answer may begin with the outcome.
+        # The answer to a turn that waited is shown with a notice, and the next answer may begin with the outcome of the wait.
         is_noted = turn.state != DONE or turn.has_waited or (before >= 0 and chat.turns[before].has_waited)
         for count, length in (*reached.get(before, ())[:SEARCHED_TURNS], (0, 0)):
             if (
@@ -84,26 +86,29 @@ def find(
 ) -> Place | None:
     last = given[-SEARCHED_TURNS:]
     ids, *others = sorted(
-        (chats.tagged(sender, prompt_tag(user, agent, one.prompt)) for one in last), key=len
+        (chats.tagged(sender, prompt_tag(user, agent, turn.prompt)) for turn in last), key=len
     )
-    for some in others:
-        ids = [id for id in ids if id in some] if len(some) < TAGGED_MAX else ids
-    answered = {id for one in last for id in chats.tagged(sender, answer_tag(one.answer))}
+    for other_ids in others:
+        ids = [id for id in ids if id in other_ids] if len(other_ids) < TAGGED_MAX else ids
+    answered = {id for turn in last for id in chats.tagged(sender, answer_tag(turn.answer))}
     ids = sorted(ids, key=lambda id: id not in answered)[:COMPARED_MAX]
     places = [place_in(chats.get(sender, id), given) for id in ids]
-    # Else the user has edited an answer, and the others show which conversation it is.
-    found = [one for one in places if one.known == len(given)] or [
-        one for one in places if one.chat.id in answered
+    # If no conversation matches fully, the user has edited an answer, and the other answers identify the conversation.
+    matches = [place for place in places if place.known == len(given)] or [
+        place for place in places if place.chat.id in answered
     ]
-    found = [one for one in found if one.chat.id in answered] or found
-    if len(found) == 1 and not found[0].chat.turns[max(found[0].after, 0)].is_given:
-        return found[0]
-    found = sorted((one for one in found if one.known == len(given)), key=lambda one: -one.chat.changed_at)
-    if not found:
+    matches = [place for place in matches if place.chat.id in answered] or matches
+    if len(matches) == 1 and not matches[0].chat.turns[max(matches[0].after, 0)].is_given:
+        return matches[0]
+    matches = sorted(
+        (place for place in matches if place.known == len(given)), key=lambda place: -place.chat.changed_at
+    )
+    if not matches:
         return None
-    newest, *older = found
-    is_alone = all(one.chat.changed_at < newest.chat.created_at and not one.is_last for one in older)
-    is_abandoned = newest.chat.turns[newest.after].state != DONE  # Older ones match by their prompts alone.
+    newest, *older = matches
+    is_alone = all(place.chat.changed_at < newest.chat.created_at and not place.is_last for place in older)
+    # Older conversations match by their prompts alone.
+    is_abandoned = newest.chat.turns[newest.after].state != DONE
     if newest.is_last and not newest.chat.turns[newest.after].is_given and (is_alone or is_abandoned):
         return newest
     is_recent = newest.chat.first_open() or now - newest.chat.changed_at < REGENERATED_WITHIN_S
@@ -111,8 +116,11 @@ def find(
 
 
 def first_again(chat: Chat, turn: Turn, is_left: bool, now: float) -> Place | None:
-    """The same first message is a new chat, unless its turn has called a tool and is unfinished: then it is regenerated."""
-    has_calls = any(event.kind == "tool_call" for one in chat.turns for event in one.output.events)
+    """Return the position at which a repeated first message is regenerated, or None if it starts a new chat.
+
+    It is regenerated only if the conversation has called a tool and the earlier turn is unfinished.
+    """
+    has_calls = any(event.kind == "tool_call" for other in chat.turns for event in other.output.events)
     is_cut = (is_left or turn.state not in (DONE, *OPEN)) and now - turn.at < REGENERATED_WITHIN_S
     return (
         Place(chat)
@@ -122,11 +130,12 @@ def first_again(chat: Chat, turn: Turn, is_left: bool, now: float) -> Place | No
 
 
 def effects_before(chat: Chat, prompt: str, now: float) -> list[Turn]:
-    """The recent effects of a first message, as replaced turns for a new conversation that begins with the same one.
+    """Return a first message's recent effects as replaced turns, for a new conversation that begins with the same message.
 
-    It may be regenerated, or another person's behind the same key. So it gets neither the agent nor later turns of this one.
+    The new conversation may be a regeneration, or belong to another person who shares the API key. It therefore gets neither
+    the agent nor the later turns of this conversation.
     """
-    found = [
+    acted = [
         turn
         for place, turn in enumerate(chat.turns)
         if place < turn.back and turn.prompt == prompt and now - turn.at < NOTICED_WITHIN_S and _names(turn)
@@ -137,55 +146,55 @@ def effects_before(chat: Chat, prompt: str, now: float) -> list[Turn]:
             prompt,
             turn.at,
             DONE,
-            # Later the model is not told: a daily request must not be talked out of its work.
+            # Older effects are hidden from the model, which might otherwise skip a request that is repeated daily.
             Output(_effects(turn) if now - turn.at < REGENERATED_WITHIN_S else ()),
             back=number,
             effects={name: name for name in _names(turn)},
         )
-        for number, turn in enumerate(found[-CARRIED_MAX:], 1)
+        for number, turn in enumerate(acted[-CARRIED_MAX:], 1)
     ]
 
 
 def repeated(chat: Chat, turn: Turn) -> list[str]:
-    """The effects that a turn has had, and an answer to the same message at the same place had had before.
+    """Return the effects of a turn that an earlier answer to the same message, at the same position, also performed.
 
-    Work that a turn has only started may do anything, so it matches every effect of the other turn.
+    Background work that a turn started could do anything, so it matches every effect of the other turn.
     """
     if not (called := _names(turn)):
         return []
-    place = next(at for at, one in enumerate(chat.turns) if one is turn)
+    place = next(at for at, other in enumerate(chat.turns) if other is turn)
     replaced = (
-        one
-        for at, one in enumerate(chat.turns[:place])
-        if at - one.back == place - turn.back and squeezed(one.prompt) == squeezed(turn.prompt)
+        other
+        for at, other in enumerate(chat.turns[:place])
+        if at - other.back == place - turn.back and squeezed(other.prompt) == squeezed(turn.prompt)
     )
-    before = {name for one in replaced for name in _names(one)}
+    before = {name for other in replaced for name in _names(other)}
     if any(name.endswith(IN_BACKGROUND) for name in called - before):
         return sorted(before)
     return sorted(name for name in before if name in called or name.endswith(IN_BACKGROUND))
 
 
 def _names(turn: Turn) -> set[str]:
-    """Those of a turn's effects, whichever agent has done them."""
-    return set(turn.effects.values()) or {one.name for one in _effects(turn)}
+    """Return the names of a turn's effects, whichever agent performed them."""
+    return set(turn.effects.values()) or {event.name for event in _effects(turn)}
 
 
 def _effects(turn: Turn) -> tuple[Event, ...]:
-    """The calls of effects that a turn has made or may have made, with their results."""
+    """Return the tool calls of a turn that performed or may have performed an effect, with their results."""
     events = turn.output.events
-    ids = {one.id for one in events if one.is_effect}
-    if not {one.name for one in events if one.is_effect}.issuperset(turn.effects.values()):
-        ids = {one.id for one in events}  # Any of its calls may have led to them.
-    ids -= {one.tool_call for one in turn.decisions if one.decision != "approved"}
-    ids -= {one.id for one in events if one.kind == "tool_result" and one.text.startswith("error: ")}
+    ids = {event.id for event in events if event.is_effect}
+    if not {event.name for event in events if event.is_effect}.issuperset(turn.effects.values()):
+        ids = {event.id for event in events}  # Any of the turn's calls may have caused the effects.
+    ids -= {verdict.tool_call for verdict in turn.decisions if verdict.decision != "approved"}
+    ids -= {event.id for event in events if event.kind == "tool_result" and event.text.startswith("error: ")}
     if turn.state in WAITS:
-        ids &= {one.id for one in events if one.kind == "tool_result"}
-    return tuple(one for one in events if one.kind != "text" and one.id in ids)
+        ids &= {event.id for event in events if event.kind == "tool_result"}
+    return tuple(event for event in events if event.kind != "text" and event.id in ids)
 
 
 def origins(chats: Chats, sender: str, given: Sequence[Exchange]) -> list[set[str]]:
-    """For each answer in a client's history that is known, the addresses of the person's conversations that have it."""
-    tags = {answer_tag(one.answer) for one in given if one.answer.strip()}
-    tags |= {answer_tag(one.prompt, has_waited=True) for one in given}
-    found = (chats.tagged(sender, tag)[:COMPARED_MAX] for tag in tags)
-    return [{head.address for id in ids if (head := chats.head(sender, id))} for ids in found if ids]
+    """For each known answer in a client's history, return the addresses of the person's conversations that contain it."""
+    tags = {answer_tag(turn.answer) for turn in given if turn.answer.strip()}
+    tags |= {answer_tag(turn.prompt, has_waited=True) for turn in given}
+    matches = (chats.tagged(sender, tag)[:COMPARED_MAX] for tag in tags)
+    return [{head.address for id in ids if (head := chats.head(sender, id))} for ids in matches if ids]

@@ -1,7 +1,7 @@
-"""A conversation's log as the `history` of one of its turns (`aip/models/input/chat_history.py`). Pure.
+"""Builds the `history` argument of a turn from its conversation's log (`aip/models/input/chat_history.py`).
 
-A turn's history is a part of the identity of its durable work, and its transcript refers to it. So no later version may give a
-stored turn another one: a new form needs a new field of `Turn`, as `is_detailed` is.
+The history is part of the identity of a turn's durable work, and the turn's transcript refers to it. Later versions must
+therefore build the same history for a stored turn: a new format needs a new field of `Turn`, like `is_detailed`.
 """
 
 from __future__ import annotations
@@ -20,10 +20,11 @@ from .chat_log import CANCELLED, DONE, HELD, Chat, Output, Position, Turn
 from .chat_order import agent_state, seen_from
 from .turn_log import Event
 
-HISTORY_BYTES_MAX = 512 * 2**10  # Of the turns that an agent gets with each new one.
-PART_BYTES_MAX = 120 * 2**10  # Of a turn's answer, and of its calls: with the longest prompt they fit.
-RESULTS_BYTES_MAX = 3 * 2**20  # Beside that, the latest results are whole.
-RESULT_CHARS = 300  # Of the other ones.
+HISTORY_BYTES_MAX = 512 * 2**10  # The size of the earlier turns that an agent receives with each new turn.
+# Limits a turn's answer and its calls separately, so that both fit with the longest prompt.
+PART_BYTES_MAX = 120 * 2**10
+RESULTS_BYTES_MAX = 3 * 2**20  # The latest tool results are included in full, up to this additional size.
+RESULT_CHARS = 300  # Older tool results are cut to this length.
 
 STOPPED = (
     "[The user stopped this turn here. Its tool calls that have a result were made, and are not undone.]"
@@ -43,10 +44,9 @@ ANSWERED_LATER = (
     "[This request had to wait for a person's approval. Its outcome follows later in this conversation.]"
 )
 RESUMED = "[This is no new request. The next answer belongs to this earlier message, which had to wait for an approval:]"
-QUOTED_CHARS = 300  # A late answer repeats so much of its prompt.
-RANK_S = (
-    1e-6  # An agent orders turns by their times, so a late answer gets a time just after the turn before it.
-)
+QUOTED_CHARS = 300  # The length of the prompt that is quoted before a late answer.
+# An agent orders turns by their times, so a late answer gets a time just after the turn before it.
+RANK_S = 1e-6
 
 
 class _Entry(NamedTuple):
@@ -58,20 +58,21 @@ class _Entry(NamedTuple):
 
 
 def history(chat: Chat, place: int) -> History:
-    """The turns before the one at this place."""
-    found = [one for pair in _latest(_sized(chat, place)) for one in pair]
+    """Return the history that the agent receives for the turn at index `place`."""
+    messages = [message for pair in _latest(_sized(chat, place)) for message in pair]
     if not chat.turns[place].is_detailed:
-        return [one for one in found if one["content"]]
-    _bound_results(found)
+        return [message for message in messages if message["content"]]
+    _bound_results(messages)
     if state := agent_state(chat, place):
-        found = found or [{"role": "assistant", "content": "", "turn": {}}]
-        found[-1]["turn"]["state"] = codec.decode(state)
-    return found
+        messages = messages or [{"role": "assistant", "content": "", "turn": {}}]
+        messages[-1]["turn"]["state"] = codec.decode(state)
+    return messages
 
 
 def is_shortened(chat: Chat, place: int) -> bool:
-    """Whether the history of this turn lacks its oldest turns."""
-    may_be = chat.size_bytes > HISTORY_BYTES_MAX // 4  # Marks add to a history, but not so much.
+    """Return whether the oldest turns are dropped from this turn's history."""
+    # Markers make a history larger than its log, but not four times as large.
+    may_be = chat.size_bytes > HISTORY_BYTES_MAX // 4
     return may_be and sum(size_bytes for size_bytes, _ in _sized(chat, place)) > HISTORY_BYTES_MAX
 
 
@@ -87,7 +88,10 @@ def _sized(chat: Chat, place: int) -> list[tuple[int, History]]:
 
 
 def _entries(chat: Chat, reader: int) -> Iterator[_Entry]:
-    """A turn whose answer has moved gives two entries. Only the second has its calls, so each call is next to its result."""
+    """Yield the history entries for the turn at `reader`.
+
+    A turn with a late answer yields two entries. Only the second has its tool calls, so each call is next to its result.
+    """
     reach, branch = chat.turns[reader].reach, chat.branch(reader)[:-1]
     own, first = set(branch), branch[-reach:][0] if reach and branch else 0
     for place in range(reader):
@@ -101,14 +105,14 @@ def _entries(chat: Chat, reader: int) -> Iterator[_Entry]:
             prompt = f"{RESUMED}\n{cut(turn.prompt, QUOTED_CHARS)}"
             at = chat.turns[position.place].at + position.rank * RANK_S
             turn = msgspec.structs.replace(turn, prompt=prompt, at=at)
-        # A late answer has the number of the turn before it, so that a summary up to it is valid only with that turn.
+        # A late answer takes the number of the preceding turn, so that a summary that includes it is valid only with that turn.
         yield _Entry(
             position, turn, branch[bisect_right(branch, position.place) - 1] + 1 if place in own else 0
         )
 
 
 def _has_spoken(turn: Turn) -> bool:
-    """A prompt that has failed without a call is left out: it may be the cause, and would fail every later turn."""
+    """Return whether a turn belongs in the history. A failed prompt is omitted, since it could fail every later turn too."""
     return turn.state == DONE or bool(turn.pauses) or (turn.state == CANCELLED and bool(turn.output.events))
 
 
@@ -118,43 +122,46 @@ def _pair(prompt: str, answer: str, extra: bytes, **more: Any) -> History:
 
 
 def _with_state(text: str, turn: Turn) -> str:
-    """Add the reason why a turn has no answer to its text."""
+    """Append a notice to the text that explains why the turn has no answer."""
     note = {HELD: WAITS, CANCELLED: STOPPED}.get(turn.state, FAILED)
     return f"{text}\n\n{note}".lstrip()
 
 
 def _plain(turn: Turn) -> tuple[int, History]:
-    said, extra = turn.said, turn.output.extra
+    answer, extra = turn.said, turn.output.extra
     if turn.state != DONE and turn.pauses:
-        said, extra = _with_state(said, turn), b""
-    return len(turn.prompt.encode()) + len(said.encode()) + len(extra), _pair(turn.prompt, said, extra)
+        answer, extra = _with_state(answer, turn), b""
+    return len(turn.prompt.encode()) + len(answer.encode()) + len(extra), _pair(turn.prompt, answer, extra)
 
 
 def _detailed(turn: Turn, number: int) -> tuple[int, History]:
     rounds, rest = _rounds(turn)
-    prompt, said, extra = turn.prompt, turn.said, turn.output.extra
+    prompt, answer, extra = turn.prompt, turn.said, turn.output.extra
     if not number:
-        prompt, said, extra = REPLACED, STANDS, b""
+        prompt, answer, extra = REPLACED, STANDS, b""
     elif turn.state != DONE and (rounds or turn.pauses):
-        said, extra = _with_state(rest, turn), b""
-    elif not said.strip() and not turn.is_given:
-        said = "[No text.]"  # Else the prompt would count as unanswered, and join the next one.
-    said = cut(said, len(said.encode()[:PART_BYTES_MAX].decode(errors="ignore")))
-    extra = extra if len(extra) + len(said.encode()) <= PART_BYTES_MAX else b""
+        answer, extra = _with_state(rest, turn), b""
+    elif not answer.strip() and not turn.is_given:
+        # An empty answer would make the prompt count as unanswered, and merge with the next prompt.
+        answer = "[No text.]"
+    answer = cut(answer, len(answer.encode()[:PART_BYTES_MAX].decode(errors="ignore")))
+    extra = extra if len(extra) + len(answer.encode()) <= PART_BYTES_MAX else b""
     work, size_bytes = History(), 0
     while rounds and size_bytes + (more := _round_bytes(rounds[-1])) <= PART_BYTES_MAX:
         work[:0], size_bytes = rounds.pop(), size_bytes + more
     if rounds:
-        names = sorted({call["function"]["name"] for one in rounds for call in one[0]["tool_calls"]})
-        said += f"\n\n[{len(rounds)} earlier steps of this turn are not shown. They called {', '.join(names[:50])}.]"
+        names = sorted({call["function"]["name"] for step in rounds for call in step[0]["tool_calls"]})
+        answer += f"\n\n[{len(rounds)} earlier steps of this turn are not shown. They called {', '.join(names[:50])}.]"
     details = {"number": number, "at_s": turn.at, "work": work}
-    return size_bytes + len(f"{prompt}{said}".encode()) + len(extra), _pair(prompt, said, extra, turn=details)
+    return size_bytes + len(f"{prompt}{answer}".encode()) + len(extra), _pair(
+        prompt, answer, extra, turn=details
+    )
 
 
 def _rounds(turn: Turn) -> tuple[list[History], str]:
-    """The answers that called tools, each with a result for every call; and the text after them."""
-    results = {one.tool_call: WITHDRAWN for one in turn.decisions if one.decision == "withdrawn"}
-    results |= {one.id: one.text for one in turn.output.events if one.kind == "tool_result"}
+    """Return the model's tool-calling rounds, with a result for every call, and the text after the last round."""
+    results = {verdict.tool_call: WITHDRAWN for verdict in turn.decisions if verdict.decision == "withdrawn"}
+    results |= {event.id: event.text for event in turn.output.events if event.kind == "tool_result"}
     no_result = NO_RESULT_YET if turn.state == HELD else CUT_OFF
     rounds, text, last = list[History](), "", ""
     for event in turn.output.events:
@@ -179,19 +186,20 @@ def _rounds(turn: Turn) -> tuple[list[History], str]:
 
 
 def _unique(turn: Turn, id: str) -> str:
-    """Some endpoints count ids from nought in each answer. Mistral takes only nine letters and digits."""
-    if turn.state == HELD:  # A graph that keeps its own messages gets this call once more, with its result.
+    """Return a unique tool call id. Some endpoints restart ids in each answer, and Mistral accepts only nine alphanumerics."""
+    # A graph that stores its own messages will receive this call again, with its result.
+    if turn.state == HELD:
         return hashlib.sha256(f"{turn.id} {id} {turn.at}".encode()).hexdigest()[:9]
     return id if len(id) >= 16 else hashlib.sha256(f"{turn.id} {id}".encode()).hexdigest()[:9]
 
 
 def _round_bytes(messages: History) -> int:
-    results = sum(len(one["content"][:RESULT_CHARS].encode()) for one in messages[1:])
+    results = sum(len(message["content"][:RESULT_CHARS].encode()) for message in messages[1:])
     return len(msgspec.msgpack.encode(messages[0])) + results
 
 
 def _latest(sized: Sequence[tuple[int, History]]) -> Iterator[History]:
-    """Beyond the limit the older half is left out at once, so that the next turns begin alike, for a model's prompt cache."""
+    """Yield the latest turns that fit. At the limit, drop the older half at once, so that the prompt cache stays valid."""
     size_bytes = first = 0
     for count, (size, _) in enumerate(sized, 1):
         size_bytes += size
@@ -203,6 +211,6 @@ def _latest(sized: Sequence[tuple[int, History]]) -> Iterator[History]:
 
 def _bound_results(messages: History) -> None:
     room_bytes = RESULTS_BYTES_MAX
-    for one in reversed([one for answer in messages[1::2] for one in answer["turn"]["work"]]):
-        if one["role"] == "tool" and (room_bytes := room_bytes - len(one["content"].encode())) < 0:
-            one["content"] = cut(one["content"], RESULT_CHARS)
+    for message in reversed([step for answer in messages[1::2] for step in answer["turn"]["work"]]):
+        if message["role"] == "tool" and (room_bytes := room_bytes - len(message["content"].encode())) < 0:
+            message["content"] = cut(message["content"], RESULT_CHARS)

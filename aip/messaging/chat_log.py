@@ -1,7 +1,7 @@
 """The log of a conversation: its turns, each with a prompt, the agent's events, people's decisions and an outcome.
 
-Turns are only appended, and one that has ended never changes. Each follows an earlier one, mostly the last. A turn that is
-regenerated or edited stays, so the turns form a tree. All its branches have the same agent, as they have the same world.
+Turns are only appended, and a turn never changes after it has ended. Each turn follows an earlier turn, usually the last. A
+regenerated or edited turn is kept, so the turns form a tree. All branches share one agent, as they share the outside world.
 
     chats.py            stores the logs of a project
     chat_branches.py    finds the place of a client's history in them
@@ -22,41 +22,41 @@ from ..errors import ErrorRecord
 from ..runtime import codec
 from .turn_log import EVENT_BYTES, Event, text_of
 
-OVERHEAD_BYTES = 500  # Of a turn beside its texts.
-GIVEN = "h-"  # Begins the ids of the turns of a given history.
+OVERHEAD_BYTES = 500  # The size that is counted for a turn in addition to its texts.
+GIVEN = "h-"  # The id prefix of turns from a history that a client supplied.
 WORKING, HELD, DONE, CANCELLED = "working", "held", "done", "cancelled"
 WAITS = frozenset({"asking", "held", "scheduled"})
 OPEN = WAITS | {"accepted", "working"}
 
 
 class Output(msgspec.Struct, frozen=True, array_like=True):
-    """All that an agent has said in a turn. `answer`, `extra` and `state` (`chat_history.py`) are encoded."""
+    """Everything that an agent has output in a turn. `answer`, `extra` and `state` (`chat_history.py`) are encoded."""
 
     events: tuple[Event, ...] = ()
     usage: dict[str, int] = {}
     answer: bytes = b""
     extra: bytes = b""
-    state: bytes = b""  # Only where it has changed.
-    left_out: tuple[str, ...] = ()  # What the model has not got of the conversation's files.
+    state: bytes = b""  # The agent's state, only if it changed in this turn.
+    left_out: tuple[str, ...] = ()  # The parts of the conversation's files that the model did not receive.
     keeps_order: bool = False  # The agent has asked that no later turn overtakes this one.
 
 
 class Position(NamedTuple):
-    """An answer stands behind the prompt at `place`. That prompt's own answer has the rank 0, and late answers follow it."""
+    """The position of an answer: after the prompt at `place`. That prompt's own answer has rank 0, and late answers follow."""
 
     place: int
     rank: int
 
 
 class Pause(msgspec.Struct, frozen=True, array_like=True):
-    """The output of a waiting turn, as the turns that have overtaken it see it."""
+    """A snapshot of a waiting turn's output, for the later turns that overtake it."""
 
     position: Position
     output: Output
 
 
 class Decision(msgspec.Struct, frozen=True, array_like=True):
-    """The end of a wait for an approval."""
+    """The outcome of an approval request."""
 
     decision: Literal["approved", "denied", "expired", "withdrawn"]
     by: str
@@ -71,20 +71,20 @@ class Turn(msgspec.Struct, array_like=True):
     at: float
     state: str = "accepted"
     output: Output = Output()
-    error: ErrorRecord | None = None  # That has ended it.
-    has_waited: bool = False  # For a person or a time, or behind a turn that did.
-    back: int = 1  # It follows the turn that is so many places before it.
-    reach: int = 0  # The number of earlier turns that its client has shown, if it has left out the oldest.
-    # Whether its agent gets tool calls with the history. It never changes: with other arguments an attempt is new work.
+    error: ErrorRecord | None = None  # The error that ended the turn.
+    has_waited: bool = False  # The turn waited for a person or a time, or behind a turn that did.
+    back: int = 1  # The distance back to the turn that this turn follows.
+    reach: int = 0  # The number of earlier turns that the client sent, if it omitted the oldest.
+    # Whether the history includes tool calls. This never changes, since an attempt with other arguments would be new work.
     is_detailed: bool = False
-    key: str = ""  # Its idempotency key.
-    run: str = ""  # Names the request of a front end that has sent it.
+    key: str = ""  # The turn's idempotency key.
+    run: str = ""  # The id of the front end's request that sent the turn.
     decisions: tuple[Decision, ...] = ()
     rating: str = ""
-    comment: str = ""  # Of the rating.
-    effects: dict[str, str] = {}  # The names of those that any agent has begun for it, by their ids.
+    comment: str = ""  # The comment that came with the rating.
+    effects: dict[str, str] = {}  # The names of the effects that any agent began for this turn, by effect id.
     # `chat_order.py` explains these fields.
-    allows_background: bool = False  # Its plan lets it overtake other turns, and be overtaken.
+    allows_background: bool = False  # The plan allows this turn to overtake others and be overtaken.
     has_begun: bool = False
     is_in_background: bool = False
     pauses: tuple[Pause, ...] = ()
@@ -92,7 +92,7 @@ class Turn(msgspec.Struct, array_like=True):
 
     @property
     def said(self) -> str:
-        """The answer as later turns remember it. That of a stopped turn is its text so far."""
+        """The answer as it appears in later histories. For a stopped turn, this is the text so far."""
         answer = codec.decode(self.output.answer) if self.output.answer else None
         if answer is None:
             return text_of(self.output.events)
@@ -106,39 +106,40 @@ class Turn(msgspec.Struct, array_like=True):
 class Chat(msgspec.Struct, array_like=True, tag="begun"):
     sender: str
     id: str
-    agent: str  # By the name that people call it.
-    address: str  # Of its last turn's recipient.
+    agent: str  # The name by which users address the agent.
+    address: str  # The address to which the last turn was sent.
     title: str
     created_at: float
     changed_at: float
     is_temporary: bool = False
     turns: list[Turn] = []
     size_bytes: int = 0
-    user: str = ""  # A digest of the name that a front end has for one of the people behind its key.
-    # For lists, which read no turns:
+    # A digest of the front end's name for the end user, where several users share its API key.
+    user: str = ""
+    # These summary fields let a listing avoid reading the turns.
     turn_count: int = 0
     state: str = ""
     usage: dict[str, int] = {}
 
     @property
     def key(self) -> str:
-        """The key of its agent."""
+        """The key part of the agent's address."""
         return self.address.partition("/")[2]
 
     def open_turns(self) -> list[Turn]:
-        """A turn that was stopped while it waited may lie between them."""
+        """Return the turns that have not ended. They need not be adjacent, since a waiting turn can be stopped."""
         return [turn for turn in self.turns if turn.state in OPEN]
 
     def first_open(self) -> Turn | None:
         return next((turn for turn in self.turns if turn.state in OPEN), None)
 
     def branch(self, place: int | None = None) -> list[int]:
-        """The places of the turns that lead to this one, or to the last, and its own."""
-        found, place = [], len(self.turns) - 1 if place is None else place
+        """Return the indexes of the turns from the root to `place`, which defaults to the last turn."""
+        places, place = [], len(self.turns) - 1 if place is None else place
         while place >= 0:
-            found.append(place)
+            places.append(place)
             place -= self.turns[place].back
-        return found[::-1]
+        return places[::-1]
 
 
 def size_of(turn: Turn) -> int:
@@ -147,25 +148,25 @@ def size_of(turn: Turn) -> int:
 
 
 def output_bytes(output: Output) -> int:
-    events = sum(EVENT_BYTES + len(one.text.encode()) + len(one.extra) for one in output.events)
+    events = sum(EVENT_BYTES + len(event.text.encode()) + len(event.extra) for event in output.events)
     return (
         events + len(output.answer) + len(output.extra) + len(output.state) + sum(map(len, output.left_out))
     )
 
 
 def squeezed(text: str) -> str:
-    """A text without white space, which front ends change."""
+    """Remove all white space from a text, for comparison, since front ends alter it."""
     return "".join(text.split())
 
 
 def call_of(capability: str, arguments: Any, events: Sequence[Event]) -> str:
-    """The id of the call without a result that waits for this; "" if that is not clear."""
-    answered = {one.id for one in events if one.kind == "tool_result"}
-    calls = [one for one in events if one.kind == "tool_call" and one.id not in answered]
+    """Return the id of the unanswered tool call that matches this capability and arguments, or "" if that is ambiguous."""
+    answered = {event.id for event in events if event.kind == "tool_result"}
+    calls = [event for event in events if event.kind == "tool_call" and event.id not in answered]
     if len(calls) > 1 and capability:
-        calls = [one for one in calls if capability_name(one.name).endswith(capability)]
+        calls = [call for call in calls if capability_name(call.name).endswith(capability)]
     if len(calls) > 1 and isinstance(arguments, dict):
-        calls = [one for one in calls if _is_part(msgspec.json.decode(one.text), arguments)]
+        calls = [call for call in calls if _is_part(msgspec.json.decode(call.text), arguments)]
     return calls[0].id if len(calls) == 1 else ""
 
 

@@ -1,12 +1,12 @@
-"""The order of a conversation's turns, and of their answers. Pure.
+"""Decides the order of a conversation's turns and of their answers.
 
-Turns begin in the order in which they were sent, and share a line, so only one is at work. A turn begins when each earlier one
-has ended or waits *in the background*. A turn waits there if its plan allows that, if it waits for approvals alone, and if its
-agent has not asked to keep the order. Other waits block: the next message may be the answer to a question, and a model could
-repeat an effect that is in doubt.
+Turns begin in the order in which they were sent, and share a delivery queue, so only one runs at a time. A turn begins when
+every earlier turn has ended or waits *in the background*. A turn waits in the background if its plan allows that, it waits only
+for approvals, and its agent has not asked to keep the order. Other waits block: the next message may be the answer to a
+question, and a model could repeat an effect that is in doubt.
 
-A turn in the background is *overtaken* when another one goes on. It then gets a `Pause`, which is a copy of its output so far.
-When it goes on itself, its answer moves behind the latest turn that has begun:
+A background turn is *overtaken* when another turn runs. It then gets a `Pause`, which is a copy of its output so far. When it
+resumes, its answer moves after the latest turn that has begun:
 
     sent                        the history of this turn
     1  Refund A17               -
@@ -14,8 +14,8 @@ When it goes on itself, its answer moves behind the latest turn that has begun:
        (1 is approved)
     3  Thanks                   the prompt of 1, 2, the answer of 1
 
-A turn reads only pauses and ended answers whose `Position` is before it, and no such position is given out once it has begun.
-So all its attempts get the same history. Pauses and positions follow from the states in the journal, and have no records.
+A turn reads only pauses and finished answers with an earlier `Position`, and no such position is assigned once it has begun. So
+all its attempts get the same history. Pauses and positions are derived from the states in the journal, and are not recorded.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ from ..runtime.waits import approval_in
 from .chat_log import HELD, OPEN, WORKING, Chat, Pause, Position, Turn
 from .states import Wait
 
-BACKGROUND_MAX = 10  # With so many turns in the background, the next one waits. Each is work for an approver.
+# With this many background turns the next turn waits, since each is work for an approver.
+BACKGROUND_MAX = 10
 
 
 def blocker(chat: Chat, turn: Turn) -> Turn | None:
@@ -46,7 +47,7 @@ def blocker(chat: Chat, turn: Turn) -> Turn | None:
 
 
 def advance(chat: Chat, turn: Turn, waits: Sequence[Wait]) -> Iterator[Turn]:
-    """Update the order after a turn has changed its state. Yield each other turn that has got a pause."""
+    """Update the order after a turn has changed its state. Yield each other turn that received a new `Pause`."""
     turn.has_begun |= turn.state == WORKING
     turn.is_in_background = turn.state == HELD and _may_be_overtaken(turn, waits)
     if turn.pauses:

@@ -1,4 +1,4 @@
-"""The parts of `ask_stream` as the output of a turn. Pure.
+"""Collects the parts that `ask_stream` yields into the output of a turn.
 
     "…" or {"delta": "…"}                             text
     {"delta": "…", "aip.live": [CELL, TICKET]}        text that goes on in that cell; the next part has all of the rest
@@ -9,10 +9,10 @@
     {"keeps_order": True}                             no later turn may overtake this one (`chat_order.py`)
     {"answer": …, "usage", "extra", "left_out"}       the answer
 
-Any agent can stream anything, so parts of another form are left out.
+An agent can stream any value, so parts of any other form are ignored.
 
-A turn's `usage` holds two counts: the agent's own, and under `CHARGED` what the ledger was charged for any agent that has worked
-for the turn. Clients see the larger. Only the agent counts a model outside the ledger, and the turns of earlier releases.
+A turn's `usage` holds two counts: the agent's own, and under `CHARGED` the ledger's charges for all agents that worked for the
+turn. Clients see the larger. Models outside the ledger, and turns from earlier releases, have only the agent's count.
 """
 
 from __future__ import annotations
@@ -31,11 +31,12 @@ from .chat_log import Output, squeezed
 from .turn_log import Cursor, TurnLog, text_of
 
 UNITS = ("input_tokens", "output_tokens", "tokens", "usd_micro", "requests")
-ESTIMATED = "estimated_requests"  # The vendor has reported no usage for these.
+ESTIMATED = "estimated_requests"  # Counts the requests for which the vendor reported no usage.
 CHARGED = "charged."
-AMOUNT_MAX = 2**48  # The sum of a conversation fits 64 bits.
-OUTPUT_BYTES_MAX = 4 * 2**20  # Of a turn's answer with its state; its events may have twice as many.
-LATE_RESULT_CHARS = 500  # Once the events have `OUTPUT_BYTES_MAX`. The transcript has all of a result.
+AMOUNT_MAX = 2**48  # Caps each amount, so that a conversation's total fits in 64 bits.
+OUTPUT_BYTES_MAX = 4 * 2**20  # Limits a turn's answer plus state. Its events may be twice as large.
+# Results are cut to this once the events reach `OUTPUT_BYTES_MAX`; transcripts keep them in full.
+LATE_RESULT_CHARS = 500
 NAME_CHARS_MAX = 200
 LEFT_OUT_MAX, LEFT_OUT_CHARS_MAX = 100, 1_500
 
@@ -43,7 +44,7 @@ _CELL = re.compile(r"cell-[\w.-]{1,120}", re.ASCII)
 
 
 class OpenPassage(NamedTuple):
-    """Text that the agent's cell holds, and that belongs behind `start` (`delivery/live_text.py`)."""
+    """Streamed text that is buffered in the agent's cell, and continues the log at `start` (`delivery/live_text.py`)."""
 
     cell: str
     ticket: str
@@ -61,7 +62,10 @@ def with_charge(usage: Mapping[str, int], charge: Mapping[str, int]) -> dict[str
 
 
 class Answering:
-    """One attempt at a turn, after those that have left `before`. `state` is the agent's after the earlier turns."""
+    """Collects the output of one attempt at a turn.
+
+    `before` is the output of earlier attempts, and `state` is the agent's state after the earlier turns.
+    """
 
     def __init__(self, before: Output, state: bytes = b"") -> None:
         self.log = TurnLog(before.events)
@@ -73,7 +77,7 @@ class Answering:
         self._has_text = False
         self._keeps_order = before.keeps_order
         self._left_out: tuple[str, ...] = ()
-        self.effects: set[str] = set()  # Calls of effects without a result.
+        self.effects: set[str] = set()  # The ids of effect calls that have no result yet.
         self.passage: OpenPassage | None = None
 
     def output(self) -> Output:
@@ -94,12 +98,12 @@ class Answering:
         self._taken, self._taken_state = self.log.end, self._state
 
     def unsaved(self) -> tuple[Output, bool]:
-        """The output for the journal, and whether it has only what is new since it was `saved`."""
+        """Return the output to journal, and whether it is only the increment since the last call of `saved`."""
         added, state = self.log.after(self._taken), b"" if self._state == self._taken_state else self._state
         if added is None:
             return self.output(), False
         return Output(
-            tuple(one for one, _ in added),
+            tuple(event for event, _ in added),
             dict(self._usage),
             self._answer,
             self._extra,
@@ -109,12 +113,12 @@ class Answering:
         ), True
 
     def add(self, part: Any) -> bool:
-        """Returns whether the log has a new call or result. Raises `InvalidPayload` at the limit."""
+        """Add a streamed part, and return whether it added a call or result. Raises `InvalidPayload` at the size limit."""
         end, passage, self.passage = None, self.passage, None
         match part:
             case str(text) | {"delta": str(text)}:
                 self._has_text |= bool(text)
-                # The log has the beginning of a passage's rest if that was read at the cell.
+                # Skip the start of a passage's remainder if `catch_up` has already read it from the cell.
                 self.log.add_text(text[self.log.end.position - passage.start.position :] if passage else text)
                 self.passage = self._passage_of(part)
             case {"call": {"id": str(id), "name": str(name), "arguments": arguments}}:
@@ -136,7 +140,7 @@ class Answering:
                 gaps = part["left_out"] if isinstance(part.get("left_out"), list) else []
                 if len(gaps) > LEFT_OUT_MAX:
                     gaps = [*gaps[: LEFT_OUT_MAX - 1], f"{len(gaps) - LEFT_OUT_MAX + 1} more are not listed."]
-                self._left_out = tuple(cut(_text(one), LEFT_OUT_CHARS_MAX) for one in gaps)
+                self._left_out = tuple(cut(_text(gap), LEFT_OUT_CHARS_MAX) for gap in gaps)
                 self._show(answer)
             case {"keeps_order": True}:
                 self._keeps_order = True
@@ -156,7 +160,7 @@ class Answering:
         return end is not None and end != self.log.end
 
     def catch_up(self, passage: OpenPassage, text: str) -> None:
-        """Add the text that was read at a passage's cell, unless the stream has brought it meanwhile."""
+        """Add text that was read directly from a passage's cell, unless the stream has delivered it in the meantime."""
         if passage is self.passage:
             self.add(text)
             self.passage = passage
@@ -168,7 +172,7 @@ class Answering:
         return None
 
     def _show(self, answer: Any) -> None:
-        """Have the text contain the answer: most clients show nothing else."""
+        """Append the answer to the streamed text if it is missing there, since most clients show only that text."""
         if not self._has_text and answer is not None:
             self.add(_text(answer))
         elif isinstance(answer, str):
@@ -177,7 +181,7 @@ class Answering:
                 self.add(f"\n\n{answer}")
 
     def _count(self, usage: Any) -> None:
-        """A repeated attempt counts its recorded answers again, from nought."""
+        """Record the highest usage reported, since a repeated attempt counts its replayed answers again from zero."""
         for unit in UNITS if isinstance(usage, dict) else ():
             if type(amount := usage.get(unit)) is int and amount < AMOUNT_MAX:
                 self._usage[unit] = max(amount, self._usage.get(unit, 0))

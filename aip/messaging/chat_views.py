@@ -1,4 +1,4 @@
-"""Conversations, turns and their events as plain maps: the form in which clients see them (docs/guides/chat.md)."""
+"""Converts conversations, turns and events to the plain dicts that clients receive (docs/guides/chat.md)."""
 
 from __future__ import annotations
 
@@ -19,10 +19,9 @@ from .chat_order import position_of
 from .chat_output import ESTIMATED, UNITS
 from .turn_log import Cursor, Event, text_of
 
-RESULT_CHARS_MAX = 16_000  # Are shown of a tool's result.
-VIEW_BYTES_MAX = (
-    15 * 2**20
-)  # Of the turns in one view. It has a text up to four times, and a packet has 64 MiB.
+RESULT_CHARS_MAX = 16_000  # The most characters of a tool's result that clients see.
+# Limits the turns in one view, which repeats each text up to four times and must fit in a 64 MiB packet.
+VIEW_BYTES_MAX = 15 * 2**20
 AWAITED = {
     "approval": "an approval",
     "question": "your answer to its question",
@@ -48,7 +47,7 @@ def conversation(chat: Chat) -> ConversationRow:
 
 def outcome(turn: Turn, output: Output, interrupts: list[Interrupt]) -> TurnOutcome:
     answer = codec.decode(output.answer) if output.answer else text_of(output.events)
-    shown: TurnOutcome = {
+    view: TurnOutcome = {
         "turn": turn.id,
         "state": turn.state,
         "answer": answer if turn.state == DONE else None,
@@ -57,16 +56,16 @@ def outcome(turn: Turn, output: Output, interrupts: list[Interrupt]) -> TurnOutc
         "interrupts": interrupts,
     }
     if output.left_out:
-        shown["left_out"] = list(output.left_out)
+        view["left_out"] = list(output.left_out)
     if turn.pauses:
-        shown["overtaken"] = True
+        view["overtaken"] = True
     if turn.is_in_background:
-        shown["in_background"] = True
-    return shown
+        view["in_background"] = True
+    return view
 
 
 def notice(kinds: Container[str]) -> str:
-    """Tell a person why their message has no answer yet. An earlier turn has waits of these kinds."""
+    """Return the notice that a message is queued behind an earlier turn, which has waits of these kinds."""
     awaited = (
         " and for ".join(words for kind, words in AWAITED.items() if kind in kinds) or "a time or an event"
     )
@@ -74,7 +73,7 @@ def notice(kinds: Container[str]) -> str:
 
 
 def latest(chat: Chat, last: int) -> list[int]:
-    """Return the places of the last turns, and of the overtaken turns that still wait or were answered among them."""
+    """Return the indexes of the last turns, plus overtaken turns that still wait or were answered among them."""
     branch, places, size_bytes = chat.branch() if last > 0 else [], list[int](), 0
     for place in reversed(branch):
         turn = chat.turns[place]
@@ -90,7 +89,7 @@ def latest(chat: Chat, last: int) -> list[int]:
 
 
 def messages(chat: Chat, views: Mapping[int, TurnView]) -> list[ChatMessage]:
-    """Return the prompts and answers of the turns at these places, in the order in which they came."""
+    """Return the prompts and answers of the turns in `views`, in chronological order."""
     by_position: dict[tuple[int, int], ChatMessage] = {}
     for place, view in views.items():
         by_position[place, -1] = prompt = ChatMessage(
@@ -108,7 +107,7 @@ def messages(chat: Chat, views: Mapping[int, TurnView]) -> list[ChatMessage]:
 
 def whole(chat: Chat, turn: Turn, output: Output, interrupts: list[Interrupt]) -> TurnView:
     cursor = Cursor()
-    events = [event(one, cursor := cursor.behind(one)) for one in output.events]
+    events = [event(item, cursor := cursor.behind(item)) for item in output.events]
     return {
         "conversation": chat.id,
         **outcome(turn, output, interrupts),
@@ -116,7 +115,7 @@ def whole(chat: Chat, turn: Turn, output: Output, interrupts: list[Interrupt]) -
         "at_s": turn.at,
         "text": text_of(output.events),
         "events": events,
-        "decisions": [msgspec.structs.asdict(one) for one in turn.decisions],
+        "decisions": [msgspec.structs.asdict(decision) for decision in turn.decisions],
         "rating": turn.rating,
         "comment": turn.comment,
         "cursor": str(cursor),
@@ -126,14 +125,14 @@ def whole(chat: Chat, turn: Turn, output: Output, interrupts: list[Interrupt]) -
 def event(one: Event, cursor: Cursor) -> TurnEvent:
     if one.kind == "text":
         return {"type": "text", "cursor": str(cursor), "text": one.text}
-    shown: TurnEvent = {"type": one.kind, "cursor": str(cursor), "id": one.id, "name": one.name}
+    view: TurnEvent = {"type": one.kind, "cursor": str(cursor), "id": one.id, "name": one.name}
     if one.kind == "tool_call":
-        return {**shown, "arguments": msgspec.json.decode(one.text)}
+        return {**view, "arguments": msgspec.json.decode(one.text)}
     if cited := citations(one.name, one.text):
-        shown["citations"] = cited
+        view["citations"] = cited
     if files := links_in(one.text):
-        shown["files"] = [file.link for file in files[:FILES_MAX]]
-    return {**shown, "result": cut(one.text, RESULT_CHARS_MAX)}
+        view["files"] = [file.link for file in files[:FILES_MAX]]
+    return {**view, "result": cut(one.text, RESULT_CHARS_MAX)}
 
 
 def error(record: ErrorRecord | None) -> dict[str, Any] | None:
@@ -141,7 +140,7 @@ def error(record: ErrorRecord | None) -> dict[str, Any] | None:
 
 
 def interrupts(waiting: WaitingMessage, events: Sequence[Event]) -> list[Interrupt]:
-    """An approval or the questions of a message that waits."""
+    """Convert a waiting message's approval or questions to the interrupts that clients see."""
 
     def interrupt(name: str, question: str, schema: dict[str, Any] | None) -> Interrupt:
         return {
@@ -160,9 +159,11 @@ def interrupts(waiting: WaitingMessage, events: Sequence[Event]) -> list[Interru
 
     if waiting["kind"] == "question":
         asked = waiting["questions"]
-        return [interrupt(one.get("id", ""), one.get("text", ""), one.get("schema") or {}) for one in asked]
+        return [
+            interrupt(item.get("id", ""), item.get("text", ""), item.get("schema") or {}) for item in asked
+        ]
     question = waiting["question"]
-    if waiting["agent"]:  # The arguments stand beside it.
+    if waiting["agent"]:  # Remove the call from the question, since clients show the arguments separately.
         call = f" {waiting['agent'].partition('/')[0]}.{waiting['capability']} with "
         question = question.partition(call)[0]
     return [interrupt(waiting["approval"], question, None)]

@@ -1,13 +1,13 @@
-"""The conversations of one project that people have by chat: their turns, their order, and their limits.
+"""Stores the chat conversations of one project, and enforces their order and limits.
 
-A turn is a message to the person's own agent (`aip/runtime/guard/conversations.py`), and has that message's id and state. Its
-prompt, events and answer stay here when the message is forgotten, until the conversation is deleted.
+A turn is a message to the person's own agent (`aip/runtime/guard/conversations.py`), and shares that message's id and state.
+Its prompt, events and answer outlive the message, and stay until the conversation is deleted.
 
-**Order.** `chat_order.py` says when a turn is delivered. Each of its attempts gets the same `history`: the attempts are one piece
-of durable work, and the agent needs no state to remember.
+**Order.** `chat_order.py` decides when a turn is delivered. Every attempt gets the same `history`, so the attempts are one
+piece of durable work, and the agent needs no state of its own to remember the conversation.
 
-**Storage.** `Chats` is pure, as `Messages` is, whose journal has its records. Memory has the conversations with open turns and
-those used last. All are in a map on the journal's pages, in which those of a person are neighbours:
+**Storage.** `Chats` is pure like `Messages`, and uses its journal. Conversations with open turns and recently used ones are in
+memory. All are stored in a sorted map on the journal's pages, where each person's keys are adjacent:
 
     p PERSON                            the number and bytes of the person's conversations
     p PERSON c ID 0                     a conversation without its turns
@@ -51,27 +51,30 @@ from .chat_log import (
 from .states import Wait
 from .turn_log import Event, merged, text_of
 
-PROMPT_BYTES_MAX = 256 * 2**10  # Some 60,000 tokens.
-GIVEN_BYTES_MAX = 2 * 2**20  # Of a history that a client gives.
-TURNS_MAX = 1_000  # Of one branch.
-LOG_TURNS_MAX = 5_000  # Of all branches of a conversation.
-OPEN_MAX = 20  # Turns of one conversation that have not ended.
-CONVERSATIONS_MAX = 1_000_000  # Of one person, who may be a front end.
-CONVERSATION_BYTES_MAX = 64 * 2**20  # It is in memory during a turn.
+PROMPT_BYTES_MAX = 256 * 2**10  # About 60,000 tokens.
+GIVEN_BYTES_MAX = 2 * 2**20  # The size of a history that a client supplies.
+TURNS_MAX = 1_000  # The most turns in one branch.
+LOG_TURNS_MAX = 5_000  # The most turns in all branches of a conversation.
+OPEN_MAX = 20  # The most unfinished turns in one conversation.
+# The most conversations of one person, which may be a front end with many users.
+CONVERSATIONS_MAX = 1_000_000
+CONVERSATION_BYTES_MAX = 64 * 2**20  # A whole conversation is in memory during a turn.
 PERSON_BYTES_MAX = 4 * 2**30
-CACHED_BYTES_MAX = 8 * 2**20  # Of conversations without an open turn.
-TAGGED_MAX = 200  # The newest conversations with a tag are found.
+CACHED_BYTES_MAX = 8 * 2**20  # The cache size for conversations without an open turn.
+TAGGED_MAX = 200  # A search by tag returns this many conversations, newest first.
 REMOVED_AT_ONCE_MAX = 1_000
-EFFECTS_MAX = 100  # Of one turn. Beyond that, only those with a new name are entered, up to twice as many.
+# The effects recorded per turn. Beyond this, only new names are recorded, up to twice as many.
+EFFECTS_MAX = 100
 TITLE_CHARS_MAX = 200
 COMMENT_CHARS_MAX = 2_000
 FIRST_TITLE_CHARS = 60
 TEMPORARY_S = 7 * 86_400.0
 
-CHAT = 32  # The kind of its records.
+CHAT = 32  # The journal record kind of changes to conversations.
 
 Written = tuple[int, bytes]
-_ID = re.compile(r"(?!\.+\Z)[A-Za-z0-9_.:-]{1,128}")  # `..` is no part of a URL's path.
+# Ids of only dots are excluded, since `..` cannot be a URL path segment.
+_ID = re.compile(r"(?!\.+\Z)[A-Za-z0-9_.:-]{1,128}")
 
 
 class ChatLimit(Refused):
@@ -91,13 +94,13 @@ class _Sent(msgspec.Struct, array_like=True, tag="sent"):
 class _Said(msgspec.Struct, array_like=True, tag="said"):
     turn: str
     output: Output
-    is_added: bool = False  # Its events follow those that the turn has.
+    is_added: bool = False  # The events are appended to the turn's events instead of replacing them.
 
 
 class _Acted(msgspec.Struct, array_like=True, tag="acted"):
     turn: str
     id: str
-    name: str  # "": the effect was not done.
+    name: str  # An empty name means that the effect was not performed.
 
 
 class _Renamed(msgspec.Struct, array_like=True, tag="renamed"):
@@ -143,13 +146,12 @@ _USE = Struct(">qq")
 class Chats:
     def __init__(self) -> None:
         self.map = PagedMap()
-        self._turns: dict[
-            str, tuple[str, str, int]
-        ] = {}  # Those that are messages: sender, conversation, place.
+        # The sender, conversation and index of each turn whose message still exists.
+        self._turns: dict[str, tuple[str, str, int]] = {}
         self._open: dict[tuple[str, str], Chat] = {}
         self._cached: OrderedDict[tuple[str, str], tuple[Chat, int]] = OrderedDict()
         self._cached_bytes = 0
-        self._unstored: dict[str, None] = {}  # Open turns that the map has an older form of.
+        self._unstored: dict[str, None] = {}  # Ids of open turns whose copy in the map is stale.
         self.on_change: Callable[[Chat], None] = lambda chat: None
         self.on_remove: Callable[[Chat], None] = lambda chat: None
 
@@ -157,18 +159,18 @@ class Chats:
         return turn in self._turns
 
     def head(self, sender: str, id: str) -> Chat | None:
-        """A conversation without its turns."""
-        found = None if "\0" in id else self.map.get(_key(sender, id))
-        return None if found is None else _head(found)
+        """Return a conversation without its turns, or None if it does not exist."""
+        encoded = None if "\0" in id else self.map.get(_key(sender, id))
+        return None if encoded is None else _head(encoded)
 
     def of(self, sender: str, before: Chat | None = None) -> Iterator[Chat]:
-        """The heads of a person's conversations, the one that was used last first."""
+        """Yield a person's conversations without their turns, most recently used first."""
         prefix = _person(sender) + b"r"
         for key, _ in self.map.scan(prefix, _listed(before)[0] + b"\0" if before else b""):
             yield _head(self.map.get(_key(sender, key[len(prefix) + 8 :].decode())) or b"")
 
     def idle(self, before_s: float, *, is_temporary: bool) -> Iterator[Chat]:
-        """The heads of the conversations without an open turn or one since then, the oldest first."""
+        """Yield the conversations, without turns, that have no open turn and no change since `before_s`, oldest first."""
         for key, _ in self.map.scan(b"e%d" % is_temporary):
             head = _head(self.map.get(key[10:27] + b"c" + key[27:] + b"\0") or b"")
             if head.changed_at >= before_s:
@@ -177,29 +179,31 @@ class Chats:
                 yield head
 
     def agent_keys(self) -> Iterator[str]:
-        """Those of all conversations."""
+        """Yield the agent key of every conversation."""
         return (value.decode() for _, value in self.map.scan(b"e"))
 
     def senders(self, before_s: float) -> set[str]:
-        """The people who began one of the conversations before a time."""
-        found: dict[bytes, str] = {}
+        """Return the people who began a conversation before this time."""
+        senders: dict[bytes, str] = {}
         for key, _ in self.map.scan(b"e"):
-            if (person := key[10:27]) not in found:
+            if (person := key[10:27]) not in senders:
                 head = _head(self.map.get(person + b"c" + key[27:] + b"\0") or b"")
                 if head.created_at < before_s:
-                    found[person] = head.sender
-        return set(found.values())
+                    senders[person] = head.sender
+        return set(senders.values())
 
     def tagged(self, sender: str, tag: bytes) -> list[str]:
-        """The ids of a person's conversations with this tag, the newest first."""
+        """Return the ids of a person's conversations that have this tag, newest first."""
         prefix = _person(sender) + b"t" + tag
         return [key[len(prefix) + 8 :].decode() for key, _ in islice(self.map.scan(prefix), TAGGED_MAX)]
 
     def with_key(self, sender: str, key: str, since: float) -> tuple[Chat, Turn] | None:
-        """The latest turn with this idempotency key. Its message may be forgotten."""
+        """Return the latest turn with this idempotency key, even if its message has been deleted."""
         chats = [self.get(sender, id) for id in self.tagged(sender, _digest("key", key))[:2]]
-        found = [(chat, turn) for chat in chats for turn in chat.turns if turn.key == key and turn.at > since]
-        return max(found, key=lambda one: one[1].at, default=None)
+        matches = [
+            (chat, turn) for chat in chats for turn in chat.turns if turn.key == key and turn.at > since
+        ]
+        return max(matches, key=lambda match: match[1].at, default=None)
 
     def find(self, sender: str, id: str) -> Chat | None:
         if chat := self._open.get((sender, id)):
@@ -208,12 +212,12 @@ class Chats:
             self._cached.move_to_end((sender, id))
             return self._cached[sender, id][0]
         if chat := self.head(sender, id):
-            chat.turns = [_turn(one) for _, one in islice(self.map.scan(_key(sender, id)), 1, None)]
+            chat.turns = [_turn(encoded) for _, encoded in islice(self.map.scan(_key(sender, id)), 1, None)]
             self._hold(chat)
         return chat
 
     def get(self, sender: str, id: str) -> Chat:
-        """Raises `NotFound`, also for the conversation of another person."""
+        """Return a conversation. Raises `NotFound` if it does not exist or belongs to another person."""
         if (chat := self.find(sender, id)) is None:
             raise NotFound(f"you have no conversation {id[:80]!r}", hint="list yours, or begin a new one")
         return chat
@@ -227,17 +231,17 @@ class Chats:
         return chat, chat.turns[place]
 
     def is_behind(self, id: str) -> bool:
-        """Whether a message is a turn that waits for an earlier one."""
+        """Return whether a message is a chat turn that is blocked by an earlier turn."""
         if id not in self._turns:
             return False
         return chat_order.blocker(*self.turn(id)) is not None
 
     def history(self, id: str) -> History:
-        """The turns before this one, for its agent."""
+        """Return the history that the agent receives for this turn."""
         return chat_context.history(*self.place(id))
 
     def history_in(self, sender: str, conversation: str, id: str) -> History:
-        """`history`, also of a turn whose message is forgotten. Raises `NotFound`."""
+        """Return a turn's history like `history`, even if its message has been deleted. Raises `NotFound`."""
         chat = self.get(sender, conversation)
         if (place := next((at for at, turn in enumerate(chat.turns) if turn.id == id), None)) is None:
             raise NotFound(f"the conversation {conversation} no longer has the turn {id}")
@@ -246,7 +250,7 @@ class Chats:
     # Decisions ------------------------------------------------------------------------------------------------------
 
     def send(self, chat: Chat, address: str, *turns: Turn) -> list[Written]:
-        """Add turns to a conversation, which may be new. Temporary ones make room for them. Raises `ChatLimit`."""
+        """Add turns to a new or existing conversation, evicting temporary conversations if needed. Raises `ChatLimit`."""
         is_new = self.find(chat.sender, chat.id) is None
         size_bytes, branch = sum(map(size_of, turns)), chat.branch(len(chat.turns) - turns[0].back)
         if not has_room(chat, len(chat.turns) - turns[0].back, len(turns), size_bytes):
@@ -254,41 +258,41 @@ class Chats:
                 f"this conversation is full: the limits are {TURNS_MAX} turns and {CONVERSATION_BYTES_MAX >> 20} MiB",
                 hint="begin a new one",
             )
-        written = [self.delete(one) for one in self._in_the_way(chat, is_new, size_bytes)]
+        written = [self.delete(old) for old in self._in_the_way(chat, is_new, size_bytes)]
         turns[-1].has_waited = any(
             chat.turns[at].has_waited and chat.turns[at].state in OPEN for at in branch
         )
         return [
             *written,
             *([_record(chat)] if is_new else []),
-            *(_record(_Sent(chat.sender, chat.id, address, one)) for one in turns),
+            *(_record(_Sent(chat.sender, chat.id, address, turn)) for turn in turns),
         ]
 
     def _in_the_way(self, chat: Chat, is_new: bool, size_bytes: int) -> Iterator[Chat]:
         count, held_bytes = self._use(chat.sender)
         count, excess = count + is_new - CONVERSATIONS_MAX, held_bytes + size_bytes - PERSON_BYTES_MAX
         oldest = islice(self.idle(float("inf"), is_temporary=True), 10 * REMOVED_AT_ONCE_MAX)
-        own = (one for one in oldest if one.sender == chat.sender and one.id != chat.id)
+        candidates = (head for head in oldest if head.sender == chat.sender and head.id != chat.id)
         while count > 0 or excess > 0:
-            if (one := next(own, None)) is None:
+            if (evicted := next(candidates, None)) is None:
                 raise ChatLimit(
                     f"you have reached the limit of {CONVERSATIONS_MAX} conversations, or of {PERSON_BYTES_MAX >> 30} GiB in them"
                 )
-            count, excess = count - 1, excess - one.size_bytes
-            yield one
+            count, excess = count - 1, excess - evicted.size_bytes
+            yield evicted
 
     def say(self, turn: str, output: Output, is_added: bool = False) -> Written:
         return _record(_Said(turn, output, is_added))
 
     def act(self, turn: Turn, id: str, name: str) -> list[Written]:
-        """Enter an effect of a turn, or take it out."""
+        """Record an effect of a turn, or remove the effect if `name` is empty."""
         room = EFFECTS_MAX if name in turn.effects.values() else 2 * EFFECTS_MAX
         if turn.effects.get(id, "") == name or (name and len(turn.effects) >= room):
             return []
         return [_record(_Acted(turn.id, id, name))]
 
     def rename(self, chat: Chat, title: str) -> Written:
-        """Raises `UsageError`."""
+        """Return the record that sets a conversation's title. Raises `UsageError` if the title is empty or too long."""
         title = _one_line(title)
         if not 0 < len(title) <= TITLE_CHARS_MAX:
             raise UsageError(
@@ -297,7 +301,7 @@ class Chats:
         return _record(_Renamed(chat.sender, chat.id, title))
 
     def rate(self, chat: Chat, turn: Turn, rating: str, comment: str) -> Written:
-        """Raises `UsageError`."""
+        """Return the record that rates a turn. Raises `UsageError` for an invalid rating or an overlong comment."""
         if rating not in (*RATINGS, ""):
             raise UsageError(f"{rating[:40]!r} is not a rating", hint='write good or bad; "" removes it')
         if len(comment) > COMMENT_CHARS_MAX:
@@ -308,7 +312,7 @@ class Chats:
         return _record(_Deleted(chat.sender, chat.id))
 
     def outdated(self, now: float) -> list[Written]:
-        """Forget some of the temporary conversations that are no longer used."""
+        """Return the records that delete a batch of expired temporary conversations."""
         return list(
             map(self.delete, islice(self.idle(now - TEMPORARY_S, is_temporary=True), REMOVED_AT_ONCE_MAX))
         )
@@ -344,7 +348,7 @@ class Chats:
             self._append(chat, change.turn)
 
     def add(self, chat: Chat) -> None:
-        """Add a new conversation, or one of a snapshot that has them whole, as up to version 5."""
+        """Add a new conversation, or a complete one from a snapshot of journal version 5 or older."""
         turns, chat.turns, chat.size_bytes = chat.turns, [], 0
         self._grow(chat, 0, 1)
         self._append(chat, *turns)
@@ -384,28 +388,28 @@ class Chats:
         decisions: Sequence[Decision] = (),
         waits: Sequence[Wait] = (),
     ) -> None:
-        """Take over the new state of a turn's message."""
+        """Update a turn to match the new state of its message."""
         chat, turn = self.turn(id)
         turn.state, turn.error = state, None if state in OPEN or state == CANCELLED else error
         turn.decisions += tuple(decisions)
         for overtaken in chat_order.advance(chat, turn, waits):
             self._grow(chat, output_bytes(overtaken.output))
             self._unstored[overtaken.id] = None
-        for one in chat.open_turns() if state in WAITS else ():
-            one.has_waited = True
-            self._store_turn(chat, self._turns[one.id][2])
+        for waiting in chat.open_turns() if state in WAITS else ():
+            waiting.has_waited = True
+            self._store_turn(chat, self._turns[waiting.id][2])
         self._changed(chat, turn)
         self.on_change(chat)
 
     def _changed(self, chat: Chat, turn: Turn) -> None:
-        if turn.state in OPEN:  # It may have thousands of steps.
+        if turn.state in OPEN:  # An open turn may change thousands of times, so it is stored later.
             self._unstored[turn.id] = None
         else:
             self._store_turn(chat, self._turns[turn.id][2])
         self._store(chat)
 
     def forget(self, id: str) -> None:
-        """A message is forgotten. Its turn stays."""
+        """Unlink a deleted message from its turn, which stays in the conversation."""
         self._turns.pop(id, None)
 
     def _remove(self, chat: Chat) -> None:
@@ -444,10 +448,10 @@ class Chats:
             self.map.put(key, b"")
 
     def _untag(self, chat: Chat, turn: Turn) -> None:
-        """The last words of a stopped turn come after its end, and change its tags."""
+        """Remove an ended turn's own tags from the index, since a stopped turn's last output arrives late and changes them."""
         if turn.state not in OPEN:
             for key in _tags(chat, turn).difference(
-                *(_tags(chat, one) for one in chat.turns if one is not turn)
+                *(_tags(chat, other) for other in chat.turns if other is not turn)
             ):
                 self.map.put(key, None)
 
@@ -507,7 +511,7 @@ def prompt_tag(user: str, agent: str, prompt: str) -> bytes:
 
 
 def answer_tag(text: str, *, has_waited: bool = False) -> bytes:
-    """The answer to a turn that has waited is shown with a note, so it is known by its prompt."""
+    """Return the index tag of an answer. If the turn waited, clients show an altered answer, so `text` is its prompt."""
     return _digest("waited" if has_waited else "answer", squeezed(text))
 
 
@@ -522,13 +526,13 @@ def _tags(chat: Chat, turn: Turn) -> set[bytes]:
 
 
 def has_room(chat: Chat, after: int, count: int, size_bytes: int) -> bool:
-    """Whether so many turns and bytes may follow the turn at this place."""
+    """Return whether `count` turns of this total size can be added after the turn at index `after`."""
     is_long = len(chat.branch(after)) + count > TURNS_MAX or len(chat.turns) + count > LOG_TURNS_MAX
     return not is_long and chat.size_bytes + size_bytes <= CONVERSATION_BYTES_MAX
 
 
 def check_id(id: str) -> str:
-    """The id that a client has chosen for a conversation. Raises `UsageError`."""
+    """Return the conversation id that a client chose, or raise `UsageError` if it is invalid."""
     if not _ID.fullmatch(id):
         raise UsageError(
             f"{id[:80]!r} is not a valid conversation id", hint="write 1 to 128 of A-Z a-z 0-9 _ . : -"
@@ -537,7 +541,7 @@ def check_id(id: str) -> str:
 
 
 def check_prompt(prompt: str) -> None:
-    """Raises `InvalidPayload`."""
+    """Raise `InvalidPayload` if the prompt is empty or too long."""
     if not prompt.strip():
         raise InvalidPayload("the message has no text")
     if (size_bytes := len(prompt.encode())) > PROMPT_BYTES_MAX:
@@ -545,8 +549,8 @@ def check_prompt(prompt: str) -> None:
 
 
 def check_given(given: Sequence[Exchange]) -> None:
-    """Raises `InvalidPayload`."""
-    size_bytes = sum(len(one.prompt.encode()) + len(one.answer.encode()) for one in given)
+    """Raise `InvalidPayload` if the history that a client supplied is too long."""
+    size_bytes = sum(len(turn.prompt.encode()) + len(turn.answer.encode()) for turn in given)
     if size_bytes > GIVEN_BYTES_MAX or len(given) >= TURNS_MAX:
         raise InvalidPayload(
             f"history too long: {len(given)} turns of {size_bytes} bytes, limits {TURNS_MAX - 1} and {GIVEN_BYTES_MAX}",
@@ -555,22 +559,22 @@ def check_given(given: Sequence[Exchange]) -> None:
 
 
 def given_turns(given: Sequence[Exchange], now: float, first: int = 1) -> list[Turn]:
-    """The turns of a history that a client gives. Fields for the model's endpoint are not taken from clients."""
+    """Convert a client's history to turns. Fields meant for the model's endpoint are never taken from clients."""
     return [
         Turn(
             f"{GIVEN}{number}",
-            one.prompt,
+            exchange.prompt,
             now,
             DONE,
-            Output((Event("text", one.answer),) if one.answer else ()),
+            Output((Event("text", exchange.answer),) if exchange.answer else ()),
         )
-        for number, one in enumerate(given, first)
+        for number, exchange in enumerate(given, first)
     ]
 
 
 def first_title(prompts: Iterable[str]) -> str:
-    prompts = (re.sub(r"\[([^][]*)]\(aip-file:[^()]*\)", r"\1", one) for one in prompts)
-    title = next(filter(None, (_one_line(one.strip()[:TITLE_CHARS_MAX]) for one in prompts)), "")
+    prompts = (re.sub(r"\[([^][]*)]\(aip-file:[^()]*\)", r"\1", prompt) for prompt in prompts)
+    title = next(filter(None, (_one_line(prompt.strip()[:TITLE_CHARS_MAX]) for prompt in prompts)), "")
     return title if len(title) <= FIRST_TITLE_CHARS else f"{title[: FIRST_TITLE_CHARS - 1]}…"
 
 
@@ -579,28 +583,28 @@ def _one_line(text: str) -> str:
 
 
 def parameters(manifest: Any) -> Any:
-    """Those of `ask_stream`, by name."""
+    """Return the schemas of the parameters of `ask_stream`, by name."""
     return manifest["capabilities"].get("ask_stream", {}).get("input", {}).get("properties", {})
 
 
 def has_model_loop(manifest: Any) -> bool:
-    """Whether a type is an `LLMAgent` or an adapted agent. Their settings show that also in manifests of earlier versions."""
+    """Return whether a type is an `LLMAgent` or an adapted agent, judging by its settings, which old manifests have too."""
     return {"model", "tools", "steps_max", "budget"} <= set(
         (manifest.get("config") or {}).get("properties", ())
     )
 
 
 def allows_background(manifest: Any) -> bool:
-    """Whether a type's turns may wait in the background. Only `history` can tell an agent of a turn that waits."""
+    """Return whether a type's turns may wait in the background. The agent needs `history` to see a waiting turn."""
     return manifest.get("chat_approvals") == "background" and "history" in parameters(manifest)
 
 
 def is_for_chat(manifest: Any) -> bool:
-    """Whether agents of a type can be chatted with: they have the stream `ask_stream(prompt)`."""
-    asked = manifest["capabilities"].get("ask_stream", {})
-    schema = asked.get("input", {})
+    """Return whether a type supports chat, which requires the streaming capability `ask_stream(prompt)`."""
+    capability = manifest["capabilities"].get("ask_stream", {})
+    schema = capability.get("input", {})
     return (
-        asked.get("kind") == "stream"
+        capability.get("kind") == "stream"
         and schema.get("properties", {}).get("prompt", {}).get("type") == "string"
         and set(schema.get("required", ())) <= {"prompt", "history"}
     )

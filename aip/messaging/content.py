@@ -1,10 +1,10 @@
-"""The content of a message: the capability that it goes to, and the arguments that it becomes. Pure.
+"""Maps the content of a message to a capability and its arguments.
 
 capability    the one that is named, else the only one, else `ask`
 arguments     a map as it is; a text becomes the one text parameter
 
-A whole message (`aip.Message`) goes to a parameter of that type. Another capability gets its data as the arguments, and its text
-as the one text parameter that is left. Its files go to a parameter of the type `aip.File`.
+A complete `aip.Message` is passed to a parameter of that type. Any other capability receives the message's data as arguments,
+its text as the one remaining string parameter, and its files in a parameter of type `aip.File`.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ class UnfitContent(InvalidPayload):
 def addressed(
     manifest: Mapping[str, Any], capability: str, content: str | Mapping[str, Any]
 ) -> tuple[str, dict[str, Any]]:
-    """The capability and its arguments. Raises `UnknownCapability` with the list, or `InvalidPayload`."""
-    known: Mapping[str, Any] = manifest["capabilities"]
+    """Return the capability and arguments for a message's content. Raises `UnknownCapability` or `InvalidPayload`."""
+    declared: Mapping[str, Any] = manifest["capabilities"]
     if not capability:
-        capability = next(iter(known)) if len(known) == 1 else ASK
-    if capability not in known and not manifest["open_ended"]:
-        has = ", ".join(sorted(known)) or "none that is declared"
+        capability = next(iter(declared)) if len(declared) == 1 else ASK
+    if capability not in declared and not manifest["open_ended"]:
+        has = ", ".join(sorted(declared)) or "none that is declared"
         raise UnknownCapability(f"{manifest['type']} has no capability {capability!r}", hint=f"it has: {has}")
-    schema = known[capability]["input"] if capability in known else {}
+    schema = declared[capability]["input"] if capability in declared else {}
     properties = schema.get("properties", {})
-    whole = next((name for name, one in properties.items() if takes_message(one, schema)), "")
+    whole = next((name for name, field in properties.items() if takes_message(field, schema)), "")
     if whole and isinstance(content, str):
         content = text_message(content)
     if is_message(content):
@@ -44,32 +44,32 @@ def addressed(
         if whole:
             return capability, {whole: dict(content)}
         parts, files = _without_files(content["parts"], properties)
-        text, given = _plain(capability, parts)
-        given |= files
+        text, arguments = _plain(capability, parts)
+        arguments |= files
         if files and text is None and "prompt" in properties:
-            given.setdefault("prompt", "")
+            arguments.setdefault("prompt", "")
     else:
-        text, given = (content, {}) if isinstance(content, str) else (None, dict(content))
+        text, arguments = (content, {}) if isinstance(content, str) else (None, dict(content))
     if text is not None:
-        is_alone = not given
-        given[_text_parameter(capability, schema, given)] = text
+        is_alone = not arguments
+        arguments[_text_parameter(capability, schema, arguments)] = text
         if is_alone:
-            return capability, given
-    missing = [name for name in schema.get("required", ()) if name not in given]
-    unknown = [name for name in given if capability in known and name not in properties]
+            return capability, arguments
+    missing = [name for name in schema.get("required", ()) if name not in arguments]
+    unknown = [name for name in arguments if capability in declared and name not in properties]
     if missing or unknown:
         raise InvalidPayload(
             f"{capability} got wrong arguments: missing {missing}, unknown {unknown}",
             hint=f"it takes: {', '.join(properties) or 'nothing'}",
         )
-    return capability, given
+    return capability, arguments
 
 
 def _text_parameter(capability: str, schema: Mapping[str, Any], given: Mapping[str, Any]) -> str:
-    """The text parameter that a text fills: the only one that is required, else the only one."""
+    """Return the string parameter that receives the text: the only required one, or else the only one."""
     properties = schema.get("properties", {})
     texts = [
-        str(name) for name, one in properties.items() if one.get("type") == "string" and name not in given
+        str(name) for name, field in properties.items() if field.get("type") == "string" and name not in given
     ]
     fitting = [name for name in texts if name in schema.get("required", ())] or texts
     if len(fitting) != 1:
@@ -81,23 +81,23 @@ def _text_parameter(capability: str, schema: Mapping[str, Any], given: Mapping[s
 
 
 def file_parameter(properties: Mapping[str, Any]) -> str:
-    """The first parameter that takes an `aip.File`, or several."""
-    return next((name for name, one in properties.items() if "aip-file:" in str(one)), "")
+    """Return the name of the first parameter that takes one or more `aip.File`s, or ""."""
+    return next((name for name, field in properties.items() if "aip-file:" in str(field)), "")
 
 
 def _without_files(parts: list[Any], properties: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
-    """The other parts, and the files as the argument that takes them."""
+    """Split the files from a message's parts. Return the remaining parts, and the files as a keyword argument."""
     files = [part for part in parts if part.get("type") in ("blob", "image")]
     if not files or not (name := file_parameter(properties)):
         return parts, {}
-    is_list = any(one.get("type") == "array" for one in properties[name].get("anyOf", [properties[name]]))
+    is_list = any(sub.get("type") == "array" for sub in properties[name].get("anyOf", [properties[name]]))
     if len(files) > 1 and not is_list:
         raise InvalidPayload(f"{name} takes one file, and the message has {len(files)}")
     return [part for part in parts if part not in files], {name: files if is_list else files[0]}
 
 
 def _plain(capability: str, parts: list[Mapping[str, Any]]) -> tuple[str | None, dict[str, Any]]:
-    """The text and the data of a message's parts. Raises `UnfitContent` for others."""
+    """Return the text and the data of a message's parts. Raises `UnfitContent` for any other type of part."""
     kinds = {part.get("type") for part in parts}
     if others := kinds - {"text", "data"}:
         raise UnfitContent(
@@ -116,5 +116,5 @@ def _plain(capability: str, parts: list[Mapping[str, Any]]) -> tuple[str | None,
 
 
 def joined(parts: list[Any]) -> Any:
-    """The parts of a streamed answer as one value."""
+    """Join the parts of a streamed answer if they are all strings; otherwise return them as a list."""
     return "".join(parts) if parts and all(isinstance(part, str) for part in parts) else parts

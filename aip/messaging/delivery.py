@@ -1,7 +1,7 @@
-"""Delivers messages: one at a time for each line, each again until it has ended.
+"""Delivers messages one at a time per delivery queue (`Line`), and retries each until it reaches a final state.
 
-A record is journaled before its consequence. An attempt that a crash has interrupted is made again, under the same idempotency
-key: delivery is at least once. Time, randomness, the journal and the way to the agents are arguments.
+Each change is journaled before it takes effect. An attempt that a crash interrupted is repeated under the same idempotency key,
+so delivery is at least once. The clock, randomness, the journal and the transport are injected.
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ from .messages import Messages, Written
 from .states import ENDED, Line, Message, Progress, State
 from .suspects import PoolLock, Suspects
 
-ALARM = "alarm"  # Among the pending work: the wait for the next message that is held or scheduled.
-ALARM_S_MAX = 60.0  # A clock may be set, and a machine may sleep.
-DUE_AT_ONCE = 100  # Then other work has its turn.
+ALARM = "alarm"  # The key in `_pending` of the sleep until the next held or scheduled message is due.
+ALARM_S_MAX = 60.0  # The longest sleep, since the clock may be adjusted or the machine suspended.
+DUE_AT_ONCE = 100  # After this many due messages, the loop yields to other tasks.
 
 T = TypeVar("T")
 
 
 class PartlyRead(NamedTuple):
-    """An answer, with what the agent's model has not got of the message's files."""
+    """An answer, together with the parts of the message's files that the model did not receive."""
 
     answer: bytes
     left_out: tuple[str, ...]
 
 
-# A message with the answers to its agent's questions; the agent's answer.
+# Sends a message with the answers to its agent's questions, and returns the agent's answer.
 Send = Callable[[Message, bytes], Awaitable[bytes | PartlyRead]]
 
 
@@ -52,10 +52,11 @@ class Delivery:
         has_ended: Callable[[str], bool] = lambda run: False,
         pool_lock: PoolLock | None = None,
     ) -> None:
-        """`append` journals records, as `StateJournal` does. `send` raises `AIPError`. `note` writes into the audit log."""
+        """`append` journals records like `StateJournal`, `send` raises `AIPError`, and `note` writes an audit event."""
         self._note = note
         self._has_ended = has_ended
-        self._alarm_at: float | None = None  # While the alarm is on.
+        # The time of the next alarm; None if the alarm task is not running.
+        self._alarm_at: float | None = None
         self._messages = messages
         self._append = append
         self._send = send
@@ -66,7 +67,8 @@ class Delivery:
         self._suspects = Suspects(clock, sleep, start_task, pool_lock)
         self._served: set[Line] = set()
         self._is_held = self._is_cut = False
-        self._pending: dict[str, asyncio.Future[Any]] = {}  # By message: its attempt, or the pause before it.
+        # Each message's running attempt or backoff sleep, by id.
+        self._pending: dict[str, asyncio.Future[Any]] = {}
         messages.on_clean_up = self._note_clean_up
 
     @property
@@ -74,14 +76,14 @@ class Delivery:
         return not self._served
 
     def write(self, *written: Written) -> None:
-        """Journal records and apply them: `Messages` changes in no other way."""
+        """Journal records and apply them. This is the only way in which `Messages` changes."""
         self._append(*written)
         for kind, payload in written:
             self._messages.apply(Record(0, 0, kind, payload))
         self.set_alarm()
 
     def fail(self, id: str, error: AIPError, began: Progress | None = None) -> None:
-        """End an attempt, which `began` with this progress, in an error. Work that waits has not failed."""
+        """End an attempt that raised, by failing it or making the message wait. `began` is the progress at its start."""
         (message, progress), record, now = self._messages.get(id), to_record(error), self._clock()
         if message.cancels and isinstance(error, Cancelled):
             self._end_attempt(id, self._messages.done(id, b"", now))
@@ -108,7 +110,7 @@ class Delivery:
                     self._note(kind, id, views.audited(message, asked))
 
     def _wake_others(self, id: str, cause: retries.Cause) -> None:
-        """Let some that have stalled for a cause follow a message that has got past it."""
+        """If this message is no longer stalled, wake a few others that are stalled for the same cause."""
         if self._messages.get(id)[1].is_stalled:
             return
         woken = 0
@@ -117,7 +119,7 @@ class Delivery:
                 return
 
     def wake(self, id: str, *, probes: bool = True) -> bool:
-        """End the pause of a stalled message, unless its error has asked for it. Returns whether it has."""
+        """End a stalled message's backoff early, unless its error requested that delay. Return whether it was woken."""
         (message, progress), now = self._messages.get(id), self._clock()
         if not (progress.is_stalled and progress.error and progress.due_at > now):
             return False
@@ -133,7 +135,7 @@ class Delivery:
         return True
 
     def _expire(self, id: str) -> None:
-        """End a message whose written deadline has passed. It keeps the error for which it has waited."""
+        """Expire a message whose explicit deadline has passed, keeping its last error."""
         error = self._messages.get(id)[1].error or to_record(
             DeadlineExceeded("the deadline of this message passed before an attempt could begin")
         )
@@ -158,21 +160,21 @@ class Delivery:
             )
 
     def doubts(self) -> list[tuple[str, str]]:
-        """The messages that wait for the outcome of an effect, each with the id of that doubt."""
+        """Return the message id and doubt id of each wait for an effect in doubt."""
         waits = (
-            (id, one) for id in self._messages.by_wait["doubt"] for one in self._messages.get(id)[1].waits
+            (id, wait) for id in self._messages.by_wait["doubt"] for wait in self._messages.get(id)[1].waits
         )
-        return [(id, one.name) for id, one in waits if one.kind == "doubt"]
+        return [(id, wait.name) for id, wait in waits if wait.kind == "doubt"]
 
     def resolved(self, doubts: Container[str]) -> None:
-        """Go on with the messages that have waited for these."""
+        """Resume the messages that were waiting for these doubts to be resolved."""
         for id, doubt in self.doubts():
             if doubt in doubts:
                 self.write(approvals.resolved(self._messages, id, doubt, self._clock()))
                 self.serve(self._messages.get(id)[0].line)
 
     def set_alarm(self) -> None:
-        """Go on with held and scheduled messages when they are due, unless that is under way."""
+        """Start or advance the alarm task, which resumes held and scheduled messages when they are due."""
         if self._is_held or (first := self._messages.next_due()) is None:
             return
         if self._alarm_at is None:
@@ -200,7 +202,7 @@ class Delivery:
         if now >= message.deadline:
             self._expire(id)
         elif waits := approvals.waits_of(message, progress):
-            first = min(waits, key=lambda one: one.due_at)
+            first = min(waits, key=lambda wait: wait.due_at)
             self.write(approvals.expire(self._messages, id, first, now))
             if asked := approvals.asked_in(first.error):
                 self._note("approval.decided", id, {**views.audited(message, asked), "decision": "expired"})
@@ -211,32 +213,32 @@ class Delivery:
         self.serve(message.line)
 
     def cancel(self, id: str, *, cuts: bool = True, cleans_up: bool = True) -> None:
-        """Without `cuts`, its attempt goes on until it ends or this is called again. Its line waits so long."""
+        """Cancel a message. Without `cuts`, its running attempt blocks the queue until it ends or this is called again."""
         for written in self._messages.cancel(id, self._clock(), cleans_up=cleans_up):
             self._end_attempt(id, written)
         if cuts and (pending := self._pending.get(id)) is not None:
             pending.cancel()
-        self.serve(self._messages.get(id)[0].line)  # Its clean-up, or one that has waited for it.
+        self.serve(self._messages.get(id)[0].line)  # Deliver its clean-up, or the next message.
 
     def refuse(self, id: str, error: AIPError) -> None:
-        """End an open message as `cancel` does, but as refused."""
+        """End an open message like `cancel`, but in the state `refused`."""
         self._end_attempt(id, self._messages.stop(id, State.REFUSED, self._clock(), error=to_record(error)))
         if (pending := self._pending.get(id)) is not None:
             pending.cancel()
         self.serve(self._messages.get(id)[0].line)
 
     def hold(self) -> None:
-        """Begin no further attempt, and record the outcomes of those in progress."""
+        """Stop starting attempts, but still record the outcomes of running ones."""
         self._is_held = True
 
     def cut(self) -> None:
-        """Leave the attempts in progress without an outcome: the next process makes them again, and they do not count."""
+        """Abort running attempts without recording an outcome. The next process repeats them, and counts no failure."""
         self._is_held = self._is_cut = True
         for pending in self._pending.values():
             pending.cancel()
 
     async def erase(self, ids: Sequence[str]) -> None:
-        """Cancel these messages, and forget them."""
+        """Cancel these messages, and delete them."""
         for id in ids:
             if self._messages.get(id)[1].state not in ENDED - {State.CANCELLED}:
                 self.cancel(id, cleans_up=False)
@@ -245,7 +247,7 @@ class Delivery:
         self.write(*(self._messages.forget(id) for id in ids if id in self._messages))
 
     def serve(self, *lines: Line) -> None:
-        """Deliver the messages of these lines, unless that is under way."""
+        """Start a delivery task for each of these queues that has a message and no task yet."""
         for line in lines:
             if line[0] and line not in self._served and self._messages.head(line) is not None:
                 self._served.add(line)
@@ -277,7 +279,7 @@ class Delivery:
             self._suspects.leave(message)
 
     async def _unless_cancelled(self, id: str, work: Awaitable[T]) -> asyncio.Future[T]:
-        """Wait for the end of work on a message, which `cancel` brings about early."""
+        """Wait for a message's attempt or sleep, which `cancel` can end early, and return its future."""
         pending = self._pending[id] = asyncio.ensure_future(work)
         try:
             await asyncio.wait({pending})
@@ -291,13 +293,14 @@ class Delivery:
         if self._clock() >= message.deadline:
             self._expire(id)
             return
-        if self._messages.get(id)[1].state is not State.WORKING:  # Else a crash has interrupted it.
+        # A message that is already `working` was interrupted by a crash.
+        if self._messages.get(id)[1].state is not State.WORKING:
             self.write(self._messages.begin(id, self._clock()))
         attempt = await self._unless_cancelled(id, self._send(message, began.answers))
         if self._messages.get(id)[1].state is not State.WORKING:
             if not attempt.cancelled():
-                attempt.exception()  # Else asyncio logs it.
-            return  # A person has cancelled it.
+                attempt.exception()  # Retrieve the exception, or asyncio would log it.
+            return  # The message was cancelled during the attempt.
         if self._is_cut and attempt.cancelled():
             return
         error = PlatformUnavailable("the attempt was cut off") if attempt.cancelled() else attempt.exception()
@@ -306,5 +309,5 @@ class Delivery:
             answer, left_out = result if isinstance(result, PartlyRead) else (result, ())
             self._end_attempt(id, self._messages.done(id, answer, self._clock(), left_out))
             return
-        known = error if isinstance(error, AIPError) else AIPError(f"{type(error).__name__}: {error}")
-        self.fail(id, known, began)
+        failure = error if isinstance(error, AIPError) else AIPError(f"{type(error).__name__}: {error}")
+        self.fail(id, failure, began)

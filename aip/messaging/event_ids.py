@@ -1,6 +1,6 @@
-"""The keys of events whose messages are forgotten, so that a redelivery is still known (semantics Q20). Pure.
+"""Remembers the keys of events whose messages were deleted, so that a redelivery is still detected (semantics Q20).
 
-An entry is 36 bytes in a bucket's array, where a dictionary would take 200: a project has room for seven million.
+An entry takes 36 bytes in a bucket's array instead of 200 in a dictionary, so a project can hold seven million.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from ..base.ids import key_of
 
 _DIGEST_BYTES = 12
-_ENTRY = struct.Struct(f"!{_DIGEST_BYTES}s20sI")  # Digest of the key, id of its message, and until when.
+_ENTRY = struct.Struct(f"!{_DIGEST_BYTES}s20sI")  # The key's digest, the message id, and the expiry time.
 _BUCKETS = 4_096
 _SENDERS = tuple(f"client/{key_of(f'user:{kind}/')}" for kind in ("webhook", "cron"))
 
@@ -37,7 +37,7 @@ class EventIds:
         self.size_bytes += _ENTRY.size
 
     def message(self, key: str) -> str:
-        """The id of the event's last message; "" for an unknown event."""
+        """Return the id of the event's latest message, or "" for an unknown event."""
         number, digest = _place(key)
         entries = self.buckets.get(number, b"")
         if (at := entries.rfind(digest)) < 0:
@@ -46,7 +46,7 @@ class EventIds:
         return id.rstrip(b"\0").decode()
 
     def expire(self, now: float) -> None:
-        """Entries come nearly in the order of their times, so only the first ones of a bucket are read."""
+        """Remove expired entries. They are added roughly in expiry order, so only the start of each bucket is read."""
         for number, entries in list(self.buckets.items()):
             end = 0
             while end < len(entries) and _ENTRY.unpack_from(entries, end)[2] <= now:

@@ -1,11 +1,11 @@
-"""Messages that need a person, in groups of one cause and one agent (semantics Q19). Pure.
+"""Groups the messages that need a person's attention by cause and agent (semantics Q19).
 
-A *dead letter* has ended as failed, refused or expired, and nobody was told. So these are none: a turn of a conversation, whose
-person has got the error, and work that an approver has denied. A dead letter stays one until it is retried or dismissed.
+A *dead letter* is a message that ended as failed, refused or expired without anyone being notified. That excludes a chat turn,
+whose user saw the error, and work that an approver denied. It remains a dead letter until it is retried or dismissed.
 
-Stalled messages (`retries.py`) are grouped alike, since a key or a budget needs a person too.
+Stalled messages (`retries.py`) are grouped in the same way, since a bad API key or an exhausted budget also needs a person.
 
-The console and the notifications ask every two seconds, so a list costs as much as it has groups, however large these are.
+The console and the notifications poll every two seconds, so the cost of a listing depends only on the number of groups.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ from .retries import person_waits
 if TYPE_CHECKING:
     from .states import Message, Progress
 
-FAILED_KEPT_S = 30 * 86_400.0  # Of a dead letter: as long as a transcript, and longer than a holiday.
-STALLED_AFTER_S = 600.0  # A shorter outage needs nobody.
+FAILED_KEPT_S = 30 * 86_400.0  # Dead letters are kept as long as transcripts, and longer than a holiday.
+STALLED_AFTER_S = 600.0  # A shorter outage does not need a person's attention.
 
 
 class Group(NamedTuple):
     cause: str
     agent: str
-    person: str = ""  # For whom the work is done; "" for an event, and for the platform's owner.
-    owners: tuple[str, ...] = ()  # Of the conversations at its ends.
+    person: str = ""  # The person for whom the work is done; "" for an event or the platform's owner.
+    owners: tuple[str, ...] = ()  # The owners of the conversations that sent or received the messages.
 
 
 def is_chosen(group: Group, chosen: Selection) -> bool:
@@ -48,14 +48,14 @@ def _is_under(name: str, wanted: str) -> bool:
 
 
 def needs_person(message: Message, progress: Progress) -> bool:
-    """Whether a message that has failed, was refused or has expired is a dead letter, unless it was retried."""
+    """Return whether a failed, refused or expired message is a dead letter, provided that it has not been retried."""
     error = progress.error
     is_denied = error is not None and error.code == ApprovalDenied.code and error.details.get("by")
     return not (progress.is_dismissed or is_denied or person_waits(message))
 
 
 def group_of(message: Message, cause: str) -> Group:
-    """An agent's key and a URL are left out: they may be data."""
+    """Return a message's group. The agent's key and URLs are omitted, since they may contain user data."""
     to = message.recipient
     agent = "webhook" if is_url(to) else to if is_channel(to) or message.keep_s else plain_type(to)
     person = "" if is_trigger(message.sender) else person_of(message.credential)
@@ -63,7 +63,7 @@ def group_of(message: Message, cause: str) -> Group:
 
 
 class Groups:
-    """Ids of messages by their groups, each in the order in which they came."""
+    """An index of message ids by group, in insertion order."""
 
     def __init__(self) -> None:
         self.members: dict[Group, dict[str, None]] = {}

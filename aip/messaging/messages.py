@@ -1,19 +1,19 @@
-"""Messages that AIP has promised to deliver, of one project: their order, their limits, and the changes of their states.
+"""Stores the durable messages of one project, and enforces their order, limits and state changes.
 
-`Messages` is pure. Each method that changes something returns journal records, which the caller journals and applies
-(`apply`), so that a restarted process has the state of the last one. Messages that failed are the dead letters (`failures.py`): a
-person can send them again, as new messages. Lack of room forgets neither them nor the key of an event (`event_ids.py`).
+`Messages` is pure. Each method that changes something returns journal records, which the caller journals and applies (`apply`),
+so that a restarted process rebuilds the same state. Failed messages are dead letters (`failures.py`), which a person can send
+again as new messages. Neither dead letters nor the keys of events (`event_ids.py`) are evicted when space runs out.
 
-**Order.** Messages of one sender to one recipient form a *line*. The first of a line is delivered, and tried again, before the
-next. A message that asks, is held or is scheduled is outside its line, and joins it at the end; one that has stalled keeps
-its place (`retries.keeps_place`). All versions of an agent's code
-share a line, since a message names the version that was the newest when it was sent, and an upgrade gives it to another one.
-The turns of a chat wait for each other also outside their line (`chat_order.py`).
+**Order.** Messages from one sender to one recipient form a delivery queue, called a `Line` in the code. The first message is
+delivered, and retried, before the next. A message that is asking, held or scheduled leaves its queue and rejoins at the end; a
+stalled message keeps its position (`retries.keeps_place`). All versions of an agent's code share a queue, since a message names
+the version that was newest when it was sent, and an upgrade hands it to another version. The turns of a chat wait for each
+other even outside their queue (`chat_order.py`).
 
-**Clean-ups.** A message that is cancelled, expires or loses its service after its durable work may have begun gets a *clean-up*
-in the same record: a further message for the same work, which the agent gets with the label `aip.cancel`, so that the work's
-`finally` blocks run. It waits, fails and is sent again like any message, and is done when the work has ended in `Cancelled`. It
-takes the place of its message in the line, or else the end. That of a chat's turn goes first, and pauses outside the line.
+**Clean-ups.** If a message is cancelled, expires or loses its service after its durable work may have begun, the same record
+creates a *clean-up*: another message for the same work, labelled `aip.cancel`, which makes the work's `finally` blocks run. It
+waits, fails and is retried like any message, and is done when the work ends in `Cancelled`. It takes the original's position in
+the queue, or else joins at the end. The clean-up of a chat turn goes first, and leaves the queue during backoff.
 """
 
 from __future__ import annotations
@@ -80,21 +80,21 @@ from .states import (
 from .topics import Subscription, Topics
 from .webhooks import Webhooks
 
-WAITING_MAX = 10_000  # For one recipient. More is a recipient that is too slow for its senders.
-KEPT_EFFECTS_MAX = 100_000  # For one connector: a sale every six seconds for a week.
-SIZE_BYTES_MAX = 256 * 2**20  # Of all messages of a project, which are in memory.
-OVERHEAD_BYTES = 1_000  # Of a message in memory beside its content.
-ANSWERED_BYTES_MAX = (
-    16 * 2**20
-)  # Of the messages of answered turns. Their conversations have all that they say.
-KEPT_S = 7 * 86_400.0  # From acceptance until a message expires, and from its end until it is forgotten.
-RETRY_AFTER_S = 5.0  # The wait that a refusal for want of room names to the sender.
-TRAIL_AGAIN_S = 60.0  # A broker that has died may not have logged the changes of its last so many seconds.
+# The most queued messages per recipient. A longer queue means that the recipient is too slow.
+WAITING_MAX = 10_000
+KEPT_EFFECTS_MAX = 100_000  # The most queued effects per connector: one every six seconds for a week.
+SIZE_BYTES_MAX = 256 * 2**20  # The total size of a project's messages, which are all in memory.
+OVERHEAD_BYTES = 1_000  # The memory that a message takes in addition to its content.
+# Limits the messages of answered chat turns, whose content is also stored in their conversations.
+ANSWERED_BYTES_MAX = 16 * 2**20
+KEPT_S = 7 * 86_400.0  # The time from acceptance to expiry, and from a message's end to its deletion.
+RETRY_AFTER_S = 5.0  # The retry delay that `QueueFull` suggests to the sender.
+TRAIL_AGAIN_S = 60.0  # A crashed broker may not have logged the changes of this last period.
 
-# The format of the journal, by version. Version 2 has webhooks, subscriptions and conversations, 3 approvals and timers, 4 chats,
-# 5 several waits of one message, 6 conversations with branches, in pages, 7 clean-ups, 8 outside events, turns' effects
-# and decided requests. In version 9, an event whose claim is released goes from `done` back to `accepted`, and
-# turns overtake each other. Version 10 holds and releases restored messages.
+# The journal's format versions. Version 2 adds webhooks, subscriptions and conversations; 3 approvals and timers; 4 chats; 5
+# several waits per message; 6 paged conversations with branches; 7 clean-ups; 8 outside events, turns' effects and decided
+# requests. In version 9, an event whose claim is released goes from `done` back to `accepted`, and turns overtake each other.
+# Version 10 holds and releases restored messages.
 FORM = Form((Lift(),) * 9)
 
 Written = tuple[int, bytes]
@@ -120,25 +120,25 @@ _id, _key = attrgetter("id"), attrgetter("key")
 
 
 class Ahead:
-    """New messages that go into the journal in one write: decisions on the next one count those before it."""
+    """A batch of new messages for one journal write. Limits and duplicate checks take the batch so far into account."""
 
     __slots__ = ("accepted", "by_key", "forgotten", "size_bytes", "waiting", "written")
 
     def __init__(self) -> None:
         self.written: list[Written] = []
-        self.accepted: list[list[Message]] = []  # In series.
-        self.waiting: dict[str, int] = {}  # Their number, by recipient.
+        self.accepted: list[list[Message]] = []  # The accepted messages, grouped by `series`.
+        self.waiting: dict[str, int] = {}  # The number of accepted messages, by recipient.
         self.by_key: dict[str, Message] = {}
-        self.forgotten: dict[str, None] = {}  # Ended messages that make room for them.
-        self.size_bytes = 0  # Of them, less that of the forgotten ones.
+        self.forgotten: dict[str, None] = {}  # Ended messages that are evicted to make room for the batch.
+        self.size_bytes = 0  # The size of the batch, minus that of the evicted messages.
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True):
     kept: list[tuple[Message, Progress]]
-    order: list[str]  # Ended messages, and those in each line.
+    order: list[str]  # The ids of ended and queued messages, in their order.
     webhooks: webhooks.Snapshot = webhooks.Snapshot()
     subscriptions: list[Subscription] = []
-    chats: list[Chat] = []  # Up to version 5.
+    chats: list[Chat] = []  # Used only up to journal version 5.
     stored: Stored = msgspec.field(default_factory=Stored)
     events: dict[int, bytes] = {}
 
@@ -147,12 +147,12 @@ _snapshot = msgspec.msgpack.Decoder(Snapshot)
 
 
 def series(messages: Iterable[Message]) -> Iterator[list[Message]]:
-    """Split messages, in their order, into series that have one sender, one recipient and one time of acceptance."""
+    """Group consecutive messages that have the same sender, recipient and time of acceptance."""
     return (list(alike) for _, alike in groupby(messages, attrgetter("sender", "recipient", "accepted_at")))
 
 
 def folder(home: Home, tenant: str, partition: int = 0) -> Path:
-    """The journal of a project's messages."""
+    """Return the folder of the journal that stores a project's messages."""
     return (
         stores.PARTITIONS.at(home, tenant, str(partition)) if partition else stores.MESSAGES.at(home, tenant)
     )
@@ -162,9 +162,9 @@ class Messages:
     def __init__(self) -> None:
         self._messages: dict[str, Message] = {}  # By id, in the order in which they were accepted.
         self._progress: dict[str, Progress] = {}
-        self._lines: dict[Line, dict[str, None]] = {}  # Messages that are accepted or at work, in order.
-        self._waiting: Counter[str] = Counter()  # Their number, by recipient.
-        self._ended: dict[str, None] = {}  # In the order in which they ended, but for dead letters.
+        self._lines: dict[Line, dict[str, None]] = {}  # The ids of accepted and working messages, by queue.
+        self._waiting: Counter[str] = Counter()  # The number of queued messages, by recipient.
+        self._ended: dict[str, None] = {}  # Ended messages other than dead letters, in the order of ending.
         self.dead_letters = Groups()
         self.delayed = Groups()  # Open messages whose last error has an outside cause.
         self.events = EventIds()
@@ -173,34 +173,39 @@ class Messages:
         self._by_sender: dict[str, dict[str, None]] = {}
         self.topics = Topics()
         self.chats = Chats()
-        self._answered: OrderedDict[str, int] = OrderedDict()  # Turns that are done, with their sizes.
+        # The message sizes of finished chat turns, by id.
+        self._answered: OrderedDict[str, int] = OrderedDict()
         self._answered_bytes = 0
-        # Outside events that are done, by their queue and their wait.
+        # The ids of claimed outside events, by queue and claiming wait.
         self.claims: dict[tuple[str, str], str] = {}
-        self.taken: dict[str, None] = {}  # By consumers of queues.
+        self.taken: dict[str, None] = {}  # Messages that are leased to queue consumers.
         self.held: dict[str, None] = {}
         self.asking: dict[str, None] = {}
-        # Those that wait for people, also while they are at work; their sizes.
+        # The sizes of messages that have open waits for people, including those that are running again.
         self.pending: dict[str, int] = {}
-        self.pending_bytes = 0  # They have room of their own (`approvals.py`).
-        self.by_wait: dict[str, dict[str, None]] = {"doubt": {}, "sleep": {}}  # Some of them, by kind.
-        self.on_wait: Callable[[str], None] = lambda id: None  # Its waits may have changed.
+        self.pending_bytes = 0  # Pending messages have a separate size limit (`approvals.py`).
+        # Pending messages, by kind of wait.
+        self.by_wait: dict[str, dict[str, None]] = {"doubt": {}, "sleep": {}}
+        # Called when a message's waits may have changed.
+        self.on_wait: Callable[[str], None] = lambda id: None
         self.scheduled: dict[str, None] = {}
         self.stalled = Stalls()
-        # A heap of those that wait until a time, with outdated entries.
+        # A heap of (due time, id) for waiting messages. It may contain stale entries.
         self._due: list[tuple[float, str]] = []
-        self._set: dict[str, set[str]] = {}  # Timers that are not yet due, by sender without its version.
-        self._timers: dict[tuple[str, str], str] = {}  # The last one by such a sender and its key.
+        self._set: dict[str, set[str]] = {}  # Timers that are not yet due, by unversioned sender.
+        # The latest timer, by unversioned sender and timer key.
+        self._timers: dict[tuple[str, str], str] = {}
         self.size_bytes = 0
         self.on_change: Callable[[str, Progress], None] = lambda id, progress: None
-        self._clean_ups: dict[str, str] = {}  # The latest one, by the message that it is for.
-        self.on_clean_up: Callable[[Message, Progress], None] = lambda *_: None  # At its start and its end.
-        self.may_be_durable: Callable[[Message], bool] | None = None  # Without it there are no clean-ups.
-        self._trail: dict[str, list[Any]] | None = None  # It is kept from `begin_trail` on.
-        self.on_trail: Callable[[], None] = lambda: None  # At the first row after `take_trail`.
+        self._clean_ups: dict[str, str] = {}  # The id of each message's latest clean-up.
+        # Called when a clean-up starts or ends.
+        self.on_clean_up: Callable[[Message, Progress], None] = lambda *_: None
+        self.may_be_durable: Callable[[Message], bool] | None = None  # If None, no clean-ups are created.
+        self._trail: dict[str, list[Any]] | None = None  # None until `begin_trail` is called.
+        self.on_trail: Callable[[], None] = lambda: None  # Called for the first new row after `take_trail`.
 
     def begin_trail(self) -> None:
-        """Collect a row for each message that ends or that other work causes, beginning with the latest ones."""
+        """Start collecting a row for each message that ends or has a cause, and include the most recently changed ones."""
         self._trail = {}
         since = max((progress.at for progress in self._progress.values()), default=0.0) - TRAIL_AGAIN_S
         for id, progress in self._progress.items():
@@ -208,7 +213,7 @@ class Messages:
                 self._add_to_trail(self._messages[id], progress)
 
     def take_trail(self) -> list[list[Any]]:
-        """Return the rows since the last call: id and state, and the nearest cause with the time of acceptance."""
+        """Return and clear the collected rows. Each has an id and a state, and any nearest cause with the acceptance time."""
         rows = list((self._trail or {}).values())
         if rows:
             self._trail = {}
@@ -228,7 +233,7 @@ class Messages:
         return id in self._messages
 
     def listed(self, state: str = "") -> Iterator[tuple[Message, Progress]]:
-        """The messages in this state, or all, newest first."""
+        """Yield the messages in this state, or all messages, newest first."""
         return (self.get(id) for id in reversed(self._messages) if state in ("", self._progress[id].state))
 
     def of_sender(self, sender: str) -> Iterator[tuple[Message, Progress]]:
@@ -238,54 +243,54 @@ class Messages:
         return self._messages[id], self._progress[id]
 
     def clean_up_of(self, id: str) -> tuple[Message, Progress] | None:
-        found = self._clean_ups.get(id)
-        return None if found is None else self.get(found)
+        clean_up = self._clean_ups.get(id)
+        return None if clean_up is None else self.get(clean_up)
 
     def needs_clean_up(self, id: str) -> bool:
-        """Whether an open message may have durable work that has begun."""
+        """Return whether an open message may have started durable work."""
         message, progress = self._messages[id], unheld(self._progress[id])
         if self.may_be_durable is None or message.cancels or message.keep_s or not message.line[0]:
             return False
-        errors = [one.error for one in progress.waits] or list(filter(None, [progress.error]))
+        errors = [wait.error for wait in progress.waits] or list(filter(None, [progress.error]))
         if progress.state in WAITING and any(map(_is_of_durable_work, errors)):
             return True
         has_waited = progress.since is not None or bool(progress.answers)
         if progress.state is State.HELD:
-            has_begun = has_waited or any(one.code != ApprovalNeeded.code for one in errors)
+            has_begun = has_waited or any(error.code != ApprovalNeeded.code for error in errors)
         else:
             was_tried = progress.failures > 0 or progress.stalls > 0
             has_begun = has_waited or was_tried or progress.state in (State.WORKING, State.ASKING)
         return has_begun and self.may_be_durable(message)
 
     def waiting(self) -> Mapping[str, int]:
-        """The number of messages that wait or are at work, by recipient."""
+        """Return the number of queued and running messages, by recipient."""
         return self._waiting
 
     def lines(self) -> list[Line]:
-        """The lines that are delivered, which those of queues are not."""
+        """Return the delivery queues, excluding `queue/NAME` queues, whose consumers pull messages."""
         return [line for line in self._lines if line[0]]
 
     def in_queue(self, queue: str) -> Iterable[str]:
-        """The messages that wait in a queue, or have been taken from it, in order."""
+        """Return the ids of a queue's waiting and leased messages, in order."""
         return self._lines.get(("", queue), ())
 
     def head(self, line: Line) -> tuple[Message, Progress] | None:
-        """The next message of a line, whether or not it is due. A line whose next one is scheduled has none."""
+        """Return the next message of a delivery queue, even if it is not due. Return None if that message is scheduled."""
         for id in self._lines.get(line, ()):
             if not self.chats.is_behind(id):
                 return None if id in self.scheduled else self.get(id)
         return None
 
     def with_key(self, key: str) -> str:
-        """The id of the latest message with this idempotency key; "" where there is none."""
+        """Return the id of the latest message with this idempotency key, or ""."""
         return self._by_key.get(key, "")
 
     def release_key(self, key: str) -> None:
-        """Let the next message have this key. Of two in the journal with one key, the later has it."""
+        """Free an idempotency key for the next message. On journal replay, the later of two messages gets the key."""
         self._by_key.pop(key, None)
 
     def next_due(self) -> tuple[float, str] | None:
-        """Time and id of the waiting message that is due first."""
+        """Return the due time and id of the waiting message that is due first."""
         while self._due:
             due_at, id = first = self._due[0]
             if (progress := self._progress.get(id)) and _is_timed(progress) and progress.due_at == due_at:
@@ -294,11 +299,11 @@ class Messages:
         return None
 
     def has_sleepers(self) -> bool:
-        """Whether a message goes on by itself at some time."""
+        """Return whether any message is scheduled or sleeping, and so will resume by itself."""
         return bool(self.scheduled or self.by_wait["sleep"])
 
     def is_set(self, id: str) -> bool:
-        """Whether a message is a timer that is not yet due, or repeats."""
+        """Return whether a message is a timer that repeats or is not yet due."""
         progress = unheld(self._progress[id])
         return progress.state is State.SCHEDULED and progress.since is None
 
@@ -306,14 +311,14 @@ class Messages:
         return len(self._set.get(unversioned(sender), ()))
 
     def last_timer(self, message: Message) -> tuple[Message, Progress] | None:
-        """The last timer of a message's sender with the key of its timer."""
+        """Return the latest timer that has the same sender and timer key as this message."""
         id = self._timers.get(_timer_key(message))
         return None if id is None else self.get(id)
 
     # Decisions ------------------------------------------------------------------------------------------------------
 
     def known(self, message: Message, ahead: Ahead | None = None) -> str:
-        """The id of the message with the same key; "" where there is none. Raises `UsageError` if its content differs."""
+        """Return the id of the message with the same idempotency key, or "". Raises `UsageError` if its content differs."""
         if not message.key:
             return ""
         first = ahead.by_key.get(message.key) if ahead else None
@@ -329,7 +334,7 @@ class Messages:
         return first.id
 
     def accept_all(self, messages: Iterable[Message], ahead: Ahead) -> list[str | AIPError]:
-        """Accept messages for one write: of each its id, or the error that refuses it. The same key is the same message."""
+        """Add messages to a batch. Return for each its id (the earlier id for a duplicate key) or the error that refused it."""
         answers: list[str | AIPError] = []
         for alike in series(messages):
             keys = set(map(_key, alike))
@@ -338,7 +343,7 @@ class Messages:
                 and self._by_key.keys().isdisjoint(keys)
                 and ahead.by_key.keys().isdisjoint(keys)
             ):
-                with suppress(QueueFull):  # Then there may be room for some of them.
+                with suppress(QueueFull):  # If the series does not fit, some of its messages still may.
                     self._accept(alike, ahead)
                     answers += map(_id, alike)
                     continue
@@ -354,13 +359,13 @@ class Messages:
     def accept(self, message: Message, ahead: Ahead | None = None) -> list[Written]:
         """Accept a new message. Raises `QueueFull`.
 
-        `ahead` has the messages that are journaled in the same write, and gets this one. Returns the records of all of them.
+        `ahead` is the batch to which the message is added. Returns the records of the whole batch.
         """
         self._accept([message], ahead := ahead or Ahead())
         return ahead.written
 
     def _accept(self, alike: list[Message], ahead: Ahead) -> None:
-        """Accept a whole series or nothing, and forget ended messages early where it needs their room."""
+        """Accept all messages of a series or none, evicting ended messages if their space is needed."""
         recipient = alike[0].recipient
         waiting = ahead.waiting.get(recipient, 0) + len(alike)
         waiting_max = KEPT_EFFECTS_MAX if alike[0].keep_s else WAITING_MAX
@@ -372,13 +377,14 @@ class Messages:
         excess = self.size_bytes + ahead.size_bytes + sum(map(_size, alike)) - room_bytes
         if excess > 0:
             forgotten = []
-            for id in islice(self._ended, len(ahead.forgotten), None):  # Those before are forgotten already.
+            # Skip those that this batch already evicts.
+            for id in islice(self._ended, len(ahead.forgotten), None):
                 if excess <= 0:
                     break
                 excess -= _size(self._messages[id], self._progress[id])
                 forgotten.append(id)
-            # A retry takes the room of its dead letter, which the next message may then have forgotten.
-            if excess > 0 and not all(one.retry_of in self.dead_letters for one in alike):
+            # A retry may exceed the limit, because it makes its dead letter evictable for the next message.
+            if excess > 0 and not all(message.retry_of in self.dead_letters for message in alike):
                 raise QueueFull(
                     f"the open and failed messages of this project take {SIZE_BYTES_MAX >> 20} MiB, the limit",
                     hint="retry or dismiss those of `aip messages failed`" if self.dead_letters else "",
@@ -393,7 +399,7 @@ class Messages:
         ahead.written += zip(repeat(_MESSAGE), map(_encode, alike))
 
     def take_over(self, ahead: Ahead) -> None:
-        """Do what its records say, once they are journaled: the same as `apply`, without decoding them."""
+        """Apply a journaled batch. This has the same effect as `apply`, without decoding the records."""
         size_bytes = self.size_bytes + ahead.size_bytes
         for id in ahead.forgotten:
             self._forget(id)
@@ -408,14 +414,14 @@ class Messages:
         return self.move(id, State.DONE, now, answer=answer, error=None, left_out=left_out)
 
     def failed(self, id: str, error: AIPError, now: float, rng: random.Random) -> Written:
-        """An attempt has ended in an error: try again later, ask, or end."""
+        """Return the record for an attempt that raised: the message is retried later, asks a question, or ends."""
         message, progress = self.get(id)
         record = to_record(error)
         if isinstance(error, InputNeeded):
             return self.move(id, State.ASKING, now, error=record)
-        age_s, crowd = now - age_from(message, progress), self.stalled.crowd(cause_of(message, record))
+        age_s, stalled = now - age_from(message, progress), self.stalled.crowd(cause_of(message, record))
         retry = retry_after(
-            message, progress, record, rng, age_s=age_s, crowd=crowd, is_turn=id in self.chats
+            message, progress, record, rng, age_s=age_s, crowd=stalled, is_turn=id in self.chats
         )
         is_stall = retry is not None and retry.is_stall
         counts = counted(message, progress, record, is_stall, now)
@@ -424,7 +430,7 @@ class Messages:
             return self.move(id, State.REFUSED if is_refusal else State.FAILED, now, error=record, **counts)
         if age_s >= (message.keep_s or KEPT_S) or now >= message.deadline:
             return self.stop(id, State.EXPIRED, now, error=record, **counts)
-        # Callers that follow a message take `accepted` for a wait of seconds.
+        # Long pauses use `scheduled`, because callers that follow a message expect `accepted` to last only seconds.
         is_long = is_stall and (not error.retryable or counts["stalls"] >= FAILURES_MAX)
         state = (
             State.SCHEDULED if is_long or (message.cancels and message.cancels.is_turn) else State.ACCEPTED
@@ -434,34 +440,34 @@ class Messages:
         )
 
     def answer(self, id: str, answers: bytes, now: float) -> Written:
-        """Go on with the answers to the agent's questions. Raises `UsageError` for a message that does not ask, or no longer."""
+        """Resume a message with the answers to its agent's questions. Raises `UsageError` if no question is open."""
         progress = self._progress[id]
-        if progress.state is not State.ASKING and all(one.kind != "question" for one in progress.waits):
+        if progress.state is not State.ASKING and all(wait.kind != "question" for wait in progress.waits):
             raise UsageError(f"message {id} has no open question", hint=f"see aip messages show {id}")
         for wait in progress.waits:
             if wait.kind == "question":
                 check_in_time(id, wait.due_at, now)
-        given = decode_answers(answers)
-        waits = tuple(filter(None, (unanswered(one, given) for one in progress.waits)))
+        decoded = decode_answers(answers)
+        waits = tuple(filter(None, (unanswered(wait, decoded) for wait in progress.waits)))
         changes = {
             "answers": answers,
             "waits": waits,
-            "decided": with_decided(progress, *answered(progress, given)),
+            "decided": with_decided(progress, *answered(progress, decoded)),
         }
         if progress.state is State.ASKING:
             return self.move(id, State.ACCEPTED, now, error=None, due_at=now, **changes)
         return self.resume(id, now, **changes)
 
     def resume(self, id: str, now: float, **changes: Any) -> Written:
-        """Let a message that has waited join its line. One that is there already only takes the changes."""
-        if (known := self._progress[id]).state not in WAITING:
-            return self.continued(id, msgspec.structs.replace(known, **changes))
-        if known.is_stalled:  # Its age goes on.
+        """Return a waiting message to its delivery queue. If it is not waiting, only apply the changes."""
+        if (progress := self._progress[id]).state not in WAITING:
+            return self.continued(id, msgspec.structs.replace(progress, **changes))
+        if progress.is_stalled:  # A stalled message keeps its age, so `since` is not reset.
             return self.move(id, State.ACCEPTED, now, due_at=0.0, is_stalled=True, **changes)
         return self.move(id, State.ACCEPTED, now, error=None, due_at=0.0, since=now, **changes)
 
     def continued(self, id: str, progress: Progress) -> Written:
-        """Give a message this progress: a new timer, for example, that of the one that it replaces."""
+        """Return the record that sets a message's progress, as when a new timer takes over that of the timer it replaces."""
         return _PROGRESS, _encode((id, progress))
 
     def released(self, id: str, progress: Progress, held_s: float) -> Written:
@@ -469,11 +475,11 @@ class Messages:
         return _RELEASED, _encode((id, progress, held_s))
 
     def say(self, id: str, *said: bytes) -> Written:
-        """Add whole messages to the conversation."""
+        """Return the record that appends encoded `aip.Message`s to a message's conversation."""
         return _SAID, _encode((id, said))
 
     def cancel(self, id: str, now: float, *, cleans_up: bool = True) -> list[Written]:
-        """Cancel a message, once. Raises `UsageError` for one that has ended otherwise."""
+        """Cancel a message, unless it is already cancelled. Raises `UsageError` if it has ended in another state."""
         state = self.get(id)[1].state
         if state is State.CANCELLED:
             return []
@@ -482,14 +488,14 @@ class Messages:
         return [(self.stop if cleans_up else self.move)(id, State.CANCELLED, now)]
 
     def stop(self, id: str, state: State, now: float, **changes: Any) -> Written:
-        """End a message whose work has not ended, with a clean-up if it needs one."""
+        """End a message whose work is unfinished, and create a clean-up if one is needed."""
         moved = self.move(id, state, now, **changes)
         if not self.needs_clean_up(id):
             return moved
         return _CLEAN_UP, _encode((*_progress.decode(moved[1]), new_id("m", now, random.Random(id))))
 
     def again(self, id: str, now: float, rng: random.Random, budget: str = "") -> Message:
-        """An ended message as a new one, under the key of its first attempts: effects that are done stay done."""
+        """Copy an ended message for a retry. It keeps the original work key, so that completed effects are not repeated."""
         message, progress = self.get(id)
         if progress.state not in ENDED - {State.DONE}:
             raise UsageError(
@@ -510,15 +516,15 @@ class Messages:
         )
 
     def release_event(self, id: str, now: float) -> Written:
-        """Make a claimed outside event wait again (`outside_events.py`)."""
+        """Return a claimed outside event to its queue (`outside_events.py`)."""
         return self.continued(id, Progress(State.ACCEPTED, now))
 
     def dismiss(self, id: str) -> Written:
-        """Take a dead letter off the list."""
+        """Remove a message from the list of dead letters."""
         return self.continued(id, msgspec.structs.replace(self._progress[id], is_dismissed=True))
 
     def outdated(self, now: float) -> list[Written]:
-        """Expire messages that wait for too long, and forget those that ended long ago."""
+        """Expire messages that have waited too long, and delete those that ended long ago."""
         written = self.chats.outdated(now)
         for ids, kept_s in ((self._ended, KEPT_S), (self.dead_letters, FAILED_KEPT_S)):
             for id in ids:
@@ -537,7 +543,7 @@ class Messages:
         return written
 
     def surplus(self) -> list[Written]:
-        """Forget the oldest messages of answered turns."""
+        """Delete the oldest messages of answered chat turns until they fit `ANSWERED_BYTES_MAX`."""
         written, excess = [], self._answered_bytes - ANSWERED_BYTES_MAX
         for id, size_bytes in self._answered.items():
             if excess <= 0:
@@ -547,23 +553,23 @@ class Messages:
         return written
 
     def forget(self, id: str) -> Written:
-        """Forget a message that has ended, before its time."""
+        """Delete an ended message before its retention period is over."""
         return _FORGOTTEN, id.encode()
 
     def move(self, id: str, state: State, now: float, **changes: Any) -> Written:
-        """Bring a message into another state."""
-        known = self._progress[id]
-        assert state in NEXT[known.state], f"{id}: {known.state} -> {state}"
-        if known.waits and (state in ENDED or state is State.SCHEDULED):
+        """Return the record that moves a message to another state."""
+        progress = self._progress[id]
+        assert state in NEXT[progress.state], f"{id}: {progress.state} -> {state}"
+        if progress.waits and (state in ENDED or state is State.SCHEDULED):
             changes["waits"] = ()
-        if known.before:
+        if progress.before:
             assert state in ENDED, f"{id} is held after a restore"
             changes = {"before": b"", "error": None, **changes}
-        if known.is_stalled:
+        if progress.is_stalled:
             changes.setdefault("is_stalled", False)
         if "due_at" in changes:
             changes["due_at"] = min(changes["due_at"], self._messages[id].deadline)
-        return _PROGRESS, _encode((id, msgspec.structs.replace(known, state=state, at=now, **changes)))
+        return _PROGRESS, _encode((id, msgspec.structs.replace(progress, state=state, at=now, **changes)))
 
     # The journal ----------------------------------------------------------------------------------------------------
 
@@ -599,7 +605,7 @@ class Messages:
         return _encode(self.parts())
 
     def parts(self) -> Snapshot:
-        # Both maps get and lose each id together, so they have one order.
+        # Ids are added to and removed from both dicts together, so their orders match.
         kept = list(zip(self._messages.values(), self._progress.values(), strict=True))
         order = list(
             chain(
@@ -612,22 +618,22 @@ class Messages:
         )
 
     def restore(self, snapshot: bytes) -> None:
-        found = _snapshot.decode(snapshot)
-        self.chats.restore(found.stored)
-        self.events = EventIds(found.events)
-        for message, progress in found.kept:
+        parts = _snapshot.decode(snapshot)
+        self.chats.restore(parts.stored)
+        self.events = EventIds(parts.events)
+        for message, progress in parts.kept:
             self._add([message], progress)
             self.size_bytes += _size(message, progress)
-        for id in found.order:
+        for id in parts.order:
             self._place(self._messages[id], self._progress[id])
-        for message, progress in found.kept:
-            if progress.state is State.ASKING:  # Up to version 2, `order` does not have them.
+        for message, progress in parts.kept:
+            if progress.state is State.ASKING:  # Up to version 2, `order` omits asking messages.
                 self.asking[message.id] = None
                 self._place_pending(message, progress)
-        self.webhooks.restore(found.webhooks)
-        for subscription in found.subscriptions:
+        self.webhooks.restore(parts.webhooks)
+        for subscription in parts.subscriptions:
             self.topics.add(subscription)
-        for chat in found.chats:
+        for chat in parts.chats:
             self.chats.add(chat)
             for turn in chat.turns:
                 if turn.id not in self._messages:
@@ -652,7 +658,7 @@ class Messages:
         return self.chats.map.named_pages()
 
     def _enter(self, alike: list[Message]) -> None:
-        """Add a series of new messages. They share the record of their progress, which is immutable."""
+        """Add a series of new messages. They share one immutable `Progress`."""
         first, now = alike[0], alike[0].accepted_at
         if first.timer is None:
             self._add(alike, Progress(State.ACCEPTED, now))
@@ -688,26 +694,26 @@ class Messages:
         message, now = self._messages[id], ended.at
         cancels = Cancels(id, message.first_due_at, id in self.chats)
         work = message.work or id
-        made = msgspec.structs.replace(
+        clean_up = msgspec.structs.replace(
             message, id=own_id, accepted_at=now, key="", work=work, said=(), timer=None, cancels=cancels
         )
-        made = msgspec.structs.replace(
-            made, attempts=0, within_s=0.0, event="", causes=message.as_cause, held_s=0.0
+        clean_up = msgspec.structs.replace(
+            clean_up, attempts=0, within_s=0.0, event="", causes=message.as_cause, held_s=0.0
         )
         progress = Progress(State.ACCEPTED, now, answers=ended.answers, approved=ended.approved, since=now)
-        self._add([made], progress)
-        self._join([made])
-        self.size_bytes += _size(made, progress)
+        self._add([clean_up], progress)
+        self._join([clean_up])
+        self.size_bytes += _size(clean_up, progress)
         line = self._lines[message.line]
         if cancels.is_turn or id in line:
             *others, _ = line
             if cancels.is_turn:
-                place = sum(self._progress[one].state is State.WORKING for one in others)
+                place = sum(self._progress[other].state is State.WORKING for other in others)
             else:
                 place = others.index(id)
             self._lines[message.line] = dict.fromkeys((*others[:place], own_id, *others[place:]))
         self._change(id, ended)
-        self.on_clean_up(made, progress)
+        self.on_clean_up(clean_up, progress)
 
     def _change(self, id: str, progress: Progress) -> None:
         message, before = self.get(id)
@@ -716,7 +722,7 @@ class Messages:
         self._place(message, progress)
         if progress.state in ENDED or before.state in ENDED:
             self._add_to_trail(message, progress, is_changed=True)
-        if before.state in ENDED:  # It was dismissed, or is an event that was released.
+        if before.state in ENDED:  # Only a dismissal or the release of an event changes an ended message.
             if progress.state is State.ACCEPTED:
                 self._requeue_event(message, before.lease)
             return
@@ -726,19 +732,19 @@ class Messages:
             decisions = list(_decisions(self.chats.turn(id)[1], before, progress))
             self.chats.changed(id, progress.state.value, progress.error, decisions, progress.waits)
         if before.waits and before.state is progress.state:
-            return  # A decision while it is at work.
+            return  # A decision arrived during an attempt, and the state is unchanged.
         self.webhooks.changed(id, progress.at)
         self.on_change(id, progress)
 
     def _requeue_event(self, message: Message, wait: str) -> None:
-        """End the claim of an event that has joined its queue again, and move it to its place in the order of acceptance."""
+        """Drop the claim of an event that was returned to its queue, and restore the queue's order of acceptance."""
         del self._ended[message.id]
         self.claims.pop((message.recipient, wait), None)
         if len(queue := self._lines[message.line]) > 1:
             self._lines[message.line] = dict.fromkeys(filter(queue.__contains__, self._messages))
 
     def _place(self, message: Message, progress: Progress) -> None:
-        """Keep a message in its line exactly while it is accepted, at work or stalled."""
+        """Update the indexes for a message. It is in its delivery queue exactly while it is accepted, working or stalled."""
         id, line = message.id, message.line
         if progress.stalls or id in self.delayed:
             self.stalled.place(message, progress)
@@ -781,7 +787,7 @@ class Messages:
             self.pending[id] = _size(message, progress)
             self.pending_bytes += self.pending[id]
         for kind, ids in self.by_wait.items():
-            if any(one.kind == kind for one in progress.waits):
+            if any(wait.kind == kind for wait in progress.waits):
                 ids[id] = None
             else:
                 ids.pop(id, None)
@@ -800,7 +806,7 @@ class Messages:
             self._ended[id] = None
 
     def _place_waiting(self, message: Message, progress: Progress) -> None:
-        """Keep track of a message that begins or ends a wait outside its line."""
+        """Update the indexes for a message that begins or ends a wait outside its delivery queue."""
         id = message.id
         for state, ids in zip(WAITING, (self.held, self.asking, self.scheduled), strict=True):
             if progress.state is state:
@@ -812,15 +818,16 @@ class Messages:
             (timers.add if self.is_set(id) else timers.discard)(id)
             if not timers:
                 del self._set[sender]
-        if len(self._due) > 2 * (len(self.pending) + len(self.scheduled)):  # Most entries are outdated.
+        # Rebuild the heap, as most entries are stale.
+        if len(self._due) > 2 * (len(self.pending) + len(self.scheduled)):
             self._due = sorted(
-                (self._progress[one].due_at, one) for one in chain(self.pending, self.scheduled)
+                (self._progress[other].due_at, other) for other in chain(self.pending, self.scheduled)
             )
         elif _is_timed(progress):
             heapq.heappush(self._due, (progress.due_at, id))
 
     def _join(self, alike: list[Message]) -> None:
-        """Put a series of messages at the end of its line."""
+        """Append a series of messages to their delivery queue."""
         self._lines.setdefault(alike[0].line, {}).update(dict.fromkeys(map(_id, alike)))
         self._waiting[alike[0].recipient] += len(alike)
 
@@ -850,14 +857,14 @@ class Messages:
 
 
 def _is_of_durable_work(wait: ErrorRecord) -> bool:
-    """Whether only durable work waits so, whatever its description says: an upgrade may have changed it."""
+    """Return whether only durable work can have this wait. The capability's description may have changed in an upgrade."""
     if asked := approval_in(wait):
         return asked.goes_on
     return wait.code == Sleeping.code and "order" not in wait.details
 
 
 def _decisions(turn: Turn, before: Progress, after: Progress) -> Iterator[Decision]:
-    """The approvals that a turn no longer waits for."""
+    """Yield the outcome of each approval that ended between two states of a turn."""
     for wait in () if after.before else unheld(before).waits:
         if any(left.name == wait.name for left in after.waits) or (asked := approval_in(wait.error)) is None:
             continue
@@ -878,7 +885,7 @@ def _decisions(turn: Turn, before: Progress, after: Progress) -> Iterator[Decisi
 
 
 def _is_timed(progress: Progress) -> bool:
-    """Whether a message waits outside its line until `due_at`."""
+    """Return whether a message waits outside its delivery queue until `due_at`."""
     if progress.before:
         return False
     return progress.state in WAITING and (progress.state is not State.ASKING or bool(progress.waits))
@@ -889,12 +896,12 @@ def _timer_key(message: Message) -> tuple[str, str]:
 
 
 def without_answer(progress: Progress) -> bytes:
-    """A state as webhooks are told of it. The answer, which may be large, is with the message."""
+    """Encode a progress record for webhooks. The answer may be large, so it is stored only with the message."""
     return _encode(msgspec.structs.replace(progress, answer=b"", left_out=()))
 
 
 def progress_then(state: bytes, now: Progress) -> Progress:
-    """A state that `without_answer` has encoded, with the answer if there is one by now."""
+    """Decode the result of `without_answer`, and restore the answer from `now` if the state was `done`."""
     then = _state(state)
     return (
         msgspec.structs.replace(then, answer=now.answer, left_out=now.left_out)

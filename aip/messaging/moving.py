@@ -1,7 +1,7 @@
-"""Moves conversations and their messages between the states of partitions that deliver nothing meanwhile. Pure.
+"""Moves conversations and their messages between broker partitions while delivery is stopped.
 
-No record describes a move: it is stored by a snapshot, which is whole or absent. Whatever is copied again is left as it is, so
-a move can be repeated, also with another number of partitions.
+A move has no journal record: it is stored by an atomic snapshot. Copying something again changes nothing, so a move can be
+repeated, even with a different number of partitions.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from .states import ENDED, Message
 
 
 class MovableMessages(Messages):
-    """After `freeze` only its conversations, `frozen` and `snapshot` are up to date."""
+    """A partition's messages during a move. After `freeze`, only `chats`, `frozen` and `snapshot()` are up to date."""
 
     def freeze(self) -> None:
         self.frozen = self.parts()
@@ -28,12 +28,12 @@ class MovableMessages(Messages):
         return msgspec.msgpack.encode(msgspec.structs.replace(self.frozen, stored=self.chats.stored()))
 
     def kept(self) -> Iterable[Message]:
-        """In the order of their acceptance."""
+        """Yield the messages in the order of their acceptance."""
         return (message for message, _ in self.frozen.kept)
 
     def copy_messages(self, source: MovableMessages, ids: Collection[str]) -> None:
         own, new = self.frozen, _only(source.frozen, set(ids) - self._ids)
-        kept = list(heapq.merge(own.kept, new.kept, key=lambda one: one[0].accepted_at))
+        kept = list(heapq.merge(own.kept, new.kept, key=lambda pair: pair[0].accepted_at))
         ended_at = {message.id: progress.at for message, progress in kept if progress.state in ENDED}
         order = [*own.order, *new.order]
         ended = sorted((id for id in order if id in ended_at), key=ended_at.__getitem__)
@@ -51,7 +51,7 @@ class MovableMessages(Messages):
         self.frozen = _only(self.frozen, self._ids)
 
     def copy_chat(self, chat: Chat) -> None:
-        """Call it when the messages of its turns are here."""
+        """Copy a conversation into this partition. Copy the messages of its turns first."""
         if self.chats.head(chat.sender, chat.id) is None:
             self.chats.add(msgspec.structs.replace(chat, usage={}))
             for turn in chat.turns:
@@ -63,23 +63,23 @@ class MovableMessages(Messages):
 
 
 def of_people(partitions: Sequence[MovableMessages]) -> set[str]:
-    """The ids of the messages that belong to the partitions of their senders: turns, and their clean-ups and retries."""
-    found = {message.id for one in partitions[1:] for message in one.kept()}
+    """Return the ids of the messages that are partitioned by sender: chat turns, and their clean-ups and retries."""
+    ids = {message.id for part in partitions[1:] for message in part.kept()}
     for message in partitions[0].kept():
         cancels = message.cancels
-        is_turn = any(message.id in one.chats for one in partitions)
-        if is_turn or message.retry_of in found or (cancels and (cancels.is_turn or cancels.id in found)):
-            found.add(message.id)
-    return found
+        is_turn = any(message.id in part.chats for part in partitions)
+        if is_turn or message.retry_of in ids or (cancels and (cancels.is_turn or cancels.id in ids)):
+            ids.add(message.id)
+    return ids
 
 
 def _only(whole: Snapshot, ids: Collection[str]) -> Snapshot:
-    hooks = [one for one in whole.webhooks.webhooks if one.message in ids]
-    receivers = {one.receiver for one in hooks}
-    queue = [one for one in whole.webhooks.queue if one.receiver in receivers]
+    hooks = [hook for hook in whole.webhooks.webhooks if hook.message in ids]
+    receivers = {hook.receiver for hook in hooks}
+    queue = [queued for queued in whole.webhooks.queue if queued.receiver in receivers]
     return msgspec.structs.replace(
         whole,
-        kept=[one for one in whole.kept if one[0].id in ids],
+        kept=[pair for pair in whole.kept if pair[0].id in ids],
         order=[id for id in whole.order if id in ids],
         webhooks=webhooks.Snapshot(hooks, queue, whole.webhooks.number),
     )

@@ -1,11 +1,11 @@
-"""Queues: messages to `queue/NAME` wait for consumers, of which each message goes to one. Pure.
+"""Work queues: each message sent to `queue/NAME` waits until one consumer takes it.
 
     accepted     taken by a consumer, under a lease                        working
     working      settled by it, without an error                           done
                  settled with an error, or the lease has ended             accepted, up to five times; then failed: a dead letter
 
-A queue hands out its messages in the order in which they were accepted, and does not wait for those that are taken. Only the last
-lease of a message settles it.
+A queue hands out messages in the order of acceptance, without waiting for leased ones to finish. Only the latest lease of a
+message can settle it.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from .messages import Messages, Written
 from .states import State
 
 LEASE_S, LEASE_S_MAX = 60.0, 43_200.0
-TAKEN_MAX = 100  # By one request.
+TAKEN_MAX = 100  # The most messages that one request can lease.
 
 
 class LeaseEnded(Refused):
@@ -28,7 +28,7 @@ class LeaseEnded(Refused):
 
 
 class NotHandled(AIPError):
-    """A consumer has given a message back, or has not settled it in time."""
+    """A consumer returned a message with an error, or did not settle it in time."""
 
     code = "undelivered.not_handled"
     retryable = True
@@ -37,16 +37,16 @@ class NotHandled(AIPError):
 def take(
     messages: Messages, queue: str, most: int, lease_s: float, now: float, rng: random.Random
 ) -> dict[str, Written]:
-    """Lease the first messages of a queue that wait and are due: by id, the record of each."""
-    found: dict[str, Written] = {}
+    """Lease the first due messages of a queue. Return the journal record of each, by message id."""
+    leased: dict[str, Written] = {}
     for id in messages.in_queue(queue):
-        if len(found) >= min(most, TAKEN_MAX):
+        if len(leased) >= min(most, TAKEN_MAX):
             break
         progress = messages.get(id)[1]
         if progress.state is State.ACCEPTED and progress.due_at <= now:
             lease, until = f"{rng.getrandbits(64):016x}", now + min(lease_s, LEASE_S_MAX)
-            found[id] = messages.move(id, State.WORKING, now, lease=lease, due_at=until)
-    return found
+            leased[id] = messages.move(id, State.WORKING, now, lease=lease, due_at=until)
+    return leased
 
 
 def settle(messages: Messages, id: str, lease: str, error: str, now: float, rng: random.Random) -> Written:
@@ -58,7 +58,7 @@ def settle(messages: Messages, id: str, lease: str, error: str, now: float, rng:
 
 
 def overdue(messages: Messages, now: float, rng: random.Random) -> list[Written]:
-    """Give messages back whose leases have ended."""
+    """Return the records that fail the attempt of each message whose lease has expired."""
     return [
         messages.failed(id, NotHandled("its consumer has not settled it within the lease"), now, rng)
         for id in messages.taken

@@ -1,6 +1,6 @@
-"""Holds the open messages of a restored backup, and ends that hold (semantics H3). Pure.
+"""Holds the open messages of a restored backup until they are released, resolved or cancelled (semantics H3).
 
-A held message waits outside its line, without a time limit, and keeps its earlier progress in `before`.
+A held message waits outside its delivery queue, without a time limit, and keeps its earlier progress in `before`.
 
     release    It gets that progress back. Its approvals, questions and deadline have the time that they had left at the backup.
     resolve    It ends without a clean-up, since the original has done its work. A timer that repeats only skips its past times.
@@ -42,7 +42,7 @@ def hold(messages: Messages, restore: Restore, now: float) -> list[Written]:
 
 
 def release(messages: Messages, id: str, now: float, skipped_until_s: float = 0.0) -> Written:
-    """Let a held message go on. A timer that repeats does not fire for its times up to `skipped_until_s`."""
+    """Release a held message. A repeating timer skips its times up to `skipped_until_s`."""
     message, held = messages.get(id)
     progress, held_s = unheld(held), max(0.0, now - held.waits[0].asked_at)
     waits = tuple(
@@ -60,7 +60,7 @@ def release(messages: Messages, id: str, now: float, skipped_until_s: float = 0.
 
 
 def resolve(messages: Messages, id: str, now: float, until_s: float) -> Written:
-    """End the hold of a message whose work the original has done, up to `until_s`."""
+    """End the hold of a message whose work the original platform already did, up to `until_s`."""
     timer = messages.get(id)[0].timer
     if timer and timer.repeats:
         return release(messages, id, now, until_s)

@@ -1,4 +1,4 @@
-"""An attempt that has ended in an error is followed by a retry, a stall, or the end (semantics Q17, Q18). Pure.
+"""Decides whether a failed attempt is retried, stalls, or ends its message (semantics Q17, Q18).
 
     the error                                            the message
     has an outside cause (`runtime/outages.py`)          *stalls*: it is tried until it expires, and no failure is counted
@@ -6,16 +6,17 @@
     is any other that a retry may cure                   is tried `FAILURES_MAX` times, and twice for a bug (`bugs.py`)
     is none of these                                     ends
 
-A message does not stall if a person waits for it in a conversation. Written `attempts` count every error. An effect that is kept
-(`keep_s`) is tried until its time is over, and a message to a URL for a day. No attempt comes earlier than its last error asks.
+A message does not stall if a person is waiting for it in a conversation. An explicit `attempts` limit counts every error. A
+kept effect (`keep_s`) is retried until its time is over, and a message to a URL for a day. No retry comes earlier than the last
+error requested.
 
-**Pauses.** That of a stalled message grows with its attempts and its age, and with the *crowd* of those that stall for the same
-cause, so that an endpoint that is down gets about two attempts a second however many wait. Each one that gets through wakes
-`WOKEN_MAX` others, so the crowd is soon gone.
+**Backoff.** The pause of a stalled message grows with its attempts, its age, and the number of messages stalled for the same
+cause (`crowd`), so that an endpoint that is down gets about two attempts a second however many wait. Each message that succeeds
+wakes `WOKEN_MAX` others, so the backlog clears quickly.
 
-**Probes.** An attempt that stalls in code without a record is a *start*, whose side effects the next one repeats. So the attempts
-after it probe the cause first (`runtime/turns/probe.py`), but for those of `UNPROBED_AFTER_S`, in case that the probe is wrong.
-Where a probe passes and the work stalls all the same, each start doubles the pause.
+**Probes.** An attempt that stalls in code whose steps are not recorded counts as a *start*, since the next attempt repeats its
+side effects. Later attempts therefore probe the cause first (`runtime/turns/probe.py`), except at the times in
+`UNPROBED_AFTER_S`, in case the probe is wrong. If a probe passes and the work still stalls, each start doubles the pause.
 """
 
 from __future__ import annotations
@@ -39,25 +40,25 @@ from .bugs import is_repeated_bug
 if TYPE_CHECKING:
     from .states import Message, Progress
 
-FAILURES_MAX = 5  # The attempts after which a message is a dead letter.
-BACKOFF = Backoff(initial_s=1.0, factor=4.0)  # 1, 4, 16 and 60 s: the restart of a process fits into it.
+FAILURES_MAX = 5  # The number of failed attempts after which a message becomes a dead letter.
+BACKOFF = Backoff(initial_s=1.0, factor=4.0)  # Pauses of 1, 4, 16 and 60 s outlast a process restart.
 COSTLY_FAILURES_MAX = 12
 COSTLY_BACKOFF = Backoff(initial_s=1.0, factor=4.0, max_s=900.0)  # Twelve attempts span an hour and a half.
 STALL_BACKOFF = Backoff(initial_s=1.0, max_s=30.0)
-AGE_SHARE = (
-    0.05  # An old message pauses for this share of its age: each attempt reads and adds to its records.
-)
+# A stalled message pauses for this share of its age, since each attempt reads and extends its records.
+AGE_SHARE = 0.05
 STALL_PAUSE_S_MAX = 900.0  # About 800 attempts in seven days.
 CROWD_SPACING_S = 0.5
 CROWD_PAUSE_S_MAX = 3_600.0
 WOKEN_MAX = 4
-UNPROBED_AFTER_S = (0.0, 240.0, 7_200.0, 172_800.0)  # By the number of starts: `FAILURES_MAX` in all.
+# Indexed by the number of starts; this allows `FAILURES_MAX` in all.
+UNPROBED_AFTER_S = (0.0, 240.0, 7_200.0, 172_800.0)
 START_BACKOFF = Backoff(initial_s=1.0, max_s=7 * 86_400.0)  # Twenty starts in seven days.
-PROBE_CHARS_MAX = 2_000  # Two addresses take a fifth of it. A label that is cut off probes nothing.
-_OF_A_PROBE = RESTARTS, CALLEE, "unit", "wanted"
-LOOKED_AT_MAX = 100  # For messages to wake.
+PROBE_CHARS_MAX = 2_000  # Two addresses take a fifth of this limit. A truncated label probes nothing.
+_PROBE_DETAILS = RESTARTS, CALLEE, "unit", "wanted"
+LOOKED_AT_MAX = 100  # The most stalled messages that are considered for waking.
 
-Cause = tuple[str, str]  # A type of agents, and the account that is spent, if that is the cause.
+Cause = tuple[str, str]  # An agent type, and the exhausted account if a budget is the cause.
 
 
 class Retry(NamedTuple):
@@ -66,7 +67,7 @@ class Retry(NamedTuple):
 
 
 def person_waits(message: Message) -> bool:
-    """Whether a person has sent a message to their own conversation, as chats, A2A and ACP do."""
+    """Return whether a person sent this message to their own conversation, as in chats, A2A and ACP."""
     is_sent_now = message.sender.startswith("client/") and not message.cancels
     return is_sent_now and bool(conversation_owner(message.recipient))
 
@@ -81,7 +82,7 @@ def retry_after(
     crowd: int,
     is_turn: bool,
 ) -> Retry | None:
-    """The next attempt after one that has ended in `error`; None if the message ends."""
+    """Return the retry that follows an attempt's error, or None if the message ends."""
     failures, asked_s = progress.failures + 1, asked_in(error.details)
     if message.attempts and failures + progress.stalls >= message.attempts:
         return None
@@ -110,7 +111,7 @@ def retry_after(
 def counted(
     message: Message, progress: Progress, error: ErrorRecord, is_stall: bool, now: float
 ) -> dict[str, Any]:
-    """The fields of `Progress` that count this attempt."""
+    """Return the updated counters of `Progress` after a failed attempt."""
     counts = {"failures": progress.failures + (not is_stall), "stalls": progress.stalls + is_stall}
     if not (is_stall and _is_start(message, error)):
         return counts
@@ -119,22 +120,22 @@ def counted(
 
 
 def _is_start(message: Message, error: ErrorRecord) -> bool:
-    """A written limit of attempts is the author's own bound."""
+    """Return whether a stall counts as a start. It does not if the sender set an explicit limit of attempts."""
     return RESTARTS in error.details and PROBED not in error.details and not message.attempts
 
 
 def probe_labels(progress: Progress, now: float) -> list[tuple[str, str]]:
-    """The first labels of the next attempt."""
+    """Return the labels that make the next attempt probe the cause of a stall first, if it should."""
     if progress.error is None or RESTARTS not in progress.error.details or now >= progress.probes_until:
         return []
-    cause = {name: value for name, value in progress.error.details.items() if name in _OF_A_PROBE}
+    cause = {name: value for name, value in progress.error.details.items() if name in _PROBE_DETAILS}
     return [(PROBE, json.dumps(cause, default=str)[:PROBE_CHARS_MAX])]
 
 
 def keeps_place(message: Message, progress: Progress) -> bool:
-    """Whether a message that is scheduled holds up its line, which a stalled one does for the sake of their order.
+    """Return whether a scheduled message blocks its delivery queue, as a stalled message does to preserve the order.
 
-    It does not if the later ones may be those of other persons, with budgets of their own, or the turns of a chat.
+    It does not block if later messages may be chat turns, or belong to other people with their own budgets.
     """
     if not progress.is_stalled or progress.error is None or conversation_owner(message.recipient):
         return False
@@ -173,5 +174,5 @@ class Stalls:
         return len(self._crowds.get(cause, ()))
 
     def longest(self, cause: Cause) -> list[str]:
-        """Those whose last attempts are longest ago."""
+        """Return the ids of the messages stalled for this cause, least recently attempted first."""
         return list(islice(self._crowds.get(cause, ()), LOOKED_AT_MAX))

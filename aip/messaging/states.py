@@ -1,4 +1,4 @@
-"""A message, its states, and the record of its progress. `messages.py` has those of a project.
+"""Defines a durable message, its states and its progress record. `messages.py` stores the messages of a project.
 
     state        left for                                       by
     accepted     working                                        its turn, and the end of the pause after a failure
@@ -47,8 +47,10 @@ from ..runtime.waits import LOGIN_FIELD, Asked
 from .addresses import unversioned
 from .event_ids import is_trigger
 
-Line = tuple[str, str]  # Sender and recipient, without their versions; only the recipient for a queue.
-DECIDED_CHARS_MAX = ARGUMENTS_CHARS_MAX + 2**13  # Of the latest decisions that a message keeps.
+# The key of a delivery queue: unversioned sender and recipient. The sender is "" for `queue/NAME`.
+Line = tuple[str, str]
+# The total size of the recent decisions that a message keeps.
+DECIDED_CHARS_MAX = ARGUMENTS_CHARS_MAX + 2**13
 _QUEUE = f"{QUEUE}/"
 AGAIN, FRESH = "again", "fresh"  # The key of a retry is the id of its message, a slash, and one of these.
 
@@ -83,7 +85,7 @@ ENDED = frozenset(state for state, following in NEXT.items() if not following)
 
 
 class Cancels(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The message whose work a clean-up cancels."""
+    """Identifies the message whose work a clean-up cancels."""
 
     id: str
     first_due_at: float
@@ -91,7 +93,7 @@ class Cancels(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An accepted message. Only `said` grows, if a protocol shows conversations."""
+    """An accepted durable message. Only `said` grows later, for protocols that show conversations."""
 
     id: str
     sender: str
@@ -99,29 +101,32 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     capability: str
     payload: bytes
     accepted_at: float
-    key: str = ""  # The sender's idempotency key, with the sender's name: the same key is the same message.
-    work: str = ""  # The idempotency key of all attempts, also when a person has sent the message again.
+    # The idempotency key, including the sender's name. Messages with the same key are duplicates.
+    key: str = ""
+    work: str = ""  # The idempotency key of all attempts, which a manual retry keeps.
     tenant: str = ""
     credential: str = ""
     budget: str = ""
-    run: str = ""  # The run of the turn that has sent it: its kill orders cover the message.
-    conversation: str = ""  # As the sender calls it.
-    # Whole messages (`aip.Message`), in order: the sender's, and the agent's questions.
+    run: str = ""  # The run of the sending turn. That run's kill orders cover the message.
+    conversation: str = ""  # The conversation id that the sender chose.
+    # The encoded `aip.Message`s of the exchange, in order: the sender's messages and the agent's questions.
     said: tuple[bytes, ...] = ()
-    keep_s: float = 0.0  # Of an effect that is kept: it is sent again for so long, however often that fails.
+    keep_s: float = 0.0  # For a kept effect, how long it is retried, however often it fails.
     timer: Timer | None = None
-    session: str = ""  # Of the sending agent's work, whose labels hold for the recipient's (`runtime/guard/sessions.py`).
-    untrusted: str = ""  # The setting of the sending agent's plan.
-    cancels: Cancels | None = None  # Of a clean-up.
-    attempts: int = 0  # A written limit, for errors of any cause.
-    within_s: float = 0.0  # A written deadline: no attempt begins later after its acceptance.
-    event: str = ""  # Of the retry of an event: the key of its first message.
-    causes: tuple[str, ...] = ()  # The messages, runs and firings that have caused it, the nearest first.
-    held_s: float = 0.0  # The time between a backup and its release, which no time limit counts.
+    # The sender's session, whose labels also apply to the recipient's work (`runtime/guard/sessions.py`).
+    session: str = ""
+    untrusted: str = ""  # The `untrusted` setting of the sending agent's plan.
+    cancels: Cancels | None = None  # Set only if this message is a clean-up.
+    attempts: int = 0  # An explicit limit on attempts, which counts errors of any cause.
+    within_s: float = 0.0  # An explicit deadline, in seconds after acceptance, for the start of any attempt.
+    event: str = ""  # For the retry of an event, the key of the event's first message.
+    # The messages, runs and trigger firings that caused this message, nearest first.
+    causes: tuple[str, ...] = ()
+    held_s: float = 0.0  # The time from a backup to this message's release, which time limits exclude.
 
     @property
     def event_key(self) -> str:
-        """The key under which a redelivery finds it; "" for a message that is no event."""
+        """The key that detects a redelivery of this event; "" if the message is not an event."""
         return self.event or (self.key if is_trigger(self.sender) else "")
 
     @property
@@ -140,12 +145,12 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def work_of(self) -> str:
-        """The id under which agents, transcripts and receipts know the work."""
+        """The id that identifies this message's work to agents, transcripts and receipts."""
         return self.cancels.id if self.cancels else self.id
 
     @property
     def as_cause(self) -> tuple[str, ...]:
-        """The `causes` of a message that follows from this one."""
+        """The `causes` value for a message that this message causes."""
         return (self.id, *self.causes)[:CAUSES_MAX]
 
     @property
@@ -156,7 +161,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def line(self) -> Line:
-        """A queue is one line, from which consumers take what they can handle."""
+        """The key of this message's delivery queue. All senders to a `queue/NAME` share one key."""
         return _line(self.sender, self.recipient)
 
     @property
@@ -170,7 +175,7 @@ def _line(sender: str, recipient: str) -> Line:
 
 
 class Wait(msgspec.Struct, frozen=True, array_like=True):
-    """One thing that the work of a message waits for, as its error says it."""
+    """One thing that a message's work waits for, as described by the attempt's error."""
 
     kind: Literal["approval", "question", "doubt", "sleep", "restored"]
     name: str  # The digest of an approval, or the id of an effect in doubt. All questions are one wait.
@@ -192,65 +197,65 @@ class Decided(msgspec.Struct, frozen=True, array_like=True):
 
 class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     state: State
-    at: float  # When the message came into this state.
+    at: float  # The time at which the message entered this state.
     failures: int = 0
-    due_at: float = 0.0  # Of the next attempt, or of the end of the wait for an approval.
-    answers: bytes = b""  # To the agent's questions.
-    answer: bytes = b""  # The agent's.
-    error: ErrorRecord | None = None  # The last one, or the question.
-    lease: str = ""  # Of the consumer that has taken the message from a queue, until `due_at`.
+    due_at: float = 0.0  # The time of the next attempt, or at which the wait for an approval expires.
+    answers: bytes = b""  # The encoded answers to the agent's questions.
+    answer: bytes = b""  # The agent's encoded result.
+    error: ErrorRecord | None = None  # The last error, or the open question.
+    lease: str = ""  # The lease of the queue consumer that took the message, valid until `due_at`.
     approved: tuple[Grant, ...] = ()
-    # The end of its last wait for a time or an approval: its age counts from then.
+    # The time at which the last wait for a timer or an approval ended. The message's age counts from then.
     since: float | None = None
-    last: str = ""  # The last message of a timer that repeats.
-    waits: tuple[Wait, ...] = ()  # They stay open while the work runs again.
-    stalls: int = 0  # Attempts that have met an outside cause, and are no `failures`.
-    is_stalled: bool = False  # It waits for the next attempt after such a one.
-    is_dismissed: bool = False  # A person has given this dead letter up.
-    starts: int = 0  # The stalls in code without a record.
-    probes_until: float = 0.0  # Until then, an attempt probes the cause of the last one first.
+    last: str = ""  # The id of the latest message that a repeating timer sent.
+    waits: tuple[Wait, ...] = ()  # The open waits, which stay open while the work runs again.
+    stalls: int = 0  # Attempts that failed for an outside cause, and do not count as `failures`.
+    is_stalled: bool = False  # The message is waiting for its next attempt after a stall.
+    is_dismissed: bool = False  # A person has dismissed this dead letter.
+    starts: int = 0  # The number of stalls in code whose steps are not recorded.
+    probes_until: float = 0.0  # Until this time, an attempt first probes the cause of the last stall.
     decided: tuple[Decided, ...] = ()
-    left_out: tuple[str, ...] = ()  # The parts of the message's files that the model has not got.
-    before: bytes = b""  # While it is held after a restore, this is its encoded progress in the backup.
+    left_out: tuple[str, ...] = ()  # The parts of the message's files that the model did not receive.
+    before: bytes = b""  # The encoded progress from the backup, while the message is held after a restore.
 
 
 def unheld(progress: Progress) -> Progress:
-    """Return the progress that a restored message had before its hold, and any other progress itself."""
+    """Return a restored message's progress from before its hold. Any other progress is returned unchanged."""
     return msgspec.msgpack.decode(progress.before, type=Progress) if progress.before else progress
 
 
 def with_decided(progress: Progress, *more: Decided) -> tuple[Decided, ...]:
-    """The latest decisions of a message with these, as far as they fit."""
-    kept = list(progress.decided)
-    for one in more:
-        asked = msgspec.structs.replace(one.asked, approvers=(), takes=None, description="")
-        kept += [Decided(asked, one.answer)] if one.size_chars <= DECIDED_CHARS_MAX else []
-    while sum(one.size_chars for one in kept) > DECIDED_CHARS_MAX:
-        del kept[0]
-    return tuple(kept)
+    """Return a message's decisions with these added, dropping the oldest to fit `DECIDED_CHARS_MAX`."""
+    latest = list(progress.decided)
+    for decided in more:
+        asked = msgspec.structs.replace(decided.asked, approvers=(), takes=None, description="")
+        latest += [Decided(asked, decided.answer)] if decided.size_chars <= DECIDED_CHARS_MAX else []
+    while sum(decided.size_chars for decided in latest) > DECIDED_CHARS_MAX:
+        del latest[0]
+    return tuple(latest)
 
 
 def answered(progress: Progress, answers: Mapping[str, Any]) -> Iterator[Decided]:
-    """The open questions to a person that have one of these answers. Logins are left out."""
+    """Yield a `Decided` for each open question that these answers settle, except for logins."""
     for wait in progress.waits:
-        for one in questions_in(from_record(wait.error)):
-            asked = Asked(run="", digest=one.id, question=one.text, approvers=())
-            key = one.id if one.id in answers else one.name
-            if key and key in answers and one.kind == "question" and LOGIN_FIELD not in one.schema:
+        for question in questions_in(from_record(wait.error)):
+            asked = Asked(run="", digest=question.id, question=question.text, approvers=())
+            key = question.id if question.id in answers else question.name
+            if key and key in answers and question.kind == "question" and LOGIN_FIELD not in question.schema:
                 yield Decided(asked, b"" if answers[key] is None else codec.encode(answers[key]))
 
 
 def age_from(message: Message, progress: Progress) -> float:
-    """The time from which the days of a message count."""
+    """Return the time from which a message's age is counted."""
     return max(progress.since or 0.0, message.accepted_at + message.held_s)
 
 
 def unanswered(wait: Wait, answers: Mapping[str, Any]) -> Wait | None:
-    """A wait without the questions that have an answer; None if no question is left."""
+    """Return the wait without its answered questions, or None if no question is left."""
     if wait.kind != "question":
         return wait
     asked = questions_in(from_record(wait.error))
-    left = [one for one in asked if one.id not in answers and one.name not in answers]
+    left = [item for item in asked if item.id not in answers and item.name not in answers]
     details = {**wait.error.details, "questions": msgspec.to_builtins(left)}
     error = msgspec.structs.replace(wait.error, details=details)
     return msgspec.structs.replace(wait, error=error) if left else None

@@ -1,7 +1,7 @@
-"""Keeps messages that may have ended a process apart from other messages. Time and tasks are arguments.
+"""Isolates possible poison messages, which may have crashed a process, from other messages.
 
-A process that ends takes all its attempts with it, and nothing says which of them was the cause. So each is a *suspect* in its
-next attempt, which does not run beside the other messages for the same pool of processes:
+A crash loses all attempts in the process, and nothing shows which of them caused it. So each is a *suspect* in its next
+attempt, which does not run alongside the other messages for the same pool of processes:
 
     the attempt follows        it runs with
     no lost attempt            all others of this row
@@ -9,11 +9,11 @@ next attempt, which does not run beside the other messages for the same pool of 
     a second                   an eighth of the others that wait in this row: with fewer than eight, alone
     a later one                no other
 
-Suspects and other messages take turns, and an attempt keeps others waiting only for its first `APART_S`. Durable work replays
-its records, so that it soon gets to where it was lost. Nothing here is journaled: a suspect is known by its last error.
+Suspects and other messages take turns, and an attempt blocks others only for its first `APART_S`. Durable work replays its
+records, so it soon reaches the point of the crash. Nothing here is journaled: a suspect is recognised by its last error.
 
-The partitions of the broker do not see each other's attempts. There the last two rows also need the pool's lock, which one
-partition has at a time: a message that was lost twice does not meet that culprit again.
+Broker partitions do not see each other's attempts. With partitions, the last two rows also need the pool's lock, which one
+partition holds at a time, so that a message that was lost twice does not run alongside the poison message again.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from ..base.ids import type_of
 from ..errors import AgentLost
 from .states import Message, Progress
 
-APART_S = 15.0  # A process restarts within it, and a short turn ends.
+APART_S = 15.0  # Long enough for a process to restart and a short turn to end.
 LOOK_S = 0.05
-PARTS = 8  # A thousand messages that were lost twice take about fifty turns.
+PARTS = 8  # With this divisor, a thousand messages that were lost twice take about fifty rounds.
 
-# Takes the lock of a pool: the call that releases it, or None if another partition has it.
+# Tries to lock a pool. Returns the function that releases the lock, or None if another partition holds it.
 PoolLock = Callable[[str], Callable[[], None] | None]
 
 
@@ -45,24 +45,23 @@ class Suspicion(IntEnum):
 
 @dataclass(slots=True)
 class _Pool:
-    running: dict[str, float] = field(default_factory=dict)  # Attempts and their beginnings, the newest last.
-    suspicion: Suspicion = Suspicion.NONE  # Of the attempts that began last.
+    running: dict[str, float] = field(default_factory=dict)  # Start times by message id, newest last.
+    suspicion: Suspicion = Suspicion.NONE  # The suspicion level of the attempts that began last.
     waiting: dict[str, tuple[Suspicion, asyncio.Future[None]]] = field(default_factory=dict)
     is_watched: bool = False
-    release: Callable[[], None] | None = None  # While it has the lock.
+    release: Callable[[], None] | None = None  # Releases the pool's lock; None unless the lock is held.
 
 
 def _suspicion(progress: Progress) -> Suspicion:
     error = progress.error
-    if (
-        error is None or error.code != AgentLost.code or "returned" in error.details
-    ):  # That one had not begun.
+    # An attempt that was returned had not begun, so it cannot have caused the crash.
+    if error is None or error.code != AgentLost.code or "returned" in error.details:
         return Suspicion.NONE
     return Suspicion(min(progress.failures, Suspicion.LATER))
 
 
 def _pool_name(message: Message) -> str:
-    """Empty for a URL and a connector."""
+    """Return the name of the recipient's pool, which is empty for a URL or a connector."""
     return type_of(message.recipient).partition("@")[2]
 
 
@@ -81,13 +80,14 @@ class Suspects:
         self._pools: dict[str, _Pool] = {}
 
     def enter(self, message: Message, progress: Progress) -> asyncio.Future[None] | None:
-        """The wait before an attempt; None if it may begin now. `leave` must follow in both cases."""
+        """Return a future to await before an attempt, or None if it may begin now. Call `leave` afterwards in both cases."""
         if not (name := _pool_name(message)):
             return None
         if (pool := self._pools.get(name)) is None:
             pool = self._pools[name] = _Pool()
         suspicion = _suspicion(progress)
-        # The retries after one crash come at slightly different times, and pass the messages that came between them.
+        # Retries after one crash arrive at slightly different times, so they may overtake the messages that arrived between
+        # them.
         joins = suspicion is Suspicion.FIRST or (suspicion is Suspicion.NONE and not pool.waiting)
         is_next = not (pool.waiting or self._needs_lock(suspicion)) and self._is_free(pool)
         if (joins and suspicion is pool.suspicion) or is_next:
@@ -134,7 +134,7 @@ class Suspects:
             pool.release = None
 
     def _admit(self, name: str, pool: _Pool) -> None:
-        """Begin the next turn. Of the suspects, the least suspect go first."""
+        """Admit the next group of waiting attempts. Among suspects, the lowest suspicion level goes first."""
         rows = sorted({suspicion for suspicion, _ in pool.waiting.values()})
         is_skipped = rows[0] is pool.suspicion is Suspicion.NONE and len(rows) > 1
         row = rows[is_skipped]

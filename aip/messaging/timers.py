@@ -1,10 +1,10 @@
-"""Messages that are scheduled: timers, and work that sleeps. They are outside their lines until they are due.
+"""Scheduled messages: timers and sleeping work. They wait outside their delivery queues until they are due.
 
-A timer is *set* until it is due, and an ordinary message from then on. One that repeats stays set, and sends a new message each
-time, unless its last one has not ended: times that were missed are not made up for.
+A timer is *set* until it is due, and is an ordinary message from then on. A repeating timer stays set, and sends a new message
+each time, unless its previous message is unfinished. Missed times are skipped.
 
-A key belongs to its agent, in any version of its code. Setting and cancelling are both messages with idempotency keys, so a
-repeated attempt at a turn changes no timer a second time, whatever other turns have done to it since.
+A timer key is scoped to its agent, across versions of its code. Setting and cancelling are both messages with idempotency keys,
+so a repeated attempt at a turn never changes a timer twice, whatever other turns have done to it since.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from ..runtime.new_message import Timer
 from .messages import RETRY_AFTER_S, Messages, QueueFull, Written
 from .states import ENDED, Message, State
 
-TIMERS_MAX = 10_000  # That one agent has set. All of a project count towards its `SIZE_BYTES_MAX`.
+TIMERS_MAX = 10_000  # The most timers per agent. Timers also count towards the project's `SIZE_BYTES_MAX`.
 AHEAD_S_MAX = 366 * 86_400.0
 EVERY_S_MIN = 1.0
-SLEEP_S_MIN = 1.0  # Work that names a time in the past must not spin.
+SLEEP_S_MIN = 1.0  # The shortest sleep, so that work with a wake-up time in the past does not spin.
 KEY_CHARS_MAX = 200
 
 
@@ -36,7 +36,7 @@ class TooManyTimers(QueueFull):
 
 
 def wakes_at(error: ErrorRecord, now: float) -> float | None:
-    """When work that sleeps is due; None for any other error."""
+    """Return the wake-up time in a `Sleeping` error, or None for any other error."""
     until_s = error.details.get("until_s")
     if error.code != Sleeping.code or not isinstance(until_s, int | float) or not math.isfinite(until_s):
         return None
@@ -44,7 +44,7 @@ def wakes_at(error: ErrorRecord, now: float) -> float | None:
 
 
 def sleep(messages: Messages, id: str, error: ErrorRecord, now: float) -> Written | None:
-    """Let a message wait until its work wakes; None for any error but a sleep."""
+    """Schedule a message for its work's wake-up time. Return None unless the error is `Sleeping`."""
     if (due_at := wakes_at(error, now)) is None:
         return None
     return messages.move(
@@ -53,11 +53,11 @@ def sleep(messages: Messages, id: str, error: ErrorRecord, now: float) -> Writte
 
 
 def accept(messages: Messages, message: Message) -> tuple[str, list[Written]]:
-    """Set, replace or cancel a timer: the id of its message, and the records. Raises `UsageError` and `QueueFull`."""
+    """Set, replace or cancel a timer, and return its message id and records. Raises `UsageError` or `QueueFull`."""
     timer, now = message.timer, message.accepted_at
     assert timer is not None
-    if known := messages.known(message):
-        return known, []
+    if duplicate := messages.known(message):
+        return duplicate, []
     _check(timer, now)
     last = messages.last_timer(message)
     if last is None or last[1].state is State.CANCELLED:
@@ -68,25 +68,26 @@ def accept(messages: Messages, message: Message) -> tuple[str, list[Written]]:
     is_alike = old.timer == timer and old.content == message.content
     if not messages.is_set(old.id):
         if is_alike and timer.at and not timer.every_s:
-            return old.id, []  # It has gone off, and its agent sets it at each start.
+            return old.id, []  # The timer has already fired, and its agent sets it again at each start.
         _check_room(messages, message)
         return message.id, messages.accept(message)
     if is_alike and progress.before and (timer.repeats or timer.at):
         return old.id, []  # It stays held after a restore.
     written = [*messages.cancel(old.id, now), *messages.accept(message)]
-    if is_alike and timer.repeats:  # An agent that starts more often than that would never get it otherwise.
+    # Keep the due time, or an agent that restarts often would never get the timer.
+    if is_alike and timer.repeats:
         written.append(messages.continued(message.id, progress))
     return message.id, written
 
 
 def go_off(messages: Messages, id: str, now: float, rng: random.Random) -> list[Written]:
-    """The records for a scheduled message that is due."""
+    """Return the records that fire a scheduled message which is due."""
     message, progress = messages.get(id)
     if not (message.timer and message.timer.repeats):
         return [messages.resume(id, now)]
     written, last = list[Written](), progress.last
     if last not in messages or messages.get(last)[1].state in ENDED:
-        made = msgspec.structs.replace(
+        firing = msgspec.structs.replace(
             message,
             id=new_id("m", now, rng),
             accepted_at=now,
@@ -96,10 +97,10 @@ def go_off(messages: Messages, id: str, now: float, rng: random.Random) -> list[
             held_s=0.0,
         )
         try:
-            if not (last := messages.known(made)):  # Else a crash has come between the two records.
-                written, last = messages.accept(made), made.id
+            if not (last := messages.known(firing)):  # It exists if a crash came between the two records.
+                written, last = messages.accept(firing), firing.id
         except QueueFull:
-            last = ""  # This time is missed.
+            last = ""  # This firing is skipped.
     due_at = message.timer.next_due_at(progress.due_at, now)
     return [*written, messages.move(id, State.SCHEDULED, now, due_at=due_at, last=last)]
 
@@ -112,12 +113,14 @@ def _check(timer: Timer, now: float) -> None:
             f"a timer is due in more than {AHEAD_S_MAX / 86_400:g} days, the limit, or at no valid time",
             hint="`at` is a datetime, or seconds since the Unix epoch",
         )
-    if timer.timezone or timer.cron:  # The journal's replay computes the time too.
+    if timer.timezone or timer.cron:  # Validate now, since journal replay also computes the due time.
         check_cron(timer.cron or "* * * * *")
         if not (timer.repeats and timer.timezone and math.isfinite(timer.next_due_at(now, now))):
             raise UsageError(f"cron: {timer.cron!r} has no time that ever comes")
     if 0 < timer.every_s < EVERY_S_MIN:
-        raise UsageError(f"a timer repeats every {timer.every_s:g} s, and {EVERY_S_MIN:g} s is the least")
+        raise UsageError(
+            f"a timer repeats every {timer.every_s:g} s, and {EVERY_S_MIN:g} s is the least allowed"
+        )
     if len(timer.key) > KEY_CHARS_MAX:
         raise UsageError(f"the key of a timer has {len(timer.key)} characters, the limit is {KEY_CHARS_MAX}")
 

@@ -1,7 +1,7 @@
-"""Topics: what is sent to `topic/NAME` goes on to each of its subscribers. Pure.
+"""Publish and subscribe: a message sent to `topic/NAME` is forwarded to each subscriber.
 
-Subscribers are agents, queues (`queue/NAME`) and URLs. Each gets a message of its own from the sender, with a state and an end of
-its own, in the order in which the sender has sent. Who subscribes later gets what is sent later.
+Subscribers are agents, queues (`queue/NAME`) and URLs. Each gets its own copy of a message, with its own state, in the order in
+which the sender sent them. A subscriber receives only messages that are sent after it subscribes.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from ..errors import UsageError
 from ..runtime.journal.records import Record
 from .addresses import unversioned
 
-SUBSCRIPTIONS_MAX = 1_000  # Of one topic: one message to it becomes so many.
-TOPICS_MAX = 10_000  # Of a project, with subscribers.
+SUBSCRIPTIONS_MAX = 1_000  # The most subscribers per topic. Each gets a copy of every message.
+TOPICS_MAX = 10_000  # The most topics with subscribers in one project.
 
 Written = tuple[int, bytes]
 SUBSCRIBED, UNSUBSCRIBED = 24, 25  # Kinds of records.
@@ -23,7 +23,7 @@ class Subscription(msgspec.Struct, frozen=True, array_like=True):
     topic: str
     to: str
     capability: str = ""
-    by: str = ""  # The person who has subscribed it.
+    by: str = ""  # The person who created the subscription.
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -41,16 +41,16 @@ class Topics:
         return list(self._by_topic.get(topic, {}).values())
 
     def all(self) -> list[Subscription]:
-        return [one for known in self._by_topic.values() for one in known.values()]
+        return [sub for subs in self._by_topic.values() for sub in subs.values()]
 
     def subscribe(self, wanted: Subscription) -> list[Written]:
-        """Add a subscription, in place of one that the subscriber has under any version. Raises `UsageError` at the limit."""
-        known = self._by_topic.get(wanted.topic, {})
-        if known.get(wanted.to) == wanted:
+        """Add a subscription, replacing that of any version of the same subscriber. Raises `UsageError` at the limit."""
+        subscribers = self._by_topic.get(wanted.topic, {})
+        if subscribers.get(wanted.to) == wanted:
             return []
         replaced = self.unsubscribe(wanted.topic, wanted.to)
-        if len(known) - len(replaced) >= SUBSCRIPTIONS_MAX or (
-            not known and len(self._by_topic) >= TOPICS_MAX
+        if len(subscribers) - len(replaced) >= SUBSCRIPTIONS_MAX or (
+            not subscribers and len(self._by_topic) >= TOPICS_MAX
         ):
             raise UsageError(
                 f"a topic has {SUBSCRIPTIONS_MAX} subscribers at most, and a project {TOPICS_MAX} topics"
@@ -59,8 +59,8 @@ class Topics:
 
     def unsubscribe(self, topic: str, to: str) -> list[Written]:
         """End the subscription, whichever version of the agent it names."""
-        known, meant = self._by_topic.get(topic, {}), unversioned(to)
-        return [(UNSUBSCRIBED, _encode((topic, one))) for one in known if unversioned(one) == meant]
+        subscribers, meant = self._by_topic.get(topic, {}), unversioned(to)
+        return [(UNSUBSCRIBED, _encode((topic, name))) for name in subscribers if unversioned(name) == meant]
 
     def apply(self, record: Record) -> None:
         if record.kind == SUBSCRIBED:

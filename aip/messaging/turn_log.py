@@ -1,9 +1,9 @@
-"""The events of one turn of a conversation, and the cursors by which readers get each of them once. Pure.
+"""The event log of one chat turn, and the cursors that let a reader receive each event exactly once.
 
-A cursor is a position and the checksum of all before it. Each character counts one, and so does each tool call and result. So a
-cursor does not depend on how the text was cut into pieces, and no reader is known here.
+A cursor is a position plus the checksum of everything before it. Each character, tool call and result advances the position by
+one. So a cursor does not depend on how the text was chunked, and the log keeps no state about its readers.
 
-A repeated attempt, after an approval or a crash, answers from its beginning:
+A repeated attempt, after an approval or a crash, streams its answer again from the beginning:
 
     the attempt says                  then
     what the log has                  the log stays as it is
@@ -25,20 +25,20 @@ import msgspec
 
 from ..errors import UsageError
 
-EVENT_BYTES = 50  # Of a stored event beside its text.
+EVENT_BYTES = 50  # The size that is counted for a stored event in addition to its text.
 
 _CURSOR = re.compile(r"([0-9]{1,12})-([0-9a-f]{1,8})")
 
 
 class Event(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """`text` is a piece of the answer, the arguments of a call as JSON, or its result."""
+    """One event of a turn. `text` is a chunk of the answer, a call's arguments as JSON, or a call's result."""
 
     kind: Literal["text", "tool_call", "tool_result"]
     text: str
     id: str = ""
     name: str = ""
-    extra: bytes = b""  # Of a call: the fields that its model wants back, encoded.
-    is_effect: bool = False  # Of a call: its tool changes the outside.
+    extra: bytes = b""  # For a call, the encoded fields that must be sent back to the model.
+    is_effect: bool = False  # For a call, whether its tool changes the outside world.
 
 
 class Cursor(NamedTuple):
@@ -50,14 +50,14 @@ class Cursor(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Cursor:
-        """The cursor of this text; for "" the beginning. Raises `UsageError`."""
+        """Parse a cursor; "" means the beginning. Raises `UsageError` if it is invalid."""
         if not text:
             return cls()
-        if (found := _CURSOR.fullmatch(text)) is None:
+        if (match := _CURSOR.fullmatch(text)) is None:
             raise UsageError(
                 f"{text[:50]!r} is not a valid cursor", hint="give the `cursor` of an event, or none"
             )
-        return cls(int(found[1]), int(found[2], 16))
+        return cls(int(match[1]), int(match[2], 16))
 
     def behind(self, event: Event) -> Cursor:
         if event.kind == "text":
@@ -70,19 +70,19 @@ def _shown(event: Event) -> bytes:
 
 
 class TurnLog:
-    """The `add_…` methods and `finish` are those of one attempt, which finds the `events` of those before it."""
+    """A turn's events. One attempt calls `add_…` and `finish`, starting from the `events` of earlier attempts."""
 
     def __init__(self, events: Iterable[Event] = ()) -> None:
         self._fill(events)
         self._earlier_text = text_of(self._events)
         self._repeated_chars = 0
-        self._unrepeated = {one.id: _shown(one) for one in self._events if one.kind == "tool_call"}
-        self._calls: Counter[str] = Counter()  # Of this attempt, by the model's id.
-        self._open: dict[str, list[str]] = {}  # Their ids here, until they have a result.
+        self._unrepeated = {event.id: _shown(event) for event in self._events if event.kind == "tool_call"}
+        self._calls: Counter[str] = Counter()  # Counts this attempt's calls, by the model's call id.
+        self._open: dict[str, list[str]] = {}  # The unique ids of calls without a result, by the model's id.
 
     def _fill(self, events: Iterable[Event]) -> None:
         self._events: list[Event] = []
-        self._cursors = [Cursor()]  # Before each event, and behind the last.
+        self._cursors = [Cursor()]  # The cursor before each event, and the one after the last.
         self._results: set[str] = set()
         self.size_bytes = 0
         for event in events:
@@ -103,15 +103,15 @@ class TurnLog:
 
     @property
     def is_repeating(self) -> bool:
-        """Whether the attempt has not yet said all that earlier ones have."""
+        """Whether this attempt has not yet repeated all the output of earlier attempts."""
         return bool(self._unrepeated) or self._repeated_chars < len(self._earlier_text)
 
     def events(self) -> tuple[Event, ...]:
         return tuple(merged(self._events))
 
     def after(self, cursor: Cursor) -> list[tuple[Event, Cursor]] | None:
-        """The events behind a cursor, each with the cursor behind it; None if the reader has something else before it."""
-        place = bisect_right(self._cursors, cursor.position, key=lambda one: one.position) - 1
+        """Return the events after a cursor, each with its next cursor. Return None if the cursor's checksum does not match."""
+        place = bisect_right(self._cursors, cursor.position, key=lambda cursor: cursor.position) - 1
         before, rest = self._cursors[place], self._events[place:]
         if rest and (chars := cursor.position - before.position):
             before = before.behind(Event("text", rest[0].text[:chars]))
@@ -135,7 +135,7 @@ class TurnLog:
     def add_call(
         self, id: str, name: str, arguments: str, extra: bytes = b"", is_effect: bool = False
     ) -> None:
-        """Some endpoints count ids from nought in each answer, so a repeated one gets a number."""
+        """Add a tool call. Some endpoints restart their ids in each answer, so a duplicate id gets a numeric suffix."""
         unique = id or "call"
         while self._calls[unique]:
             self._calls[unique] += 1
@@ -150,7 +150,7 @@ class TurnLog:
             self._append(event)
 
     def add_result(self, id: str, name: str, result: str) -> None:
-        """A result of a call that was not told comes with one."""
+        """Add a tool result, preceded by a placeholder call if its call was never reported."""
         if not self._open.get(id):
             self.add_call(id, name, "{}")
         unique = self._open[id].pop(0)
@@ -158,7 +158,7 @@ class TurnLog:
             self._append(Event("tool_result", result, unique, name))
 
     def finish(self) -> None:
-        """Drop all of earlier attempts that this one has not repeated."""
+        """Drop the output of earlier attempts that this attempt has not repeated."""
         if not self.is_repeating:
             return
         kept, chars = [], self._repeated_chars
@@ -173,10 +173,10 @@ class TurnLog:
 
 
 def text_of(events: Iterable[Event]) -> str:
-    return "".join(one.text for one in events if one.kind == "text")
+    return "".join(event.text for event in events if event.kind == "text")
 
 
 def merged(events: Iterable[Event]) -> Iterator[Event]:
-    for is_text, alike in groupby(events, lambda one: one.kind == "text"):
-        found = list(alike)
-        yield from [Event("text", text_of(found))] if is_text else found
+    for is_text, alike in groupby(events, lambda event: event.kind == "text"):
+        group = list(alike)
+        yield from [Event("text", text_of(group))] if is_text else group

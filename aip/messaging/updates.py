@@ -1,8 +1,9 @@
-"""Updates of messages for those who watch them: each new state, what the agent says of its progress, and the parts of a streamed
-answer as they come. They are kept in memory, from the first watcher on.
+"""Live updates for the watchers of a message: state changes, the agent's progress texts, and parts of a streamed answer.
 
-Numbers of updates grow, also from one process to the next. A watcher begins at `position`, and names the last number that it has
-seen to get the later ones, in the same order as every other watcher. After a restart the first one is the present state.
+Updates are kept in memory, starting when the first watcher appears.
+
+Update numbers increase, even across restarts. A watcher starts at `position`, and passes the last number it has seen to get
+later updates, in the same order as every other watcher. After a restart, the first update is the current state.
 """
 
 from __future__ import annotations
@@ -17,8 +18,10 @@ from ..errors import Undelivered
 from .messages import Messages
 from .states import ENDED, Progress, State
 
-UPDATES_MAX = 10_000  # Of one message, for a watcher that reads more slowly than the agent writes.
-UNWATCHED_S = 60.0  # A watcher asks for more at once, unless its own reader is slow.
+# The updates buffered per message, for a watcher that reads more slowly than the agent writes.
+UPDATES_MAX = 10_000
+# Idle feeds are dropped after this. A watcher polls again at once unless its client is slow.
+UNWATCHED_S = 60.0
 
 Future = asyncio.Future[None]
 
@@ -32,7 +35,7 @@ class UpdatesLost(Undelivered):
 
 
 class Update(msgspec.Struct, frozen=True, array_like=True):
-    """One of these: a new state, a text about the agent's progress, or a part of its answer."""
+    """An update of a message: a new state, a progress text from the agent, or a part of its answer."""
 
     number: int
     progress: Progress | None = None
@@ -41,13 +44,13 @@ class Update(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Feed:
-    """The updates of one message, and the requests that wait for the next one."""
+    """The buffered updates of one message, and the requests that are waiting for the next update."""
 
     __slots__ = ("dropped", "updates", "waiting", "watched_at")
 
     def __init__(self, number: int) -> None:
         self.updates: list[Update] = []
-        self.dropped = number  # The last number that is not there any more.
+        self.dropped = number  # The number of the latest update that is no longer buffered.
         self.waiting: set[Future] = set()
         self.watched_at = 0.0
 
@@ -59,19 +62,19 @@ class Updates:
         self._messages = messages
         self._clock = clock
         self._feeds: dict[str, _Feed] = {}
-        self._parts: dict[str, list[bytes]] = {}  # Of answers that are being streamed.
+        self._parts: dict[str, list[bytes]] = {}  # The parts so far of each answer that is being streamed.
         self._settling: dict[str, set[Future]] = defaultdict(set)
         self._first = self._number = int(clock() * 1e6)
         messages.on_change = self._changed
 
     def _changed(self, id: str, progress: Progress) -> None:
-        self._parts.pop(id, None)  # Another attempt answers from the beginning.
+        self._parts.pop(id, None)  # The next attempt streams its answer from the beginning.
         self._add(id, progress=progress)
         if is_settled(progress):
             _wake(self._settling.pop(id, set()))
 
     def tell(self, id: str, text: str) -> None:
-        """Add what an agent says of its progress."""
+        """Add a progress text that the agent reported."""
         self._add(id, text=text)
 
     def add_part(self, id: str, part: bytes) -> None:
@@ -79,7 +82,7 @@ class Updates:
         self._add(id, part=part)
 
     def parts(self, id: str) -> list[bytes]:
-        """The parts of an answer that have come so far."""
+        """Return the parts of an answer that have been streamed so far."""
         return self._parts.get(id, [])
 
     def _add(self, id: str, progress: Progress | None = None, text: str = "", part: bytes = b"") -> None:
@@ -93,14 +96,14 @@ class Updates:
         _wake(feed.waiting)
 
     def position(self, id: str) -> int:
-        """The number of the present state. Later updates are kept."""
+        """Start buffering a message's updates, and return the number from which to watch."""
         feed = self._feeds.setdefault(id, _Feed(self._number))
         feed.watched_at = self._clock()
         return self._number
 
     async def after(self, id: str, number: int, wait_s: float) -> list[Update]:
-        """The updates of a message after this number; none if there are none for `wait_s`. Raises `UpdatesLost`."""
-        if id not in self._feeds and number < self._first:  # A watcher of the process before this one.
+        """Return a message's updates after this number, waiting up to `wait_s` for one. Raises `UpdatesLost`."""
+        if id not in self._feeds and number < self._first:  # The watcher began before a restart.
             self._feeds[id] = _Feed(0)
             self._add(id, progress=self._messages.get(id)[1])
         feed = self._feeds.get(id)
@@ -109,10 +112,10 @@ class Updates:
         if not feed.updates or feed.updates[-1].number <= number:
             await _wait(feed.waiting, wait_s)
         feed.watched_at = self._clock()
-        return [one for one in feed.updates if one.number > number]
+        return [update for update in feed.updates if update.number > number]
 
     async def settled(self, id: str, wait_s: float) -> None:
-        """Return when a message has ended or waits for a person, and after `wait_s` at the latest."""
+        """Wait up to `wait_s` until a message has ended or is waiting for a person."""
         if not is_settled(self._messages.get(id)[1]):
             await _wait(self._settling[id], wait_s)
 
@@ -125,7 +128,7 @@ class Updates:
 
 
 def is_settled(progress: Progress) -> bool:
-    """Whether a message has ended, or waits for a person."""
+    """Return whether a message has ended or is waiting for a person."""
     return progress.state in ENDED or progress.state in (State.ASKING, State.HELD)
 
 

@@ -1,4 +1,4 @@
-"""Messages, leases and webhooks as plain maps: the form in which the broker shows them to clients and protocols."""
+"""Converts messages, leases and webhooks to the plain dicts that the broker returns to clients and protocols."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from .topics import Subscription
 from .wait_index import asks, open_waits
 from .webhooks import Webhook
 
-IDS_MAX = 20  # Of a row of failures.
+IDS_MAX = 20  # The most message ids in one row of failures.
 ERROR_CHARS_MAX = 500
 _DUE = State.ACCEPTED, State.HELD, State.SCHEDULED
 
@@ -67,12 +67,12 @@ def listed(message: Message, progress: Progress) -> MessageRow:
 def whole(message: Message, progress: Progress) -> MessageView:
     error, waits = progress.error, waiting(message, progress)
     if len(progress.waits) > 1 and progress.state in (State.HELD, State.ASKING):
-        error = to_record(combined([from_record(one.error) for one in progress.waits]))
-    held = (one for one in waits if one["kind"] != "question" and progress.state is State.HELD)
+        error = to_record(combined([from_record(wait.error) for wait in progress.waits]))
+    held = (wait for wait in waits if wait["kind"] != "question" and progress.state is State.HELD)
     view: MessageView = {
         **listed(message, progress),  # type: ignore[typeddict-item]  # mypy demands the optional keys here
         "arguments": codec.decode(message.payload),
-        "said": [codec.decode(one) for one in message.said],
+        "said": [codec.decode(part) for part in message.said],
         "answer": codec.decode(progress.answer) if progress.answer else None,
         "error": None if error is None else msgspec.structs.asdict(error),
         "approval": next(held, None),
@@ -84,17 +84,17 @@ def whole(message: Message, progress: Progress) -> MessageView:
 
 
 def shown(messages: Messages, id: str) -> MessageView:
-    """A message with the state of its clean-up."""
+    """Return the view of a message, including the state of its clean-up."""
     view = whole(*messages.get(id))
-    if found := messages.clean_up_of(id):
-        message, progress = found
+    if clean_up := messages.clean_up_of(id):
+        message, progress = clean_up
         code = progress.error.code if progress.error else ""
         view["clean_up"] = {"message": message.id, "state": str(progress.state), "code": code}
     return view
 
 
 def failures(messages: Messages, chosen: Selection, now: float) -> Iterator[FailureRow]:
-    """A row for each cause and agent of the dead letters, and of the messages that have stalled for long."""
+    """Yield one row per cause and agent for the dead letters and the long-stalled messages."""
     for kind, groups in (("failed", messages.dead_letters), ("stalled", messages.delayed)):
         rows: dict[tuple[str, str], list[dict[str, None]]] = {}
         for group, ids in groups.members.items():
@@ -111,17 +111,17 @@ def failures(messages: Messages, chosen: Selection, now: float) -> Iterator[Fail
 
 
 def merged_failures(rows: Iterable[FailureRow]) -> list[FailureRow]:
-    """The rows of several partitions as one list, the latest first."""
-    found: dict[tuple[str, ...], FailureRow] = {}
-    for row in sorted(rows, key=lambda one: -one["last_at"]):
+    """Merge the failure rows of several partitions into one list, latest first."""
+    merged: dict[tuple[str, ...], FailureRow] = {}
+    for row in sorted(rows, key=lambda row: -row["last_at"]):
         if (
-            known := found.setdefault((row["kind"], row["cause"], row["agent"], row["project"]), row)
+            total := merged.setdefault((row["kind"], row["cause"], row["agent"], row["project"]), row)
         ) is not row:
-            known["count"] += row["count"]
-            known["first_at"] = min(known["first_at"], row["first_at"])
-            known["expires_at"] = min(known["expires_at"], row["expires_at"])
-            known["messages"] = [*known["messages"], *row["messages"]][:IDS_MAX]
-    return list(found.values())
+            total["count"] += row["count"]
+            total["first_at"] = min(total["first_at"], row["first_at"])
+            total["expires_at"] = min(total["expires_at"], row["expires_at"])
+            total["messages"] = [*total["messages"], *row["messages"]][:IDS_MAX]
+    return list(merged.values())
 
 
 def _time(messages: Messages, id: str) -> float:
@@ -153,15 +153,15 @@ def _failure(
 def row(
     message: Message, progress: Progress, id: str, is_mine: bool, *, sees_all: bool = False
 ) -> ApprovalRow:
-    """The row with this id in the list of all that waits. A reader who `sees_all` may read people's conversations."""
-    found = (
+    """Return the inbox row with this id. A reader with `sees_all` may also read people's conversations."""
+    matches = (
         (wait, asked)
         for wait in open_waits(message, progress)
-        for one, asked in asks(message, wait)
-        if one == id
+        for row_id, asked in asks(message, wait)
+        if row_id == id
     )
-    (wait, asked), sender = next(found), message.sender
-    known = {
+    (wait, asked), sender = next(matches), message.sender
+    fields = {
         **shown_of(asked),
         "question": asked.question,
         "approvers": asked.approvers,
@@ -178,12 +178,12 @@ def row(
         "worker": plain_type(message.recipient),
     }
     if progress.before:
-        known |= _next_act(message, progress, is_readable=sees_all or not known["is_private"])
-    return row_of(id, "event" if asked.event else wait.kind, known)
+        fields |= _next_act(message, progress, is_readable=sees_all or not fields["is_private"])
+    return row_of(id, "event" if asked.event else wait.kind, fields)
 
 
 def _next_act(message: Message, held: Progress, *, is_readable: bool) -> dict[str, Any]:
-    """Describe what a restored message would do: the call that awaits approval, or else its own."""
+    """Describe what a restored message would do next: the call that awaits approval, or else the message's own call."""
     progress, timer = unheld(held), message.timer
     what = "clean-up" if message.cancels else "queued effect" if message.keep_s else "message"
     what = "timer that repeats" if timer and timer.repeats else "timer" if timer else what
@@ -192,7 +192,7 @@ def _next_act(message: Message, held: Progress, *, is_readable: bool) -> dict[st
         call, state = shown_of(asked), "awaited the approval of this call"
     else:
         arguments = codec.as_json(codec.decode(message.payload))
-        if message.keep_s:  # The rest of its payload is the stamp of its sender.
+        if message.keep_s:  # The rest of the payload is the sender's stamp.
             arguments = arguments["request"]
         agent = plain_type(message.recipient) + (
             f"/{message.recipient.partition('/')[2]}" if is_readable else ""
@@ -214,8 +214,8 @@ def _next_act(message: Message, held: Progress, *, is_readable: bool) -> dict[st
 
 
 def waiting(message: Message, progress: Progress) -> list[WaitingMessage]:
-    """The approvals, the questions and the effects in doubt for which a message waits."""
-    return [_waiting(message, one) for one in waits_of(message, progress) if one.kind != "sleep"]
+    """Return the approvals, questions and effects in doubt that a message is waiting for."""
+    return [_waiting(message, wait) for wait in waits_of(message, progress) if wait.kind != "sleep"]
 
 
 def _waiting(message: Message, wait: Wait) -> WaitingMessage:
@@ -223,7 +223,7 @@ def _waiting(message: Message, wait: Wait) -> WaitingMessage:
     questions = questions_in(from_record(wait.error))
     text = questions[0].text if questions else wait.error.message
     asked = asked_in(wait.error) or Asked(run="", digest=wait.name, question=text, approvers=())
-    shown: WaitingMessage = {
+    view: WaitingMessage = {
         "message": message.id,
         "project": message.tenant,
         "sender": message.sender,
@@ -240,19 +240,19 @@ def _waiting(message: Message, wait: Wait) -> WaitingMessage:
         "run": asked.run or message.run,
     }
     if asked.is_unlabelled:
-        shown["is_unlabelled"] = True
-    return shown if wait.kind != "question" else {**shown, "questions": msgspec.to_builtins(list(questions))}
+        view["is_unlabelled"] = True
+    return view if wait.kind != "question" else {**view, "questions": msgspec.to_builtins(list(questions))}
 
 
 def _arguments(asked: Asked) -> Any:
     try:
         return asked.arguments
-    except (ValueError, RecursionError):  # An agent's own error must not break the list of all.
+    except (ValueError, RecursionError):  # One agent's malformed arguments must not break the whole list.
         return "".join(asked.pieces)
 
 
 def audited(message: Message, asked: Asked) -> dict[str, Any]:
-    """An approval as the audit log names it. Its digest stands for the arguments."""
+    """Return the audit log details of an approval, with a digest in place of the arguments."""
     detail = {
         "digest": asked.digest,
         "approvals": [audit_name(message.work_of, asked.digest)],
@@ -264,7 +264,7 @@ def audited(message: Message, asked: Asked) -> dict[str, Any]:
         **({"rule": asked.rule} if asked.rule else {}),
     }
     if not message.sender.startswith("client/") and (person := person_of(message.credential)):
-        detail["person"] = person  # An agent has sent it for them.
+        detail["person"] = person  # An agent sent the message on this person's behalf.
     return {**detail, "tenant": message.tenant} if message.tenant else detail
 
 

@@ -1,6 +1,6 @@
-"""The open waits of a project's messages, in lists by age, so that a page costs the same however many there are. Pure.
+"""Indexes the open waits of a project's messages by age, so that the cost of a page does not depend on their number.
 
-Each row is in these lists, and each list has a lane for each kind and agent:
+Each row is in the following lists, and each list has a sorted *lane* for each kind and agent:
 
     `shared` or `private`    whether its message is in a person's conversation
     its `Audience`           those who may decide it
@@ -8,7 +8,7 @@ Each row is in these lists, and each list has a lane for each kind and agent:
     ("not", PERSON)          the requester, if they may not decide it
     ("event", QUEUE)         the event that it waits for
 
-A page merges the lanes that its reader may see. Only the lists of one person are read to their end, for the total.
+A page merges the lanes that its reader may see. Only per-person lists are read completely, to compute the total.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from .messages import Messages
 from .states import Message, Progress, State, Wait
 from .timers import wakes_at
 
-Entry = tuple[float, str]  # The time at which it was asked, and the id of its row.
+Entry = tuple[float, str]  # The time of the request, and the id of its row.
 Lane = list[Entry]
 
 
 class Audience(NamedTuple):
-    names: tuple[str, ...]  # The approvers; of a question, the sender of its message.
+    names: tuple[str, ...]  # The approvers, or for a question the sender of its message.
     is_question: bool
     is_of_call: bool
     is_shared: bool
@@ -47,51 +47,48 @@ class _Listed(NamedTuple):
     excluded: str
     owners: frozenset[str]
     event: str
-    amounts: dict[str, int]  # By the key of each sum that the call would be added to.
+    amounts: dict[str, int]  # The amount that the call would add to each sum, by the sum's key.
 
     @property
     def lists(self) -> list[Hashable]:
-        named = [*(("of", one) for one in self.owners), ("not", self.excluded), ("event", self.event)]
+        named = [*(("of", owner) for owner in self.owners), ("not", self.excluded), ("event", self.event)]
         return [
             "shared" if self.audience.is_shared else "private",
             self.audience,
-            *(one for one in named if one[1]),
+            *(name for name in named if name[1]),
         ]
 
 
 class Found(NamedTuple):
-    rows: list[
-        tuple[str, bool]
-    ]  # Ids, and whether the reader may decide. One more than the limit, if there are more.
+    # Each row's id, and whether the reader may decide it. One row beyond the limit signals a further page.
+    rows: list[tuple[str, bool]]
     total: int
 
 
 def open_waits(message: Message, progress: Progress) -> tuple[Wait, ...]:
-    """Also those for events of a message that is scheduled, which has them only in its error."""
+    """Return a message's open waits, including a scheduled message's waits for events, which only its error records."""
     if progress.state is not State.SCHEDULED or progress.error is None:
         return waits_of(message, progress)
-    found = ((one, wakes_at(one, progress.at)) for one in records(progress.error) if event_in(one))
-    return tuple(Wait("sleep", "", one, progress.at, due_at) for one, due_at in found if due_at)
+    due = ((record, wakes_at(record, progress.at)) for record in records(progress.error) if event_in(record))
+    return tuple(Wait("sleep", "", record, progress.at, due_at) for record, due_at in due if due_at)
 
 
 def asks(message: Message, wait: Wait) -> Iterator[tuple[str, Asked]]:
-    """The rows of a wait, by their ids: one for each question, and none for a sleep."""
-    return ((f"{message.id}/{one.digest}", one) for one in asked_in(wait.error))
+    """Yield the id and request of each row of a wait: one row per question, and none for a sleep."""
+    return ((f"{message.id}/{asked.digest}", asked) for asked in asked_in(wait.error))
 
 
 class WaitIndex:
     def __init__(self, messages: Messages) -> None:
-        """`messages` must be empty still."""
+        """`messages` must still be empty."""
         self._messages = messages
         self._of_message: dict[str, tuple[tuple[Wait, ...], list[Entry]]] = {}
         self._rows: dict[str, _Listed] = {}
         self._lists: dict[Hashable, dict[tuple[str, str], Lane]] = {}
-        self._audiences: dict[
-            str, set[Audience]
-        ] = {}  # By each of their names; those with a role under "role:".
-        self.sums: dict[
-            str, tuple[int, int]
-        ] = {}  # By the key of a sum: the waiting calls, and their amount.
+        # Audiences by each name in them. All roles share the key "role:".
+        self._audiences: dict[str, set[Audience]] = {}
+        # The number of waiting calls and their total amount, by the key of the sum that they count towards.
+        self.sums: dict[str, tuple[int, int]] = {}
         self.on_event_wait: Callable[[str], None] = lambda queue: None
         messages.on_wait = self._changed
 
@@ -104,10 +101,10 @@ class WaitIndex:
             self._remove(entry)
         self._of_message.pop(id, None)
         if waits:
-            found = {row: (wait.asked_at, asked) for wait in waits for row, asked in asks(message, wait)}
+            rows = {row: (wait.asked_at, asked) for wait in waits for row, asked in asks(message, wait)}
             self._of_message[id] = (
                 waits,
-                [self._add(message, (at, row), asked) for row, (at, asked) in found.items()],
+                [self._add(message, (at, row), asked) for row, (at, asked) in rows.items()],
             )
 
     def _add(self, message: Message, entry: Entry, asked: Asked) -> Entry:
@@ -119,7 +116,7 @@ class WaitIndex:
             and not owners
             and (is_trigger(message.sender) or not message.sender.startswith("client/"))
         ):
-            names, is_question = OPERATORS, False  # No person has sent it who could answer.
+            names, is_question = OPERATORS, False  # No person sent the message, so the operators answer.
         audience = Audience(names, is_question, bool(asked.agent), not owners)
         queue = asked.event and event_queue(asked.event)
         lane = asked.kind, asked.agent.partition("/")[0] or plain_type(message.recipient)
@@ -143,7 +140,7 @@ class WaitIndex:
                 self.sums[key] = calls + sign, amounts + sign * amount
 
     def waiting_for(self, queue: str) -> Iterator[str]:
-        """The ids of the messages that wait for an event of this queue, the oldest first."""
+        """Yield the ids of the messages that wait for an event from this queue, oldest first."""
         return (
             row.partition("/")[0] for _, row in _merged(self._lists.get(("event", queue), {}).values(), ())
         )
@@ -166,10 +163,12 @@ class WaitIndex:
     def find(
         self, reader: Reader, query: WaitQuery, sender: str, decides: Callable[[Audience], bool]
     ) -> Found:
-        """The rows of a page. `sender` is the reader's address, and `decides` says whether they are of an audience."""
+        """Return one page of rows. `sender` is the reader's address; `decides` tests whether the reader is in an audience."""
         person, owner = folded(reader.person), owner_name(reader.person)
-        named = (self._audiences.get(one, ()) for one in ("role:", _key(person), _key(sender)))
-        own = {one for one in set[Audience]().union(*named) if reader.may_decide and decides(one)}
+        named = (self._audiences.get(key, ()) for key in ("role:", _key(person), _key(sender)))
+        own = {
+            audience for audience in set[Audience]().union(*named) if reader.may_decide and decides(audience)
+        }
 
         def is_mine(entry: Entry) -> bool:
             return (listed := self._rows[entry[1]]).audience in own and listed.excluded != person
@@ -182,21 +181,21 @@ class WaitIndex:
             return is_mine(entry) or (query.all and is_readable)
 
         def lanes(*names: Hashable) -> list[Lane]:
-            found = (self._lists.get(name, {}) for name in names)
-            return [lane for by_lane in found for key, lane in by_lane.items() if query.takes(*key)]
+            lists = (self._lists.get(name, {}) for name in names)
+            return [lane for by_lane in lists for key, lane in by_lane.items() if query.takes(*key)]
 
         def count(*names: Hashable, fits: Callable[[Entry], bool] | None = None) -> int:
             return sum(len(lane) if fits is None else sum(map(fits, lane)) for lane in lanes(*names))
 
         def count_mine(audiences: set[Audience]) -> int:
             return count(*audiences) - count(
-                ("not", person), fits=lambda one: self._rows[one[1]].audience in audiences
+                ("not", person), fits=lambda entry: self._rows[entry[1]].audience in audiences
             )
 
         mine, others = lanes(*own), list[Lane]()
         if query.id or reader.sees == "conversations":
             of_message = self._of_message.get(query.id.partition("/")[0], ((), []))[1]
-            few = (one for one in of_message if "/" not in query.id or one[1] == query.id)
+            few = (entry for entry in of_message if "/" not in query.id or entry[1] == query.id)
             mine = others = [sorted(filter(is_seen, few if query.id else chain(*lanes(("of", owner)))))]
             total = len(mine[0])
         elif not query.all or reader.sees == "none":
@@ -205,19 +204,21 @@ class WaitIndex:
             others, total = lanes("shared", "private"), count("shared", "private")
         else:
             others = lanes("shared", ("of", owner))
-            total = count("shared") + count_mine({one for one in own if not one.is_shared})
-            total += count(("of", owner), fits=lambda one: is_seen(one) and not is_mine(one))
+            total = count("shared") + count_mine({group for group in own if not group.is_shared})
+            total += count(("of", owner), fits=lambda entry: is_seen(entry) and not is_mine(entry))
         rank, start = (place := query.start())[0], place[1:]
         first = (
-            (one for one in _merged(mine, start if rank == 0 else ()) if is_mine(one)) if rank <= 0 else ()
+            (entry for entry in _merged(mine, start if rank == 0 else ()) if is_mine(entry))
+            if rank <= 0
+            else ()
         )
         later = (
-            (one for one in _merged(others, start if rank == 1 else ()) if not is_mine(one))
+            (entry for entry in _merged(others, start if rank == 1 else ()) if not is_mine(entry))
             if rank <= 1
             else ()
         )
-        found = islice(filter(is_seen, chain(first, later)), query.limit + 1)
-        return Found([(one[1], is_mine(one)) for one in found], total)
+        page = islice(filter(is_seen, chain(first, later)), query.limit + 1)
+        return Found([(entry[1], is_mine(entry)) for entry in page], total)
 
 
 def _key(name: str) -> str:

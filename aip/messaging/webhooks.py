@@ -1,10 +1,10 @@
-"""Webhooks of messages: each change of a message's state is posted to the URLs that were named for it. Pure.
+"""Posts each change of a message's state to the webhooks that are registered for the message.
 
-A webhook gets the state that it finds, then each change, in order and at least once, for a day at most. A change is queued by
-the journal record of the change itself, so that no crash comes between the two.
+A webhook receives the current state and then each change, in order and at least once, with retries for up to a day. The journal
+record of a change also queues its notification, so a crash cannot separate the two.
 
-Each protocol makes requests of its own. `Webhook.form` names the function that does, and `config` is what the protocol needs
-for it, such as a client's token.
+Each protocol builds its own requests. `Webhook.form` names the function that does so, and `config` holds what that function
+needs, such as a client's token.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from ..runtime.journal.records import Record
 from ..runtime.notifications import Notification, NotificationQueue, Queued, decode_record, encode_record
 from ..runtime.notifications import Record as QueueRecord
 
-WEBHOOKS_MAX = 10  # Of one message: each gets all its changes.
+WEBHOOKS_MAX = 10  # The most webhooks per message. Each receives every change.
 
 Written = tuple[int, bytes]
-# A message as the broker shows it, the id of the notification, the time, and `Webhook.config`; the headers and the body.
+# Builds the headers and body of a request from the message's view, the notification id, the time and `Webhook.config`.
 Form = Callable[[Mapping[str, Any], str, float, Mapping[str, Any]], tuple[dict[str, str], bytes]]
 WEBHOOK, REMOVED, NOTIFIED = 16, 17, 18  # Kinds of records.
 
@@ -47,12 +47,12 @@ class Webhooks:
     """The webhooks of a project's messages, with the changes that are still to be posted."""
 
     def __init__(self, state_of: Callable[[str], bytes]) -> None:
-        """`state_of`: the present state of a message, encoded."""
+        """`state_of` returns the encoded current state of a message."""
         self._state_of = state_of
         self._by_receiver: dict[str, Webhook] = {}
         self._by_message: dict[str, dict[str, Webhook]] = {}
         self.queue = NotificationQueue()
-        self._number = 0  # Of the last change, for the ids of notifications.
+        self._number = 0  # Counts the changes, to give each notification an id.
 
     def of(self, message: str) -> list[Webhook]:
         return list(self._by_message.get(message, {}).values())
@@ -68,8 +68,8 @@ class Webhooks:
 
     def add(self, webhook: Webhook, now: float) -> Written:
         """Add a webhook, or replace the one with its id."""
-        known = self._by_message.get(webhook.message, {})
-        if webhook.id not in known and len(known) >= WEBHOOKS_MAX:
+        hooks = self._by_message.get(webhook.message, {})
+        if webhook.id not in hooks and len(hooks) >= WEBHOOKS_MAX:
             raise UsageError(f"message {webhook.message} has {WEBHOOKS_MAX} webhooks, the limit")
         return WEBHOOK, _encode((now, webhook))
 

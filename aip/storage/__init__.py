@@ -5,7 +5,7 @@
     at_rest     reads and writes files that may be encrypted
     crypto      key pairs and sealed boxes
 
-`backup_status.py` has the home's record of its own backups.
+`backup_status.py` records the data directory's own backups.
 
 The journal, through which state machines write to these files, is `aip/runtime/journal`.
 """

@@ -1,4 +1,4 @@
-"""What a home knows of its own backups, in `state/backups`. The schedule, the metrics and `aip doctor` all read it here.
+"""Records the status of a data directory's backups in `state/backups`, for the schedule, the metrics and `aip doctor`.
 
 last.json        the instant of the newest backup. `aip backup` writes it, for a person and for the schedule
 schedule.json    the progress of the schedule, which only the orchestrator writes (`actors/root/scheduled_backups.py`)
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-BY_HAND_S_MAX = 7 * 86_400.0  # Without a schedule, an older backup is late.
+BY_HAND_S_MAX = 7 * 86_400.0  # Without a schedule, a backup older than this counts as overdue.
 _LAST, _SCHEDULE = "last.json", "schedule.json"
 
 _UnixTime = Annotated[float, msgspec.Meta(ge=0, le=2**35)]
@@ -36,29 +36,28 @@ class _Last(msgspec.Struct, frozen=True):
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """The progress of a schedule."""
+    """The state of the backup schedule."""
 
-    # The random part of its files' names, by which platforms can share a folder.
+    # The random part of the backups' file names, which lets platforms share a folder.
     series: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{8}\Z")]
-    since_s: (
-        _UnixTime  # The beginning of the last backup that was written and handed over, or of the schedule.
-    )
-    written_s: _UnixTime = 0.0  # The beginning of the last backup that was written.
+    # The start time of the last backup that was written and handed to the command, or else of the schedule.
+    since_s: _UnixTime
+    written_s: _UnixTime = 0.0  # The start time of the last backup that was written.
     file: str = ""  # The path of that backup.
     is_handed_over: bool = False
-    damage: str = ""  # Why its audit log does not verify.
-    failure: str = ""  # Of the last attempt.
+    damage: str = ""  # The reason why that backup's audit log fails verification.
+    failure: str = ""  # The error of the last attempt.
 
 
 @dataclass(frozen=True, slots=True)
 class BackupStatus:
-    age_s: float | None  # None: there was no backup.
+    age_s: float | None  # None if there has been no backup.
     is_late: bool
     problem: str
 
 
 def backup_status(home: Home, settings: BackupSettings, now_s: float) -> BackupStatus:
-    """A scheduled backup is late once it has had its time limit, and is not both written and handed over."""
+    """Return the backup status. A scheduled backup is late if it is not written and handed over within its time limit."""
     last = _read(home, _LAST, _Last)
     age_s = None if last is None else max(0.0, now_s - last.taken_at_s)
     if not settings.folder or (progress := read_progress(home)) is None:
@@ -68,9 +67,9 @@ def backup_status(home: Home, settings: BackupSettings, now_s: float) -> BackupS
 
 
 def note_backup(home: Home, taken_at_s: float) -> None:
-    """Record a backup. The backup is valid also if a full or read-only home takes no record.
+    """Record the time of a backup. Write errors are ignored, since the backup is valid without the record.
 
-    A home of an earlier version stays untouched, and so does that of another account, which could not read the file.
+    Nothing is written to a data directory of an earlier version, or to that of another user, who could not read the file.
     """
     with suppress(OSError):
         if stores.BACKUPS.name in recorded(home) and home.root.stat().st_uid == os.geteuid():

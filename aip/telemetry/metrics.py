@@ -1,22 +1,22 @@
-"""The metrics of a platform: their table, their sums over processes, and their text for Prometheus.
+"""Defines the platform's metrics, sums them over processes, and formats them for Prometheus.
 
-`METRICS` is the one table of names: `aip metrics`, the export through Ray, docs/reference/metrics.md, the dashboards
-and the alert rules are made from it or checked against it. A metric has at most one label, whose values come from a small set: a
-state, a code, a role, a unit. No label is an agent, a run or a pool, whose number grows with use.
+`METRICS` is the single table of names: `aip metrics`, the export through Ray, docs/reference/metrics.md, the dashboards and the
+alert rules are generated from it or checked against it. A metric has at most one label, whose values come from a small set: a
+state, a code, a role, a unit. Agents, runs and pools are never labels, since their number is unbounded.
 
     COUNTER     only grows while its node agent lives; counts of ended processes stay in it
     GAUGE       the value now: the sum over the node's processes, or their greatest where `greatest` is set
     HISTOGRAM   durations in seconds by powers of two, as three counters: NAME_bucket by `le`, NAME_sum, NAME_count
 
-Each process reports once a second, and its node agent adds up:
+Each process reports once a second, and its node agent sums the reports:
 
     ProcessMetrics   in a process: counts what has no counter elsewhere, and remembers what was reported
     MetricsReport    the growth of each counter since the last report that arrived, and each gauge's value now
     NodeMetrics      in the node agent: the sums
 
-So a sum never shrinks because a process ended, which a scraper would take for a restart from zero. Counts of the last second
-before a process is killed are lost. A report that did not arrive is part of the next one. If one arrived and was not confirmed,
-the node agent is gone, and its sums with it: nothing is counted twice.
+So a sum never shrinks when a process exits, which a scraper would treat as a counter reset. Counts from the last second before
+a process is killed are lost. A report that did not arrive is included in the next one. If a report arrived but was not
+acknowledged, the node agent has died along with its sums, so nothing is counted twice.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ import msgspec
 
 from ..runtime.delivery.calls import Durations
 
-# The reported bounds, 64 µs to nine minutes: each is a series for each node.
+# The range of reported histogram buckets, from 64 µs to nine minutes. Each bucket is one series per node.
 LE_FIRST, LE_LAST = 6, 29
-LABELS_MAX = 64  # Values of one label. Agents and plans can invent codes and units, and must not make series without end.
+LABELS_MAX = 64  # Caps the distinct values of a label, since agents and plans can invent any codes and units.
 OTHER = "other"
-SILENT_AFTER_S = 10.0  # Gauges leave out a process that has not reported for this long.
+SILENT_AFTER_S = 10.0  # Gauges exclude a process that has not reported for this long.
 
 
 class Kind(StrEnum):
@@ -51,20 +51,20 @@ class Metric:
     kind: Kind
     help: str
     label: str = ""
-    # The label's values, where known in advance: reported as 0 from the beginning.
+    # The label values that are known in advance. They are reported as 0 from the start.
     values: tuple[str, ...] = ()
     greatest: bool = False
 
 
 class Measure(NamedTuple):
-    """One value of a process: for a counter, the total since the process began."""
+    """One sample from a process. For a counter, the value is the total since the process started."""
 
     name: str
     value: float
-    label: str = ""  # The label's value; its name is in the table.
+    label: str = ""  # The label's value. Its name is in `METRICS`.
 
 
-Series = tuple[str, str]  # A name, and the value of its label.
+Series = tuple[str, str]  # A series name and the value of its label.
 _C, _G, _H = Kind.COUNTER, Kind.GAUGE, Kind.HISTOGRAM
 _CHILDREN = (
     "audit",
@@ -154,17 +154,17 @@ _BY_SERIES = {
 
 
 def metric_of(series: str) -> Metric | None:
-    """The metric that a series belongs to: itself, but for the three of a histogram."""
+    """Return the metric of a series. A histogram has three series, and any other metric has one."""
     return _BY_SERIES.get(series)
 
 
 def label_of(series: str) -> str:
-    """The name of the label of a series; "" where it has none."""
+    """Return the name of a series' label, or "" if it has none."""
     return "le" if series.endswith("_bucket") else _BY_SERIES[series].label
 
 
 def histogram(name: str, durations: Durations) -> Iterator[Measure]:
-    """The counters of a histogram. Each `le` counts all that took no longer, as Prometheus has it."""
+    """Yield the counters of a histogram. Buckets are cumulative, as Prometheus expects."""
     upto = list(accumulate(durations.counts))
     for bucket in range(LE_FIRST, LE_LAST + 1):
         yield Measure(f"{name}_bucket", upto[bucket], str(2**bucket / 1e6))
@@ -191,7 +191,7 @@ _COUNTED = {
 
 
 def noted(kind: str, subject: str, detail: Mapping[str, Any]) -> Measure | None:
-    """The increment of a counter by an audit entry, if there is one."""
+    """Return the counter increment that an audit entry causes, if any."""
     if (name := _COUNTED.get(kind)) is not None:
         return Measure(name, 1)
     match kind:
@@ -205,8 +205,8 @@ def noted(kind: str, subject: str, detail: Mapping[str, Any]) -> Measure | None:
             return Measure("aip_speakers_refused_total", sum(detail["why"].values()))
         case "process.ended" if detail["exit"] == "abnormal":
             return Measure("aip_processes_lost_total", 1, subject.partition("-")[0])
-    room, _, outcome = kind.partition(".")
-    return Measure("aip_effects_total", 1, outcome) if room == "effect" and outcome in _OUTCOMES else None
+    area, _, outcome = kind.partition(".")
+    return Measure("aip_effects_total", 1, outcome) if area == "effect" and outcome in _OUTCOMES else None
 
 
 # Sums over processes ----------------------------------------------------------------------------------------------------
@@ -218,7 +218,7 @@ class ProcessUsage(msgspec.Struct, frozen=True):
     process: str
     role: str
     pid: int
-    at_s: float  # Unix time by its own clock, to compute usage between two reports.
+    at_s: float  # Unix time on the process's own clock, for computing usage between two reports.
     memory_bytes: int
     cpu_s: float
 
@@ -230,7 +230,7 @@ class MetricsReport(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ProcessMetrics:
-    """The metrics of one process, on one event loop."""
+    """Collects the metrics of one process. An instance belongs to one event loop."""
 
     def __init__(self) -> None:
         self._counted: Counter[Series] = Counter()
@@ -240,13 +240,13 @@ class ProcessMetrics:
         self._counted[measure.name, measure.label] += measure.value  # type: ignore[assignment]  # Counts of seconds, too.
 
     def report(self, process: ProcessUsage, measures: Iterable[Measure]) -> MetricsReport:
-        """The growth of what was added here and of `measures`. Until `arrived`, the next report has it too."""
+        """Build a report of counter increments and current gauges. Increments are repeated until `arrived` is called."""
         grown, now = [], []
         counted = (Measure(name, total, label) for (name, label), total in self._counted.items())
         for measure in (*counted, *measures):
             metric = metric_of(measure.name)
             if metric is None:
-                raise KeyError(f"{measure.name} is in no table of metrics")
+                raise KeyError(f"{measure.name} is not in the table of metrics")
             if metric.kind is Kind.GAUGE:
                 now.append(measure)
                 continue
@@ -261,10 +261,10 @@ class ProcessMetrics:
 
 
 class NodeMetrics:
-    """The sums of one node."""
+    """Sums the metrics of all processes on one node."""
 
     def __init__(self) -> None:
-        # Counters begin at 0: a scraper does not see the first step of a series that is new.
+        # Counters start at 0, because a scraper misses the first increment of a new series.
         self._grown: dict[Series, float] = {
             (metric.name, label): 0
             for metric in METRICS.values()
@@ -272,9 +272,9 @@ class NodeMetrics:
             for label in metric.values or ("",)
         }
         self._latest: dict[str, tuple[float, MetricsReport]] = {}
-        # All that were ever reported: one that no process reports any more is 0.
+        # Every gauge ever reported. A gauge that no process reports any more is shown as 0.
         self._gauges: dict[Series, None] = {}
-        self._labels: Counter[str] = Counter()  # name -> values of its label that are kept apart
+        self._labels: Counter[str] = Counter()  # The number of distinct label values, by metric name.
 
     def add(self, report: MetricsReport, now_s: float) -> None:
         self._latest[report.process.process] = now_s, report
@@ -294,13 +294,13 @@ class NodeMetrics:
         return series
 
     def latest(self, now_s: float) -> list[MetricsReport]:
-        """The last report of each process that still reports."""
+        """Return the last report of each process that is still reporting."""
         for process in [name for name, (at, _) in self._latest.items() if now_s - at > SILENT_AFTER_S]:
             del self._latest[process]
         return [report for _, report in self._latest.values()]
 
     def measures(self, now_s: float) -> Iterator[Measure]:
-        """Every series of this node."""
+        """Yield the current value of every series of this node."""
         gauges = dict.fromkeys(self._gauges, 0.0)
         for report in self.latest(now_s):
             for measure in report.now:
@@ -318,22 +318,22 @@ class NodeMetrics:
 
 
 def prometheus_text(nodes: Mapping[str, Iterable[Measure]]) -> Iterator[str]:
-    """Lines of all metrics in the order of the table, each series with its node.
+    """Yield all metrics in Prometheus' text format, in table order, with a `node` label on each series.
 
     https://prometheus.io/docs/instrumenting/exposition_formats/, 0.0.4
     """
-    found: dict[str, list[tuple[str, Measure]]] = {name: [] for name in METRICS}
+    samples: dict[str, list[tuple[str, Measure]]] = {name: [] for name in METRICS}
     for node, measures in nodes.items():
         for measure in measures:
             # A node of a newer version may have more metrics.
             if (metric := metric_of(measure.name)) is not None:
-                found[metric.name].append((node, measure))
+                samples[metric.name].append((node, measure))
     for name, metric in METRICS.items():
-        if found[name]:
+        if samples[name]:
             yield f"# HELP {name} {_escaped(metric.help)}"
             yield f"# TYPE {name} {metric.kind}"
             order = _in_order if metric.kind is Kind.HISTOGRAM else _by_label
-            yield from (_line(node, measure) for node, measure in sorted(found[name], key=order))
+            yield from (_line(node, measure) for node, measure in sorted(samples[name], key=order))
 
 
 def _by_label(series: tuple[str, Measure]) -> tuple[str, str]:
@@ -341,7 +341,7 @@ def _by_label(series: tuple[str, Measure]) -> tuple[str, str]:
 
 
 def _in_order(series: tuple[str, Measure]) -> tuple[str, bool, float]:
-    """The buckets of a node in order, then its sum and its count."""
+    """Return a sort key that puts a node's buckets in ascending order, followed by its sum and count."""
     node, measure = series
     return node, not measure.label, float(measure.label or 0)
 

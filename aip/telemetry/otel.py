@@ -1,4 +1,4 @@
-"""OpenTelemetry: a run's trace as spans, as OTLP/JSON, and sent to a collector.
+"""Converts a run's trace to OpenTelemetry spans, encodes them as OTLP/JSON, and exports them to a collector.
 
 Spans follow the semantic conventions for generative AI (v1.41, status: development):
 
@@ -13,11 +13,11 @@ Spans follow the semantic conventions for generative AI (v1.41, status: developm
     gate       gate TASK                          INTERNAL   none
     refusal, note                                 an event of the span above
 
-Attributes that the conventions do not name begin with `aip.`. Spending is `gen_ai.usage.…_tokens` where its unit says which
-tokens, else `aip.spent.UNIT`. Prompts and answers come from transcripts, and only on request (`step_spans.py`).
+Attributes that the conventions do not define begin with `aip.`. Spending is `gen_ai.usage.…_tokens` for specific token units,
+and otherwise `aip.spent.UNIT`. Prompts and answers come from transcripts, and only on request (`step_spans.py`).
 
-Ids are hashes of the run and the node, so a run that is exported twice is the same trace twice. Only ended nodes become spans, as
-OpenTelemetry wants it: the rest of a running run comes with a later export, under the ids that the first one announced.
+Ids are hashes of the run and the node, so exporting a run twice yields the same trace. OpenTelemetry requires finished spans,
+so only ended nodes are exported; a later export adds the rest of a running run, under the ids that the first one referred to.
 
 https://github.com/open-telemetry/semantic-conventions/blob/v1.41.0/docs/gen-ai/gen-ai-agent-spans.md
 """
@@ -43,8 +43,8 @@ if TYPE_CHECKING:
     from opentelemetry.sdk.trace import ReadableSpan
     from opentelemetry.trace import SpanContext
 
-TEXT_CHARS_MAX = 4_000  # Backends cut longer attributes anyway, and mostly in the middle of a character.
-MODELS, TOOLS = "models.", "tools."  # Prefixes of the agents that a plan's models and tools are.
+TEXT_CHARS_MAX = 4_000  # Backends truncate longer attributes anyway, often in the middle of a character.
+MODELS, TOOLS = "models.", "tools."  # The name prefixes of the agents for a plan's models and tools.
 USAGE = {
     "input_tokens": "gen_ai.usage.input_tokens",
     "output_tokens": "gen_ai.usage.output_tokens",
@@ -87,7 +87,7 @@ class Span:
 
 
 def spans_of(trace: Trace) -> Iterator[Span]:
-    """The spans of all ended nodes, causes first."""
+    """Yield the spans of all ended nodes, parents first."""
     yield from _below(trace, trace.root, None)
 
 
@@ -114,7 +114,7 @@ def _span(trace: Trace, node: Node, own_id: int, parent_id: int | None, ended_at
         error = cut((node.error or {}).get("message") or code)
     events = tuple(_event(child) for child in node.children if child.kind in ("refusal", "note"))
     start_ns = nanoseconds(node.started_at_s)
-    # A clock that was set back gives an end before the start; backends take a span of no length.
+    # If the clock was set back, the end precedes the start. Backends accept a zero-length span instead.
     end_ns = max(nanoseconds(ended_at_s), start_ns)
     return Span(
         trace_id(trace.run), own_id, parent_id, name, kind, start_ns, end_ns, attributes, events, error
@@ -165,7 +165,7 @@ def _message(trace: Trace, node: Node) -> Shape:
 def shape_of_call(
     agent: str, address: str, capability: object, call: str, trace: Trace | None = None
 ) -> Shape:
-    """The span of a call: of a model, a tool, or another agent."""
+    """Return the span name, kind and attributes for a call to a model, a tool or another agent."""
     attributes: dict[str, Value] = {"aip.capability": str(capability or "")}
     if agent.startswith(MODELS):
         attributes["aip.model"] = name = agent.removeprefix(MODELS)
@@ -182,11 +182,11 @@ def shape_of_call(
 
 
 def real_model(trace: Trace | None, name: str) -> tuple[str, str]:
-    """The provider, as the conventions spell it, and its own name for a plan's model. Unknown: `aip`, and the plan's name."""
-    known = trace.models.get(name, {}) if trace else {}
-    provider = known.get("provider") or "aip"
+    """Return the conventional provider name and the provider's model name for a plan's model; `aip` and `name` if unknown."""
+    entry = trace.models.get(name, {}) if trace else {}
+    provider = entry.get("provider") or "aip"
     spelt = {"gemini": "gcp.gemini", "mistral": "mistral_ai", "xai": "x_ai"}.get(provider, provider)
-    return spelt, known.get("model") or name
+    return spelt, entry.get("model") or name
 
 
 def _effect(_: Trace, node: Node) -> Shape:
@@ -227,7 +227,7 @@ def spending(spent: Mapping[str, int]) -> dict[str, Value]:
 
 
 def _named(facts: Mapping[str, Any]) -> dict[str, Value]:
-    """Facts as attributes under `aip.`; values that are neither text nor number become JSON."""
+    """Convert facts to `aip.` attributes. Values other than strings and numbers are encoded as JSON."""
     return {f"aip.{key}": _value(value) for key, value in facts.items() if value not in (None, "")}
 
 
@@ -243,7 +243,7 @@ def cut(text: object) -> str:
 
 
 def nanoseconds(at_s: float) -> int:
-    # A float holds a point in time to some 0.2 microseconds; more digits are noise.
+    # A float timestamp is precise to about 0.2 microseconds, so further digits would be noise.
     return round(at_s * 1e6) * 1_000
 
 
@@ -254,7 +254,7 @@ STATUS_ERROR = 2
 
 
 def otlp_document(spans: Iterable[Span], resource: Mapping[str, Value], version: str = "") -> dict[str, Any]:
-    """The ExportTraceServiceRequest of these spans, as an OTLP/HTTP receiver takes it with `Content-Type: application/json`.
+    """Build the ExportTraceServiceRequest for these spans, in the JSON form that an OTLP/HTTP receiver accepts.
 
     The JSON mapping of OTLP 1 differs from protobuf's own in two places: ids are hex, and enums are numbers. 64-bit integers are
     text, as in all of protobuf's JSON (https://opentelemetry.io/docs/specs/otlp/#json-protobuf-encoding).
@@ -299,7 +299,7 @@ def _otlp_attributes(attributes: Mapping[str, Value]) -> list[dict[str, Any]]:
 
 def _otlp_value(value: Value) -> dict[str, Any]:
     match value:
-        case bool():  # Before int: a bool is one.
+        case bool():  # This must precede `int`, of which `bool` is a subclass.
             return {"boolValue": value}
         case int():
             return {"intValue": str(value)}
@@ -313,7 +313,7 @@ def _otlp_value(value: Value) -> dict[str, Any]:
 
 
 ENDPOINTS = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT")
-# The SDK's own default: some 500 KB, well below the 4 MiB that collectors take by default.
+# The SDK's default batch size: about 500 KB, well below the 4 MiB that collectors accept by default.
 BATCH_SPANS_MAX = 512
 
 
@@ -328,7 +328,7 @@ class ExportFailed(Undelivered):
 
 
 def collector_endpoint(environment: Mapping[str, str]) -> str:
-    """The collector's address. Raises `UsageError` where none is set."""
+    """Return the collector's address from the environment. Raises `UsageError` if none is set."""
     for name in ENDPOINTS:
         if environment.get(name):
             return environment[name]
@@ -354,7 +354,7 @@ def export_spans(spans: Iterable[Span], resource: Mapping[str, Value], environme
             f"sending spans needs OpenTelemetry's exporter: {error}",
             hint="pip install 'agent-infrastructure-platform[otel]'",
         ) from None
-    # OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES go over ours: they are the exporting person's own settings.
+    # The user's OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES override AIP's resource attributes.
     whole = Resource.create(dict(resource)).merge(OTELResourceDetector().detect())
     exporter = OTLPSpanExporter()
     sent, left = 0, iter(spans)
@@ -371,7 +371,7 @@ def export_spans(spans: Iterable[Span], resource: Mapping[str, Value], environme
 
 
 def _readable(span: Span, resource: Resource) -> ReadableSpan:
-    """The span in the SDK's type. Spans that the SDK makes itself would have random ids and begin now."""
+    """Convert a span to the SDK's type directly, since SDK-created spans would get random ids and the current time."""
     from opentelemetry.sdk.trace import Event, ReadableSpan
     from opentelemetry.sdk.util.instrumentation import InstrumentationScope
     from opentelemetry.trace import SpanKind as Kind

@@ -1,11 +1,12 @@
-"""The steps of transcripts (docs/guides/transcripts.md) as OpenTelemetry spans.
+"""Converts the steps of transcripts (docs/guides/transcripts.md) to OpenTelemetry spans.
 
-A step that the run's trace has already, as a message from the audit log, adds its attributes to that span. All others are new
-spans below their attempt. Work that is no task, such as a turn of a chat, is a trace of its own with all that it has caused
-(`runtime/transcripts/trace_context.py`): one span for the work, and below it one for each attempt.
+If the run's trace already has a step, as a message from the audit log, the step adds its attributes to that span. All other
+steps become new spans below their attempt. Work that is not a task, such as a chat turn, gets its own trace with everything
+that it caused (`runtime/transcripts/trace_context.py`): one span for the work, and below it one for each attempt.
 
-Prompts, answers, arguments and results are attributes only on request, as the conventions want it: JSON, whose texts are cut at
-`TEXT_CHARS_MAX`. The input of a model is what its request adds to an earlier one, so that bytes grow with a loop's length.
+As the conventions require, prompts, answers, arguments and results are included only on request. They are JSON whose strings
+are cut at `TEXT_CHARS_MAX`. A model's input has only what its request adds to an earlier one, so the size grows linearly with a
+loop's length.
 """
 
 from __future__ import annotations
@@ -37,31 +38,32 @@ from .trace import Node, Trace
 
 Json = Mapping[str, Any]
 
-CONTENT_CHARS_MAX = 32_000  # Of one attribute.
+CONTENT_CHARS_MAX = 32_000  # The longest content attribute.
 SLACK_S = 0.001  # Times in the audit log are rounded.
 
 
 def spans_with_steps(trace: Trace, transcripts: Iterable[Json], *, content: bool = False) -> Iterator[Span]:
-    """The spans of a trace, and those of the ended steps in these views of transcripts."""
-    steps = _Steps(trace, content)
+    """Yield the spans of a trace, together with those of the finished steps in these transcript views."""
+    steps = _StepSpans(trace, content)
     for transcript in transcripts:
         steps.add(transcript)
     yield from steps.placed()
 
 
-class _Steps:
+class _StepSpans:
     def __init__(self, trace: Trace, content: bool) -> None:
         self.spans: list[Span] = []
-        self.more: dict[int, dict[str, Value]] = {}  # Attributes for spans of the trace, by their ids.
+        self.more: dict[int, dict[str, Value]] = {}  # Extra attributes for the trace's own spans, by span id.
         self._trace = trace
-        # From each of these spans downward, spans have this trace and these attributes.
+        # The trace id and attributes that apply to each turn's span and all its descendants.
         self._turns: dict[int, tuple[int, dict[str, str]]] = {}
-        self._effect_keys: set[str] = set()  # As the audit log would have them for the steps of turns.
+        self._effect_keys: set[str] = set()  # The effect keys of turns' steps, in the audit log's format.
         self._parents: dict[int, int | None] = {}
-        self._call_ids: dict[int, str] = {}  # Of the transcript that is being added.
+        self._call_ids: dict[int, str] = {}  # Tool call ids by step number, for the current transcript.
         self._content = content
         self._messages: dict[str, Node] = {}
-        self._attempts: defaultdict[str, list[Node]] = defaultdict(list)  # By the run's name for them.
+        # Attempt nodes, by the run's name for each attempt.
+        self._attempts: defaultdict[str, list[Node]] = defaultdict(list)
         for node in trace.root.walk():
             facts = node.facts
             self._parents |= {self._id(child.id): self._id(node.id) for child in node.children}
@@ -77,18 +79,20 @@ class _Steps:
             _call_ids(transcript["steps"]),
         )
         if context is None or context.trace_id == trace_id(self._trace.run):
-            parents = {one["number"]: self._parent(transcript, one) for one in transcript["attempts"]}
+            parents = {
+                attempt["number"]: self._parent(transcript, attempt) for attempt in transcript["attempts"]
+            }
         else:
             parents = self._turn(transcript, context)
             self._effect_keys |= {f"{step['capability']}:{step['key']}" for step in transcript["steps"]}
         for step in transcript["steps"]:
             self._name_waits(step, parents)
-            # A step that waits is made again, and a backend would keep the first span with its id.
+            # Skip a waiting step: it will run again, and a backend would keep only the first span with its id.
             if step["ended_at_s"] is not None and step["state"] != "waiting":
                 self._step(transcript, step, parents[step["attempt"]])
 
     def _name_waits(self, step: Json, attempts: Mapping[int, Node]) -> None:
-        """Give the id of a tool call also to the messages with which it has asked for its approval."""
+        """Add a tool call's id to the earlier messages that ended in a request for its approval."""
         call_id = self._call_ids.get(step["number"])
         for approval in step["approvals"] if call_id else ():
             asked = {**step, "started_at_s": 0.0, "ended_at_s": approval["asked_at_s"]}
@@ -101,11 +105,10 @@ class _Steps:
                     break
 
     def placed(self) -> Iterator[Span]:
-        """All spans, each in the trace of the turn that has caused it."""
+        """Yield all spans, each assigned to the trace of the turn that caused it."""
         spans = {span.span_id: span for span in (*spans_of(self._trace), *self.spans)}
-        for (
-            node
-        ) in self._trace.root.children:  # The audit log knows no turn of an effect, whose step has a span.
+        # Drop the audit log's span of a turn's effect: it is not linked to the turn, and its step has a span already.
+        for node in self._trace.root.children:
             if node.kind == "effect" and node.facts["key"] in self._effect_keys:
                 spans.pop(self._id(node.id), None)
         parents = self._parents | {id: span.parent_id for id, span in spans.items()}
@@ -116,11 +119,11 @@ class _Steps:
                 above = parents.get(above) or 0
             trace, of_turn = self._turns.get(above, (span.trace_id, {}))
             if above or is_service:
-                del attributes["gen_ai.conversation.id"]  # The run of a service is no conversation.
+                del attributes["gen_ai.conversation.id"]  # A service's run is not a conversation.
             yield replace(span, trace_id=trace, attributes=attributes | of_turn)
 
     def _turn(self, transcript: Json, context: TraceContext) -> dict[int, Node]:
-        """Add the spans of work that is no task and of its attempts, and return the nodes of those by their numbers."""
+        """Add the spans of non-task work and of its attempts. Return the attempts' nodes by number."""
         nodes, retry, started_s = {}, 0, None
         for attempt in transcript["attempts"]:
             own_id, parent_id = context.span_ids(transcript["id"], retry)
@@ -134,7 +137,7 @@ class _Steps:
                 whole = {**attempt, "started_at_s": started_s}
                 self._span(own_id, parent_id, name, kind, attributes | more, whole)
                 retry, started_s = retry + 1, None
-            # The attempt's span takes the place of that of its message, whether the audit log has that yet or not.
+            # The attempt's span replaces its message's span, whether or not the audit log has that message yet.
             id = f"message/{attempt['message']}"
             nodes[number] = self._messages.get(id) or Node("message", id, "", attempt["started_at_s"])
             self._parents[self._id(id)] = own_id
@@ -143,19 +146,19 @@ class _Steps:
         return nodes
 
     def _parent(self, transcript: Json, attempt: Json) -> Node:
-        """The node of an attempt at a piece of work; a new one, with its span, if the trace has none."""
-        found = self._messages.get(f"message/{attempt['message']}")
+        """Return the trace node of an attempt, creating the node and its span if the trace has none."""
+        existing = self._messages.get(f"message/{attempt['message']}")
         named = self._attempts.get(attempt["name"], [])
-        above = next((one for one in reversed(named) if one.started_at_s <= attempt["started_at_s"]), None)
+        above = next((node for node in reversed(named) if node.started_at_s <= attempt["started_at_s"]), None)
         is_own = above and (above.facts["agent"], above.facts["capability"]) == (
             transcript["agent"],
             transcript["capability"],
         )
-        found = found or (above if is_own else None)
+        existing = existing or (above if is_own else None)
         attributes: dict[str, Value] = {"aip.transcript": transcript["id"]}
-        if found is not None:
-            self.more.setdefault(self._id(found.id), {}).update(attributes)
-            return found
+        if existing is not None:
+            self.more.setdefault(self._id(existing.id), {}).update(attributes)
+            return existing
         node = Node("message", f"{transcript['id']}/attempt/{attempt['number']}", "", attempt["started_at_s"])
         name, kind, named_by = shape_of_call(
             transcript["agent"], attempt["address"], transcript["capability"], node.id
@@ -197,14 +200,14 @@ class _Steps:
         else:
             name = f"{step['kind']} {step['capability'] or step['name']}"
             kind, attributes = SpanKind.INTERNAL, {}
-        same = next((one for one in parent.children if self._is_same(one, step)), None)
+        same = next((child for child in parent.children if self._is_same(child, step)), None)
         if same is None:
             self._span(self._id(id), self._id(parent.id), name, kind, attributes | more, step)
         else:
             self.more.setdefault(self._id(same.id), {}).update(more)
 
     def _is_same(self, node: Node, step: Json) -> bool:
-        """Whether a message or an effect of the trace is this step, and no other step's yet."""
+        """Return whether a message or effect node of the trace matches this step, and is not yet matched to another."""
         is_alike = (
             node.kind == "effect"
             if step["kind"] == "effect"
@@ -226,29 +229,29 @@ class _Steps:
             attributes |= {"gen_ai.provider.name": provider, "gen_ai.response.model": model}
         if self._content and step["capability"] != "embed":
             messages = step["request"].get("messages")
-            given = (
-                [_message(one) for one in messages if isinstance(one, dict)]
+            inputs = (
+                [_message(item) for item in messages if isinstance(item, dict)]
                 if isinstance(messages, list)
                 else []
             )
-            attributes["gen_ai.input.messages"] = _json(given)
+            attributes["gen_ai.input.messages"] = _json(inputs)
             if step["continues"]:
                 attributes["aip.continues_step"] = step["continues"]["step"]
             if answer is not None:
-                told = {
+                output = {
                     "role": "assistant",
                     "content": answer.get("text"),
                     "tool_calls": answer.get("tool_calls"),
                 }
                 attributes["gen_ai.output.messages"] = _json(
-                    [{**_message(told), "finish_reason": answer.get("finish")}]
+                    [{**_message(output), "finish_reason": answer.get("finish")}]
                 )
         return attributes
 
     def _span(
         self, id: int, parent_id: int, name: str, kind: SpanKind, attributes: dict[str, Value], one: Json
     ) -> None:
-        """Add the span of a step or an attempt. An error's message may repeat what was said, and counts as content."""
+        """Add the span of a step or an attempt. An error message may quote the conversation, so it counts as content."""
         run, error = self._trace.run, None
         attributes |= {"gen_ai.conversation.id": run, "aip.outcome": one["state"]}
         if (one["error"] or one["state"] == "interrupted") and not _waits(one):
@@ -269,11 +272,11 @@ def _waits(ended: Json) -> bool:
 
 
 def _call_ids(steps: Iterable[Json]) -> dict[int, str]:
-    """The ids that models have given their tool calls, by the numbers of the steps that carry them out.
+    """Map step numbers to the ids of the model's tool calls that those steps execute.
 
-    A step takes the first open call of its tool whose arguments it has, or else the only open call of that tool.
+    A step matches the first open call of its tool with the same arguments, or else the only open call of that tool.
     """
-    open_calls: dict[int | None, list[Json]] = {}  # Of the latest answer within each step, the latest last.
+    open_calls: dict[int | None, list[Json]] = {}  # The latest answer's calls by parent step, newest last.
     ids = {}
     for step in steps:
         if step["kind"] == "model" and isinstance(step["result"], dict) and step["result"].get("tool_calls"):
@@ -296,12 +299,12 @@ def _call_ids(steps: Iterable[Json]) -> dict[int, str]:
 
 
 def _letters(name: str) -> str:
-    """A name without the characters that tools and capabilities spell differently."""
+    """Reduce a name to lower-case letters and digits, since tools and capabilities use different separators."""
     return re.sub(r"[\W_]", "", name.lower())
 
 
 def _has_arguments(step: Json, call: Json) -> bool:
-    """A framework adds the defaults of a tool to the arguments of its call."""
+    """Return whether a step has all arguments of a call. It may have more, since frameworks add a tool's defaults."""
     try:
         return bool(json.loads(call["arguments"] or "{}").items() <= step["request"].items())
     except (AttributeError, RecursionError, TypeError, ValueError):
@@ -309,7 +312,7 @@ def _has_arguments(step: Json, call: Json) -> bool:
 
 
 def _message(message: Json) -> dict[str, Any]:
-    """A message of a chat in the conventions' form. Pictures and files are named by their type alone."""
+    """Convert a chat message to the conventions' format. Images and files are represented only by their type."""
     content, role = message.get("content"), message.get("role")
     if role == "tool":
         return {
@@ -318,11 +321,11 @@ def _message(message: Json) -> dict[str, Any]:
         }
     parts: list[dict[str, Any]] = []
     for part in content if isinstance(content, list) else [content] if content else []:
-        told = part if isinstance(part, dict) else {"type": "text", "text": part}
+        item = part if isinstance(part, dict) else {"type": "text", "text": part}
         parts.append(
-            {"type": "text", "content": told.get("text")}
-            if told.get("type") == "text"
-            else {"type": told.get("type")}
+            {"type": "text", "content": item.get("text")}
+            if item.get("type") == "text"
+            else {"type": item.get("type")}
         )
     calls = message.get("tool_calls")
     for call in calls if isinstance(calls, list) else ():
@@ -338,14 +341,14 @@ def _message(message: Json) -> dict[str, Any]:
 
 
 def _json(value: Any) -> str:
-    """JSON that stays valid: long texts in it are cut, and a value that is still too long is replaced by its size."""
+    """Encode a value as valid JSON with long strings cut. If it is still too long, encode only its size."""
     whole = json.dumps(_shortened(value), ensure_ascii=False)
     return whole if len(whole) <= CONTENT_CHARS_MAX else json.dumps({"left_out_chars": len(whole)})
 
 
 def _shortened(value: Any) -> Any:
     if isinstance(value, dict):
-        return {key: _shortened(one) for key, one in value.items()}
+        return {key: _shortened(item) for key, item in value.items()}
     if isinstance(value, list):
-        return [_shortened(one) for one in value]
+        return [_shortened(item) for item in value]
     return cut(value) if isinstance(value, str) else value

@@ -1,4 +1,4 @@
-"""The trace of a run: a tree of causes, from the run's journal and the audit log.
+"""Builds the trace of a run, a tree of causes and effects, from the run's journal and the audit log.
 
     run ─ task (one node for each generation) ─ attempt ─ message ─ message …
                 │                                 └─ effect, refusal, note
@@ -9,9 +9,9 @@ It has two sources, both plain JSON:
     the run's journal     runs, tasks, attempts, gates, spending: complete, since the journal is the run
     the audit log         effects and refusals, one entry each; admissions only as a count and a Merkle root per flush
 
-So answered messages are in the tree only where the log has `messages` entries (below); `Trace.messages_recorded` says whether it
-has. Nothing is guessed: an audit entry names its agent and its time, and is placed below the one attempt that the agent was
-working on. Where several are possible it is placed below their task, else below the run with `attributed: false`.
+So answered messages appear in the tree only if the log has `messages` entries (below), which `Trace.messages_recorded` reports.
+Nothing is guessed: an audit entry names its agent and time, and is placed below the single attempt that the agent was then
+working on. If several attempts match, it is placed below their task, or else below the run with `attributed: false`.
 
     audit entry         becomes                 placed below
     effect.begun        effect, open            the attempt of its idempotency key RUN/TASK/UNIT; else by agent and time
@@ -40,7 +40,7 @@ from ..runtime.transcripts.trace_context import WAIT_CODES
 Json = Mapping[str, Any]
 
 OPEN = "open"
-NODES_MAX = 200_000  # No screen or tracing backend takes more; nodes beyond it are only counted.
+NODES_MAX = 200_000  # No display or tracing backend handles more. Further nodes are only counted.
 
 _REPLICA = re.compile(r"(?P<agent>.+?)\.(?P<replica>\d+)(?=\.|\Z)")
 
@@ -68,7 +68,7 @@ class Node:
         return self.started_at_s <= at_s and (self.ended_at_s is None or at_s <= self.ended_at_s)
 
     def walk(self) -> Iterator[Node]:
-        """This node and all below it, causes first."""
+        """Yield this node and all its descendants, parents first."""
         yield self
         for child in self.children:
             yield from child.walk()
@@ -88,17 +88,17 @@ class Node:
 
 
 class MessageRow(NamedTuple):
-    """One ended call between agents, as the sender's cell has recorded it."""
+    """A finished call between agents, as recorded by the sender's cell."""
 
     id: str
     causation: str
-    attempt: str  # The label of all messages that an attempt causes.
+    attempt: str  # The attempt's label, which all messages caused by that attempt carry.
     sender: str
     recipient: str
     capability: str
     started_at_s: float
     ended_at_s: float
-    code: str = ""  # The code of its error.
+    code: str = ""  # The error code, or "" if the call succeeded.
 
 
 @dataclass(slots=True)
@@ -107,12 +107,12 @@ class Trace:
     plan: str
     root: Node
     messages_recorded: bool = False
-    left_out: int = 0  # Nodes beyond NODES_MAX.
-    models: Json = field(default_factory=dict)  # As in the view of the run.
+    left_out: int = 0  # The number of nodes beyond NODES_MAX.
+    models: Json = field(default_factory=dict)  # The `models` of the run's view.
 
 
 def trace_of(run: str, view: Json, events: Iterable[Json], entries: Iterable[Json] = ()) -> Trace:
-    """The trace of a run from its view, its journal and the audit log; entries about other runs are ignored."""
+    """Build the trace of a run from its view, its journal and the audit log. Entries about other runs are ignored."""
     tracer = Tracer(run, view)
     for event in events:
         tracer.event(event)
@@ -123,23 +123,23 @@ def trace_of(run: str, view: Json, events: Iterable[Json], entries: Iterable[Jso
 
 
 def concerns(entry: Json, run: str) -> bool:
-    """Whether an audit entry is about the run or one of its agents."""
+    """Return whether an audit entry is about the run or one of its agents."""
     subject, detail = str(entry.get("subject", "")), entry.get("detail") or {}
     key = subject.partition("/")[2]
     return detail.get("run") == run or subject == run or key == run or key.startswith(f"{run}.")
 
 
 def plan_agent(address: str, run: str) -> tuple[str, int | None]:
-    """The agent's name in its plan and its replica; its type and None for an agent that no plan names."""
+    """Return an agent's plan name and replica number, or its type and None if no plan names it."""
     kind, _, key = address.partition("/")
-    found = _REPLICA.match(key.removeprefix(f"{run}.")) if key.startswith(f"{run}.") else None
-    if found is None:
+    match = _REPLICA.match(key.removeprefix(f"{run}.")) if key.startswith(f"{run}.") else None
+    if match is None:
         return kind.partition("@")[0], None
-    return found["agent"], int(found["replica"])
+    return match["agent"], int(match["replica"])
 
 
 class Tracer:
-    """Builds the tree: all events first, in order, then the audit's entries, then `finish`."""
+    """Builds a trace. Pass all journal events to `event` in order, then the audit entries to `entry`, then call `finish`."""
 
     def __init__(self, run: str, view: Json) -> None:
         self._run = run
@@ -150,13 +150,13 @@ class Tracer:
         self._nodes = 1
         self._generations: dict[str, list[Node]] = {}
         self._attempts: dict[int, Node] = {}  # By lease.
-        # Attempts by who was asked, and which replica.
+        # Attempts by agent name and replica.
         self._of_agent: dict[tuple[str | None, int], list[Node]] = {}
         self._of_unit: dict[tuple[str, int], list[Node]] = {}  # Attempts by task and unit.
         self._gates: dict[str, Node] = {}
-        self._effects: dict[tuple[str, str], Node] = {}  # Begun and not ended, by agent and key.
+        self._effects: dict[tuple[str, str], Node] = {}  # Unfinished effects, by agent and key.
         self._rows: list[MessageRow] = []
-        self._costs: list[Json] = []  # Notes of children in teams.
+        self._costs: list[Json] = []  # The audit entries in which a team's children report their spending.
 
     # The journal
 
@@ -179,7 +179,7 @@ class Tracer:
         root = self._trace.root
         root.ended_at_s, root.outcome, root.error = None, OPEN, None
         self._note(root, "run_retried", event)
-        # The task is ready with this: no event of its own begins its generation.
+        # A retried task has no `task_ready` event, so its new generation begins here.
         if event.get("only_failed"):
             units = self._generations[event["task"]][-1].facts.get("units")
             self._begin_task(event).facts["units"] = units
@@ -199,7 +199,7 @@ class Tracer:
         return self._place(self._trace.root, node)
 
     def _task(self, event: Json) -> Node:
-        """The task's node. A task that ends without having been ready begins with its end."""
+        """Return the node of the event's task, creating it if the task ends without having been ready."""
         generations = self._generations.get(event["task"])
         if generations and (
             generations[-1].ended_at_s is None or event["event"] not in ("task_skipped", "task_ended")
@@ -240,7 +240,7 @@ class Tracer:
         self._of_unit.setdefault((task.name, event["unit"]), []).append(node)
 
     def _voter(self, task: str, unit: int) -> str | None:
-        """The voter of a unit, `AGENT` or `AGENT/NUMBER`. Units are assigned to voters round-robin."""
+        """Return the agent name of a unit's voter (`AGENT` or `AGENT/NUMBER`). Units are assigned to voters round-robin."""
         seen = self._tasks_seen.get(task) or {}
         voters = (seen.get("vote") or seen.get("votes") or {}).get("voters") or ()
         return str(voters[unit % len(voters)]).partition("/")[0] if voters else None
@@ -293,18 +293,18 @@ class Tracer:
         elif (open_node := self._effects.pop(key, None)) is not None:
             error = {"code": "agent.failed", "message": detail["error"]} if "error" in detail else None
             open_node.end(at_s, verb, error)
-        elif verb == "kept":  # Without an attempt.
+        elif verb == "kept":  # The effect was queued without being attempted.
             self._note_entry(entry)
 
     def _by_key(self, key: str, at_s: float) -> Node | None:
-        """The attempt whose idempotency key an effect's key is made of: `EFFECT:RUN/TASK/UNIT[/gN]`."""
+        """Return the attempt that an effect's key refers to. The key has the form `EFFECT:RUN/TASK/UNIT[/gN]`."""
         run, _, rest = key.partition(":")[2].partition("/")
         task, _, unit = rest.partition("/")
         number = unit.partition("/")[0]
         if run != self._run or not number.isdigit():
             return None
         attempts = self._of_unit.get((task, int(number)), ())
-        return next((one for one in reversed(attempts) if one.covers(at_s)), None)
+        return next((node for node in reversed(attempts) if node.covers(at_s)), None)
 
     def _refusal(self, entry: Json) -> None:
         detail, at_s = entry["detail"], float(entry["at"])
@@ -325,19 +325,19 @@ class Tracer:
         self._place_found(self._by_agent(subject, at_s), node)
 
     def _by_agent(self, address: str, at_s: float) -> Node | None:
-        """The one attempt, failing that the one task, that the agent at this address worked on at that time."""
+        """Return the single attempt, or else the single task, that this agent was working on at that time."""
         agent, replica = plan_agent(address, self._run)
         if replica is None:
             return None
-        # Before a vote is counted its view names no voters: those attempts stand under None.
-        asked: list[Node] = [
+        # Until a vote is counted, its view names no voters, so those attempts are stored under None.
+        attempts: list[Node] = [
             *self._of_agent.get((agent, replica), ()),
             *self._of_agent.get((None, replica), ()),
         ]
-        found = [one for one in asked if one.covers(at_s)]
-        if len(found) == 1:
-            return found[0]
-        tasks: set[tuple[str, int]] = {(one.facts["task"], one.facts["generation"]) for one in found}
+        active = [node for node in attempts if node.covers(at_s)]
+        if len(active) == 1:
+            return active[0]
+        tasks: set[tuple[str, int]] = {(node.facts["task"], node.facts["generation"]) for node in active}
         if len(tasks) != 1:
             return None
         (task, generation) = tasks.pop()
@@ -346,55 +346,59 @@ class Tracer:
     # Messages
 
     def finish(self) -> Trace:
-        """The trace, with its messages in place and everything in order of time."""
+        """Place the messages, sort all nodes by start time, and return the trace."""
         self._place_messages()
         for node in self._trace.root.walk():
             node.children.sort(key=lambda child: child.started_at_s)
         return self._trace
 
     def _place_messages(self) -> None:
-        # A call's row comes when it has ended, after those of the calls that it caused: first all nodes, then their places.
+        # A call is logged when it ends, after the calls that it caused. So create all nodes before linking them.
         self._trace.messages_recorded = bool(self._rows)
-        known: dict[str, Node] = {}
+        nodes: dict[str, Node] = {}
         placed: list[tuple[MessageRow, Node]] = []
         for row in self._rows:
             attempt = self._attempt_of(row)
             if row.sender == f"run/{self._run}" and attempt is not None:
-                known[row.id] = attempt  # The envelope of the attempt itself.
+                nodes[row.id] = attempt  # This row is the message that started the attempt.
                 continue
-            node = known[row.id] = Node("message", f"message/{row.id}", row.capability, row.started_at_s)
+            node = nodes[row.id] = Node("message", f"message/{row.id}", row.capability, row.started_at_s)
             node.end(row.ended_at_s, "failed" if row.code else "answered")
             node.error = {"code": row.code, "message": ""} if row.code else None
             node.facts = {"sender": row.sender, "recipient": row.recipient}
             placed.append((row, node))
         for row, node in placed:
-            self._place_found(known.get(row.causation) or self._attempt_of(row), node)
-        self._place_costs(known)
+            self._place_found(nodes.get(row.causation) or self._attempt_of(row), node)
+        self._place_costs(nodes)
 
     def _place_costs(self, messages: Mapping[str, Node]) -> None:
-        """Give each message to a child what it has added to the child's cost: a note has the total of all attempts."""
+        """Attribute spending to each message to a team's child, as the difference between the child's running totals."""
         totals: dict[str, Json] = {}
         for entry in self._costs:
             child, total = str(entry["subject"]), entry["detail"].get("said") or {}
             node = messages.get(entry["detail"].get("id"))
-            # Any agent can write a note of this kind.
-            if node is None or node.kind != "message" or any(type(one) is not int for one in total.values()):
+            # Validate the entry, since any agent can write this kind.
+            if (
+                node is None
+                or node.kind != "message"
+                or any(type(amount) is not int for amount in total.values())
+            ):
                 self._note_entry(entry)
                 continue
             before, totals[child] = totals.get(child, {}), total
             node.facts["spent"] = {unit: max(0, total[unit] - before.get(unit, 0)) for unit in total}
 
     def _attempt_of(self, row: MessageRow) -> Node | None:
-        """The attempt with the label RUN/TASK/UNIT/GENERATION.ATTEMPT. If a crash started it twice, the one at that time."""
+        """Return the attempt labelled RUN/TASK/UNIT/GENERATION.ATTEMPT. If a crash restarted it, choose by the row's time."""
         parts = row.attempt.split("/")
         if len(parts) != 4 or parts[0] != self._run or not parts[2].isdigit():
             return None
         named = [
-            one
-            for one in self._of_unit.get((parts[1], int(parts[2])), ())
-            if parts[3] == f"{one.facts['generation']}.{one.facts['attempt']}"
+            node
+            for node in self._of_unit.get((parts[1], int(parts[2])), ())
+            if parts[3] == f"{node.facts['generation']}.{node.facts['attempt']}"
         ]
-        return next((one for one in named if one.covers(row.started_at_s)), named[-1] if named else None)
+        return next((node for node in named if node.covers(row.started_at_s)), named[-1] if named else None)
 
     # The tree
 

@@ -31,8 +31,8 @@ for the outside world:
     it raises `EffectFailed`    nothing happened, and the same key can be tried again
     it raises anything else     the outcome is unknown: `EffectInDoubt`
 
-A synchronous function is itself the irreversible step. Of an asynchronous one the call is that step, and its end the outcome. A
-test has no grants of a plan and no allow-lists of connectors.
+For a synchronous function, the whole call is the irreversible step. For an asynchronous function, starting it is that step, and
+its completion is the outcome. Tests have neither a plan's grants nor connectors' allow-lists.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 
 
 def __getattr__(name: str) -> Any:
-    """Import what tests of models need when it is named."""
+    """Import the helpers for scripted models, applications and transcripts on first use."""
     module = {
         "ScriptedModel": "models.scripted",
         "tool_call": "models.scripted",

@@ -38,7 +38,7 @@ LOOK_EVERY_S = 0.01
 
 
 class _ScriptedHost(EmbeddedHost):
-    """Answers for each model of a plan from a script, so that a test pays no vendor."""
+    """Replaces each model of a plan with a script, so that a test makes no paid calls."""
 
     def __init__(self, models: Mapping[str, ScriptedModel], site: NodePaths, code: ImportedCode) -> None:
         super().__init__(site, code)
@@ -69,11 +69,13 @@ class TestApplication:
         ending.callback(lambda: self._worker.close())  # noqa: PLW0108 - `skip` replaces the worker
 
     def wait_for(self, id: str, state: str = "done", *, timeout_s: float = 60.0) -> MessageView:
-        """Return a chat turn or a message once it has a state. It raises the work's error if that ends in another state.
+        """Wait until a chat turn or a message reaches a state, and return it.
+
+        Raises the work's error if it ends in another state.
 
         Args:
             id: The id of the turn or message.
-            state: Such as `held` for an approval, or `scheduled` for a sleep.
+            state: The state to wait for, such as `held` for an approval, or `scheduled` for a sleep.
             timeout_s: The most seconds to wait, after which it raises `DeadlineExceeded`.
         """
         if state not in list(State):
@@ -89,7 +91,7 @@ class TestApplication:
         return message
 
     def skip(self, duration: str | float | timedelta) -> None:
-        """Restart the platform this much later. The clock of the whole process moves, until the test ends.
+        """Advance the clock and restart the platform. The whole process sees the shifted clock until the test ends.
 
         Args:
             duration: Seconds, a `timedelta` or a text such as `3d`.
@@ -114,7 +116,7 @@ def application(
 ) -> Iterator[TestApplication]:
     """Run the whole platform in this process, on a temporary data directory.
 
-    Meanwhile `aip.embed`, `aip.routes` and all local clients of the application reach this platform, whatever their `home`.
+    Within the block, `aip.embed`, `aip.routes` and all local clients use this platform, whatever their `home`.
 
     Args:
         models: Scripts for the plan's models. A request to any other model fails.

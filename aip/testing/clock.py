@@ -12,7 +12,7 @@ LOOK_EVERY_S = 0.002
 
 
 class SkippingClock:
-    """The system's time, plus all that was skipped. It jumps only while no agent works, so no jump ends a deadline."""
+    """The system time plus all skipped time. It jumps only while no agent is working, so a jump never trips a deadline."""
 
     def __init__(self, cells: Mapping[str, Cell]) -> None:
         self._cells = cells
@@ -23,17 +23,17 @@ class SkippingClock:
         return time.time() + self.skipped_s
 
     def is_quiet(self) -> bool:
-        """Whether no message is being handled."""
+        """Return whether no message is being handled."""
         return not any(
-            len(cell.calls) or any(one.turns or one.server for one in cell.host.agents.values())
+            len(cell.calls) or any(agent.turns or agent.server for agent in cell.host.agents.values())
             for cell in self._cells.values()
         )
 
     async def reach(self, until_s: float) -> None:
-        """Return at this time. Of several sleeps, the earliest ends first."""
+        """Wait until this time, skipping ahead when all agents are idle. Concurrent sleeps end in order of time."""
         self._due.append(until_s)
         try:
-            await asyncio.sleep(0)  # Calls that the test has started at the same time begin first.
+            await asyncio.sleep(0)  # Let calls that the test started concurrently begin first.
             while (left_s := until_s - self()) > 0:
                 if until_s == min(self._due) and self.is_quiet():
                     self._skip(left_s)
@@ -46,4 +46,5 @@ class SkippingClock:
         self.skipped_s += by_s
         for cell in self._cells.values():
             for activation in cell.host.agents.values():
-                activation.last_used += by_s  # Else it would leave memory at some later moment of the test.
+                # Skipped time must not count as idle time, which would unload the agent.
+                activation.last_used += by_s

@@ -1,4 +1,4 @@
-"""The agents of `knowledge`, `skills` and `workspace` in a test, which has no plan."""
+"""Creates the helper agents for `knowledge`, `skills` and `workspace` in a test that has no plan."""
 
 from __future__ import annotations
 
@@ -15,31 +15,34 @@ from ..runtime.turns.agent_type import AgentType
 
 
 def with_folder_agents(kinds: Sequence[AgentType]) -> list[AgentType]:
-    """A folder is looked for beside the module of its agent's class, then above it, then in the current folder."""
-    found = list(kinds)
+    """Add the agents that serve folders and workspaces.
+
+    A folder is searched for beside the module of its agent's class, then in parent folders, then in the current folder.
+    """
+    result = list(kinds)
     for kind in kinds:
         for setting, folder in folders_of(kind.cls or object, kind.config).items():
             name, module = agent_name(setting, folder), kind.cls.__module__
-            if not folder or any(one.name == name for one in found):
+            if not folder or any(other.name == name for other in result):
                 continue
             file = "" if module.startswith("aip.") else getattr(sys.modules.get(module), "__file__", "")
             places = (root / folder for root in (*Path(file or "").parents, Path.cwd()))
             if path := next(filter(os.path.isdir, places), None):
                 config = {"folder": str(path.resolve()), "version": version_of(path)}
-                found.append(AgentType(name, SERVED_BY[setting], config=config))
+                result.append(AgentType(name, SERVED_BY[setting], config=config))
             elif setting in kind.config:
                 raise UsageError(f"{setting}: there is no folder {folder}", hint="give its whole path")
     if users := [kind for kind in kinds if workspace_of(kind.cls or object, kind.config)]:
         folders = (folders_of(kind.cls or object, kind.config).get("skills") for kind in users)
         names = {agent_name("skills", folder) for folder in folders if folder}
-        skills = [one for one in found if one.name in names]
-        for one in skills:
-            one.config = {**one.config, "has_workspace": True}
-        found.append(
+        skills = [kind for kind in result if kind.name in names]
+        for skill in skills:
+            skill.config = {**skill.config, "has_workspace": True}
+        result.append(
             AgentType(
                 WORKSPACE,
                 WORKSPACE_CLASS,
-                config={"skills": {one.name: one.config["version"] for one in skills}},
+                config={"skills": {skill.name: skill.config["version"] for skill in skills}},
             )
         )
-    return found
+    return result

@@ -1,4 +1,4 @@
-"""`platform` and `configured`, and the `TestPlatform` that a test gets."""
+"""The entry points for agent tests: `platform`, `configured` and `TestPlatform`."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class TestPlatform(LocalPlatform):
         fields: Any = None,
         **arguments: Any,
     ) -> Any:
-        """`call`, after showing that the work is safe to replay (docs/guides/testing.md). Time is skipped.
+        """Check that the work is safe to replay, then make the call like `call` (docs/guides/testing.md). Sleeps are skipped.
 
         Copies of this platform run the call many times, each with an interruption at another step. **Effects really run each
         time.** If an interruption changes effects, messages, the answer, a checkpoint or the world, it raises `AssertionError`.
@@ -68,9 +68,9 @@ class TestPlatform(LocalPlatform):
         that a framework's tool makes outside the recorded fields of its context and outside the `world`.
 
         Args:
-            world: The list, dict, set or `Path` of a file that effects change, or a tuple of these. It is put back before each
+            world: The list, dict, set or `Path` of a file that effects change, or a tuple of these. It is restored before each
                 run, and compared after it.
-            reset: A function that puts back anything else, before each run.
+            reset: A function that restores any other state before each run.
         """
         from .replay_check import check
 
@@ -80,7 +80,7 @@ class TestPlatform(LocalPlatform):
 
 
 def configured(thing: Any, name: str = "", config: Mapping[str, Any] | None = None, **more: Any) -> AgentType:
-    """An agent class or function under a name and with a configuration, like an entry in `agents` of a plan.
+    """Give an agent class or function a name and a configuration, like an entry in a plan's `agents`.
 
     Args:
         thing: The agent's class or function.
@@ -88,10 +88,10 @@ def configured(thing: Any, name: str = "", config: Mapping[str, Any] | None = No
         config: The values of its `Config`, by name.
         more: Further values of the configuration, which override those in `config`.
     """
-    kind, given = agent_of(thing), {**(config or {}), **more}
+    kind, values = agent_of(thing), {**(config or {}), **more}
     if (kind.__module__, kind.__name__) == ("aip.models.agent", "ModelAgent"):
-        given = with_listed(with_defaults(given), time.time())
-    return AgentType(name or type_name(kind), "", cls=kind, config=given)
+        values = with_listed(with_defaults(values), time.time())
+    return AgentType(name or type_name(kind), "", cls=kind, config=values)
 
 
 @asynccontextmanager
@@ -113,10 +113,10 @@ async def platform(
     repeat_framework_tools: Sequence[str] | None = None,
     memory_home: str | os.PathLike[str] | None = None,
 ) -> AsyncIterator[TestPlatform]:
-    """A platform with these agents, in this process. At the end each agent's `on_stop` runs.
+    """Run a platform with these agents in this process. Each agent's `on_stop` runs when the block ends.
 
     Args:
-        things: Agent classes, functions, `configured` agents and scripted models. Each stands in for the plan's of its name.
+        things: Agent classes, functions, `configured` agents and scripted models. Each replaces the plan's agent of that name.
         plan: The path of a plan, whose agents, version, budget and settings the platform takes. Its models answer only from
             scripts, and its tool servers and remote agents are left out.
         api_version: Without a plan, `aip/v2` gives the rules and defaults of such a plan; by default those of `aip/v1` hold.
@@ -127,7 +127,7 @@ async def platform(
         effects: A function for each connector, which gets the request. If it raises `EffectFailed`, nothing has happened; any
             other exception leaves the effect in doubt. Grants and allow-lists do not apply.
         answers: Answers to `ctx.question`, by its `name`. None declines.
-        approver: Gets each request for approval. True approves; False or a comment denies; a dict corrects the arguments.
+        approver: Called for each approval request. True approves; False or a comment denies; a dict corrects the arguments.
         policy: The path of rules or of a bundle to enforce.
         data_dir: The `ctx.data_dir` of all agents; by default a temporary folder.
         skip_time: Whether `call` moves the clock to the end of each `ctx.sleep`, instead of raising `Sleeping`.
@@ -153,7 +153,7 @@ async def platform(
         return path
 
     def data() -> Path:
-        with making:  # Synchronous capabilities ask from several threads.
+        with making:  # Synchronous capabilities call this from several threads.
             return folder()
 
     making = threading.Lock()

@@ -1,4 +1,4 @@
-"""The cells of a test, and its calls to them."""
+"""Runs the cells of a test in one process, and sends the test's calls to them."""
 
 from __future__ import annotations
 
@@ -65,15 +65,16 @@ ACCOUNT = "test"
 RUN = "r-test"
 CREDENTIALS = Credentials(os.urandom(32), "user:test")
 CREDENTIAL_LIFE_S = 86_400.0
-SKIPS_MAX = 1_000  # Of one call. Each replays all steps before it, and more is a loop without an end.
+# The most skipped sleeps per call. Each replays all earlier steps, and more suggests an endless loop.
+SKIPS_MAX = 1_000
 SKIP_HINT = "in a test, `aip.testing.platform(..., skip_time=True)` ends sleeps at once"
 
 
-watch_imports()  # As in a cell, the hooks are there before the author's code is imported.
+watch_imports()  # As in a cell, install the hooks before the user's code is imported.
 
 
 class LocalPlatform:
-    """Cells on the ports of `ports.py`. Tests get it as `TestPlatform`, and each run of a replay check as a `Trial`."""
+    """Cells that use the in-memory ports of `ports.py`. The base class of `TestPlatform`, and of a replay check's `Trial`."""
 
     def __init__(
         self,
@@ -88,7 +89,8 @@ class LocalPlatform:
         policy: str | os.PathLike[str] | None = None,
         skip_time: bool = False,
     ) -> None:
-        inherit(CURRENT)  # As in a cell, whose hooks guard the threads that a turn starts.
+        # As in a cell, threads that a turn starts inherit the turn, so that the hooks guard them.
+        inherit(CURRENT)
         self.closing = ExitStack()
         self.cells: dict[str, Cell] = {}
         self.clock = SkippingClock(self.cells)
@@ -106,9 +108,9 @@ class LocalPlatform:
             checks = [self.policy.check, *checks]
         self.approver = approver
         self.is_service = False
-        self.addresses: dict[str, str] = {}  # By name, for agents that are not `NAME/any`.
-        self.labels: dict[str, str] = {}  # Each call of the test has these labels of its plan.
-        self.approvals: list[Asked] = []  # Those that the approver was asked for.
+        self.addresses: dict[str, str] = {}  # The addresses of agents that are not `NAME/any`, by name.
+        self.labels: dict[str, str] = {}  # The plan's labels, which are added to each call of the test.
+        self.approvals: list[Asked] = []  # The requests that the approver received.
         self.answers = dict(answers or {})
         self.audit = MemoryAudit()
         self.checkpoints = MemoryCheckpoints()
@@ -127,11 +129,11 @@ class LocalPlatform:
         self._sequence = 0
         self._events = LocalEvents()
         self.added: dict[str, Any] = {}  # Tasks that agents added with `ctx.add_tasks`, by name.
-        self.files: dict[str, File] = {}  # Those that were attached or returned, by their SHA-256.
+        self.files: dict[str, File] = {}  # Attached and returned files, by SHA-256.
         self._workspaces = local_workspaces(self.files)
-        self.updated: list[str] = []  # URIs that agents gave `ctx.resource_updated`.
+        self.updated: list[str] = []  # The URIs that agents passed to `ctx.resource_updated`.
         self.sent: list[tuple[str, str, Any]] = []  # Target, capability and content of each `ctx.send`.
-        self.timers: dict[str, dict[str, Any]] = {}  # Those that are set, by key. None goes off.
+        self.timers: dict[str, dict[str, Any]] = {}  # The timers that are set, by key. They never fire.
         names = [f"cell-test-{index}" for index in range(cells)]
         self.membership = Membership(
             epoch=1,
@@ -153,7 +155,7 @@ class LocalPlatform:
         return [grant.by for grant in self._grants.get(work, ()) if grant.digest == digest]
 
     def add_cell(self, name: str, generation: int = 1) -> Cell:
-        """Make a cell, in place of any with this name. The caller has to start it."""
+        """Create a cell, replacing any cell with this name. The caller must start it."""
         budgets = LocalBudgets(f"{name}#{generation}", self._ledger)
         cell = self.cells[name] = Cell(
             name,
@@ -208,8 +210,11 @@ class LocalPlatform:
             **({"conversation": f"{RUN}/{target}"} if self.is_service else {}),
             **fields,
         }
-        given = fields.get("labels", ())
-        fields["labels"] = (*self.labels.items(), *(given.items() if isinstance(given, Mapping) else given))
+        labels = fields.get("labels", ())
+        fields["labels"] = (
+            *self.labels.items(),
+            *(labels.items() if isinstance(labels, Mapping) else labels),
+        )
         envelope = cell.request(
             CLIENT, self._sequence, target, capability, arguments, kind=kind, timeout_s=timeout_s, **fields
         )
@@ -237,8 +242,12 @@ class LocalPlatform:
     @property
     def spent(self) -> Mapping[str, int]:
         """The spending of all finished turns, by unit of the budget."""
-        found = self._ledger.statement(ACCOUNT)
-        return {unit: one for unit, one in found.spent.items() if unit != MODEL_CALLS or unit in found.limits}
+        statement = self._ledger.statement(ACCOUNT)
+        return {
+            unit: amount
+            for unit, amount in statement.spent.items()
+            if unit != MODEL_CALLS or unit in statement.limits
+        }
 
     async def call(
         self,
@@ -283,22 +292,22 @@ class LocalPlatform:
         timeout_s: float | None = None,
         fields: Any = None,
     ) -> Any:
-        """`call` with the arguments as a map. It is repeated after approvals and skipped sleeps, as by a run."""
+        """Like `call`, with the arguments as a map. As in a run, the call is repeated after approvals and skipped sleeps."""
         work = Work(
             self, CREDENTIALS, target, capability, arguments, timeout_s, dict(fields or {}), self.skip_time
         )
         return await work.finish()
 
     async def cancel(self, target: str) -> Any:
-        """Cancel the latest call of this agent that has raised a wait, such as `Sleeping`, as `aip messages cancel` does.
+        """Cancel this agent's latest waiting call, such as one that raised `Sleeping`, as `aip messages cancel` does.
 
-        It returns when the work's `finally` blocks have run: None, or the answer if the code gives one all the same. If they
-        fail or wait, it raises as `call` does; a further `cancel` continues after a wait.
+        Returns after the work's `finally` blocks have run: None, or the answer if the code still returns one. If those blocks
+        fail or wait, this raises as `call` does; another `cancel` continues after a wait.
 
         Raises:
             NotFound: No call of this agent waits.
         """
-        work = next((one for one in reversed(self._waiting.values()) if one.target == target), None)
+        work = next((call for call in reversed(self._waiting.values()) if call.target == target), None)
         if work is None:
             raise NotFound(
                 f"no call of {target} waits",
@@ -338,7 +347,7 @@ class LocalPlatform:
 
 @dataclass(frozen=True, slots=True)
 class UserCalls:
-    """The calls of a test in the name of an application's user."""
+    """Makes a test's calls on behalf of an application's user."""
 
     platform: LocalPlatform
     person: str
@@ -354,7 +363,7 @@ class UserCalls:
 
 @dataclass(eq=False)
 class Work:
-    """A call of a test in all its attempts. It is sent again after approvals and sleeps, as by a run or the broker."""
+    """One call of a test, across all its attempts. Like a run or the broker, it resends after approvals and sleeps."""
 
     platform: LocalPlatform
     credentials: Credentials
@@ -371,7 +380,7 @@ class Work:
     is_cancelled: bool = False
 
     async def finish(self) -> Any:
-        """The answer. Raises the error that ends the work, or a wait that nothing in this test ends."""
+        """Repeat the call until it returns an answer. Raises the work's error, or a wait that this test cannot end."""
         while True:
             cell, envelope = self.platform._envelope(
                 self.target, self.capability, self.arguments, Kind.CALL, self.timeout_s, self._fields()
@@ -388,7 +397,7 @@ class Work:
                 raise waits
 
     async def cancel(self) -> Any:
-        """Send the clean-up. Returns None if the work ends in `Cancelled`, else as `finish`."""
+        """Send the clean-up message. Return None if the work ends in `Cancelled`; otherwise behave like `finish`."""
         self.is_cancelled = True
         try:
             return await self.finish()
@@ -396,8 +405,8 @@ class Work:
             return None
 
     def _fields(self) -> dict[str, Any]:
-        given = self.fields.get("labels", ())
-        labels, fields = list(given.items() if isinstance(given, Mapping) else given), dict(self.fields)
+        initial = self.fields.get("labels", ())
+        labels, fields = list(initial.items() if isinstance(initial, Mapping) else initial), dict(self.fields)
         if self.is_cancelled:
             labels.append((CANCEL, "1"))
         if self.decided:
@@ -408,7 +417,7 @@ class Work:
         return {**fields, "labels": tuple(labels)}
 
     def _decide(self, error: AIPError) -> bool:
-        """Ask the approver; False if there is nothing new to decide. Raises a denial that ends the work."""
+        """Pass new approval requests to the approver, and return whether there were any. Raises a denial that ends the work."""
         platform, owner = self.platform, self.credentials.owner
         if platform.approver is None or approval_in(error) is None:
             return False
@@ -433,8 +442,8 @@ class Work:
         return True
 
     async def _sleep(self, error: AIPError, envelope: Envelope) -> bool:
-        """Skip to the end of the work's sleep; False if it has none, or time is not skipped."""
-        sleep = next((one for one in each(error) if isinstance(one, Sleeping)), None)
+        """Skip to the end of the work's sleep. Return False if the work is not sleeping, or time is not skipped."""
+        sleep = next((wait for wait in each(error) if isinstance(wait, Sleeping)), None)
         if sleep is None or "until_s" not in sleep.details:
             return False
         if not self.skips_time:

@@ -1,4 +1,4 @@
-"""Warns of the changes that a replay under `aip/v2` would lose. The watchers of `aip/v1` find them during `check_replay`."""
+"""Warns of changes that a replay under `aip/v2` would lose. `check_replay` detects them with the watchers of `aip/v1`."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from .world import LostChange
 
 
 class LostChanges:
-    """Watches the tools, nodes and callbacks of one run. The parts of the `world` stand for what outlives a process."""
+    """Watches one run's tools, nodes and callbacks for changes. Changes to the `world` count as persistent, and are safe."""
 
     def __init__(self, world: Sequence[Any]) -> None:
         self._world = world
         self._found: dict[str, None] = {}
 
     def watch(self, what: str, roots: Sequence[Any], contexts: Sequence[Any]) -> Callable[[], None]:
-        """Begin to watch a call, and return the function that ends this."""
+        """Start watching a call, and return the function that stops watching it."""
         reached = [
             value for root in roots for value in (closure_of(root.holder) if type(root) is CodeOf else [root])
         ]

@@ -1,4 +1,4 @@
-"""The place of a test's memories, which is never a real data directory unless the test names it."""
+"""Chooses the folder for a test's memories, which is never a real data directory unless the test names one."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ from ..storage.settings import Home
 def keep_memories(
     kinds: Sequence[AgentType], given: str | os.PathLike[str] | None, new_folder: Callable[[], str]
 ) -> None:
-    """Give the memories among these types the `given` data directory, else a scratch `AIP_HOME`, else a new folder."""
-    module = sys.modules.get("aip.memory.agent")  # Without it no class is a memory, and its import is saved.
+    """Make the memory agents among these types use `given`, or else a scratch `AIP_HOME`, or else a new folder."""
+    # If the module is not loaded, no class is a memory, so skip importing it.
+    module = sys.modules.get("aip.memory.agent")
     memories = [kind for kind in kinds if module and kind.cls and issubclass(kind.cls, module.Memory)]
     if not memories:
         return
@@ -25,7 +26,7 @@ def keep_memories(
 
 
 def _scratch_home() -> Home | None:
-    """`AIP_HOME`, if it is set to a folder in which no platform has run. Tests set it to share memories."""
+    """Return `AIP_HOME` if it is set to a folder in which no platform has run. Tests set it to share memories."""
     home = Home.find()
     is_used = home.state.exists() or home.platform.exists()
     return home if os.environ.get("AIP_HOME") and not is_used else None

@@ -27,9 +27,9 @@ from .settings import Settings
 def opened(
     path: Path, given: Sequence[AgentType], policy: str | os.PathLike[str] | None = None
 ) -> Iterator[tuple[list[AgentType], Settings]]:
-    """Read a plan, and have its folder on the import path meanwhile. Raises `PlanInvalid`.
+    """Read a plan, and keep its folder on the import path during the block. Raises `PlanInvalid`.
 
-    The test's own variables and working folder win over the plan's, so that a test keeps its own database.
+    The test's environment variables and working folder take precedence over the plan's, so that a test keeps its own database.
     """
     plan, folder = parse(read_plan(path), str(path)), path.resolve().parent
     untrusted = plan.labels.get(PLAN_SETTING, "")
@@ -58,14 +58,14 @@ def opened(
 def _rules_of(
     plan: Plan, path: Path, kinds: Sequence[AgentType], policy: str | os.PathLike[str] | None
 ) -> bytes:
-    """The plan's rules. Their names are checked unless the test has replaced an agent, which may lack some tools."""
+    """Return the plan's encoded rules. Names in them are checked, unless the test replaced an agent, which may lack tools."""
     folder = path.resolve().parent
     if (
         plan.rules is None
         and policy is not None
         and Path(policy).resolve() in (folder, *(folder / name for name in BESIDE))
     ):
-        return b""  # The file beside the plan is in force.
+        return b""  # The test's policy is already the rules file beside the plan.
     manifests = None
     if plan.rules is not None:
         classes = {
@@ -85,7 +85,7 @@ def _rules_of(
 
 
 def _variables_of(plan: Plan, folder: Path) -> dict[str, str]:
-    """A test reads no stored secret, and a fresh checkout has no `.env`. So both may be missing."""
+    """Return the plan's environment variables, skipping missing secrets and `.env` files, which a test may not have."""
     if (declared := plan.environment) is None:
         return {}
     from ..client.deployment.environment import file_values
@@ -100,7 +100,7 @@ def _variables_of(plan: Plan, folder: Path) -> dict[str, str]:
 
 
 def _kinds_of(plan: Plan, folder: Path, given: Sequence[AgentType]) -> list[AgentType]:
-    """The plan's agents under their names. A `given` one stands in for that of its name, and nothing outside is reached."""
+    """Return the plan's agent types, with `given` ones replacing those of the same name, and without outside services."""
     kinds = {kind.name: copy.copy(kind) for kind in given}
     for name, agent in plan.agents.items():
         if agent.use in MODEL_AGENTS:
@@ -116,7 +116,7 @@ def _kinds_of(plan: Plan, folder: Path, given: Sequence[AgentType]) -> list[Agen
 
 
 def _budget_of(plan: Plan) -> dict[str, int] | None:
-    """The lowest limit of each unit. A test has one person, and its budget has no periods."""
+    """Return the plan's lowest limit for each unit, since a test has one person and no budget periods."""
     budget: dict[str, int] = {}
     for path, most in plan.limits.budget.items():
         if not path.startswith(OF_TRIGGER):

@@ -1,4 +1,4 @@
-"""A policy for the platform of a test, enforced by the same code as on a real one."""
+"""Enforces a policy on a test platform, with the same code as on a real platform."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def enforced(
     credentials: Credentials,
     approvals: Approvals,
 ) -> Iterator[LocalPolicy]:
-    """The policy at this path, with its labels in a temporary folder. Raises `BundleRejected`."""
+    """Activate the policy at this path, with its labels in a temporary folder. Raises `BundleRejected`."""
     engine = RegorusEngine()
     engine.load(_checked(rollout.read(Path(path))))
     with tempfile.TemporaryDirectory(prefix="aip-policy-") as folder:
@@ -56,7 +56,7 @@ def enforced(
 
 @lru_cache(BUNDLES_KEPT)
 def _checked(bundle: Bundle) -> Bundle:
-    """Pass the load gate, without the comparison of engines, which takes seconds."""
+    """Run a bundle's load-time checks, except for the comparison of engines, which takes seconds."""
     check_conditions(bundle)
     pass_gate(bundle, lambda: RegorusEngine(tests=True))
     return bundle

@@ -1,4 +1,4 @@
-"""The ports of a cell in one process: audit log, budgets, names, labels, transport, kill orders and effects."""
+"""In-process implementations of a cell's ports: audit log, budgets, names, labels, transport, kill orders and effects."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class MemoryAudit:
         self.note(kind, subject, detail)
 
     def of(self, kind: str) -> list[tuple[str, dict[str, Any]]]:
-        """The subject and detail of each entry of this kind, oldest first."""
+        """Return the subject and detail of each entry of this kind, oldest first."""
         return [(subject, detail) for k, subject, detail in self.entries if k == kind]
 
 
@@ -94,7 +94,7 @@ class LocalBudgets:
         lease.charge(spent)
 
     def count(self, tenant: str, person: str, charge: Charge, run: str) -> None:
-        """A test has no spending report."""
+        """Do nothing, since a test has no spending report."""
 
     async def split(self, account: str, part: str, limits: Mapping[str, int]) -> None:
         self._ledger.part(account, part, limits)
@@ -113,9 +113,9 @@ class LocalBudgets:
         lease = self._leases.find(account)
         if lease is not None and lease.has_unreported and (draw := lease.request()) is not None:
             lease.granted(self._ledger.grant(draw))
-        given = None if lease is None else lease.close()
-        if lease is not None and given is not None:
-            self._ledger.settle(given.reservation, given.spent)
+        returned = None if lease is None else lease.close()
+        if lease is not None and returned is not None:
+            self._ledger.settle(returned.reservation, returned.spent)
             lease.closed()
 
     @property
@@ -124,7 +124,7 @@ class LocalBudgets:
 
 
 class _Attachments:
-    """The files of a test, as the objects with which its workspaces begin."""
+    """Serves a test's files as the initial objects of its workspaces."""
 
     def __init__(self, files: Mapping[str, File]) -> None:
         self._files = files
@@ -143,13 +143,12 @@ def local_workspaces(files: Mapping[str, File]) -> Workspaces:
 
 
 class LocalEvents:
-    """The outside events of a test. Each has a number, by which a released one returns to its place in the queue."""
+    """The outside events of a test. They are numbered, so that a released event returns to its position in the queue."""
 
     def __init__(self) -> None:
         self._numbers = itertools.count()
-        self._unclaimed: defaultdict[str, list[tuple[int, bytes]]] = defaultdict(
-            list
-        )  # A heap for each queue.
+        # A heap of unclaimed events for each queue.
+        self._unclaimed: defaultdict[str, list[tuple[int, bytes]]] = defaultdict(list)
         self._claimed: dict[str, tuple[int, bytes]] = {}  # By the id of the wait.
 
     def send(self, name: str, payload: bytes) -> None:
@@ -222,7 +221,7 @@ class LocalResolver:
         return msgspec.msgpack.encode(view_of(file.data, file.name, page))
 
     async def read_files(self, work: Envelope, call: bytes) -> Any:
-        from ..memory.linked_files import answer  # Its libraries are imported where a model reads on.
+        from ..memory.linked_files import answer  # Imported late: only a model that reads files needs it.
 
         return await answer(call, lambda link: self.view_file(work, link, 0))
 
@@ -243,10 +242,10 @@ class LocalResolver:
         return id
 
     async def note_charge(self, work: Envelope, id: str, usage: dict[str, int]) -> None:
-        """A test has no stored conversations."""
+        """Do nothing, since a test has no stored conversations."""
 
     async def note_effect(self, work: Envelope, id: str, name: str) -> None:
-        """A test has no stored conversations."""
+        """Do nothing, since a test has no stored conversations."""
 
     async def claim_event(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
         return self._events.claim(name, wait)
@@ -260,7 +259,7 @@ class LocalResolver:
 
 
 class LocalLabels:
-    """Labels of data by run or conversation."""
+    """Tracks the data labels of each run or conversation in memory."""
 
     def __init__(self) -> None:
         self._seen: dict[str, set[str]] = {}
@@ -297,7 +296,7 @@ class LocalTransport:
 
 
 class LocalKillOrders:
-    """The kill orders of a test. Their number serves as revision, like that of the kill switch's shared page."""
+    """The kill orders of a test. Their count serves as the revision number that the real kill switch publishes."""
 
     def __init__(self) -> None:
         self._history: list[KillOrder] = []

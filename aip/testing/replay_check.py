@@ -1,14 +1,14 @@
-"""The replay check: shows that interruptions do not change what a call does (`TestPlatform.check_replay`).
+"""Checks that interruptions do not change what a call does (`TestPlatform.check_replay`).
 
     first run      undisturbed; its waits suspend and replay the work as they always do
     second run     undisturbed again: a difference here is no fault of a replay, and gets another cure
     further runs   two for each point (`trial.py`): a crash, and a replay on the same instance
 
-Each run has a copy of the test's checkpoints, data folder and scripts. A `ctx.step` runs in each, and gives the result that it
-had in the first, so recorded times and random values are the same everywhere. Effects give their real results. Those that differ
-between the undisturbed runs, such as fresh receipts, count as the same wherever they appear.
+Each run has a copy of the test's checkpoints, data folder and scripts. A `ctx.step` executes in every run, but returns its
+result from the first, so recorded times and random values are the same everywhere. Effects return their real results. Results
+that differ between the undisturbed runs, such as new receipt ids, count as equal wherever they appear.
 
-The order of acts is not compared, since branches may finish in any order.
+The order of actions is not compared, since branches may finish in any order.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from .world import World
 KEY = "replay-check"
 SHOWN_CHARS_MAX = 300
 SHOWN_MAX = 8
-FRESH_CHARS_MIN = 8  # A shorter text would also be found where it is not meant.
+FRESH_CHARS_MIN = 8  # A shorter run-specific value could match unrelated text by accident.
 
 REPLAY_CURE = (
     "a replay runs the method again from its first line. Read the clock, random values and outside data in `ctx.step`, "
@@ -52,7 +52,7 @@ RUN_CURE = (
 
 
 async def check(call: Work, world: Any, reset: Callable[[], object] | None) -> None:
-    """Raises `AssertionError`. Otherwise the world and the scripts are as they were before."""
+    """Raise `AssertionError` if an interruption changes the call's behaviour. Otherwise restore the world and the scripts."""
     with TemporaryDirectory(prefix="aip-replay-") as folder:
         runs = _Runs(call, World(world), reset, Path(folder, "data"))
         lost = LostChanges(runs.world.parts)
@@ -62,19 +62,19 @@ async def check(call: Work, world: Any, reset: Callable[[], object] | None) -> N
             raise _failure(call, "after its own wait", [f"it stops: {first.error.message}"], REPLAY_CURE)
         second = await runs.run(None)
         expected = _Expected(first, second)
-        if found := expected.differences(second):
-            raise _failure(call, "in a second run without an interruption", found, RUN_CURE)
+        if diffs := expected.differences(second):
+            raise _failure(call, "in a second run without an interruption", diffs, RUN_CURE)
         for point in range(1, first.points + 1):
             for is_crash in (True, False):
                 seen = await runs.run(Interruption(point, is_crash))
-                if not _holds_tool(seen) and (found := expected.differences(seen)):
+                if not _holds_tool(seen) and (diffs := expected.differences(seen)):
                     how = "a crash of" if is_crash else "a replay on the same instance of"
-                    raise _failure(call, f"with {how} {seen.interrupted or call.target}", found, REPLAY_CURE)
+                    raise _failure(call, f"with {how} {seen.interrupted or call.target}", diffs, REPLAY_CURE)
         await runs.restore()
 
 
 def _holds_tool(seen: Seen) -> bool:
-    """Whether the interruption has cut off a framework's tool that is an effect. A person then decides, which is safe."""
+    """Return whether the interruption cut off a framework's tool that is an effect. A person then decides, which is safe."""
     return isinstance(seen.error, EffectInDoubt) and HELD_TOOLS in seen.error.details
 
 
@@ -88,7 +88,7 @@ class _Runs:
         self._call, self.world, self._reset, self._data = call, world, reset, data
         platform = call.platform
         self._scripts = [
-            (one, len(one.requests)) for one in platform._kinds if isinstance(one, ScriptedModel)
+            (kind, len(kind.requests)) for kind in platform._kinds if isinstance(kind, ScriptedModel)
         ]
         self._fields = {"idempotency_key": f"{KEY}-{platform._sequence}", **call.fields}
         self._steps: Steps = {}
@@ -116,10 +116,12 @@ class _Runs:
             except AIPError as error:
                 seen.error = error
             for _ in range(int(trial.limits.call_timeout_s / LOOK_EVERY_S)):
-                if trial.clock.is_quiet():  # Told agents have finished too.
+                if trial.clock.is_quiet():  # Agents that received a `tell` have finished too.
                     break
                 await asyncio.sleep(LOOK_EVERY_S)
-            seen.acts += [Act(f"approval of {one.capability}", one.arguments) for one in trial.approvals]
+            seen.acts += [
+                Act(f"approval of {asked.capability}", asked.arguments) for asked in trial.approvals
+            ]
             for agent in trial.saved:
                 state = trial.checkpoints.table.state(agent)
                 seen.values[f"the checkpoint of {agent}"] = state and split(codec.decode(state))[0]
@@ -137,77 +139,81 @@ class _Runs:
 
 
 class _Expected:
-    """The first run, with what the second one has shown to be fresh in each run: results and closures of effects."""
+    """The expected behaviour: the first run, ignoring effect results and closures that also differed in the second run."""
 
     def __init__(self, first: Seen, second: Seen) -> None:
         self._first = first
         pairs = list(_aligned(first, second))
-        self._fresh_results = {one.name for one, other in pairs if one.result != other.result}
-        self._fresh_closures = {one.name for one, other in pairs if one.closure != other.closure}
+        self._fresh_results = {act.name for act, other in pairs if act.result != other.result}
+        self._fresh_closures = {act.name for act, other in pairs if act.closure != other.closure}
 
     def differences(self, seen: Seen) -> list[str]:
-        first, found = self._first, list[str]()
+        first, diffs = self._first, list[str]()
         fresh = {
             pair
-            for one, other in _aligned(first, seen)
-            if one.name in self._fresh_results
-            for pair in _fresh(one.result, other.result)
+            for act, other in _aligned(first, seen)
+            if act.name in self._fresh_results
+            for pair in _fresh(act.result, other.result)
         }
         if (seen.error and seen.error.code) != (first.error and first.error.code):
-            found.append(f"it ends in {_end(seen)} instead of {_end(first)}")
-        found += self._other_acts(seen, fresh)
+            diffs.append(f"it ends in {_end(seen)} instead of {_end(first)}")
+        diffs += self._other_acts(seen, fresh)
         for name in first.values | seen.values:
             then, now = first.values.get(name), seen.values.get(name)
             if not _is_same(then, now, fresh) and not (name == "the answer" and (seen.error or first.error)):
-                found.append(f"{name} is {_shown(now)} instead of {_shown(then)}")
-        return found
+                diffs.append(f"{name} is {_shown(now)} instead of {_shown(then)}")
+        return diffs
 
     def _other_acts(self, seen: Seen, fresh: set[tuple[Any, Any]]) -> Iterator[str]:
         missing, further = list(self._first.acts), list[Act]()
         for act in seen.acts:
             alike = (
                 place
-                for place, one in enumerate(missing)
-                if one.name == act.name
-                and _is_same(one.arguments, act.arguments, fresh)
-                and (one.closure == act.closure or act.name in self._fresh_closures)
+                for place, expected in enumerate(missing)
+                if expected.name == act.name
+                and _is_same(expected.arguments, act.arguments, fresh)
+                and (expected.closure == act.closure or act.name in self._fresh_closures)
             )
             if (place := next(alike, None)) is None:
                 further.append(act)
             else:
                 del missing[place]
-        then, now = (Counter(one.name for one in run.acts) for run in (self._first, seen))
-        for name in dict.fromkeys(one.name for one in (*missing, *further)):
-            lacks, adds = ([_told(one) for one in acts if one.name == name] for acts in (missing, further))
+        then, now = (Counter(act.name for act in run.acts) for run in (self._first, seen))
+        for name in dict.fromkeys(act.name for act in (*missing, *further)):
+            lacks, adds = ([_told(act) for act in acts if act.name == name] for acts in (missing, further))
             count = (
                 f"{now[name]} times instead of {then[name]}"
                 if now[name] != then[name]
                 else "with other values"
             )
             lists = (
-                f"; {word}: {', '.join(some[:SHOWN_MAX])}"
-                for word, some in (("missing", lacks), ("new", adds))
-                if some
+                f"; {word}: {', '.join(texts[:SHOWN_MAX])}"
+                for word, texts in (("missing", lacks), ("new", adds))
+                if texts
             )
             yield f"{name} happens {count}{''.join(lists)}"
 
 
 def _aligned(first: Seen, other: Seen) -> Iterator[tuple[Act, Act]]:
-    """The acts of two runs in pairs: those with the same name and arguments, then the rest of each name in its order."""
+    """Pair the actions of two runs: first those with equal name and arguments, then the rest by name, in order."""
     left, rest = list(other.acts), list[Act]()
-    for one in first.acts:
-        same = (at for at, act in enumerate(left) if dataclasses.replace(act, result=one.result) == one)
+    for expected in first.acts:
+        same = (
+            at for at, act in enumerate(left) if dataclasses.replace(act, result=expected.result) == expected
+        )
         if (place := next(same, None)) is None:
-            rest.append(one)
+            rest.append(expected)
         else:
-            yield one, left.pop(place)
-    for one in rest:
-        if (place := next((at for at, act in enumerate(left) if act.name == one.name), None)) is not None:
-            yield one, left.pop(place)
+            yield expected, left.pop(place)
+    for expected in rest:
+        if (
+            place := next((at for at, act in enumerate(left) if act.name == expected.name), None)
+        ) is not None:
+            yield expected, left.pop(place)
 
 
 def _parts(then: Any, now: Any) -> list[tuple[Any, Any]] | None:
-    """The items of two collections of the same shape, in pairs; None for any other values."""
+    """Pair the items of two collections of the same shape. Return None for any other values."""
     if isinstance(then, Mapping) and isinstance(now, Mapping) and len(then) == len(now):
         if then.keys() == now.keys():
             return [(then[key], now[key]) for key in then]
@@ -218,7 +224,7 @@ def _parts(then: Any, now: Any) -> list[tuple[Any, Any]] | None:
 
 
 def _fresh(then: Any, now: Any) -> Iterator[tuple[Any, Any]]:
-    """The texts and numbers in which two results differ, as messages carry them."""
+    """Yield the pairs of strings and numbers in which two results differ, compared in their JSON form."""
     then, now = codec.as_json(then), codec.as_json(now)
     if (parts := _parts(then, now)) is not None:
         for part in parts:

@@ -9,7 +9,7 @@ from ..runtime.terms import V2
 
 
 class _Default(str):
-    """An argument that the caller has left out. It equals the default that earlier releases show."""
+    """Marks an omitted argument. It is a string equal to the default that earlier releases documented."""
 
     __slots__ = ()
 
@@ -20,10 +20,10 @@ NOT_GIVEN = _Default("allow")
 class Settings(NamedTuple):
     is_explicit: bool = False
     refuses_ungoverned: bool = False
-    untrusted: str = ""  # This is the value of the label `PLAN_SETTING`.
+    untrusted: str = ""  # The value of the label `PLAN_SETTING`.
     repeated_tools: tuple[str, ...] | None = None
     budget: Mapping[str, int] | None = None
-    is_service: bool = False  # Then each address is a conversation of its own.
+    is_service: bool = False  # In a service, each address is a separate conversation.
     rules: bytes = b""  # The encoded `PlanRules`.
 
     @classmethod

@@ -23,7 +23,7 @@ from ..runtime.terms import V2
 from ..runtime.turns.agent_type import AgentType
 from .harness import configured, platform
 
-TRANSCRIPT_BYTES_MAX = 512 * 2**20  # Twice what a whole transcript can have.
+TRANSCRIPT_BYTES_MAX = 512 * 2**20  # Twice the maximum size of a complete transcript.
 
 
 async def play(
@@ -37,29 +37,29 @@ async def play(
 ) -> Any:
     """Replay a transcript against an agent, without models and tools. Returns its answer.
 
-    Raises `AssertionError` if it calls other tools, sends its model other instructions or results, or ends differently from the
-    transcript.
+    Raises `AssertionError` if the agent calls other tools, sends its model other instructions or results, or ends differently
+    from the transcript.
 
-    Nodes of graphs and the code around the steps run too. If they use the network, start a program or write outside of the
-    temporary folder, that gives a warning.
+    Graph nodes and the code around the steps really run. A warning is issued if they use the network, start a program or write
+    outside the temporary folder.
 
     Args:
-        agent: Its class, or a `configured` one.
+        agent: The agent's class, or a `configured` agent.
         transcript: The path of a saved transcript, or its content as a map.
         live: The names of the agent's own capabilities that really run.
         exact: With False, the model may be sent other texts than the transcript has.
         answers: Answers to `ctx.question`, by its `name`.
-        block_io: Refuse what would give that warning, and fail the test.
+        block_io: Refuse such I/O and fail the test, instead of warning.
     """
     saved = _read(transcript)
     kind = agent if isinstance(agent, AgentType) else configured(agent)
     if any(attempt.get("api_version") == V2 for attempt in saved.get("attempts", ())):
         kind = copy.copy(kind)
-        kind.is_explicit = True  # The records of a framework's context are those of its version.
+        kind.is_explicit = True  # A framework's context is recorded in the format of its API version.
     cls, address = kind.load(), f"{kind.name}/any"
     if unknown := sorted(set(live) - cls.capabilities.keys()):
         raise UsageError(f"live: {cls.__name__} has no capability {unknown[0]!r}")
-    steps = [one for one in saved["steps"] if not one.get("dropped")]
+    steps = [step for step in saved["steps"] if not step.get("dropped")]
     player = Player(steps, lambda asked: _is_live(asked, address, live), is_of_older_release(saved))
     player.exempts_live, blocked = True, list[str]()
     with watching(Watch(blocked.append, (tempfile.gettempdir(),), asyncio.get_running_loop(), block_io)):
@@ -77,7 +77,7 @@ async def play(
         )
     if blocked:
         warnings.warn(f"{blocked[0]}, and was let do so: `block_io=True` refuses that", stacklevel=2)
-    differences = [one for one in player.differences if exact or not one.startswith("step ")]
+    differences = [text for text in player.differences if exact or not text.startswith("step ")]
     if not differences:
         differences = [*other_end(saved, outcome, cls), *player.skipped()]
     if differences:
@@ -95,7 +95,7 @@ def other_end(saved: Mapping[str, Any], outcome: Mapping[str, Any], cls: type[Ag
         now = f"{outcome['error']} ({outcome['message']})" if "error" in outcome else "an answer"
         return [f"it ends in {now} instead of {then or 'an answer'}"]
     spec = cls.capabilities.get(saved["capability"])
-    if then or (spec is not None and spec.kind == "stream"):  # The parts of a stream are not on record.
+    if then or (spec is not None and spec.kind == "stream"):  # The parts of a stream are not recorded.
         return []
     result = codec.as_json(outcome["result"])
     return (
@@ -112,7 +112,7 @@ def _read(transcript: str | os.PathLike[str] | Mapping[str, Any]) -> Mapping[str
             raise InvalidPayload(
                 f"{path} has more than {TRANSCRIPT_BYTES_MAX} bytes, the limit of a transcript"
             )
-        # As bytes: `json` then finds the encoding, also that of a file that PowerShell has redirected.
+        # Pass bytes, so that `json` detects the encoding, such as the UTF-16 of a PowerShell redirect.
         return checked_transcript(json.loads(path.read_bytes()), str(path))
     except FileNotFoundError:
         raise NotFound(
@@ -132,19 +132,21 @@ class _Described(Agent):
 
 
 def _described(kind: AgentType, steps: list[Mapping[str, Any]]) -> list[AgentType]:
-    """A stand-in for each agent in the `tools` of this one."""
+    """Return a stub for each agent that this agent's `tools` refer to."""
     tools = kind.config.get("tools")
-    known: dict[str, set[str]] = {}
+    by_agent: dict[str, set[str]] = {}
     for reference in references(getattr(kind.cls, "tools", ()) if tools is None else tools):
         if reference.agent is None or reference.agent == kind.name:
             continue
         called = {
-            one["capability"] for one in steps if one["kind"] == "call" and one["agent"] == reference.agent
+            step["capability"]
+            for step in steps
+            if step["kind"] == "call" and step["agent"] == reference.agent
         }
-        names = known.setdefault(reference.agent, called)
-        if reference.capability and not any(one.startswith(f"{reference.capability}.") for one in called):
+        names = by_agent.setdefault(reference.agent, called)
+        if reference.capability and not any(name.startswith(f"{reference.capability}.") for name in called):
             names.add(reference.capability)
     return [
-        AgentType(name, "", cls=_Described, config={"capabilities": sorted(some)})
-        for name, some in known.items()
+        AgentType(name, "", cls=_Described, config={"capabilities": sorted(names)})
+        for name, names in by_agent.items()
     ]

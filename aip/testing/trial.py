@@ -1,4 +1,4 @@
-"""One run of a replay check (`replay_check.py`): a copy of the test's platform, which notes all acts and interrupts once.
+"""One run of a replay check (`replay_check.py`): a copy of the test's platform that records all actions and interrupts once.
 
     point                                   the agent has
     before a call, a message or an effect   run its code up to that step, which is not on record
@@ -6,8 +6,8 @@
     before a wait or the end                run all its code, and the attempt has no outcome on record
     after the answer                        finished, and its caller has not heard of it
 
-No point lies within an effect or a request to a model, also of another branch. Such an effect would be in doubt, which is safe,
-and a script would lose an answer.
+No interruption point lies within an effect or a model request, even one of another branch. An interrupted effect would be in
+doubt, which is safe anyway, and a scripted model would lose an answer.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class Act:
 
 @dataclass(frozen=True, slots=True)
 class Interruption:
-    """The number of a point, from 1, and what happens there."""
+    """The 1-based number of the point at which to interrupt, and whether the interruption is a crash."""
 
     point: int
     is_crash: bool
@@ -66,22 +66,21 @@ class Interruption:
 
 @dataclass(slots=True)
 class Seen:
-    """All that a run has done."""
+    """The observed behaviour of one run of a replay check."""
 
     acts: list[Act] = field(default_factory=list)
-    values: dict[str, Any] = field(
-        default_factory=dict
-    )  # The answer, checkpoints and the world, by their names.
+    # The answer, the checkpoints and the parts of the world, by their names in error messages.
+    values: dict[str, Any] = field(default_factory=dict)
     error: AIPError | None = None
     points: int = 0
-    interrupted: str = ""  # The place of its interruption, in words.
+    interrupted: str = ""  # A description of where the run was interrupted.
 
 
 class Trial(LocalPlatform):
     def __init__(
         self, of: LocalPlatform, data_dir: Path, steps: Steps, interruption: Interruption | None
     ) -> None:
-        """`steps` gets the results of the first run, and gives them to all others."""
+        """Copy the platform `of`. The first run stores its step results in `steps`, and later runs reuse them."""
         kinds = [copy.copy(kind) for kind in of._kinds]
         for kind in kinds:
             kind.data_dir = lambda: data_dir
@@ -97,13 +96,13 @@ class Trial(LocalPlatform):
         self.saved: set[str] = set()  # Agents that have written a checkpoint.
         self._results, self._interruption = steps, interruption
         self._is_cut = False  # The attempt at the test's call was interrupted.
-        self._crashed: tuple[str, int] | None = None  # An agent and its incarnation.
-        self._agents: dict[str, str] = {}  # By the id of their work.
+        self._crashed: tuple[str, int] | None = None  # The crashed agent and its incarnation.
+        self._agents: dict[str, str] = {}  # Agent addresses, by work id.
         self._attempts: dict[str, int] = {}
-        self._lost: set[tuple[str, int]] = set()  # Attempts that record nothing more.
+        self._lost: set[tuple[str, int]] = set()  # Interrupted attempts, which may record nothing more.
         self._names: dict[tuple[str, int], str] = {}
-        self._effects: dict[tuple[str, str], Act] = {}  # Own ones that have begun and not ended.
-        self._requests = 0  # To connectors, that have not ended.
+        self._effects: dict[tuple[str, str], Act] = {}  # Agents' own effects that are in progress.
+        self._requests = 0  # The number of connector requests in progress.
         self._sent: dict[str, str] = {}  # The ids of messages, by their keys.
         (self._cell,) = self.cells.values()
         cell: Any = self._cell
@@ -137,9 +136,9 @@ class Trial(LocalPlatform):
         )
 
     def _interrupts(self, agent: str, where: str) -> bool:
-        """Pass a point. If it is the one of this run, stop the agent's turns, and after a crash forget its instance."""
+        """Count an interruption point. If it is this run's, stop the agent's turns (dropping it for a crash) and return True."""
         seen, wanted, host = self.seen, self._interruption, self._cell.host
-        asks = (kind_of(one.envelope.recipient, one.envelope.capability) for one in self._cell.calls)
+        asks = (kind_of(call.envelope.recipient, call.envelope.capability) for call in self._cell.calls)
         if self._effects or self._requests or "model" in asks or agent not in host.agents:
             return False
         seen.points += 1
@@ -147,7 +146,7 @@ class Trial(LocalPlatform):
             return False
         seen.interrupted = f"{agent} {where}"
         self._is_cut, activation = True, host.agents[agent]
-        self._lost |= {(id, self._attempts[id]) for id, one in self._agents.items() if one == agent}
+        self._lost |= {(id, self._attempts[id]) for id, owner in self._agents.items() if owner == agent}
         error = AgentLost(f"the replay check has interrupted {agent}")
         if wanted.is_crash:
             self._crashed = agent, activation.incarnation
@@ -188,7 +187,7 @@ class Trial(LocalPlatform):
     # Acts -----------------------------------------------------------------------------------------------------------
 
     async def make(self, asked: Asked, make: Callable[..., Awaitable[bytes]], *given: Any) -> bytes:
-        """Make a step that has no record."""
+        """Execute a step that has no recorded result. A `ctx.step` returns its result from the first run."""
         turn = CURRENT.get()
         token = _EFFECT.set(asked if asked.kind == "effect" else None)
         try:
@@ -250,7 +249,7 @@ class Trial(LocalPlatform):
             self._requests -= 1
 
     async def _send(self, send: Callable[[NewMessage], Awaitable[str]], message: NewMessage) -> str:
-        if message.key not in self._sent:  # The broker takes one key once.
+        if message.key not in self._sent:  # Like the broker, ignore a message with a duplicate key.
             self._sent[message.key] = await send(message)
             name = f"message to {message.recipient} {message.capability}".rstrip()
             self.seen.acts.append(Act(name, codec.decode(message.payload)))

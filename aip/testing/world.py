@@ -1,4 +1,4 @@
-"""The outside world of a test: lists, dicts, sets and files, which each run of a replay check finds as the first did."""
+"""The outside world of a test: lists, dicts, sets and files that are restored before each run of a replay check."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class LostChange(UserWarning):
 
 class World:
     def __init__(self, given: Any) -> None:
-        """`given` is one part, or a tuple of parts."""
+        """`given` is a list, dict, set or file path, or a tuple of them."""
         parts = given if isinstance(given, tuple) else (given,)
         self.parts = [Path(part) if isinstance(part, os.PathLike) else part for part in parts]
         for part in self.parts:
@@ -28,7 +28,7 @@ class World:
         self._first = list(self.read().values())
 
     def read(self) -> dict[str, Any]:
-        """A copy of each part, by a name for messages. A file that does not exist is None."""
+        """Return a copy of each part, keyed by its name in error messages. A missing file is None."""
         return {
             f"the file {part}" if isinstance(part, Path) else f"part {place} of `world`": _copy(part)
             for place, part in enumerate(self.parts, 1)

@@ -1,1 +1,1 @@
-"""Formats of values and files: amounts, JSON, schemas, patterns, templates and text. Pure."""
+"""Formats of values and files: amounts, JSON, schemas, patterns, templates and text."""

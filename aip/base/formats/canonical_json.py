@@ -21,8 +21,9 @@ from typing import Any
 
 from ...errors import UserError
 
-INTEGER_MAX = 2**53 - 1  # The last integer whose neighbours a double can tell apart (RFC 7493 section 2.2).
-DIGITS_MAX = 100  # Of an integer that is written as a string.
+# The largest integer that a double can distinguish from its neighbours (RFC 7493 section 2.2).
+INTEGER_MAX = 2**53 - 1
+DIGITS_MAX = 100  # The most digits kept when a large integer is written as a string.
 DEPTH_MAX = 100  # Deeper values could exhaust the stack of recursive readers.
 
 
@@ -37,27 +38,29 @@ def canonical(value: Any) -> bytes:
 
 
 def from_base64(text: str) -> bytes:
-    """Raises ValueError also for another spelling of the same bytes: one signature must have one text."""
+    """Decode base64, and raise ValueError unless it is canonical, so that a signature has only one valid encoding."""
     data = base64.b64decode(text, validate=True)
     if base64.b64encode(data).decode() != text:
-        raise ValueError("base64 with unused bits that are not zero")
+        raise ValueError("the base64 text has unused bits that are not zero")
     return data
 
 
 def number(value: float) -> str:
-    """ECMAScript's Number::toString (ECMA-262 section 6.1.6.1.20) of a double."""
+    """Format a double as ECMAScript's Number::toString does (ECMA-262 section 6.1.6.1.20)."""
     if not math.isfinite(value):
         raise NotCanonical(f"{value} is no JSON number", hint="write null or a string")
     if value == 0:
-        return "0"  # Of minus zero too.
-    shortest = repr(value)  # Python finds the same shortest digits; only where it puts the point differs.
+        return "0"  # Negative zero is also written as 0.
+    # Python finds the same shortest digits as ECMAScript, but places the decimal point differently.
+    shortest = repr(value)
     size = abs(value)
     if 1e-4 <= size < 1e16:
         return shortest.removesuffix(".0")
     sign = "-" if value < 0 else ""
     mantissa, _, exponent = shortest.lstrip("-").partition("e")
     whole, _, fraction = mantissa.partition(".")
-    point = len(whole) + int(exponent or "0")  # Digits before the point, were there no exponent.
+    # The number of digits before the point if the number had no exponent.
+    point = len(whole) + int(exponent or "0")
     padded = whole + fraction.removesuffix("0")
     digits = padded.lstrip("0")
     point -= len(padded) - len(digits)
@@ -65,7 +68,7 @@ def number(value: float) -> str:
 
 
 def _large(value: int) -> str:
-    """A large integer, if it is the canonical spelling of a double, such as 10000000000000000 for 1e16."""
+    """Format a large integer. Raise unless it is the canonical form of a double, as 10000000000000000 is for 1e16."""
     spelt = number(float(value)) if abs(value) < 10**21 else ""
     if spelt != str(value):
         raise NotCanonical(f"a double cannot hold the integer {value}", hint="write it as a string")
@@ -122,11 +125,11 @@ def _encoded(text: str) -> bytes:
     try:
         return text.encode()
     except UnicodeEncodeError:
-        raise NotCanonical("half a surrogate pair is no text") from None
+        raise NotCanonical("the text contains half a surrogate pair") from None
 
 
 def make_canonical(value: Any, depth: int = 0) -> Any:
-    """The value, with a string in place of each part that has no canonical form."""
+    """Return the value with each part that has no canonical form replaced by a string."""
     if isinstance(value, bool) or value is None:
         return value
     if isinstance(value, str):

@@ -1,8 +1,8 @@
-"""Times that repeat on a local clock: cron expressions of five fields, and whole days.
+"""Recurring times in a local time zone: five-field cron expressions, and intervals of whole days.
 
-Daylight saving. An expression with hours (`30 2 * * *`, `0 */6 * * *`) means local times: a time that the clock jumps over comes
-once, at the end of the gap, and a time that comes twice counts once, the first time. An expression without hours (`*/10 * * * *`)
-means an interval, which continues evenly through the repeated hour. (Vixie cron makes the same distinction.)
+Daylight saving: an expression with hours (`30 2 * * *`, `0 */6 * * *`) means local times. A skipped time fires once, at the end
+of the gap, and a repeated time fires only at its first occurrence. An expression without hours (`*/10 * * * *`) means an
+interval, which continues evenly through the repeated hour. Vixie cron makes the same distinction.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from cronsim import CronSim, CronSimError
 
 from ...errors import UsageError
 
-CRON_CHARS_MAX = 200  # Five fields with lists.
+CRON_CHARS_MAX = 200  # Long enough for five fields that contain lists.
 _FORMS = (
     "a field is *, a number, a range 1-5, a list 1,3,5 or a step */10; days and months can be English names"
 )
 
 
 def check_cron(cron: str) -> None:
-    """Raises `UsageError`."""
+    """Raise `UsageError` if the cron expression is invalid."""
     if len(cron) > CRON_CHARS_MAX or len(cron.split()) != 5:
         raise UsageError(
             f"cron: {cron[:80]!r} does not have five fields",
@@ -48,28 +48,28 @@ def zone(name: str) -> ZoneInfo:
 
 
 def cron_times(cron: str, timezone: str, after: float) -> Iterator[int]:
-    """The times later than `after`, in order, each once."""
+    """Yield the times after `after` that match the expression, in order and without duplicates."""
     place = zone(timezone)
     local = datetime.fromtimestamp(after, place)
     on_the_wall = cron.split()[1] != "*"
-    for found in CronSim(cron, local.replace(tzinfo=None, fold=0) if on_the_wall else local):
-        if (at := _instant(found, place) if on_the_wall else int(found.timestamp())) > after:
+    for candidate in CronSim(cron, local.replace(tzinfo=None, fold=0) if on_the_wall else local):
+        if (at := _instant(candidate, place) if on_the_wall else int(candidate.timestamp())) > after:
             yield at
             after = at
 
 
 def next_day(first: float, every_s: float, timezone: str, after: float) -> int:
-    """The first time later than `after` that is whole periods of days from `first`, on the local clock."""
+    """Return the first time after `after` that is a whole number of periods from `first`, in local time."""
     place = zone(timezone)
     wall = datetime.fromtimestamp(int(first), place).replace(tzinfo=None, fold=0)
     walls = (
         wall + timedelta(seconds=number * every_s) for number in count(max(1, (after - first) // every_s))
     )
-    return next(at for one in walls if (at := _instant(one, place)) > after)
+    return next(at for local in walls if (at := _instant(local, place)) > after)
 
 
 def _instant(wall: datetime, place: ZoneInfo) -> int:
-    """When the local clock first shows this time; the end of the gap if it never does."""
+    """Return the timestamp at which this local time first occurs, or the end of the gap if daylight saving skips it."""
     while True:
         at = wall.replace(tzinfo=place, fold=0).timestamp()
         if datetime.fromtimestamp(at, place).replace(tzinfo=None, fold=0) == wall:

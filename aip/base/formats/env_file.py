@@ -1,6 +1,6 @@
 """`.env` files, with the syntax of python-dotenv, so that a project's own code reads the same values.
 
-A problem names its line and never quotes it, since any part of the line may be a secret.
+Problems are reported by line number and never quote the line, since any part of it may be a secret.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from pathlib import Path
 
 from .text_file import NotText, decoded, stray
 
-NAMES = (".env.local", ".env")  # The first one wins.
-SIZE_BYTES_MAX = 2**20  # Of a file, and of all values after `${NAME}` is expanded.
+NAMES = (".env.local", ".env")  # The first file takes precedence.
+SIZE_BYTES_MAX = 2**20  # Limits each file, and the total of all values after `${NAME}` is expanded.
 _NAME = re.compile(r"[\w.-]+", re.ASCII)
 
 
@@ -30,13 +30,13 @@ class EnvFiles:
 def nearest_files(start: Path) -> Iterator[Path]:
     for folder in (start, *start.parents):
         if paths := [folder / name for name in NAMES if (folder / name).is_file()]:
-            # Another user's file in a folder above, such as /tmp, must not choose keys, or where prompts go.
-            yield from (one for one in paths if folder == start or one.stat().st_uid == os.getuid())
+            # Ignore another user's file in a parent folder such as /tmp: it could set API keys or redirect prompts.
+            yield from (path for path in paths if folder == start or path.stat().st_uid == os.getuid())
             return
 
 
 def read_env(folder: Path) -> EnvFiles:
-    """The variables of the nearest files in or above a folder, without those of lines that have a problem."""
+    """Read the nearest `.env` files in or above a folder, skipping invalid lines."""
     try:
         return read_files(list(nearest_files(folder))[::-1])
     except OSError as error:
@@ -44,20 +44,20 @@ def read_env(folder: Path) -> EnvFiles:
 
 
 def read_files(paths: list[Path]) -> EnvFiles:
-    """The variables of these files, of which the last one wins."""
-    found = EnvFiles(paths[::-1])
+    """Read the variables of these files. Later files override earlier ones."""
+    env = EnvFiles(paths[::-1])
     try:
         for path in paths:
             with path.open("rb") as file:
                 data = file.read(SIZE_BYTES_MAX + 1)
             if len(data) > SIZE_BYTES_MAX:
                 raise NotText(1, 1, f"the file is larger than {SIZE_BYTES_MAX:,} bytes", "shorten it")
-            found.problems += [f"{path}:{one}" for one in _parse(decoded(data), found.values)]
+            env.problems += [f"{path}:{problem}" for problem in _parse(decoded(data), env.values)]
     except NotText as error:
-        return EnvFiles(found.paths, {}, [f"{path}:{error.line}: {error.message}; {error.hint}"])
+        return EnvFiles(env.paths, {}, [f"{path}:{error.line}: {error.message}; {error.hint}"])
     except OSError as error:
-        return EnvFiles(found.paths, {}, [f"{path} cannot be read: {error.strerror}"])
-    return found
+        return EnvFiles(env.paths, {}, [f"{path} cannot be read: {error.strerror}"])
+    return env
 
 
 def _parse(text: str, values: dict[str, str]) -> Iterator[str]:
@@ -65,19 +65,21 @@ def _parse(text: str, values: dict[str, str]) -> Iterator[str]:
     from dotenv.parser import parse_stream
     from dotenv.variables import Variable, parse_variables
 
-    known, size = ChainMap(values, os.environ), 0
+    scope, size = ChainMap(values, os.environ), 0
     for name, value, (source, line), is_wrong in parse_stream(io.StringIO(text, newline=None)):
         line += source.removesuffix(source.lstrip()).count("\n")
         if name is None and not is_wrong:
             continue
         atoms = list(parse_variables(value or ""))
-        parts = [atom.resolve(known) for atom in atoms]
+        parts = [atom.resolve(scope) for atom in atoms]
         size += sum(map(len, parts))
         if odd := stray(" ".join(source.split())):
             yield f"{line}: skipped, because it has {odd.message}; {odd.hint}"
         elif name is None or value is None or not _NAME.fullmatch(name):
             yield f"{line}: skipped; write NAME=value, and close each quote"
-        elif any(one.default is None and one.name not in known for one in atoms if isinstance(one, Variable)):
+        elif any(
+            atom.default is None and atom.name not in scope for atom in atoms if isinstance(atom, Variable)
+        ):
             yield f"{line}: skipped, because its ${{…}} names no variable; set that on an earlier line"
         elif size > SIZE_BYTES_MAX:
             yield f"{line}: skipped, because the values expand to more than {SIZE_BYTES_MAX:,} characters"

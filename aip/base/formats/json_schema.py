@@ -1,4 +1,4 @@
-"""JSON Schemas: whether a value fits a schema, and whether what one schema allows fits another.
+"""Validates values against JSON Schemas, and checks whether two schemas are compatible.
 
     violations(value, schema)               for schemas of a plan's author and of agents: places and plain words
     UntrustedSchema(schema).problems(value) for schemas of outside servers and callers: the same check, within bounds
@@ -6,12 +6,12 @@
 Source: json-schema.org. Drafts 4, 6, 7, 2019-09 and 2020-12, as the schema's `$schema` says; 2020-12 without one. `format` and
 the `unevaluated…` keywords are never evaluated, and references lead only to places in the same document.
 
-Plans are checked before they run, so `violations` accepts values that are known in part: `UNKNOWN` stands for what an expression
-will give, and fits every schema. It therefore reports only what is wrong whatever the unknown parts turn out to be: `not`, `if`,
-`contains` and a `oneOf` that fits twice are not evaluated, and a reference that leads nowhere constrains nothing.
+Plans are checked before they run, so `violations` accepts partly known values: `UNKNOWN` stands for the result of an
+expression, and fits every schema. It therefore reports only violations that hold for any value of the unknown parts: `not`,
+`if`, `contains` and a `oneOf` that matches twice are not evaluated, and an unresolvable reference constrains nothing.
 
-An untrusted schema is a small program that its author lets us run, on values that may be theirs too, while others wait. So it is
-bounded, both when it is read and when it is used:
+An untrusted schema is in effect a small program, which runs on values that its author may also control while other work waits.
+It is therefore limited both when it is read and when it is used:
 
 - References out of the document are refused: following one would fetch whatever address it names.
 - Steps are counted, each about a microsecond, because references can make a few hundred bytes of schema exponential. A check that
@@ -32,16 +32,17 @@ from math import inf, isfinite
 from typing import Any
 from urllib.parse import unquote
 
-SCHEMA_BYTES_MAX = 64 * 2**10  # The largest honest schemas have a few kilobytes.
+SCHEMA_BYTES_MAX = 64 * 2**10  # The largest legitimate schemas have a few kilobytes.
 SCHEMA_DEPTH_MAX = 32
-STEPS_MAX = 200_000  # For one check: up to a second.
-PROBLEMS_MAX = 5  # People and models correct them one at a time.
+STEPS_MAX = 200_000  # The step limit of one check, which then takes up to a second.
+PROBLEMS_MAX = 5  # Only a few problems are reported, since people and models correct them one at a time.
 PROBLEM_CHARS_MAX = 300
-SHOWN_CHARS_MAX = 60  # Of a value or pattern in a message.
+SHOWN_CHARS_MAX = 60  # The most characters of a value or pattern that a message shows.
 SHOWN_VALUES_MAX = 20
-REFERENCES_MAX = 64  # `$ref` that leads only to another `$ref`.
+REFERENCES_MAX = 64  # The longest chain of one `$ref` pointing to another.
 VALUE_DEPTH_MAX = 100  # Deeper than payloads may be (64), shallow enough for every recursive reader.
-COMPARED_DEPTH_MAX = 12  # Schemas of recursive types lead back to themselves.
+# Limits the comparison of schemas, because those of recursive types refer to themselves.
+COMPARED_DEPTH_MAX = 12
 
 UNKNOWN: Any = object()
 """Stands for a part of a value that is not known yet."""
@@ -73,12 +74,12 @@ _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*\Z")
 
 
 def kind_of(value: Any) -> str:
-    """The kind of a value for messages, with its article: `an integer`."""
+    """Return the type of a value as error messages name it, such as `an integer`."""
     return "null" if value is None else _KINDS.get(type(value), f"a {type(value).__name__}")
 
 
 def same(left: Any, right: Any) -> bool:
-    """Whether two values are equal in JSON: 1 and 1.0 are, 1 and true are not."""
+    """Return whether two values are equal as JSON: 1 equals 1.0, but not true."""
     if isinstance(left, bool) or isinstance(right, bool):
         return left is right
     if isinstance(left, list) and isinstance(right, list):
@@ -89,12 +90,12 @@ def same(left: Any, right: Any) -> bool:
 
 
 def json_pointer(path: Path) -> str:
-    """The path as a JSON pointer (RFC 6901); empty for the value itself."""
+    """Format the path as a JSON pointer (RFC 6901), which is empty for the root."""
     return "".join("/" + str(step).replace("~", "~0").replace("/", "~1") for step in path)
 
 
 def json_path(path: Path) -> str:
-    """The path as JSONPath (RFC 9535): `$.rows[3].id`."""
+    """Format the path as JSONPath (RFC 9535), such as `$.rows[3].id`."""
     parts = (
         f"[{step}]" if isinstance(step, int) else f".{step}" if _NAME.match(step) else f"[{step!r}]"
         for step in path
@@ -102,28 +103,29 @@ def json_path(path: Path) -> str:
     return "$" + "".join(parts)
 
 
-# Values against a schema
+# Validation of values against a schema
 
 
 def violations(value: Any, schema: Any) -> Iterator[Violation]:
-    """The violations in the value: places in it, each with a message; none if it fits."""
+    """Yield a path and a message for each place where the value violates the schema."""
     try:
         yield from _Check(schema).run(value, schema, (schema,), ())
-    except RecursionError:  # Not only at the limit: some schemas take many steps for each level.
+    # Python's own recursion limit can be hit first, as some schemas need many frames per level.
+    except RecursionError:
         yield (), f"cannot be checked: it, or its schema, is nested deeper than {VALUE_DEPTH_MAX} levels"
 
 
 class SchemaUnusable(ValueError):
-    """Why an untrusted schema cannot be used."""
+    """An untrusted schema cannot be used. The message gives the reason."""
 
 
 class UntrustedSchema:
-    """A schema of an outside server or caller, checked and used within bounds."""
+    """A schema from an outside server or caller. Its size and the time to check a value are limited."""
 
     __slots__ = ("_patterns", "schema")
 
     def __init__(self, schema: Any, *, patterns: bool = False) -> None:
-        """Raises `SchemaUnusable`."""
+        """Raise `SchemaUnusable` if the schema is invalid or exceeds a limit."""
         _check_size(schema)
         if wrong := next(_schema_violations(schema, _draft_of(schema), ()), None):
             raise SchemaUnusable(f"it is not a JSON Schema: {json_path(wrong[0])} {wrong[1]}")
@@ -133,15 +135,15 @@ class UntrustedSchema:
         self._patterns = patterns
 
     def problems(self, value: Any) -> list[str]:
-        """The violations in the value, each with its place; empty if it fits."""
+        """Return a message with a path for each violation; an empty list if the value is valid."""
         check = _Check(self.schema, exact=True, patterns=self._patterns, steps=STEPS_MAX)
-        found: list[str] = []
+        problems: list[str] = []
         try:
             for path, message in islice(check.run(value, self.schema, (self.schema,), ()), PROBLEMS_MAX):
-                found.append(f"{json_path(path)}: {message}"[:PROBLEM_CHARS_MAX])
+                problems.append(f"{json_path(path)}: {message}"[:PROBLEM_CHARS_MAX])
         except (_TooManySteps, RecursionError):
-            found.append("$: its schema takes too long to check")
-        return found
+            problems.append("$: its schema takes too long to check")
+        return problems
 
 
 class _TooManySteps(Exception):
@@ -149,9 +151,9 @@ class _TooManySteps(Exception):
 
 
 class _Check:
-    """One check of a value.
+    """Validates one value against a schema.
 
-    `exact`: the value is known completely, and every keyword is evaluated. Otherwise only keywords whose violation is certain.
+    With `exact`, the value is fully known and every keyword is evaluated. Otherwise only certain violations are reported.
     """
 
     __slots__ = ("_anchors", "_draft", "_exact", "_id", "_patterns", "_steps")
@@ -172,7 +174,7 @@ class _Check:
             raise _TooManySteps
 
     def run(self, value: Any, schema: Any, scope: tuple[Any, ...], path: Path) -> Iterator[Violation]:
-        """`scope` has the documents that led here, the present one last; a part with an `$id` is a document of its own."""
+        """Yield the violations. `scope` lists the enclosing documents, innermost last; a subschema with `$id` is a document."""
         self._spend(1)
         if len(path) > VALUE_DEPTH_MAX:
             raise RecursionError
@@ -182,10 +184,10 @@ class _Check:
             return
         self._spend(len(schema))
         if _ONLY_TYPE.issuperset(schema) and "type" in schema and self._has_type(value, schema["type"]):
-            return  # Most arguments have such a schema.
+            return  # Fast path: most arguments have a schema with only a type.
         if "$ref" in schema and isinstance(schema["$ref"], str):
             yield from self._reference(value, schema["$ref"], scope, path)
-            if self._draft < 2019:  # Keywords beside `$ref` count since 2019-09.
+            if self._draft < 2019:  # Drafts before 2019-09 ignore keywords beside `$ref`.
                 return
         if isinstance(schema.get(self._id), str) and schema is not scope[-1] and schema[self._id][:1] != "#":
             scope = (*scope, schema)
@@ -198,7 +200,7 @@ class _Check:
             return
         if "enum" in schema:
             self._spend(_size(schema["enum"]) // 4)
-            if not any(same(value, one) for one in schema["enum"]):
+            if not any(same(value, choice) for choice in schema["enum"]):
                 yield path, f"is not one of {', '.join(map(_shown, schema['enum'][:SHOWN_VALUES_MAX]))}"
         if "const" in schema and self._draft > 4:
             self._spend(_size(schema["const"]) // 4)
@@ -243,14 +245,14 @@ class _Check:
             and target.get("$dynamicAnchor") == reference[1:]
         ):
             # The outermost document that has the same dynamic anchor may replace the target.
-            named = (self._anchors_of(one).get("dynamic " + reference[1:]) for one in scope)
-            target = next((one for one in named if one is not None), target)
+            named = (self._anchors_of(document).get("dynamic " + reference[1:]) for document in scope)
+            target = next((anchor for anchor in named if anchor is not None), target)
         elif (
             keyword == "$recursiveRef"
             and isinstance(target, Mapping)
             and target.get("$recursiveAnchor") is True
         ):
-            outer = (one for one in scope if isinstance(one, Mapping) and one.get("$recursiveAnchor") is True)
+            outer = (doc for doc in scope if isinstance(doc, Mapping) and doc.get("$recursiveAnchor") is True)
             target = next(outer, target)
         if target is not None:
             yield from self.run(value, target, scope, path)
@@ -261,7 +263,7 @@ class _Check:
             )
 
     def _target(self, reference: str, document: Any) -> Any:
-        """The schema that a reference leads to; None if it leads nowhere."""
+        """Return the schema that a reference points to, or None if it cannot be resolved."""
         name = unquote(reference.removeprefix("#"))
         if not reference.startswith("#"):
             return None
@@ -279,27 +281,27 @@ class _Check:
         return target
 
     def _anchors_of(self, document: Any) -> dict[str, Any]:
-        """The schemas of a document by anchor. Documents inside it have anchors of their own."""
+        """Return the subschemas of a document by anchor, excluding those of embedded documents."""
         if id(document) not in self._anchors:
-            found: dict[str, Any] = {}
+            anchors: dict[str, Any] = {}
             for node, _ in _nodes(document, self._id):
                 self._spend(1)
                 if isinstance(node, Mapping):
                     identifier = node.get(self._id)
                     if isinstance(identifier, str) and identifier.startswith("#"):
-                        found.setdefault(identifier[1:], node)
+                        anchors.setdefault(identifier[1:], node)
                     for keyword in ("$anchor", "$dynamicAnchor"):
                         if isinstance(node.get(keyword), str):
-                            found.setdefault(node[keyword], node)
+                            anchors.setdefault(node[keyword], node)
                             if keyword == "$dynamicAnchor":
-                                found.setdefault("dynamic " + node[keyword], node)
-            self._anchors[id(document)] = found
+                                anchors.setdefault("dynamic " + node[keyword], node)
+            self._anchors[id(document)] = anchors
         return self._anchors[id(document)]
 
     def _number(self, value: float, schema: Mapping[str, Any], path: Path) -> Iterator[Violation]:
         low, high = schema.get("minimum"), schema.get("maximum")
         above, below = schema.get("exclusiveMinimum"), schema.get("exclusiveMaximum")
-        if isinstance(above, bool):  # In draft 4 these say how `minimum` and `maximum` are meant.
+        if isinstance(above, bool):  # In draft 4 these are flags that make `minimum` and `maximum` exclusive.
             low, above = (None, low) if above else (low, None)
         if isinstance(below, bool):
             high, below = (None, high) if below else (high, None)
@@ -327,11 +329,12 @@ class _Check:
             yield path, f"does not match the pattern `{schema['pattern'][:SHOWN_CHARS_MAX]}`"
 
     def _found(self, expression: str, text: str) -> bool:
-        from .pattern import pattern  # Brings pydantic's core, and few schemas have a pattern.
+        # Imported late: it loads pydantic's core, and few schemas have a pattern.
+        from .pattern import pattern
 
-        known = pattern(expression)
-        self._spend(known.cost(text))
-        return known.found_in(text)
+        compiled = pattern(expression)
+        self._spend(compiled.cost(text))
+        return compiled.found_in(text)
 
     def _array(
         self, value: list[Any], schema: Mapping[str, Any], scope: tuple[Any, ...], path: Path
@@ -382,7 +385,7 @@ class _Check:
         is_walked = bool(properties or patterns or others is not True)
         self._spend(len(value) // 4 if is_walked else 0)
         for name, member in value.items() if is_walked else ():
-            matching = [one for text, one in patterns.items() if self._found(text, name)] if patterns else []
+            matching = [sub for text, sub in patterns.items() if self._found(text, name)] if patterns else []
             if name in properties:
                 matching.append(properties[name])
             elif not matching:
@@ -426,13 +429,13 @@ class _Check:
         for keyword in ("anyOf", "oneOf"):
             fitting, wrong = 0, []
             for below in schema.get(keyword, ()):
-                found = list(islice(self.run(value, below, scope, path), PROBLEMS_MAX))
-                fitting += not found
-                wrong.append(found)
+                errors = list(islice(self.run(value, below, scope, path), PROBLEMS_MAX))
+                fitting += not errors
+                wrong.append(errors)
                 if fitting and not (keyword == "oneOf" and self._exact):
                     break
             if wrong and not fitting:  # Report the alternative that the value comes closest to.
-                yield min(wrong, key=lambda one: (-max(len(place) for place, _ in one), len(one)))[0]
+                yield min(wrong, key=lambda errors: (-max(len(place) for place, _ in errors), len(errors)))[0]
             elif fitting > 1 and keyword == "oneOf":
                 yield path, f"fits {fitting} of the schemas of `oneOf`, and may fit only one"
         if not self._exact:
@@ -467,7 +470,7 @@ def _is_known(value: Any) -> bool:
 
 
 def _comparable(value: Any) -> Any:
-    """A hashable form of the value that is equal exactly if the values are equal in JSON."""
+    """Return a hashable key that is equal for two values exactly if they are equal as JSON."""
     if isinstance(value, list):
         return ("list", *map(_comparable, value))
     if isinstance(value, dict):
@@ -476,7 +479,7 @@ def _comparable(value: Any) -> Any:
 
 
 def _size(value: Any) -> int:
-    """The number of values in a value, itself included."""
+    """Count the nodes of a JSON value, including the root."""
     if not isinstance(value, dict | list):
         return 1
     return 1 + sum(map(_size, value.values() if isinstance(value, dict) else value))
@@ -524,7 +527,7 @@ _TEXTS = (
     "pattern",
     "format",
 )
-_SINCE = {  # The draft that brought a keyword. In older schemas the word means nothing.
+_SINCE = {  # The draft that introduced each keyword. Older drafts ignore the keyword.
     **dict.fromkeys(("const", "contains", "propertyNames"), 6),
     **dict.fromkeys(("if", "then", "else"), 7),
     **dict.fromkeys(
@@ -541,7 +544,7 @@ def _draft_of(schema: Any) -> int:
 
 
 def _check_size(schema: Any) -> None:
-    """Refuse schemas that are no JSON, too large, or refer to other documents."""
+    """Raise `SchemaUnusable` if the schema is not JSON, is too large, or refers to another document."""
     if not isinstance(schema, dict):
         raise SchemaUnusable("it is not a JSON object")
     for node, depth in _nodes(schema):
@@ -560,7 +563,7 @@ def _check_size(schema: Any) -> None:
 
 
 def _nodes(schema: Any, id_keyword: str = "") -> Iterator[tuple[Any, int]]:
-    """All nodes of the document with their depths. `id_keyword` leaves out documents that are embedded in it."""
+    """Yield each node of the document with its depth. With `id_keyword`, skip embedded documents."""
     pending = [(schema, 1)]
     while pending:
         node, depth = pending.pop()
@@ -574,7 +577,7 @@ def _nodes(schema: Any, id_keyword: str = "") -> Iterator[tuple[Any, int]]:
 
 
 def _schema_violations(schema: Any, draft: int, path: Path) -> Iterator[Violation]:
-    """Why this is not a JSON Schema."""
+    """Yield the reasons why `schema` is not a valid JSON Schema."""
     if isinstance(schema, bool) and draft > 4:
         return
     if not isinstance(schema, dict):
@@ -642,20 +645,21 @@ def _check_patterns(schema: dict[str, Any]) -> None:
             continue
         named = node.get("patternProperties")
         for text in (node.get("pattern"), *(named if isinstance(named, dict) else ())):
-            if isinstance(text, str):  # Otherwise it is a property with this name.
+            # A value that is not a string is the schema of a property named "pattern".
+            if isinstance(text, str):
                 try:
                     pattern(text)
                 except PatternUnusable as why:
                     raise SchemaUnusable(str(why)) from None
 
 
-# Schemas against each other
+# Compatibility of two schemas
 
 
 class Compatibility(IntEnum):
-    """Whether values of one schema fit another. This is about types, not about meaning: a title and a password are both texts."""
+    """Whether the values of one schema are valid for another. Only types are compared, not meaning."""
 
-    NEVER = 0  # No value of the one is a value of the other.
+    NEVER = 0  # No value of the first schema is valid for the second.
     PERHAPS = 1  # Only some values fit, or the schemas leave it open.
     ALWAYS = 2  # Every value fits.
 
@@ -663,10 +667,10 @@ class Compatibility(IntEnum):
 def compatibility(
     gives: Any, takes: Any, *, gives_root: Any = None, takes_root: Any = None, depth: int = 0
 ) -> Compatibility:
-    """Whether a value of the schema `gives` fits the schema `takes`.
+    """Return whether values of the schema `gives` are valid for the schema `takes`.
 
-    Compared are type, enum, const, properties, required, additionalProperties, items, anyOf, oneOf, and `$ref` within the
-    document. Limits of numbers and texts (`minimum`, `pattern`) are left to the run.
+    Compares type, enum, const, properties, required, additionalProperties, items, anyOf, oneOf, and `$ref` within the document.
+    Constraints on numbers and strings (`minimum`, `pattern`) are checked only at run time.
     """
     gives_root = gives if gives_root is None else gives_root
     takes_root = takes if takes_root is None else takes_root
@@ -679,17 +683,17 @@ def compatibility(
         return Compatibility.PERHAPS
     roots = {"gives_root": gives_root, "takes_root": takes_root, "depth": depth + 1}
     if branches := _branches(gives):
-        found = [compatibility(one, takes, **roots) for one in branches]
-        if min(found) is not Compatibility.NEVER:
-            return min(found)
-        return Compatibility.PERHAPS if any(found) else Compatibility.NEVER
+        verdicts = [compatibility(branch, takes, **roots) for branch in branches]
+        if min(verdicts) is not Compatibility.NEVER:
+            return min(verdicts)
+        return Compatibility.PERHAPS if any(verdicts) else Compatibility.NEVER
     if branches := _branches(takes):
-        return max(compatibility(gives, one, **roots) for one in branches)
+        return max(compatibility(gives, branch, **roots) for branch in branches)
     return _without_branches(gives, takes, roots)
 
 
 def resolved(schema: Any, root: Any) -> Any:
-    """The schema that a `$ref` of the same document leads to; the schema itself without one; True if it leads nowhere."""
+    """Follow a schema's `$ref`, if any, within `root`. Return True (any value) if the reference cannot be resolved."""
     for _ in range(REFERENCES_MAX):
         if not isinstance(schema, Mapping) or not isinstance(schema.get("$ref"), str):
             return schema
@@ -702,19 +706,20 @@ def resolved(schema: Any, root: Any) -> Any:
 
 
 def missing_field(schema: Any, root: Any, names: tuple[str, ...]) -> tuple[int, list[str]] | None:
-    """Check that values of this schema can have a field at this path. None if they can, else how far, and which fields are
-    there.
+    """Return None if values of this schema can have a field at the path `names`.
 
-    An object that lists properties and does not mention others is taken as closed, because typed signatures are written like
-    that.
+    Otherwise return the index of the missing name and the fields that exist at that level.
+
+    An object that lists properties and omits `additionalProperties` is treated as closed, because the schemas of typed
+    signatures look like that.
     """
     schema = resolved(schema, root)
     if not names or not isinstance(schema, Mapping):
         return None
     several = [*schema.get("anyOf", ()), *schema.get("oneOf", ())]
     if several:
-        found = [missing_field(one, root, names) for one in several]
-        return None if None in found else max((one for one in found if one), key=lambda one: one[0])
+        gaps = [missing_field(branch, root, names) for branch in several]
+        return None if None in gaps else max((gap for gap in gaps if gap), key=lambda gap: gap[0])
     kind, properties = schema.get("type"), schema.get("properties", {})
     if isinstance(kind, str) and kind != "object":
         return 0, []
@@ -727,31 +732,31 @@ def missing_field(schema: Any, root: Any, names: tuple[str, ...]) -> tuple[int, 
 
 
 def items_of(schema: Any) -> Any:
-    """The schema of an item, as a document of its own, if the schema is that of a list; else None."""
-    found = resolved(schema, schema)
-    if not isinstance(found, Mapping) or found.get("type") != "array":
+    """Return the item schema of a list schema as a standalone document, or None for any other schema."""
+    target = resolved(schema, schema)
+    if not isinstance(target, Mapping) or target.get("type") != "array":
         return None
-    return with_definitions(found.get("items", True), schema)
+    return with_definitions(target.get("items", True), schema)
 
 
 def list_of(schema: Any) -> dict[str, Any]:
-    """The schema of a list of such values."""
+    """Return the schema of a list whose items have this schema."""
     definitions = schema.get("$defs") if isinstance(schema, Mapping) else None
     return {"type": "array", "items": schema, **({"$defs": definitions} if definitions else {})}
 
 
 def members_of(schema: Any) -> dict[str, Any]:
-    """The members that every value of the schema has, each with its schema as a document of its own."""
-    found = resolved(schema, schema)
-    if not isinstance(found, Mapping):
+    """Return the required properties of a schema, each with its schema as a standalone document."""
+    target = resolved(schema, schema)
+    if not isinstance(target, Mapping):
         return {}
-    always = set(found.get("required") or ())
-    properties = found.get("properties") or {}
-    return {name: with_definitions(one, schema) for name, one in properties.items() if name in always}
+    always = set(target.get("required") or ())
+    properties = target.get("properties") or {}
+    return {name: with_definitions(sub, schema) for name, sub in properties.items() if name in always}
 
 
 def with_definitions(schema: Any, root: Any) -> Any:
-    """The schema with the definitions of its document, so that its `$ref`s still lead somewhere."""
+    """Return the schema with the `$defs` of `root` added, so that its references still resolve."""
     if isinstance(schema, Mapping) and isinstance(root, Mapping) and "$defs" in root:
         return {**schema, "$defs": root["$defs"]}
     return schema
@@ -764,22 +769,22 @@ def _constrains(schema: Any) -> bool:
 
 def _branches(schema: Any) -> list[Any]:
     if "type" in schema and isinstance(schema["type"], list):
-        return [{**schema, "type": one} for one in schema["type"]]
+        return [{**schema, "type": kind} for kind in schema["type"]]
     return [*(schema.get("anyOf") or ()), *(schema.get("oneOf") or ())]
 
 
 def _without_branches(
     gives: Mapping[str, Any], takes: Mapping[str, Any], roots: dict[str, Any]
 ) -> Compatibility:
-    given = _values(gives)
+    values = _values(gives)
     if "enum" in takes or "const" in takes:
         allowed = _values(takes) or []
-        if given is None:
+        if values is None:
             return Compatibility.PERHAPS if _same_type(gives, takes) else Compatibility.NEVER
-        hits = sum(any(same(one, other) for other in allowed) for one in given)
+        hits = sum(any(same(value, other) for other in allowed) for value in values)
         if not hits:
             return Compatibility.NEVER
-        return Compatibility.ALWAYS if hits == len(given) else Compatibility.PERHAPS
+        return Compatibility.ALWAYS if hits == len(values) else Compatibility.PERHAPS
     if not _same_type(gives, takes):
         return Compatibility.NEVER
     match gives.get("type"):
@@ -789,7 +794,7 @@ def _without_branches(
             return compatibility(gives.get("items", True), takes["items"], **roots)
         case "object":
             return _of_objects(gives, takes, roots)
-        case None if given is None and "type" in takes:
+        case None if values is None and "type" in takes:
             return Compatibility.PERHAPS
         case "number" if takes.get("type") == "integer":
             return Compatibility.PERHAPS
@@ -816,7 +821,7 @@ def _of_objects(gives: Mapping[str, Any], takes: Mapping[str, Any], roots: dict[
 
 
 def _values(schema: Mapping[str, Any]) -> list[Any] | None:
-    """The values that a schema lists; None if it lists none."""
+    """Return the values of a schema's `const` or `enum`, or None if it has neither."""
     return [schema["const"]] if "const" in schema else list(schema["enum"]) if "enum" in schema else None
 
 

@@ -1,6 +1,6 @@
-"""Reads the JSON texts that models and chat clients send in place of a list or an object. Pure.
+"""Parses the JSON strings that models and chat clients send where a list or an object is expected.
 
-Schemas may be those of untrusted code, so each walk follows the value, whose size is limited, and never the schema alone.
+Schemas may come from untrusted code, so each traversal follows the value, whose size is limited, and never the schema alone.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from .json_schema import VALUE_DEPTH_MAX, resolved
 
 Schema = Mapping[str, Any]
 
-BRANCHES_MAX = 64  # The unions at one place of a schema may have this many branches.
+BRANCHES_MAX = 64  # The most union branches that are examined at one position of a schema.
 _TYPES = {bool: "boolean", int: "integer", float: "number", str: "string", list: "array", dict: "object"}
 
 
 def read_texts(arguments: Mapping[str, Any], schema: Schema, scalars: bool = True) -> dict[str, Any]:
-    """The arguments, with the value of each JSON text that stands where its schema takes that value and no text.
+    """Return the arguments with each JSON string parsed, where the schema accepts the parsed value but not a string.
 
-    Without `scalars`, only lists and objects are read.
+    Without `scalars`, only lists and objects are parsed.
     """
     read: dict[str, Any] = _read(dict(arguments), schema, schema, VALUE_DEPTH_MAX, scalars)
     return read
@@ -32,28 +32,28 @@ def _read(value: Any, schema: Any, root: Schema, levels: int, scalars: bool) -> 
         return value
     options = branches(schema, root)
     if isinstance(value, str):
-        if any(takes_type(one, value) for one in options):
+        if any(takes_type(option, value) for option in options):
             return value
         try:
             meant = msgspec.json.decode(value)
         except (ValueError, RecursionError):
             return value
-        if not any(takes_type(one, meant) for one in options):
+        if not any(takes_type(option, meant) for option in options):
             return value
         if not scalars and not isinstance(meant, list | dict):
             return value
         value = meant
-    # All branches that take it, so that a text stays one if any of them wants it.
-    taking = [one for one in options if takes_type(one, value)]
+    # Use every branch that accepts the value, so that a nested string stays a string if any branch allows it.
+    taking = [option for option in options if takes_type(option, value)]
     if isinstance(value, list):
         return [
-            _read(item, {"anyOf": [item_schema(one, at) for one in taking]}, root, levels - 1, scalars)
+            _read(item, {"anyOf": [item_schema(option, at) for option in taking]}, root, levels - 1, scalars)
             for at, item in enumerate(value)
         ]
     if isinstance(value, dict):
         return {
             name: _read(
-                item, {"anyOf": [member_schema(one, name) for one in taking]}, root, levels - 1, scalars
+                item, {"anyOf": [member_schema(option, name) for option in taking]}, root, levels - 1, scalars
             )
             for name, item in value.items()
         }
@@ -61,20 +61,20 @@ def _read(value: Any, schema: Any, root: Schema, levels: int, scalars: bool) -> 
 
 
 def branches(schema: Any, root: Any) -> list[Schema]:
-    """The alternatives of a schema, without references. One that takes anything is `{}`."""
-    found: list[Schema] = []
+    """Return the alternatives of a schema with references resolved. `{}` is an alternative that accepts any value."""
+    options: list[Schema] = []
     waiting = [schema]
     for _ in range(BRANCHES_MAX):
         if not waiting:
-            return found
-        one = resolved(waiting.pop(), root)
-        if not isinstance(one, Mapping):
-            found += [] if one is False else [{}]
-        elif isinstance(union := one.get("anyOf", one.get("oneOf")), list):
+            return options
+        branch = resolved(waiting.pop(), root)
+        if not isinstance(branch, Mapping):
+            options += [] if branch is False else [{}]
+        elif isinstance(union := branch.get("anyOf", branch.get("oneOf")), list):
             waiting += reversed(union[:BRANCHES_MAX])
         else:
-            found.append(one)
-    return [*found, {}]
+            options.append(branch)
+    return [*options, {}]
 
 
 def takes_type(schema: Schema, value: Any) -> bool:
@@ -82,14 +82,14 @@ def takes_type(schema: Schema, value: Any) -> bool:
     types = schema.get("type")
     if types is None:
         choices = [schema["const"]] if "const" in schema else schema.get("enum")
-        return not isinstance(choices, list) or any(type(one) is type(value) for one in choices)
+        return not isinstance(choices, list) or any(type(choice) is type(value) for choice in choices)
     types = types if isinstance(types, list) else [types]
     return kind in types or (kind == "integer" and "number" in types)
 
 
 def properties_of(schema: Schema) -> Schema:
-    found = schema.get("properties")
-    return found if isinstance(found, Mapping) else {}
+    properties = schema.get("properties")
+    return properties if isinstance(properties, Mapping) else {}
 
 
 def member_schema(schema: Schema, name: str) -> Any:

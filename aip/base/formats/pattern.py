@@ -1,9 +1,9 @@
-"""Untrusted regular expressions, which no text can make hang. Pure.
+"""Matches untrusted regular expressions in linear time.
 
-Python's `re` backtracks: one line of nested repetitions can keep it busy for hours. The engine here is Rust's `regex`, from
-pydantic. Its time is linear in the text, with the size of the pattern as a factor. Counted repetitions make that size
-(`(a{99}){99}` has ten thousand states), so `states` counts them, and `cost` gives the steps of a match for the caller's own
-limit.
+Python's `re` backtracks, so nested repetitions can keep it busy for hours. This module uses Rust's `regex` engine from
+pydantic, whose time is proportional to the length of the text times the size of the pattern. Counted repetitions multiply that
+size (`(a{99}){99}` has ten thousand states), so `states` estimates it, and `cost` returns the steps of a match for the caller
+to limit.
 
 The engine has no look-around and no backreferences: a pattern with them is `PatternUnusable`.
 """
@@ -16,8 +16,8 @@ from functools import lru_cache
 from pydantic_core import SchemaError, SchemaValidator, ValidationError, core_schema
 
 CHARS_MAX = 4_000
-STATES_MAX = 20_000  # Usual patterns have some dozens, those of addresses some hundreds.
-STATES_A_STEP = 32  # States that a match passes in about a microsecond, at worst.
+STATES_MAX = 20_000  # Typical patterns have dozens of states, and patterns for addresses have hundreds.
+STATES_A_STEP = 32  # The states that a match visits in about a microsecond, in the worst case.
 KEPT_MAX = 256
 
 _PARTS = re.compile(
@@ -36,7 +36,9 @@ class Pattern:
 
     def __init__(self, text: str) -> None:
         if len(text) > CHARS_MAX:
-            raise PatternUnusable(f"a pattern of {len(text)} characters; the limit is {CHARS_MAX}")
+            raise PatternUnusable(
+                f"a pattern of {len(text)} characters is too long; the limit is {CHARS_MAX}"
+            )
         self.states = states(text)
         if self.states > STATES_MAX:
             raise PatternUnusable(f"the repetitions of the pattern {text[:80]!r} multiply too far")
@@ -49,7 +51,7 @@ class Pattern:
             raise PatternUnusable(f"the pattern {text[:80]!r} cannot be checked: {why}") from None
 
     def cost(self, text: str) -> int:
-        """The steps of a match in `text`, each about a microsecond at worst."""
+        """Estimate the steps of matching `text`. A step takes at most about a microsecond."""
         return 1 + len(text) * self.states // STATES_A_STEP
 
     def found_in(self, text: str) -> bool:
@@ -62,12 +64,12 @@ class Pattern:
 
 @lru_cache(maxsize=KEPT_MAX)
 def pattern(text: str) -> Pattern:
-    """The compiled pattern, from a cache. Raises `PatternUnusable`."""
+    """Compile a pattern, with caching. Raises `PatternUnusable`."""
     return Pattern(text)
 
 
 def states(text: str) -> int:
-    """The approximate number of states: one for each character, class and group, times its repetitions."""
+    """Estimate the states of a pattern: one for each character, class and group, times its repetitions."""
     open_groups, total, last = [], 0, 0
     for part in _PARTS.finditer(text):
         word = part[0]

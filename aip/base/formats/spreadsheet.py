@@ -13,7 +13,7 @@ CONTROLS = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029]")
 
 
 def formula_safe(text: str) -> str:
-    """A text that a spreadsheet does not run as a formula."""
+    """Escape a text so that a spreadsheet does not run it as a formula."""
     flat = CONTROLS.sub(" ", text)
     return f"'{flat}" if flat.lstrip(" '\u00a0\ufeff").startswith(FORMULA) else flat
 

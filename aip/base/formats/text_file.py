@@ -1,10 +1,11 @@
-"""Text files that people write: their encoding, look-alike characters, and misspelt names.
+"""Decodes hand-written text files, and detects look-alike characters and misspelt names in them.
 
-Editors and programs save text as UTF-8, with or without a byte order mark, or as UTF-16 with one (Windows calls that "Unicode").
-`decoded` reads these and refuses everything else with the place and the cure, since code pages cannot be told apart.
+Editors and programs save text as UTF-8, with or without a byte order mark, or as UTF-16 with one (Windows calls that
+"Unicode"). `decoded` reads these. It rejects anything else with a position and a hint, since code pages cannot be
+distinguished.
 
-Text that was copied from a web page, a chat or a word processor brings characters that look like spaces and quotes, but are
-neither to a parser. `stray` finds them in a line that a parser has refused. `nearest` proposes a known name for an unknown one.
+Text copied from a web page, a chat or a word processor contains characters that look like spaces and quotes, but that parsers
+reject. `stray` finds them in a rejected line. `nearest` suggests a known name for an unknown one.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-# The marks of UTF-32 first: that of its little-endian form begins with that of UTF-16.
+# UTF-32 is tested before UTF-16, because its little-endian byte order mark begins with that of UTF-16.
 _MARKS = (
     (codecs.BOM_UTF8, "utf-8"),
     (codecs.BOM_UTF32_LE, "utf-32-le"),
@@ -26,7 +27,7 @@ _MARKS = (
 _UTF8_HINT = "save the file as UTF-8"
 _QUOTED = re.compile(r'"(?:[^"\\]|\\.)*"|\'[^\']*\'')
 _COMMENT = re.compile(r"(^|(?<=\s))#.*")
-_STRAY = (  # Characters, their name, and the cure.
+_STRAY = (  # Each entry has the characters, their name, and a hint on how to fix them.
     ("\u00a0\u202f\u2007", "a no-break space", "write an ordinary space"),
     ("\u2000\u2001\u2002\u2003\u2004\u2005\u2006\u2008\u2009\u200a\u3000", "a wide space", "write an ordinary space"),
     ("\u200b\u200c\u200d\u2060\ufeff", "an invisible character", "delete it: the cursor stops there twice"),
@@ -39,7 +40,7 @@ _ANY_STRAY = re.compile(f"[{''.join(characters for characters, _, _ in _STRAY)}]
 
 
 class NotText(ValueError):
-    """Bytes in an unknown encoding, with their place, the reason and a hint."""
+    """A file cannot be decoded as text. The error has the position, the reason and a hint."""
 
     def __init__(self, line: int, column: int, message: str, hint: str) -> None:
         super().__init__(message)
@@ -50,12 +51,12 @@ class NotText(ValueError):
 
 
 def marked_encoding(data: bytes) -> tuple[bytes, str]:
-    """The byte order mark at the start of a file, if it has one, and the file's encoding."""
+    """Return a file's byte order mark, which may be empty, and its encoding."""
     return next(((mark, name) for mark, name in _MARKS if data.startswith(mark)), (b"", "utf-8"))
 
 
 def decoded(data: bytes) -> str:
-    """The text, without its byte order mark. Raises `NotText`."""
+    """Decode a file's bytes and drop the byte order mark. Raises `NotText`."""
     mark, encoding = marked_encoding(data)
     body = data[len(mark) :]
     if not mark and any(len(half) > 1 and not any(half) for half in (data[:16:2], data[1:16:2])):
@@ -82,10 +83,10 @@ class Stray:
 
 
 def stray(line: str) -> Stray | None:
-    """The first look-alike character of a line, outside of quotes and comments."""
+    """Return the first look-alike character in a line, ignoring quoted strings and comments."""
     if line.startswith("```"):
         return Stray(1, "a Markdown fence (```)", "delete the lines that begin with ```")
-    bare = _QUOTED.sub(lambda found: "x" * len(found[0]), line)
+    bare = _QUOTED.sub(lambda match: "x" * len(match[0]), line)
     bare = _COMMENT.sub("", bare)
     if "\t" in bare[: len(bare) - len(bare.lstrip())]:
         return Stray(bare.index("\t") + 1, "a tab", "indent with spaces: YAML takes no tabs")
@@ -96,12 +97,12 @@ def stray(line: str) -> Stray | None:
 
 
 def stray_in(lines: Sequence[str], number: int) -> Stray | None:
-    """`stray` for a line by its number, from 1 on. YAML counts some characters as line ends that others do not."""
+    """Apply `stray` to a 1-based line number, which may be out of range because YAML counts more characters as line ends."""
     return stray(lines[number - 1]) if 0 < number <= len(lines) else None
 
 
 def quoted_kind(text: str) -> type | None:
-    """The type that a text would have without its quotes, if that is a number or a boolean."""
+    """Return the type that a quoted text would have without its quotes, if that is a number or a boolean."""
     if re.fullmatch(r"[-+]?[0-9]+", text):
         return int
     if re.fullmatch(r"[-+]?[0-9]*\.[0-9]+", text):
@@ -110,6 +111,6 @@ def quoted_kind(text: str) -> type | None:
 
 
 def nearest(name: str, known: Iterable[str]) -> str:
-    """The question "did you mean `topic`?", or "" if no known name is similar."""
-    found = difflib.get_close_matches(name[:64], list(known)[:1_000], n=1, cutoff=0.6)
-    return f"did you mean `{found[0]}`?" if found else ""
+    """Return a suggestion such as "did you mean `topic`?", or "" if no known name is similar."""
+    matches = difflib.get_close_matches(name[:64], list(known)[:1_000], n=1, cutoff=0.6)
+    return f"did you mean `{matches[0]}`?" if matches else ""

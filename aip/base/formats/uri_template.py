@@ -1,8 +1,8 @@
-"""Templates of URIs, such as `notes://{name}`: level 1 of RFC 6570. Pure.
+"""URI templates such as `notes://{name}` (RFC 6570, level 1).
 
-A variable stands for one or more characters. Reserved ones (`/`, `?`, `:` and others) are percent-encoded in the URI, and one of
-them has to stand between two variables. So a URI fits a template in one way only, and the time of a match grows with its length
-alone, whoever wrote the template and the URI.
+A variable matches one or more characters. Reserved characters (`/`, `?`, `:` and others) in a value are percent-encoded, and a
+reserved character must separate any two variables. So a URI matches a template in only one way, and matching takes linear time
+even for a hostile template or URI.
 """
 
 from __future__ import annotations
@@ -13,30 +13,29 @@ from urllib.parse import unquote
 
 from ...errors import UsageError
 
-URI_CHARS_MAX = (
-    8_000  # RFC 9110, section 4.1, asks servers to support as many; longer ones hardly work anywhere.
-)
+# RFC 9110, section 4.1, recommends support for this length. Longer URIs rarely work.
+URI_CHARS_MAX = 8_000
 
 _RESERVED = ":/?#[]@!$&'()*+,;="  # RFC 3986, section 2.2.
 _LITERAL = re.compile(rf"(?:[A-Za-z0-9._~{re.escape(_RESERVED)}-]|%[0-9A-Fa-f]{{2}})*")
 _VARIABLE = re.compile(r"\{([A-Za-z_][A-Za-z0-9_]*)\}")
 _SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*:")
-# More than a URI may have: clients also send spaces and letters of all languages as they are.
+# This accepts more than valid URIs do, because clients also send spaces and non-ASCII letters unencoded.
 _VALUE = rf"((?:[^%{re.escape(_RESERVED)}\x00-\x1f\x7f\ud800-\udfff]|%[0-9A-Fa-f]{{2}})+)"
 
 
 @dataclass(frozen=True, slots=True)
 class UriTemplate:
-    """A template, or a whole URI, which is one without variables."""
+    """A parsed URI template. A plain URI is a template without variables."""
 
     text: str
     variables: tuple[str, ...]
-    literal_chars: int  # Of the text outside its variables.
+    literal_chars: int  # The number of characters outside the variables.
     _pattern: re.Pattern[str]
 
     @classmethod
     def parse(cls, text: str) -> UriTemplate:
-        """Raises `UsageError`."""
+        """Parse a template, or raise `UsageError` if it is invalid."""
         pieces = _VARIABLE.split(text)
         literals, variables = pieces[::2], tuple(pieces[1::2])
         if len(text) > URI_CHARS_MAX:
@@ -63,16 +62,16 @@ class UriTemplate:
 
     @property
     def shape(self) -> str:
-        """The same for templates that differ only in the names of their variables."""
+        """A key that is equal for templates that differ only in the names of their variables."""
         return self._pattern.pattern
 
     def match(self, uri: str) -> dict[str, str] | None:
-        """The values of the variables, decoded; None for a URI that does not fit."""
-        found = self._pattern.fullmatch(uri) if len(uri) <= URI_CHARS_MAX else None
-        if found is None:
+        """Return the decoded values of the variables, or None if the URI does not match."""
+        match = self._pattern.fullmatch(uri) if len(uri) <= URI_CHARS_MAX else None
+        if match is None:
             return None
         try:
-            values = [unquote(value, errors="strict") for value in found.groups()]
+            values = [unquote(value, errors="strict") for value in match.groups()]
         except UnicodeDecodeError:
             return None
         return dict(zip(self.variables, values, strict=True))

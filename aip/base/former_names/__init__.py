@@ -1,7 +1,8 @@
-"""Former names of modules, under which older programs import them and stored data names them.
+"""Keeps renamed modules importable under their former names, which older programs and stored data use.
 
-`import actors.cell` gives the module `aip.actors.cell`: the same object, never a second copy of its classes. A program's own
-`actors.py` comes first. A wheel also installs this folder as the package `actors`, for programs that import it before `aip`.
+`import actors.cell` returns the module `aip.actors.cell` itself, never a second copy of its classes. A program's own
+`actors.py` takes precedence. A wheel also installs this folder as the package `actors`, for programs that import it before
+`aip`.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any
 
-# Modules that have kept their name in another package: (former package, today's) -> modules.
+# Modules that moved to another package under the same name: (former package, current package) -> modules.
 _MOVED = {
     ("aip", "aip.base"): "formats former_names ids principals system",
     ("aip", "aip.client"): "deployment stored_task",
@@ -98,7 +99,7 @@ _MOVED = {
         "aip.orchestration.rehearsals",
     ): "call_arguments recorded_turn turn_changes",
 }
-# Former name -> today's; each stands for what lies below it too.
+# Maps each former module name to its current name. An entry also covers the module's submodules.
 MODULES = {
     "actors": "aip.actors",
     "aip.actors.audit_log": "aip.actors.audit.process",
@@ -158,10 +159,10 @@ MODULES = {
     "aip.testing.work": "aip.testing.local_platform",
     "aip.testing_effects": "aip.testing",
     "aip.testing_transcripts": "aip.testing.transcripts",
-    **{f"{old}.{one}": f"{new}.{one}" for (old, new), names in _MOVED.items() for one in names.split()},
+    **{f"{old}.{name}": f"{new}.{name}" for (old, new), names in _MOVED.items() for name in names.split()},
 }
-# Modules that were split, by today's name: the other modules, with the classes and functions that have moved there.
-# One that was renamed is written FORMER=TODAY.
+# Maps each module that was split to the modules that hold its classes and functions. A renamed class or function is written
+# FORMER=CURRENT.
 SPLIT = {
     "aip.actors.bank": {"aip.actors.bank.process": "Bank"},
     "aip.actors.broker": {"aip.actors.broker.process": "Broker ProjectMessages"},
@@ -264,7 +265,7 @@ SPLIT = {
     },
     "aip.identity.threshold.groups": {"aip.identity.threshold.records": "group_named"},
 }
-# Members and keywords that were renamed, by today's module: `Class.FORMER=TODAY`, and `function:FORMER=TODAY`.
+# Renamed members (`Class.FORMER=CURRENT`) and keyword arguments (`function:FORMER=CURRENT`), by current module.
 RENAMED = {
     "aip.actors.audit.process": "AuditLog.whereabouts=node_name",
     "aip.actors.broker.process": "Broker.accept=store.accept Broker.admitted=store.admitted Broker.keep=store.keep "
@@ -290,15 +291,15 @@ RENAMED = {
 
 
 def current(name: str) -> str:
-    """Today's name of a module, or of a class as `module:Class`."""
+    """Return the current name of a module, or of a class given as `module:Class`."""
     former = name.partition(":")[0]
     while former and former not in MODULES:
         former = former.rpartition(".")[0]
     return current(MODULES[former] + name[len(former) :]) if former else name
 
 
-class _Alias:
-    """Loads a module under its former name by importing today's."""
+class _AliasLoader:
+    """Loads a module under its former name by importing the current module."""
 
     def create_module(self, spec: ModuleSpec) -> ModuleType | None:
         return None
@@ -307,14 +308,14 @@ class _Alias:
         sys.modules[module.__name__] = importlib.import_module(current(module.__name__))
 
     def get_code(self, name: str) -> CodeType:
-        """Return the code that `python -m` runs. Files for `ray up` that users have kept name modules this way."""
+        """Return the code that `python -m` runs. Users' existing `ray up` files run modules by their former names."""
         return compile(
             f"import runpy; runpy.run_module({current(name)!r}, None, '__main__', True)", name, "exec"
         )
 
 
-class _Member:
-    """Gives a member of a class, or of its instances, under a former name."""
+class _MemberAlias:
+    """A descriptor that exposes a class or instance attribute under its former name."""
 
     def __init__(self, today: str) -> None:
         self._read = attrgetter(today)
@@ -336,54 +337,56 @@ def _with_keyword(function: Any, former: str, today: str) -> Any:
     return call
 
 
-class _Split(SourceFileLoader):
-    """Loads a module that also gives the names that have left it or were renamed."""
+class _CompatLoader(SourceFileLoader):
+    """Loads a module, and adds aliases for the names that were moved out of it or renamed."""
 
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
-        for one in RENAMED.get(self.name, "").split():
-            former, _, today = one.partition("=")
+        for rename in RENAMED.get(self.name, "").split():
+            former, _, today = rename.partition("=")
             path, _, keyword = former.partition(":")
             kind, _, name = path.rpartition(".")
             owner = getattr(module, kind) if kind else module
             setattr(
-                owner, name, _with_keyword(vars(owner)[name], keyword, today) if keyword else _Member(today)
+                owner,
+                name,
+                _with_keyword(vars(owner)[name], keyword, today) if keyword else _MemberAlias(today),
             )
-        own = vars(module).get("__getattr__")
+        fallback = vars(module).get("__getattr__")
 
         def find(name: str) -> object:
             for other, names in SPLIT.get(self.name, {}).items():
-                for former, _, today in (one.partition("=") for one in names.split()):
+                for former, _, today in (entry.partition("=") for entry in names.split()):
                     if name == former:
                         return getattr(importlib.import_module(other), today or name)
-            if own is None:
+            if fallback is None:
                 raise AttributeError(f"module {self.name!r} has no attribute {name!r}")
-            return own(name)
+            return fallback(name)
 
         vars(module)["__getattr__"] = find
 
 
 class FormerNames:
-    """The finder of former names, first on `sys.meta_path`."""
+    """The import finder for former module names. It is first on `sys.meta_path`."""
 
     @staticmethod
     def find_spec(
         name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         if (name in SPLIT or name in RENAMED) and (spec := PathFinder.find_spec(name, path)) and spec.origin:
-            spec.loader = _Split(name, spec.origin)
+            spec.loader = _CompatLoader(name, spec.origin)
             return spec
         if current(name) == name:
             return None
         parent = name.rpartition(".")[0]
-        if name.startswith("aip."):  # A file of this name only serves type checkers.
+        if name.startswith("aip."):  # A file under a former name exists only for type checkers.
             ours = True
         elif parent in MODULES:
             ours = sys.modules.get(parent) is sys.modules.get(MODULES[parent])
         else:
             found = PathFinder.find_spec(name, path)
             ours = found is None or _is_ours(found)
-        return ModuleSpec(name, _Alias()) if ours else None  # type: ignore[arg-type]
+        return ModuleSpec(name, _AliasLoader()) if ours else None  # type: ignore[arg-type]
 
 
 def _is_ours(found: ModuleSpec) -> bool:
@@ -395,7 +398,7 @@ def _is_ours(found: ModuleSpec) -> bool:
 
 
 def install() -> None:
-    """Have this interpreter find modules by their former names."""
+    """Install the import finder for former module names in this interpreter."""
     if FormerNames not in sys.meta_path:
         sys.meta_path.insert(0, FormerNames)
 

@@ -9,7 +9,7 @@ from typing import Any
 
 
 def entry_hash(entry: Mapping[str, Any]) -> str:
-    """The hash of an audit entry."""
+    """Return the hash of an audit entry."""
     canonical = import_module("aip.base.formats.canonical_json").canonical
     return hashlib.sha256(canonical({key: entry[key] for key in entry if key != "hash"})).hexdigest()
 
@@ -21,5 +21,5 @@ def cosign(note: str, signer: Any, at_s: int) -> str:
 
 
 def stored_runs(home: Any, only: Callable[[str], bool] = lambda run: True) -> Any:
-    """The rows of a home's runs, newest first."""
+    """Return the index rows of the runs in a data directory, newest first."""
     return import_module("aip.orchestration.stored_runs.index").RunIndex(home).rows(only)

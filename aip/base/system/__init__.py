@@ -1,4 +1,4 @@
-"""The differences between Linux and macOS. Other modules call these functions instead of those that only one system has.
+"""Hides the differences between Linux and macOS. Other modules use these functions instead of system-specific calls.
 
                         Linux                               macOS
     sync of a file      fsync, fdatasync                    F_FULLFSYNC: fsync leaves the data in the drive's cache
@@ -33,14 +33,14 @@ if TYPE_CHECKING:
     import psutil
 
 SOCKET_PATH_BYTES_MAX = 107 if sys.platform == "linux" else 103  # sun_path less its terminating zero.
-# A clock that goes on while the machine sleeps. On macOS CLOCK_MONOTONIC does, although `time.monotonic` does not.
+# A clock that keeps running during suspend. On macOS CLOCK_MONOTONIC does so, although `time.monotonic` does not.
 BOOT_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - only Linux has it; its users check what they find there
 MACOS_EPHEMERAL_PORT_MIN = 49_152  # The default of net.inet.ip.portrange.first.
-MACOS_OPEN_MAX = 10_240  # A limit of open files that macOS accepts, also where it refuses a higher one.
+MACOS_OPEN_MAX = 10_240  # An open-file limit that macOS accepts even where it refuses a higher one.
 NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _KEEP_SIZE = 1  # FALLOC_FL_KEEP_SIZE of fallocate(2).
-_NO_FULL_SYNC = frozenset({errno.ENOTSUP, errno.ENOTTY, errno.EINVAL})  # Answers of a file system without it.
+_NO_FULL_SYNC = frozenset({errno.ENOTSUP, errno.ENOTTY, errno.EINVAL})  # Errors that mean "not supported".
 KEYRING_SERVICE = "aip"
 
 
@@ -49,7 +49,7 @@ def is_linux() -> bool:
 
 
 def require_linux(feature: str, hint: str, error: type[Unavailable] = Unavailable) -> None:
-    """Raise `error` on any other system. `hint` names the way that works there."""
+    """Raise `error` unless this system is Linux. `hint` names an alternative that works on other systems."""
     if not is_linux():
         system = "macOS" if sys.platform == "darwin" else sys.platform
         raise error(
@@ -62,7 +62,7 @@ def require_linux(feature: str, hint: str, error: type[Unavailable] = Unavailabl
 
 
 def sync_file(descriptor: int) -> None:
-    """Make a file or a folder survive a power cut."""
+    """Sync a file or folder to disk, so that it survives a power cut."""
     if sys.platform == "darwin":
         import fcntl
 
@@ -71,12 +71,13 @@ def sync_file(descriptor: int) -> None:
             return
         except OSError as error:
             if error.errno not in _NO_FULL_SYNC:
-                raise  # An fsync after a failed write would report success over lost data.
+                # Falling back to fsync after a failed write would report success although data was lost.
+                raise
     os.fsync(descriptor)
 
 
 def sync_data(descriptor: int) -> None:
-    """Make the content and size of a file survive a power cut, but perhaps not its times."""
+    """Sync a file's content and size to disk, but not necessarily its timestamps."""
     if sys.platform == "linux":
         os.fdatasync(descriptor)
     else:
@@ -84,12 +85,12 @@ def sync_data(descriptor: int) -> None:
 
 
 def allocate(descriptor: int, size_bytes: int) -> None:
-    """Give a file at least this size, with blocks on the disk, and keep its content.
+    """Extend a file to at least this size and allocate its disk blocks, keeping its content.
 
-    A memory-mapped file needs that: on a full disk, touching a page without a block ends the process by SIGBUS.
+    Memory-mapped files need this: on a full disk, touching a page without a block kills the process with SIGBUS.
     """
-    found = os.fstat(descriptor)
-    if found.st_size >= size_bytes and found.st_blocks:
+    status = os.fstat(descriptor)
+    if status.st_size >= size_bytes and status.st_blocks:
         return
     if sys.platform == "linux":
         try:
@@ -98,10 +99,10 @@ def allocate(descriptor: int, size_bytes: int) -> None:
         except OSError as error:
             if error.errno not in _NO_FULL_SYNC:
                 raise
-    if found.st_size < size_bytes:
+    if status.st_size < size_bytes:
         import fcntl
 
-        # Appended, since another process may have extended the file meanwhile, and written to it.
+        # Use append mode, since another process may have extended the file and written to it in the meantime.
         flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
         fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | os.O_APPEND)
         try:
@@ -112,7 +113,7 @@ def allocate(descriptor: int, size_bytes: int) -> None:
 
 
 def shared_words(path: Path, size_bytes: int = mmap.PAGESIZE) -> memoryview:
-    """A private file, made if it is missing, as 64-bit words that processes share. A store of a word is whole."""
+    """Map a private file, created if missing, as 64-bit words that processes share. Writing a word is atomic."""
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     try:
         allocate(descriptor, size_bytes)
@@ -122,7 +123,7 @@ def shared_words(path: Path, size_bytes: int = mmap.PAGESIZE) -> memoryview:
 
 
 def allocate_ahead(descriptor: int, size_bytes: int) -> bool:
-    """Reserve blocks behind the end of a file, so that appends succeed on a full disk. Returns whether the system did."""
+    """Reserve blocks beyond the end of a file, so that appends succeed on a full disk. Return whether that worked."""
     if not is_linux():
         return False
     import ctypes
@@ -132,7 +133,7 @@ def allocate_ahead(descriptor: int, size_bytes: int) -> bool:
 
 
 def other_spelling(path: Path) -> str:
-    """The name of an existing file that this path opens although its case differs, as on a Mac's disk; or ""."""
+    """Return the real name of the file that this path opens on a case-insensitive disk, if the case differs; else ""."""
     swapped = path.name.swapcase()
     if swapped == path.name or not os.path.lexists(path.with_name(swapped)) or not os.path.lexists(path):
         return ""
@@ -146,7 +147,7 @@ def other_spelling(path: Path) -> str:
 
 
 def usable_cpus() -> int:
-    """The number of processors that this process may run on."""
+    """Return the number of processors that this process may run on."""
     if sys.platform == "linux":
         return len(os.sched_getaffinity(0))
     else:
@@ -154,7 +155,7 @@ def usable_cpus() -> int:
 
 
 def idle_cpu_s() -> float | None:
-    """The time since boot in which the usable processors have had no work, summed (proc_stat(5)). None where it is unknown."""
+    """Return the total idle time of the usable processors since boot (proc_stat(5)), or None if it is unknown."""
     if sys.platform == "linux":
         usable = {f"cpu{number}" for number in os.sched_getaffinity(0)}
         with contextlib.suppress(OSError):
@@ -165,19 +166,19 @@ def idle_cpu_s() -> float | None:
 
 
 def ephemeral_port_min() -> int:
-    """The lowest port that the kernel chooses by itself."""
+    """Return the lowest ephemeral port that the kernel assigns."""
     if is_linux():
         return int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
     return MACOS_EPHEMERAL_PORT_MIN
 
 
 def inotify_watches_max() -> int:
-    """The number of folders that one user may watch. Linux only."""
+    """Return the number of folders that one user may watch with inotify. Linux only."""
     return int(Path("/proc/sys/fs/inotify/max_user_watches").read_text())
 
 
 def runnable_s() -> float:
-    """The time in which this thread has used a processor or, on Linux, waited for one."""
+    """Return this thread's CPU time plus, on Linux, the time that it has waited for a processor."""
     if not is_linux():
         return time.thread_time()
     try:
@@ -197,15 +198,15 @@ def raise_open_files(wanted: int) -> None:
         return
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-    except ValueError:  # macOS shows no hard limit, but has one.
+    except ValueError:  # macOS reports an infinite hard limit, but enforces a finite one.
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(wanted, MACOS_OPEN_MAX)), hard))
 
 
-# Other processes. Each function also answers for one that has ended, is a zombie, or belongs to another user.
+# Other processes. These functions also accept a process that has exited, is a zombie, or belongs to another user.
 
 
 def process_errors() -> tuple[type[Exception], ...]:
-    """The errors of psutil for a process that it cannot read. On macOS, 7.2.2 raises `SystemError` for some."""
+    """Return the errors that psutil raises for an unreadable process. Version 7.2.2 can raise `SystemError` on macOS."""
     import psutil
 
     return psutil.Error, OSError, SystemError
@@ -222,7 +223,7 @@ def has_argument(pid: int, argument: str) -> bool:
 
 
 def has_variable(pid: int, name: str, value: str) -> bool:
-    """Whether a process was started with this environment variable."""
+    """Return whether a process was started with this environment variable and value."""
     if is_linux():
         return os.fsencode(f"{name}={value}") in _strings(pid, "environ")
     import psutil
@@ -242,13 +243,13 @@ def _strings(pid: int, name: str) -> list[bytes]:
 class Activity(NamedTuple):
     """The state of a thread, and the processor time that it has used."""
 
-    is_stopped: bool  # By a signal or a debugger.
-    is_runnable: bool  # It has a processor, or waits for one. Only Linux reports it.
+    is_stopped: bool  # The thread was stopped by a signal or a debugger.
+    is_runnable: bool  # The thread is running or waiting for a processor. Only Linux reports this.
     cpu_s: float
 
 
 def activity_of(pid: int, thread: int = 0) -> Activity | None:
-    """The activity of a thread by its native id; of the process without that thread, and on macOS. None if it has ended."""
+    """Return the activity of a thread by native id, or else (always on macOS) of its process. None if the process exited."""
     if is_linux():
         if not (fields := (thread and _stat(f"{pid}/task/{thread}")) or _stat(str(pid))):
             return None
@@ -263,7 +264,7 @@ def activity_of(pid: int, thread: int = 0) -> Activity | None:
 
 
 def birth_of(pid: int) -> int | None:
-    """A number that tells a process from later ones with its pid. None if it has ended."""
+    """Return a process's start time, which distinguishes it from later processes with its pid. None if it has exited."""
     if is_linux():
         fields = _stat(str(pid))
         return int(fields[19]) if fields and fields[0] not in b"ZX" else None
@@ -276,7 +277,7 @@ def birth_of(pid: int) -> int | None:
 
 
 def _stat(folder: str) -> list[bytes]:
-    """The fields of `stat` from the state on. The name before them may contain anything."""
+    """Return the fields of `/proc/…/stat` that follow the process name, which may contain any character."""
     try:
         return Path(f"/proc/{folder}/stat").read_bytes().rpartition(b")")[2].split()
     except (FileNotFoundError, ProcessLookupError, PermissionError):
@@ -284,14 +285,14 @@ def _stat(folder: str) -> list[bytes]:
 
 
 def all_processes() -> list[psutil.Process]:
-    """All processes but the kernel, which macOS lists as pid 0. To system calls that number means the caller."""
+    """Return all processes except the kernel, which macOS lists as pid 0. In system calls, pid 0 means the caller."""
     import psutil
 
     return [process for process in psutil.process_iter() if process.pid]
 
 
 def resident_bytes(pid: int | None = None) -> int:
-    """Resident memory of a process, by default of this one; 0 if it has ended."""
+    """Return the resident memory of a process, by default this one; 0 if the process has exited."""
     if is_linux():
         try:
             with open(f"/proc/{'self' if pid is None else pid}/statm", "rb") as statm:
@@ -306,15 +307,15 @@ def resident_bytes(pid: int | None = None) -> int:
 
 
 def release_free_memory() -> None:
-    """Have the C library return freed memory to the operating system, which it keeps otherwise."""
+    """Make the C library return freed memory to the operating system, instead of keeping it for reuse."""
     import ctypes
 
-    with contextlib.suppress(AttributeError, OSError):  # Only glibc can.
+    with contextlib.suppress(AttributeError, OSError):  # Only glibc has `malloc_trim`.
         ctypes.CDLL(None).malloc_trim(0)
 
 
 def proportional_bytes(process: psutil.Process) -> int | None:
-    """Resident memory, with shared pages counted by their share. Only Linux reports it."""
+    """Return a process's proportional set size (PSS), or None if it is unavailable. Only Linux reports it."""
     if sys.platform == "linux":
         with contextlib.suppress(*process_errors()):
             return int(process.memory_full_info().pss)
@@ -322,7 +323,7 @@ def proportional_bytes(process: psutil.Process) -> int | None:
 
 
 def shared_memory_files(process: psutil.Process) -> set[str]:
-    """The files in `SHARED_MEMORY` that a process has mapped, and that still have a name."""
+    """Return the files in `SHARED_MEMORY` that a process has mapped and that have not been deleted."""
     if sys.platform == "linux":
         with contextlib.suppress(*process_errors()):
             paths = {area.path for area in process.memory_maps() if area.path.startswith(f"{SHARED_MEMORY}/")}
@@ -331,7 +332,7 @@ def shared_memory_files(process: psutil.Process) -> set[str]:
 
 
 def open_files_max(pid: int) -> int | None:
-    """The limit of open files of a process. Only Linux reports it."""
+    """Return the open-file limit of a process. Only Linux reports it."""
     if sys.platform == "linux":
         import psutil
 
@@ -341,27 +342,27 @@ def open_files_max(pid: int) -> int | None:
 
 
 def tcp_listeners(port: int) -> Iterator[tuple[str, int | None]]:
-    """Address and process of each listener at a port. Of other users, Linux hides the process, and macOS the listener."""
+    """Yield the address and pid of each listener on a port. For other users, Linux omits the pid and macOS the listener."""
     import psutil
 
     if is_linux():
-        found = [(one.status, one.laddr, one.pid) for one in psutil.net_connections("tcp")]
+        sockets = [(conn.status, conn.laddr, conn.pid) for conn in psutil.net_connections("tcp")]
     else:  # Only root may list the connections of the whole machine.
-        found = []
+        sockets = []
         for process in all_processes():
             with contextlib.suppress(*process_errors()):
-                found += [(one.status, one.laddr, process.pid) for one in process.net_connections("tcp")]
-    for status, address, pid in found:
+                sockets += [(conn.status, conn.laddr, process.pid) for conn in process.net_connections("tcp")]
+    for status, address, pid in sockets:
         if status == psutil.CONN_LISTEN and address and address.port == port:
             yield address.ip, pid
 
 
 def from_keyring(name: str) -> str:
-    """The value in the system's keyring, or ""."""
+    """Return a secret from the system's keyring, or "" if it is unavailable."""
     import keyring
     import keyring.errors
 
     try:
         return keyring.get_password(KEYRING_SERVICE, name) or ""
     except keyring.errors.KeyringError:
-        return ""  # No keyring, or a locked one: the caller's error names all places.
+        return ""  # The keyring is missing or locked. The caller's error lists every place that was searched.

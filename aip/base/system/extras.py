@@ -1,8 +1,8 @@
-"""The extras of AIP's package, and the hint that names the one to install."""
+"""Maps optional modules to the package extras that install them, for hints in import errors."""
 
 from __future__ import annotations
 
-# Modules that only an extra brings, and that the code of an agent or of AIP may import.
+# The extra that installs each optional module which an agent or AIP may import.
 BY_MODULE = {
     "langchain_core": "langgraph",
     "langgraph": "langgraph",
@@ -16,8 +16,8 @@ def install_command(extra: str) -> str:
 
 
 def hint_for(error: BaseException) -> str:
-    """The command that installs the module which an import has missed; "" for any other error or module."""
-    for raised in (error, error.__cause__):  # Frameworks wrap the error in their own.
+    """Return the command that installs the module missing in an import error; "" for any other error or module."""
+    for raised in (error, error.__cause__):  # Frameworks wrap the import error in their own exception.
         if isinstance(raised, ModuleNotFoundError) and raised.name in BY_MODULE:
             return install_command(BY_MODULE[raised.name])
     return ""

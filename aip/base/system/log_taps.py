@@ -1,7 +1,7 @@
 """Log handlers of the platform that an application's configuration of `logging` neither sees nor removes.
 
-A handler of the root logger would turn `basicConfig` into a no-op, and `dictConfig` would remove it. So a *tap* gets each record
-from `Logger.callHandlers`, after the application's handlers, as the integration of Sentry does.
+A handler on the root logger would turn `basicConfig` into a no-op, and `dictConfig` would remove it. So a *tap* receives each
+record from a patched `Logger.callHandlers`, after the application's handlers, as Sentry's logging integration does.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _taps: list[logging.Handler] = []
 _thread = threading.local()
 
 
-class _KeptLogger(logging.Logger):
+class _AlwaysEnabledLogger(logging.Logger):
     """A logger that ignores `disable_existing_loggers`, which is the default of `dictConfig` and `fileConfig`."""
 
     disabled = property(lambda _: False, lambda *_: None)
@@ -27,19 +27,19 @@ class _KeptLogger(logging.Logger):
 
 def keep_enabled(name: str, level: int) -> None:
     logger = logging.getLogger(name)
-    logger.__class__ = _KeptLogger
+    logger.__class__ = _AlwaysEnabledLogger
     logger.setLevel(level)
 
 
 def tap(handler: logging.Handler) -> None:
-    """Add a tap, and leave the root logger to the application: its present handlers become taps too."""
+    """Add a tap. The root logger's current handlers also become taps, which frees that logger for the application."""
     _taps.extend([*logging.root.handlers, handler])
     logging.root.handlers.clear()
     logging.Logger.callHandlers = _call_with_taps  # type: ignore[method-assign, assignment]
 
 
 def printed_record() -> logging.LogRecord | None:
-    """The record that the application's handlers are writing in this thread. The taps get it next, so its print is a repeat."""
+    """Return the record that the application's handlers are printing in this thread, which the taps will also receive."""
     return getattr(_thread, "record", None)
 
 
@@ -54,7 +54,7 @@ def _call_with_taps(logger: logging.Logger, record: logging.LogRecord) -> None:
         return
     outer, _thread.record = printed_record(), record
     try:
-        if handlers:  # Otherwise `logging.lastResort` would print it.
+        if handlers:  # Without handlers, `logging.lastResort` would print the record.
             _call_handlers(logger, record)
     finally:
         _thread.record = outer
@@ -65,14 +65,14 @@ def _call_with_taps(logger: logging.Logger, record: logging.LogRecord) -> None:
 
 @contextmanager
 def without_log_files() -> Iterator[None]:
-    """Let file handlers write nowhere, unless their files are temporary. Confined code may not write, and must still load."""
+    """Redirect non-temporary log files to the null device, so that code can be imported where it may not write files."""
     open_file = logging.FileHandler._open
 
     def open_allowed(self: logging.FileHandler) -> TextIOWrapper:
         if self.baseFilename.startswith(tempfile.gettempdir() + os.sep):
             with suppress(OSError):
                 return open_file(self)
-        self.baseFilename = os.devnull  # A rotating handler leaves a device alone.
+        self.baseFilename = os.devnull  # A rotating handler does not rotate a device file.
         return open_file(self)
 
     logging.FileHandler._open = open_allowed  # type: ignore[method-assign]

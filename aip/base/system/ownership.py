@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class Owner:
-    """The resources of one actor. Those that it has dropped are forgotten."""
+    """Tracks the resources of one actor by weak reference, and releases them when the actor ends."""
 
     def __init__(self) -> None:
         self._releases: WeakKeyDictionary[Any, Callable[[Any], None]] = WeakKeyDictionary()
@@ -46,21 +46,21 @@ OWNER: ContextVar[Owner | None] = ContextVar("aip_owner", default=None)
 
 
 def owned(resource: T, release: Callable[[T], None]) -> T:
-    """Release the resource when the current actor ends. `release` must allow a second call. On Ray this does nothing."""
+    """Release the resource when the current actor ends. `release` must be idempotent. On Ray this does nothing."""
     if (owner := OWNER.get()) is not None:
         owner.add(resource, release)
     return resource
 
 
 def owned_client(client: T, close: Callable[[T], Awaitable[None]]) -> T:
-    """Await `close` after the tasks of the current actor have ended. Call it on the actor's loop."""
+    """Register `close` to be awaited after the current actor's tasks have ended. Call this on the actor's event loop."""
     if (owner := OWNER.get()) is not None:
         owner.clients[client] = close
     return client
 
 
 async def kill_group(process: Process) -> None:
-    """End a child that leads a process group, in place of the kernel, which does so when the parent's process ends."""
+    """Kill a child's process group and wait for the child. This replaces the kernel's cleanup when a parent process exits."""
     if process.returncode is None:
         os.killpg(process.pid, signal.SIGKILL)
         await process.wait()

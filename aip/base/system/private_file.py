@@ -1,7 +1,7 @@
-"""Write files that only their owner can read. A file appears under its name complete and synced to disk, or not at all.
+"""Writes files atomically and durably, readable only by their owner.
 
-A process that is killed while it writes leaves a draft, `.NAME.*.part`. The next process that writes to the folder removes
-it when it is an hour old. Journals have rules of their own (`aip/runtime/journal/log.py`).
+A process that is killed while writing leaves a temporary file, the *draft* `.NAME.*.part`. The next process that writes to the
+folder removes drafts older than an hour. Journals have their own rules (`aip/runtime/journal/log.py`).
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from typing import IO, BinaryIO
 
 from . import sync_file
 
-DRAFT_AGE_MAX_S = 3_600  # Since its last change. A living writer, such as a long export, rests for less.
-FOLDERS_MAX = 1_000  # Folders that a process remembers as cleared.
+DRAFT_AGE_MAX_S = 3_600  # Measured from the last change. A live writer, even a long export, pauses for less.
+FOLDERS_MAX = 1_000  # The most folders that a process remembers as cleared of old drafts.
 _DRAFT = re.compile(r"\..+\.[0-9a-f]{16}\.part\Z", re.DOTALL)
 
 
@@ -28,7 +28,7 @@ _DRAFT = re.compile(r"\..+\.[0-9a-f]{16}\.part\Z", re.DOTALL)
 def private_file(
     path: Path, *, replace: bool = False, mode: int = 0o600, sync: bool = True
 ) -> Iterator[BinaryIO]:
-    """A new file, which gets its name when the block ends without an error.
+    """Open a temporary file that is moved to `path` when the block ends without an error.
 
     Raises `FileExistsError` if the name is taken, even by a file that appeared in the meantime, unless `replace` is set. Without
     `sync` the file survives the death of its process, but not a power cut.
@@ -36,7 +36,7 @@ def private_file(
     if not replace and path.exists():
         raise FileExistsError(f"{path} exists already")
     _remove_old_drafts(path.parent)
-    # Not named by process or thread: their ids repeat, after a restart and between containers that share the folder.
+    # The name is random, because process and thread ids repeat after a restart and across containers that share the folder.
     draft = path.with_name(f".{path.name}.{os.urandom(8).hex()}.part")
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
     descriptor = os.open(draft, flags, mode)
@@ -63,8 +63,9 @@ def private_file(
 
 @lru_cache(FOLDERS_MAX)
 def _remove_old_drafts(folder: Path) -> None:
-    """Remove drafts of killed writers, once for each process, because a folder may have many files."""
-    with suppress(OSError):  # Tidying never fails a write: a folder or a draft may be closed to this user.
+    """Remove old drafts left by killed writers. Runs once per process and folder, because a folder may have many files."""
+    # Cleanup must not fail a write, and this user may lack access to the folder or a draft.
+    with suppress(OSError):
         for path in folder.iterdir():
             if is_draft(path) and time.time() - path.stat().st_mtime > DRAFT_AGE_MAX_S:
                 path.unlink()
@@ -73,23 +74,23 @@ def _remove_old_drafts(folder: Path) -> None:
 def write_private(
     path: Path, data: bytes | str, *, replace: bool = False, mode: int = 0o600, sync: bool = True
 ) -> None:
-    """Write a whole file, as `private_file` does. Text is encoded as UTF-8."""
+    """Write a file atomically with `private_file`. Text is encoded as UTF-8."""
     with private_file(path, replace=replace, mode=mode, sync=sync) as file:
         file.write(data.encode() if isinstance(data, str) else data)
 
 
 def is_draft(path: Path) -> bool:
-    """Whether a file is a draft of `private_file`."""
+    """Return whether a file is a temporary file of `private_file`."""
     return _DRAFT.match(path.name) is not None
 
 
 def name_of_draft(path: Path) -> str:
-    """The name that the file would have got."""
+    """Return the final file name for which a draft was written."""
     return path.name[1:].rsplit(".", 2)[0]
 
 
 def append_private(path: Path, data: bytes) -> None:
-    """Add to the end of a file, which is made if it is missing: all or nothing. On disk when this returns."""
+    """Append all of the data or none of it, creating the file if it is missing, and sync it to disk."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
     try:
         append_whole(descriptor, data)
@@ -99,17 +100,17 @@ def append_private(path: Path, data: bytes) -> None:
 
 
 def append_whole(descriptor: int, data: bytes) -> None:
-    """Append all of the data, or raise `OSError` and leave none of it: on a full disk a write may take only a part."""
+    """Append all of the data. After a partial write, as on a full disk, undo it and raise `OSError`."""
     written = os.write(descriptor, data)
     if written < len(data):
         end = os.lseek(descriptor, 0, os.SEEK_CUR)
-        if os.fstat(descriptor).st_size == end:  # Else another process has found room, and appended.
+        if os.fstat(descriptor).st_size == end:  # Truncate only if no other process has appended since.
             cut_file(descriptor, end - written)
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
 def cut_file(descriptor: int, size_bytes: int) -> None:
-    """Shorten a file that otherwise only grows, and touch it: inotify(7) reports a cut alone like an append."""
+    """Truncate an append-only file and touch it, since inotify(7) otherwise reports a truncation like an append."""
     os.ftruncate(descriptor, size_bytes)
     os.utime(descriptor)
 
@@ -125,12 +126,12 @@ def shred(path: Path) -> None:
 
 
 def is_exposed(file: Path | int) -> bool:
-    """Whether anybody but the owner of a file may read, write or run it."""
+    """Return whether anyone other than a file's owner may read, write or execute it."""
     return bool(os.stat(file).st_mode & 0o077)
 
 
 def try_lock(file: int | IO[bytes] | IO[str]) -> bool:
-    """Lock a file exclusively until it is closed. False if it has another holder."""
+    """Lock a file exclusively until it is closed. Return False if the file is already locked."""
     with suppress(BlockingIOError):
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         return True
@@ -138,7 +139,7 @@ def try_lock(file: int | IO[bytes] | IO[str]) -> bool:
 
 
 def make_folder(folder: Path) -> None:
-    """Make a folder and those above it, durably."""
+    """Create a folder and its missing parents, and sync them to disk."""
     if not folder.is_dir():
         make_folder(folder.parent)
         folder.mkdir(mode=0o700, exist_ok=True)
@@ -155,6 +156,6 @@ def sync_folder(folder: Path) -> None:
 
 
 def is_own(folder: Path) -> bool:
-    """Whether only this user may use it: any account can create names in shared memory. A link has all permissions."""
-    found = folder.lstat()
-    return found.st_uid == os.geteuid() and not found.st_mode & 0o077
+    """Return whether only this user can access a folder; any user can create one in shared memory. False for a symlink."""
+    status = folder.lstat()
+    return status.st_uid == os.geteuid() and not status.st_mode & 0o077

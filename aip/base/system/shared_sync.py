@@ -26,32 +26,31 @@ _STATFS_LONGS = 32  # More than `struct statfs` has. Its first field is the type
 
 @contextmanager
 def shared_sync(folder: Path, files: int) -> Iterator[bool]:
-    """A block that writes so many files below an existing folder.
+    """Wrap a block that writes `files` files below an existing folder, and sync them together if possible.
 
-    Yields True if they and their names become durable at its end. Otherwise the block has to sync each itself.
+    Yields True if the files and their names will be synced when the block ends. Otherwise the block must sync each file.
     """
     if files < FILES_MIN or (libc := _libc()) is None:
         yield False
         return
-    # syncfs reports the errors since its descriptor was opened, so that comes before the writes.
+    # syncfs reports only errors since its descriptor was opened, so open the descriptor before the writes.
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        found = (ctypes.c_ulong * _STATFS_LONGS)()
-        is_shared = libc.fstatfs(descriptor, found) == 0 and found[0] in _FILE_SYSTEMS
+        statfs = (ctypes.c_ulong * _STATFS_LONGS)()
+        is_shared = libc.fstatfs(descriptor, statfs) == 0 and statfs[0] in _FILE_SYSTEMS
         yield is_shared
         if is_shared:
             if libc.syncfs(descriptor) != 0:
                 code = ctypes.get_errno()
                 raise OSError(code, os.strerror(code), str(folder))
-            sync_file(
-                descriptor
-            )  # ext4 without a journal writes metadata after its flush of the drive's cache.
+            # Sync again, because ext4 without a journal writes metadata after it has flushed the drive's cache.
+            sync_file(descriptor)
     finally:
         os.close(descriptor)
 
 
 @cache
 def _libc() -> ctypes.CDLL | None:
-    """The C library, on a system whose syncfs can be trusted."""
+    """Return the C library if this system's syncfs is reliable, else None."""
     release = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
     return ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" and release >= KERNEL_MIN else None

@@ -11,7 +11,7 @@ V = TypeVar("V")
 
 
 class SizedCache(Generic[K, V]):
-    """Drops the least recently used values when it is full. Safe for threads."""
+    """A thread-safe LRU cache whose capacity is measured in bytes."""
 
     def __init__(self, size_bytes_max: int) -> None:
         self._size_bytes_max = size_bytes_max
@@ -27,7 +27,7 @@ class SizedCache(Generic[K, V]):
             return entry[0]
 
     def put(self, key: K, value: V, size_bytes: int) -> None:
-        """Keep the value, unless the key has one already or the value is larger than the whole cache."""
+        """Cache the value, unless the key is already cached or the value is larger than the whole cache."""
         with self._lock:
             if key in self._entries or size_bytes > self._size_bytes_max:
                 return

@@ -1,4 +1,4 @@
-"""Backups of a home, running or stopped, and their restore (semantics H1 to H3).
+"""Backs up and restores the data directory of a running or stopped platform (semantics H1 to H3).
 
     contents.py    which files belong in a backup
     snapshot.py    reads them as they were at one instant, while their writers continue
@@ -11,7 +11,7 @@
     settle.py      `aip restored settle`, which applies that
     drill.py       `aip restore --drill`
 
-A restored home is the original as `kill -9` of all its processes would have left it at that instant. So a restore needs no
-knowledge of journals or of their order: the next start recovers as it does after any crash, and holds the unfinished work
+A restored data directory is in the state that `kill -9` of all processes would have left at the instant of the backup. So a
+restore needs no knowledge of journals or their order: the next start recovers as after any crash, and holds the unfinished work
 (`aip/runtime/guard/restore_note.py`).
 """

@@ -1,4 +1,4 @@
-"""The file of a backup: a tar archive in GNU's format, compressed with gzip, which is written and read in one pass.
+"""The backup file format: a gzip-compressed GNU tar archive, which is written and read in one pass.
 
     backup.json      `Head`: the version of the format, and the origin
     home/PATH        the files. A later member replaces an earlier one of its name
@@ -6,9 +6,9 @@
     contents.json    `Contents`: the instant, the keys, and the members that do not count
     sha256           the SHA-256 of all bytes of the archive before this member, in hex
 
-The checksum finds damage, not forgery: it is no signature. The reader takes nothing but files and folders with plain relative
-names, and no owners or permissions. It reads the headers one by one, since `tarfile.open` keeps all of them in memory and reads
-extended ones of any size.
+The checksum detects damage but not forgery, as it is not a signature. The reader accepts only files and folders with plain
+relative names, and ignores owners and permissions. It parses the headers one by one, since `tarfile.open` keeps all of them in
+memory and reads extended headers of any size.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ import msgspec
 
 from ...errors import Corrupt, FromLater
 
-FORMAT = 2  # The first has no files of agents.
+FORMAT = 2  # Format 1 did not include agents' files.
 HEAD, HOME, CONTENTS, CHECKSUM = "backup.json", "home/", "contents.json", "sha256"
-COMPRESSION_LEVEL = 1  # The backup shares its processors with a platform.
+COMPRESSION_LEVEL = 1  # The fastest level, since a backup shares the processors with a running platform.
 CHUNK_BYTES = 2**20
-PATH_BYTES_MAX = 4_096  # Linux's limits.
+PATH_BYTES_MAX = 4_096  # This and the next are Linux's limits.
 NAME_BYTES_MAX = 255
-DEPTH_MAX = 200  # Folders are moved and removed by recursion.
+DEPTH_MAX = 200  # Limits the depth, because folders are moved and removed recursively.
 HEAD_BYTES_MAX = 64 * 2**10
-CONTENTS_BYTES_MAX = 256 * 2**20  # The names of two million keys and removed files.
+CONTENTS_BYTES_MAX = 256 * 2**20  # Enough for the names of two million keys and removed files.
 TIME_MAX_S = 2**33
 _BLOCK = tarfile.BLOCKSIZE
 _TEXT = ("utf-8", "surrogateescape")
@@ -54,18 +54,18 @@ class Head(_Version, frozen=True):
 
 
 class Contents(msgspec.Struct, frozen=True):
-    """Paths are relative to the home."""
+    """The summary at the end of an archive. Paths are relative to the data directory."""
 
     taken_at_s: float
     keys_included: tuple[str, ...]
     keys_left_out: tuple[str, ...]
     removed: tuple[str, ...]
-    was_running: bool | None = None  # Earlier versions did not say whether the platform ran.
+    was_running: bool | None = None  # None in backups of earlier versions, which did not record this.
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A file or a folder of the home. The path of a folder ends with a slash."""
+    """A file or folder of the data directory. The path of a folder ends with a slash."""
 
     path: str
     size_bytes: int
@@ -77,7 +77,7 @@ class ArchiveWriter:
         self._file = file
         self._gzip = zlib.compressobj(COMPRESSION_LEVEL, wbits=16 + zlib.MAX_WBITS)
         self._digest = hashlib.sha256()
-        self.sizes: dict[str, int] = {}  # Of the files, by path.
+        self.sizes: dict[str, int] = {}  # File sizes, by path.
         self._add_own(HEAD, _json(head))
 
     def add_file(self, path: str, size_bytes: int, changed_s: float, chunks: Iterable[bytes]) -> None:
@@ -113,14 +113,14 @@ class ArchiveWriter:
 
 
 class ArchiveReader:
-    """Raises `Corrupt` and `FromLater`. Nothing is verified until `members` has ended."""
+    """Reads a backup, raising `Corrupt` or `FromLater`. The checksum is verified only when `members` is exhausted."""
 
     contents: Contents
     checksum: str
 
     def __init__(self, file: BinaryIO, name: str) -> None:
         self._name = name
-        is_packed = file.read(len(_GZIP_MAGIC)) == _GZIP_MAGIC  # Some programs unpack what they download.
+        is_packed = file.read(len(_GZIP_MAGIC)) == _GZIP_MAGIC  # Some programs decompress their downloads.
         file.seek(0)
         self._file = gzip.GzipFile(fileobj=file) if is_packed else file
         self._digest = hashlib.sha256()
@@ -128,7 +128,7 @@ class ArchiveReader:
         self.head = self._read_head()
 
     def members(self) -> Iterator[Member]:
-        """The files and folders. `chunks` reads the one that came last."""
+        """Yield the files and folders of the archive. `chunks` reads the content of the member that was yielded last."""
         while (header := self._header()).name != CONTENTS:
             yield self._member(header)
         self.contents = self._parsed(self._own(header, CONTENTS, CONTENTS_BYTES_MAX), Contents, CONTENTS)
@@ -145,7 +145,7 @@ class ArchiveReader:
             self._unread_bytes -= len(data)
             yield data
         if any(self._read(self._padding_bytes)):
-            raise self.damaged("it has bytes behind a member")
+            raise self.damaged("it has unexpected bytes after a member")
         self._padding_bytes = 0
 
     def damaged(self, why: str) -> Corrupt:
@@ -174,10 +174,10 @@ class ArchiveReader:
         return self._parsed(data, Head, HEAD)
 
     def _read_end(self) -> None:
-        """Read to the end of the file, where gzip has its own checksum. A tape may have added zeros."""
+        """Read to the end of the file, so that gzip verifies its own checksum. Zero padding, as from a tape, is allowed."""
         rest = self._read(2 * _BLOCK) + self._read_some(CHUNK_BYTES)
         if any(rest) or self._read_some(1):
-            raise self.damaged("it has bytes behind its end")
+            raise self.damaged("it has unexpected bytes after its end")
 
     def _member(self, header: tarfile.TarInfo) -> Member:
         shown = ascii(header.name[:200])
@@ -202,7 +202,7 @@ class ArchiveReader:
         return header
 
     def _block(self) -> tarfile.TarInfo:
-        for _ in self.chunks():  # Of a member that the caller has skipped.
+        for _ in self.chunks():  # Discard the content of a member that the caller skipped.
             pass
         try:
             header = tarfile.TarInfo.frombuf(self._read(_BLOCK), *_TEXT)
@@ -241,5 +241,5 @@ class ArchiveReader:
 
 
 def _json(value: msgspec.Struct) -> bytes:
-    """Unlike msgspec, `json` takes file names that are not UTF-8."""
+    """Encode a struct with `json`, which unlike msgspec accepts file names that are not valid UTF-8."""
     return json.dumps(msgspec.structs.asdict(value), indent=1).encode()

@@ -1,4 +1,4 @@
-"""The files of a home that belong in a backup, from the declarations of `aip/storage/stores`."""
+"""Decides which files of a data directory belong in a backup, from the declarations in `aip/storage/stores`."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ class Kind(Enum):
     DATA = "data"
     OF_AGENTS = "of agents"  # Files that agents write themselves, in place.
     KEY = "key"  # Private keys and secrets.
-    WITNESS = "witness"  # A witness's memory. It refuses a log under a new key, so it goes where the keys go.
-    TRANSIENT = "transient"  # Locks, drafts, caches, and ties to processes and replicas.
-    FOREIGN = "foreign"  # Not AIP's.
+    # A witness's state. A witness rejects a log with a new key, so it is copied with the keys.
+    WITNESS = "witness"
+    TRANSIENT = "transient"  # Locks, drafts, caches, and records of processes and replicas.
+    FOREIGN = "foreign"  # Files that AIP did not write.
 
 
 _KINDS = {
@@ -28,12 +29,12 @@ _KINDS = {
 
 
 def kind_of(path: str) -> Kind:
-    """Paths are relative to the home, and those of folders end with a slash."""
+    """Classify a path, which is relative to the data directory. The path of a folder ends with a slash."""
     return _KINDS.get(copy_of(path), Kind.DATA)
 
 
 def is_copied(path: str, *, with_keys: bool, with_data: bool = True) -> bool:
-    """Folders of keys are read in any case: they have public records too."""
+    """Return whether a path is backed up. Key folders are always scanned, since they also contain public records."""
     kind = kind_of(path)
     if kind is Kind.KEY:
         return with_keys or path.endswith("/")

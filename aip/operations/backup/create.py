@@ -1,4 +1,4 @@
-"""Writes the backup of a home. It needs no platform and no key, and changes nothing in the home."""
+"""Writes the backup of a data directory. This needs no running platform and no key, and changes nothing in the directory."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def back_up(
     force: bool = False,
     with_data: bool = True,
 ) -> Report:
-    """Write a file, whole and synced or not at all, or a stream. With `force` an existing file is replaced.
+    """Write a backup to a stream, or atomically and durably to a file. With `force` an existing file is replaced.
 
     Raises `UsageError`, `NotFound`, `DiskFull` and `Unavailable`.
     """
@@ -73,7 +73,7 @@ def _check_home(home: Home) -> None:
 def _check_target(home: Home, path: Path, *, force: bool) -> None:
     if not path.parent.is_dir():
         raise NotFound(f"there is no folder {path.parent}", hint="create it, or choose another")
-    own = [home.root, *(one for one in home.root.iterdir() if is_copied(f"{one.name}/", with_keys=True))]
+    own = [home.root, *(path for path in home.root.iterdir() if is_copied(f"{path.name}/", with_keys=True))]
     if any(path.parent.resolve().is_relative_to(folder.resolve()) for folder in own):
         raise UsageError(f"{path} is inside the data directory", hint="choose a place on another disk")
     if path.is_symlink() or (path.exists() and not path.is_file()):
@@ -117,14 +117,14 @@ def _write(home: Home, file: BinaryIO, *, with_keys: bool, with_data: bool) -> R
 
 
 def keys_elsewhere(home: Home) -> list[str]:
-    """A sentence for each key that a home needs and does not contain."""
-    found = []
+    """Return a warning for each key that the data directory needs but does not contain."""
+    warnings = []
     if (sealing := sealing_of(home)) is not None and sealing.key != NODES:
-        found.append(
+        warnings.append(
             f"the files are encrypted with {sealing.key}, which is in no backup and is needed for a start"
         )
     for name in home.shared_keys:
-        found.append(
+        warnings.append(
             f"nodes hold the {name} key, whose shares are in no backup; see `aip keys recover --help`"
         )
-    return found
+    return warnings

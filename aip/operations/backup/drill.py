@@ -1,6 +1,6 @@
-"""Starts a copy of a backup that cannot act, reports what it has, and removes it (semantics H8).
+"""Tests a backup: starts an isolated copy of it, reports its contents, and removes the copy (semantics H8).
 
-These keep the copy from the outside:
+The copy is isolated from the outside world as follows:
 
     effects, models, tools, triggers     all restored work is held, and a kill order refuses every other message
     receivers, OPA, replicas, backups    the copy has only the settings in `KEPT_SETTINGS`
@@ -41,7 +41,7 @@ KEPT_SETTINGS = ("limits", "at_rest")
 
 @dataclass(frozen=True, slots=True)
 class Drill:
-    """The contents of a backup, as a running platform has read them. `runs` are counted by their states."""
+    """The contents of a backup, as read by a running platform. `runs` counts the runs by state."""
 
     report: Report
     runs: dict[str, int]
@@ -51,7 +51,7 @@ class Drill:
 
 
 def drill(path: Path, by: str, on_progress: Callable[[str], None]) -> Drill:
-    """Raises the errors of `restore`, and those of a platform's start."""
+    """Restore a backup into a temporary folder, start it and report its contents. Errors of either step propagate."""
     with tempfile.TemporaryDirectory(prefix="aip-drill-") as folder:
         home = Home(Path(folder) / "home")
         report = restore(home, path, by, hold=True, is_drill=True)
@@ -60,7 +60,7 @@ def drill(path: Path, by: str, on_progress: Callable[[str], None]) -> Drill:
         try:
             with closing(connect(home, start=True, on_progress=on_progress)) as platform:
                 rows, runs = platform.approvals(all=True, kinds=[RESTORED]), platform.runs()
-                platform.get(platform.shard.standing())  # It answers once it has read its journal.
+                platform.get(platform.shard.standing())  # The shard answers only after reading its journal.
                 schedules = len(platform.schedules())
             start_s = time.monotonic() - began_s
         finally:

@@ -1,4 +1,4 @@
-"""Reads what the original did after its backup from its audit log, and judges the restored work by that (semantics H7).
+"""Decides the fate of restored work from what the original platform's audit log records after the backup (semantics H7).
 
     the log says of the work                                     so it is
     it has ended, and so have the messages that it caused        resolved
@@ -8,8 +8,8 @@
     it is a timer that repeats, whose firings have all ended     released, without those firings
     anything else, such as an effect without the work's end      held
 
-An effect counts for each id in its `work`: its own message or run, and those that have caused it. The log has no results of
-effects, so work that has made one cannot go on without a person.
+An effect counts for each id in its `work`: its own message or run, and those that caused it. The log does not contain the
+results of effects, so work that has performed an effect cannot continue without a person.
 """
 
 from __future__ import annotations
@@ -39,12 +39,11 @@ from ...governance.audit_export.verify_export import verify_export
 from ...runtime.guard.restore_note import Action, Restore
 from ...storage.settings import Home
 
-OVER = frozenset(
-    {"done", "cancelled", "refused"}
-)  # A message in another state has work left, or needs a person.
+# A message in any other state has work left, or needs a person.
+OVER = frozenset({"done", "cancelled", "refused"})
 STOPPED = frozenset({"cancelled", "refused", "failed", "expired"})
-JOURNALED_S_MAX = 5.0  # A message that was accepted so shortly before a backup may be missing from it.
-# The log has these changes of operators, but not all that it takes to repeat them.
+JOURNALED_S_MAX = 5.0  # A message that was accepted this shortly before a backup may be missing from it.
+# The log records these operator actions, but with too little detail to repeat them.
 NOT_REPEATED = (
     *("kill.lifted", "policy.activated", "policy.rolled_back", "project.", "role.granted", "secret."),
     *("credential.issued", "conversations.erased", "run.updated", "upgrade.done"),
@@ -54,7 +53,7 @@ NOT_REPEATED = (
 class Verdict(NamedTuple):
     action: Action | Literal["hold"]
     why: str
-    until_s: float = 0.0  # A timer that repeats has fired until then.
+    until_s: float = 0.0  # For a repeating timer, the time of its last firing.
 
 
 class LoggedEffect(NamedTuple):
@@ -62,29 +61,30 @@ class LoggedEffect(NamedTuple):
     run: str
     work: tuple[str, ...]
     is_done: bool
-    has_key: bool  # The key of an effect with masked arguments is known only with the key of its person.
+    has_key: bool  # An effect with masked arguments has a readable key only if its person's key is available.
 
 
 @dataclass(slots=True)
 class NewerLog:
-    """The entries after a backup, folded. `is_complete`: the original has done nothing that is not in them."""
+    """A summary of the audit entries after a backup. `is_complete` means that they cover everything the original did."""
 
     taken_at_s: float
     is_complete: bool
     entries: int = 0
     ends_at_s: float = 0.0
     effects: dict[tuple[str, str], LoggedEffect] = field(default_factory=dict)  # By agent and key.
-    states: dict[str, str] = field(default_factory=dict)  # These are the states of messages and runs.
+    states: dict[str, str] = field(default_factory=dict)  # The last state of each message and run, by id.
     caused: defaultdict[str, dict[str, float]] = field(default_factory=lambda: defaultdict(dict))
-    claims: dict[str, str] = field(default_factory=dict)  # The work that has taken each outside event.
+    claims: dict[str, str] = field(default_factory=dict)  # The work that claimed each outside event.
     cancelled_runs: set[str] = field(default_factory=set)
     unsuccessful_runs: set[str] = field(default_factory=set)
     paused_runs: set[str] = field(default_factory=set)
-    schedules: dict[str, str] = field(default_factory=dict)  # Each is paused, resumed or removed.
+    # The last change of each schedule: paused, resumed or removed.
+    schedules: dict[str, str] = field(default_factory=dict)
     kill_orders: dict[str, list[dict[str, Any]]] = field(default_factory=dict)  # By target.
     revoked_keys: set[str] = field(default_factory=set)
-    removed_roles: set[tuple[str, str]] = field(default_factory=set)  # Each is a project and a person.
-    erased_people: set[str] = field(default_factory=set)  # Their pseudonyms.
+    removed_roles: set[tuple[str, str]] = field(default_factory=set)  # Pairs of project and person.
+    erased_people: set[str] = field(default_factory=set)  # The pseudonyms of erased people.
     erased_keys: set[str] = field(default_factory=set)
     people: set[str] = field(default_factory=set)
     sums: dict[tuple[int, str], int] = field(default_factory=dict)
@@ -93,7 +93,7 @@ class NewerLog:
     _effects_of: dict[str, list[LoggedEffect]] = field(default_factory=dict)
 
     def fold(self, entries: Iterable[Entry], disclosed: Callable[[dict[str, Any]], Entry] = dict) -> None:
-        """Take in the entries after the backup. `disclosed` decrypts the content of an entry, where that is possible."""
+        """Add the entries after the backup to the summary. `disclosed` decrypts an entry's content where possible."""
         for entry in entries:
             self.entries, self.ends_at_s = self.entries + 1, max(self.ends_at_s, entry["at"])
             self.people.add(text_of(entry, "person"))
@@ -108,10 +108,10 @@ class NewerLog:
 
     def _add_effect(self, entry: Entry, opened: Entry) -> None:
         kind, detail, key = entry["kind"], detail_of(opened), (entry["subject"], text_of(opened, "key"))
-        known = self.effects.get(key)
+        earlier = self.effects.get(key)
         if kind in ("effect.begun", "effect.done", "effect.kept"):
-            # A person's resolution names no work, so the effect keeps that of its beginning.
-            work = tuple(dict.fromkeys((*detail.get("work", ()), *(known.work if known else ()))))
+            # A person's resolution names no work, so keep the work ids from the effect's earlier entries.
+            work = tuple(dict.fromkeys((*detail.get("work", ()), *(earlier.work if earlier else ()))))
             has_key = "content" not in detail or "~" not in key[1]
             is_done = kind == "effect.done"
             self.effects[key] = LoggedEffect(
@@ -119,8 +119,8 @@ class NewerLog:
             )
         elif (
             kind in ("effect.failed", "effect.refused")
-            and known
-            and not (known.is_done or detail.get(MAY_HAVE_ACTED))
+            and earlier
+            and not (earlier.is_done or detail.get(MAY_HAVE_ACTED))
         ):
             del self.effects[key]
 
@@ -173,7 +173,7 @@ class NewerLog:
                 self.not_repeated[kind] += 1
 
     def verdict(self, work: str, held: Container[str] = (), *, repeats: bool = False) -> Verdict:
-        """Judge the message, run or firing with this id. `held` has all held work, which is judged by itself."""
+        """Decide the fate of the message, run or firing with this id. Work in `held` is judged separately."""
         caused, state, effects = (
             self._caused_by(work, held),
             self.states.get(work),
@@ -181,7 +181,7 @@ class NewerLog:
         )
         unfinished = [id for id in caused if self.states.get(id) not in OVER]
         if work.startswith(FIRING) and caused and not unfinished:
-            state = "done"  # A firing stands for the run or message that it has started.
+            state = "done"  # A firing is done when the run or message that it started is done.
         is_over = not unfinished and (repeats or state in OVER)
         if caused and not is_over and self.is_complete and all(map(self._may_run_again, (work, *caused))):
             return Verdict("release", "neither it nor the work that it has caused has had an effect")
@@ -221,19 +221,19 @@ class NewerLog:
         return Verdict("release", "it has had no effect after the backup")
 
     def _may_run_again(self, work: str) -> bool:
-        """Whether work has had no effect and no part in an event, and was not stopped, which a replay would undo."""
+        """Return whether work can safely run again: it had no effect, took no part in an event, and was not stopped."""
         marked = self._effects_of, self.claims, self._claimers
         stopped = self.cancelled_runs, self.paused_runs, self.unsuccessful_runs
         return self.states.get(work) not in STOPPED and not any(work in ids for ids in (*marked, *stopped))
 
     def _caused_by(self, work: str, held: Container[str]) -> dict[str, None]:
-        """Return the work that has followed from this one after the backup, over any number of steps."""
-        found, unvisited = dict[str, None](), [work]
+        """Return the ids of all work that this work caused after the backup, directly or indirectly."""
+        caused, unvisited = dict[str, None](), [work]
         while unvisited:
-            new = [id for id in self.caused.get(unvisited.pop(), ()) if id not in found and id not in held]
-            found |= dict.fromkeys(new)
+            new = [id for id in self.caused.get(unvisited.pop(), ()) if id not in caused and id not in held]
+            caused |= dict.fromkeys(new)
             unvisited += new
-        return found
+        return caused
 
 
 def _some(names: list[str], most: int = 5) -> str:
@@ -295,7 +295,7 @@ def _exported(path: Path) -> Iterator[dict[str, Any]]:
 def _after_backup(
     entries: Iterator[dict[str, Any]], source: Path, restore: Restore
 ) -> Iterator[dict[str, Any]]:
-    """Skip the entries that the backup has too, and check that the next one continues them."""
+    """Skip the entries that are also in the backup, and check that the next entry continues their hash chain."""
     last: dict[str, Any] = {}
 
     def is_in_backup(entry: dict[str, Any]) -> bool:

@@ -1,8 +1,8 @@
-"""Pins the files that agents write themselves, for `snapshot.py`. These change in place, so a pin is a copy.
+"""Captures the files that agents write themselves, for `snapshot.py`. These files change in place, so they must be copied.
 
-An SQLite database with its `-wal` or `-journal` of the same instant is what `kill -9` leaves, and SQLite recovers from that
-(sqlite.org/howtocorrupt.html). Its `-shm` is left out, and made again. If a database keeps changing while it is copied, a read
-transaction holds it still. A writer in WAL mode goes on beside that; any other one waits, as it does for every reader.
+An SQLite database with its `-wal` or `-journal` from the same instant is what `kill -9` leaves, and SQLite recovers from that
+(sqlite.org/howtocorrupt.html). Its `-shm` file is omitted, and SQLite recreates it. If a database keeps changing while it is
+copied, a read transaction freezes it. A writer in WAL mode continues meanwhile; any other writer waits, as for every reader.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
 MAGIC = b"SQLite format 3\0"
-COPIES_MAX = 3  # Of a database, before it is held.
+COPIES_MAX = 3  # After this many copies of a changing database, it is locked with a read transaction.
 LOCK_WITHIN_S = 2.0
-HELD_S_MAX = 1.0  # After its copy. Python's writers wait five seconds by default.
+HELD_S_MAX = 1.0  # How long a lock is kept after the copy. Python's writers wait five seconds by default.
 CHUNK_BYTES = 2**20
 IN_MEMORY_BYTES_MAX = 16 * 2**10
 
@@ -43,11 +43,10 @@ class OwnFiles:
         self._held: dict[str, _Held] = {}
 
     def copy(self, path: str, file: BinaryIO) -> BinaryIO:
-        """A copy of an open file, at its start. Takes the file over."""
+        """Return a copy of an open file, positioned at its start. Takes ownership of `file`."""
         with ExitStack() as stack:
-            stack.enter_context(
-                file
-            )  # Closing any descriptor of a file ends the locks of this process on it.
+            # Keep the file open with the lock, since closing any descriptor releases this process's locks on it.
+            stack.enter_context(file)
             self._copies[path] += 1
             is_restless = self._copies[path] > COPIES_MAX and os.pread(file.fileno(), len(MAGIC), 0) == MAGIC
             if is_restless:
@@ -61,7 +60,7 @@ class OwnFiles:
             return copy
 
     def is_unchanged(self, path: str) -> bool:
-        """Whether a held database equals its copy: the event of a change from before its lock comes after the copy."""
+        """Return whether a locked database equals its copy. The event for a change before the lock can arrive after the copy."""
         held = self._held.get(path)
         if held is None or held.copy.closed or not _is_at(path, held.file):
             return False
@@ -93,7 +92,7 @@ def _is_at(path: str, file: BinaryIO) -> bool:
 
 
 def _hold(path: str, stack: ExitStack) -> None:
-    with suppress(sqlite3.Error):  # The copy is then repeated, as that of any other file.
+    with suppress(sqlite3.Error):  # Without the lock, the copy is repeated as for any other file.
         database = sqlite3.connect(
             f"{Path(path).as_uri()}?mode=ro", LOCK_WITHIN_S, isolation_level=None, uri=True
         )

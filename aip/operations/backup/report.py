@@ -18,12 +18,12 @@ PROBLEMS_MAX = 10
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """Paths are relative to the home."""
+    """The result of a backup or a restore. Paths are relative to the data directory."""
 
     home: str
     taken_at_s: float
     files: int
-    size_bytes: int  # Of these files, not compressed.
+    size_bytes: int  # The uncompressed size of the files.
     keys_included: tuple[str, ...]
     keys_left_out: tuple[str, ...]
     warnings: tuple[str, ...] = ()
@@ -32,7 +32,7 @@ class Report:
 
 
 def audit_problems(home: Home) -> tuple[str, ...]:
-    """The problems that `aip audit verify` finds in the home's log, if it has one."""
+    """Return the problems that `aip audit verify` finds in the data directory's audit log, if it has one."""
     log = log_path(home.audit)
     return tuple(verify(log).problems[:PROBLEMS_MAX]) if is_log(log) else ()
 

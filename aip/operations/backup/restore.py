@@ -1,13 +1,13 @@
-"""Restores a backup into a home that has no data.
+"""Restores a backup into a data directory that has no data yet.
 
     1  verify     the whole file is read and checked; nothing is written
     2  unpack     into `.restoring/` within the home, which may be a volume of its own. No platform starts while that exists
     3  prepare    there the audit log is verified, and gets the entry `home.restored`
     4  move       the paths are noted in `.restoring/moves.json`, moved into the home and synced; then `.restoring/` goes
 
-A restore that fails undoes its moves and removes what it made. After `kill -9` or a power cut the next restore does so.
-Settings, keys, secrets and agents' folders that the home has already stay, in place of the backup's.
-All else is for the owner only.
+A failed restore undoes its moves and removes what it created. After `kill -9` or a power cut, the next restore does that.
+Existing settings, keys, secrets and agents' folders take precedence over those in the backup. Restored files are accessible
+only to their owner.
 """
 
 from __future__ import annotations
@@ -50,16 +50,16 @@ from .create import keys_elsewhere
 from .report import Report, audit_problems, disk_errors
 
 MOVES = "moves.json"
-SYNC_THREADS = 16  # Concurrent fsyncs share their flushes of the disk.
-SYNC_BATCH = 50  # Ctrl-C waits for one.
+SYNC_THREADS = 16  # Concurrent fsyncs share disk flushes.
+SYNC_BATCH = 50  # Batches are small, because Ctrl-C waits for the current batch.
 
 
 @dataclass(frozen=True, slots=True)
 class _Verified:
     checksum: str
     contents: Contents
-    files: dict[str, int]  # By path, the number of the member that counts.
-    folders: dict[str, int]  # With the time of their last change.
+    files: dict[str, int]  # The index of each path's last member, which is the one to restore.
+    folders: dict[str, int]  # The modification time of each folder.
     size_bytes: int
 
 
@@ -72,7 +72,9 @@ def restore(
     hold: bool | None = None,
     is_drill: bool = False,
 ) -> Report:
-    """A `dry_run` only verifies the file. Without `hold`, work is held unless the backup is of a stopped platform.
+    """Restore a backup, or only verify it with `dry_run`.
+
+    By default, work is held unless the platform was stopped at the backup.
 
     Raises `Corrupt`, `FromLater`, `UsageError`, `NotFound`, `HomeKeyNeeded`, `DiskFull` and `Unavailable`.
     """
@@ -80,25 +82,25 @@ def restore(
         if not path.is_file():
             raise NotFound(f"there is no file {path}", hint="name a file that `aip backup` wrote")
         if not dry_run and not (home.root / RESTORING).exists():
-            _check_home(home)  # Before the minutes that a large file takes.
+            _check_home(home)  # Fail early, since verifying a large file takes minutes.
         with path.open("rb") as file:
-            found = _verify(ArchiveReader(file, str(path)))
-            contents = found.contents
+            verified = _verify(ArchiveReader(file, str(path)))
+            contents = verified.contents
             report = Report(
                 str(home.root),
                 contents.taken_at_s,
-                len(found.files),
-                found.size_bytes,
+                len(verified.files),
+                verified.size_bytes,
                 contents.keys_included,
                 contents.keys_left_out,
                 is_held=contents.was_running is not False if hold is None else hold,
             )
             if dry_run:
                 return report
-            with _staging(home, found.size_bytes) as staged:
-                _unpack(file, str(path), found, staged.root)
+            with _staging(home, verified.size_bytes) as staged:
+                _unpack(file, str(path), verified, staged.root)
                 _refuse_later(staged, path)
-                report = _prepare(home, staged, found, report, by, is_drill)
+                report = _prepare(home, staged, verified, report, by, is_drill)
                 _move_in(home, staged)
             return report
 
@@ -124,7 +126,7 @@ def _verify(archive: ArchiveReader) -> _Verified:
 
 
 def _is_reserved(path: str) -> bool:
-    """Whether a path is not AIP's, or would tie the home to processes or replicas."""
+    """Return whether a path is forbidden in a backup: it is not AIP's, or it refers to processes or replicas."""
     top, slash, _ = path.partition("/")
     if top == "platform":
         return kind_of(path) is Kind.TRANSIENT
@@ -155,8 +157,8 @@ def _files_in(folder: Path) -> Iterator[Path]:
 
 @contextmanager
 def _staging(home: Home, size_bytes: int) -> Iterator[Home]:
-    """An empty home within the home, under its launch lock. If the block fails, the home is left as it was."""
-    made = [path for path in (home.platform, home.root, *home.root.parents) if not path.exists()]
+    """Yield an empty staging directory inside the data directory, under the launch lock. Undo all changes on failure."""
+    created = [path for path in (home.platform, home.root, *home.root.parents) if not path.exists()]
     staging = home.root / RESTORING
     try:
         home.make()
@@ -172,7 +174,7 @@ def _staging(home: Home, size_bytes: int) -> Iterator[Home]:
                 staging.mkdir(mode=0o700)
                 (staging / "home").mkdir(mode=0o700)
                 yield Home(staging / "home")
-                (staging / MOVES).unlink()  # From here on the restore counts.
+                (staging / MOVES).unlink()  # This commits the restore.
             except BaseException:
                 _undo(home)
                 raise
@@ -180,9 +182,9 @@ def _staging(home: Home, size_bytes: int) -> Iterator[Home]:
             sync_folder(home.root)
     except BaseException:
         with suppress(OSError):  # A folder that is not empty stays.
-            if made and not staging.exists():
+            if created and not staging.exists():
                 (home.platform / "launch.lock").unlink(missing_ok=True)
-            for path in filter(Path.exists, made):
+            for path in filter(Path.exists, created):
                 path.rmdir()
         raise
 
@@ -212,7 +214,7 @@ def _unpack(file: BinaryIO, name: str, found: _Verified, root: Path) -> None:
     for bundle in Home(root).code.glob("*/"):
         make_readable(bundle)
     for folder, changed_s in found.folders.items():
-        os.utime(root / folder, (changed_s, changed_s))  # Retention of code counts from it.
+        os.utime(root / folder, (changed_s, changed_s))  # The retention period of code starts at this time.
 
 
 def _write_file(root: Path, member: Member, chunks: Iterator[bytes]) -> None:
@@ -230,17 +232,17 @@ def _refuse_later(staged: Home, backup: Path) -> None:
 
 
 def _keep_own_folders(home: Home, staged: Home) -> list[str]:
-    """Leave the folders of agents whole that the home has already: a database and another one's log do not fit."""
-    found = (one.relative_to(staged.root) for one in stores.DATA.at(staged).glob("*/*/"))
-    kept = sorted(one for one in found if any(_files_in(home.root / one)))
+    """Drop staged agent folders that already exist, since mixing a database with another database's log would corrupt it."""
+    folders = (path.relative_to(staged.root) for path in stores.DATA.at(staged).glob("*/*/"))
+    kept = sorted(folder for folder in folders if any(_files_in(home.root / folder)))
     for folder in kept:
         shutil.rmtree(staged.root / folder)
-    return [f"{one}/" for one in kept]
+    return [f"{folder}/" for folder in kept]
 
 
 def _prepare(home: Home, staged: Home, found: _Verified, report: Report, by: str, is_drill: bool) -> Report:
     warnings = keys_elsewhere(staged)
-    with suppress(AIPError):  # The start reports invalid settings.
+    with suppress(AIPError):  # Invalid settings are reported when the platform starts.
         if folder := folder_of(home) or folder_of(staged):
             warnings.append(f"if the original still runs, change `consensus.folder`: its nodes use {folder}")
     if stores.LABELS.at(staged).is_dir():
@@ -256,7 +258,7 @@ def _prepare(home: Home, staged: Home, found: _Verified, report: Report, by: str
             f"bring the keys and secrets that {stores.TO_BRING.at(home)} lists before the first start"
         )
     problems = audit_problems(staged)
-    # Without these the backup has no work, and no pod waits for the record.
+    # Otherwise the backup contains no work, and no pod waits for the record.
     if stores.ORCHESTRATOR.at(staged).is_dir() or IN_POD in os.environ:
         _write_record(
             staged, found.contents, is_held=report.is_held, is_intact=not problems, is_drill=is_drill
@@ -273,7 +275,7 @@ def _prepare(home: Home, staged: Home, found: _Verified, report: Report, by: str
 def _write_record(
     staged: Home, contents: Contents, *, is_held: bool, is_intact: bool, is_drill: bool
 ) -> None:
-    """Write the `Restore` by which the platform holds the work. Work that an earlier restore holds stays held."""
+    """Write the `Restore` record that makes the platform hold restored work. Work held by an earlier restore stays held."""
     restored_at_s, log = max(contents.taken_at_s, time.time()), log_path(staged.audit)
     index = last_index(log) if is_intact and is_log(log) else None
     last = None if index is None else next(entries(staged.audit, index), None)
@@ -291,7 +293,7 @@ def _write_record(
 
 
 def _enter_restore(home: Home, staged: Home, found: _Verified, by: str) -> list[str]:
-    """Enter the restore into the audit log, and sign it. Returns warnings."""
+    """Record the restore in the audit log, and sign the log. Return any warnings."""
     has_key = (staged.root / AUDIT_KEY).exists()
     try:
         signer = audit_signer(staged)
@@ -321,17 +323,18 @@ def _move_in(home: Home, staged: Home) -> None:
     write_private(home.root / RESTORING / MOVES, json.dumps(moves))
     sync_folder(home.root)
     for path in moves:
-        shutil.move(staged.root / path, home.root / path)  # A folder of the home may be on another disk.
+        # `shutil.move` also works if the target folder is on another disk.
+        shutil.move(staged.root / path, home.root / path)
     paths = [path for top in moves for path in _all_paths(f"{home.root}/{top}")]
     with ThreadPoolExecutor(SYNC_THREADS) as threads:
         list(threads.map(_sync, (paths[at : at + SYNC_BATCH] for at in range(0, len(paths), SYNC_BATCH))))
     for folder in {(home.root / path).parent for path in moves} | {home.root.parent}:
-        with suppress(PermissionError):  # The folder above the home may be closed to its owner.
+        with suppress(PermissionError):  # The owner may lack access to the data directory's parent.
             sync_folder(folder)
 
 
 def _new_paths(source: Path, target: Path, folder: str) -> Iterator[str]:
-    """The topmost paths of `source` that `target` lacks."""
+    """Yield the topmost paths of `source` that do not exist in `target`."""
     for name in sorted(os.listdir(source / folder)):
         path = folder + name
         if not os.path.lexists(target / path):

@@ -4,7 +4,7 @@
     2  on the platform       effects, spending, erasures and schedules
     3  last                  the held work, and the services that have ended
 
-Each step can be repeated, so a settlement that was cut off is completed by the next.
+Each step is idempotent, so an interrupted settlement can be completed by running it again.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ ROWS_AT_ONCE = 1_000
 
 @dataclass(slots=True)
 class Settlement:
-    """The result. `held` has the reason for each piece of work that still needs a person."""
+    """The result of `aip restored settle`. `held` gives the reason for each piece of work that still needs a person."""
 
     entries: int
     ends_at_s: float
@@ -65,7 +65,7 @@ class Settlement:
 
 
 class Settler:
-    """One settlement. Making it verifies and reads the log, and changes nothing. Raises as `verified_entries`."""
+    """Performs one settlement. The constructor only verifies and reads the log, and raises as `verified_entries` does."""
 
     def __init__(self, home: Home, source: Path, by: str, *, is_complete: bool = False) -> None:
         self._home, self._by, restore = home, by, last_restore(home)
@@ -76,7 +76,7 @@ class Settler:
             )
         later, is_home = verified_entries(source, home, restore)
         self._log = NewerLog(restore.taken_at_s, restore.is_traced and (is_complete or is_home))
-        # The original has the keys of people who came after the backup.
+        # Only the original has the keys of people who first appeared after the backup.
         openers = [Disclosure(Vault(PersonKeyFolder(home), os.urandom), log_path(home.audit))]
         openers += [Disclosure.of(Home(source))] if is_home else []
 
@@ -101,9 +101,8 @@ class Settler:
             return
         with ProjectStore(home).changed(record) as page:
             for id in log.revoked_keys:
-                if (
-                    key := page.keys.get(id)
-                ) is None:  # It is younger than the backup, or an agent's credential.
+                # An unknown key was issued after the backup, or is an agent's credential.
+                if (key := page.keys.get(id)) is None:
                     self._not_repeated["credential.revoked"] += 1
                 elif not key.revoked_at:
                     page.keys[id] = msgspec.structs.replace(key, revoked_at=now)
@@ -125,7 +124,7 @@ class Settler:
         return result
 
     def settle(self, platform: Platform) -> Settlement:
-        """Do all that needs a platform. `restrict` goes before it."""
+        """Perform the steps that need a running platform. Call `restrict` first."""
         self._enter_effects(platform)
         sums = [(ends_s, name, amount) for (ends_s, name), amount in self._log.sums.items()]
         for start in range(0, len(sums), ROWS_AT_ONCE):
@@ -135,7 +134,8 @@ class Settler:
         self._change_schedules(platform)
         verdicts, result = self._verdicts(platform), self._result()
         result.held = {work_of(row): verdict.why for row, verdict in verdicts if verdict.action == "hold"}
-        for action in reversed(ACTIONS):  # Releases go last, so that no work meets any that is to end.
+        # Release last, so that resumed work never meets work that is about to end.
+        for action in reversed(ACTIONS):
             groups: dict[Verdict, list[ApprovalRow]] = {}
             for row, verdict in verdicts:
                 if verdict.action == action:
@@ -160,9 +160,9 @@ class Settler:
 
     def _verdicts(self, platform: Platform) -> list[tuple[ApprovalRow, Verdict]]:
         rows = platform.approvals(all=True, kinds=[RESTORED])
-        held = {work_of(row): bool(row["name"]) for row in rows}  # Only a timer that repeats has a name.
+        held = {work_of(row): bool(row["name"]) for row in rows}  # Only a repeating timer has a name.
         verdicts = {work: self._log.verdict(work, held, repeats=repeats) for work, repeats in held.items()}
-        # A run that goes on would take the end of its child for a failure, and might start it again.
+        # Hold the parent of a run that does not resume: it would see the child as failed, and might start it again.
         for row in rows:
             parent = row["requested_by"].removeprefix("run/")
             is_stuck = not row["message"] and verdicts[work_of(row)].action != "release"
@@ -187,7 +187,7 @@ class Settler:
         self._repeated["keys of effects"] = len(effects)
 
     def _erase(self, platform: Platform) -> None:
-        """Repeat the erasures. The log names no erased person, so each known name is tried."""
+        """Repeat the erasures. The log has only pseudonyms of erased people, so each known name is tested against them."""
         log, vault = self._log, Vault(PersonKeyFolder(self._home), os.urandom)
         if not (log.erased_people or log.erased_keys):
             return

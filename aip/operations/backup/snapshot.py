@@ -1,18 +1,19 @@
-"""Reads the files of a home as they all were at one instant, without stopping their writers and without writing to the home.
+"""Takes a consistent snapshot of a data directory, without stopping its writers and without writing to it.
 
-No order of copying is right, because journals refer to each other in circles: an agent sends a message and then checkpoints, and
-the broker marks a message as done after its recipient's checkpoint. So the copy is a snapshot by double collect (Afek et al.,
-"Atomic Snapshots of Shared Memory", 1993): if no file changed between two looks at all of them, they had these contents together.
+No copying order is safe, because journals refer to each other cyclically: an agent sends a message and then checkpoints, and
+the broker marks a message as done after its recipient's checkpoint. So this is a snapshot by double collect (Afek et al.,
+"Atomic Snapshots of Shared Memory", 1993): if no file changed between two checks of all files, they had these contents
+together.
 
     1  walk      Old files are copied at once. Recent ones are *pinned*: a small one is read, and a large one is opened and its
                  size noted. AIP only appends to large files or replaces them, so a pin outlasts compaction and retention.
                  Agents change their own files in place, so those are pinned by a copy (`own_files.py`).
-    2  settle    Files that have changed since are pinned anew, until a look finds no change. That look is the instant.
+    2  settle    Files that have changed since are pinned anew, until a check finds no change. That check is the instant.
     3  drain     The pins are copied. A later copy of a path replaces an earlier one.
 
-With inotify(7) a look takes microseconds whatever the size of the home, since the kernel queues an event before the writer's
-system call returns. Folders without a watch (all on macOS; beyond the limit on Linux) are compared by stat(2) after the instant.
-That succeeds only if they rest for as long as the comparison takes.
+With inotify(7) a check takes microseconds for a directory of any size, since the kernel queues an event before the writer's
+system call returns. Folders without a watch (all on macOS; beyond the limit on Linux) are compared by stat(2) after the
+instant. That succeeds only if they stay unchanged during the comparison.
 
 Limit: inotify does not see writers on other machines, as on a network file system, nor writes through mmap(2).
 """
@@ -38,30 +39,31 @@ from .own_files import HELD_S_MAX, OwnFiles
 if TYPE_CHECKING:
     from inotify_simple import INotify
 
-RECENT_S = 60.0  # A file that changed so lately is likely to change again.
-SMALL_BYTES_MAX = 16 * 2**10  # Keys are small, and are overwritten in place when they are erased.
-PINS_MAX = 4_000  # Beyond it the oldest pin is copied early.
+RECENT_S = 60.0  # A file that changed this recently is likely to change again.
+# Small files are read at once, since erasing a key overwrites its file in place.
+SMALL_BYTES_MAX = 16 * 2**10
+PINS_MAX = 4_000  # With more pins than this, the oldest is copied early.
 CHUNK_BYTES = 2**20
-LOOK_EVERY_S = 0.05  # The kernel queues 16,384 events.
+LOOK_EVERY_S = 0.05  # Events are read often, since the kernel queues only 16,384.
 SETTLE_WITHIN_S = 300.0
-_PINS_ANYWHERE = 100  # Where the limit of open files is unknown. That of macOS is 256.
+_PINS_ANYWHERE = 100  # The most pins if the open-file limit is unknown. That limit is 256 on macOS.
 _GONE = (FileNotFoundError, NotADirectoryError)
-_FOLDER = 0  # In place of a stamp.
+_FOLDER = 0  # The stamp of every folder.
 
 
 class Sink(Protocol):
     def add_file(self, path: str, size_bytes: int, changed_s: float, chunks: Iterator[bytes]) -> None:
-        """Take a file, in place of an earlier one of this path. `chunks` have exactly `size_bytes`."""
+        """Store a file, replacing any earlier file with this path. `chunks` yields exactly `size_bytes` bytes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Taken:
-    """The home at the instant. Paths are relative to it, and those of folders end with a slash."""
+    """The result of a snapshot. Paths are relative to the data directory, and those of folders end with a slash."""
 
     at_s: float
-    folders: dict[str, float]  # With the time of their last change.
-    removed: list[str]  # Files that the sink has, and that were gone by then.
-    left_out: list[str]  # Not wanted, or neither a file nor a folder.
+    folders: dict[str, float]  # The modification time of each folder.
+    removed: list[str]  # Files that were copied to the sink, but deleted before the snapshot's instant.
+    left_out: list[str]  # Paths that are not wanted, or are neither files nor folders.
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,21 +74,21 @@ class _Pin:
 
 
 class _Events:
-    """The changes in watched folders. Takes at most half of the user's watches, since a replicator needs them too."""
+    """Watches folders with inotify. Uses at most half of the user's watches, since a replicator needs some too."""
 
     def __init__(self, watches_max: int | None) -> None:
         self._inotify: INotify | None = None
-        self._folders: dict[int, str] = {}  # By watch.
+        self._folders: dict[int, str] = {}  # Folders by watch descriptor.
         self.is_overflown = False
         if is_linux() and watches_max != 0:
             from inotify_simple import INotify, flags
 
-            with suppress(OSError):  # The user has no instance left.
+            with suppress(OSError):  # The user may have no inotify instance left.
                 self._watches_max = watches_max or inotify_watches_max() // 2
                 self._inotify, self._flags = INotify(), flags
 
     def watch(self, root: str, folder: str, *, is_busy: bool) -> bool:
-        """Whether the folder has a watch now. A busy one gets it beyond the limit."""
+        """Watch a folder, and return whether that worked. A busy folder may exceed the watch limit."""
         if self._inotify is None or (len(self._folders) >= self._watches_max and not is_busy):
             return False
         flags = self._flags
@@ -112,7 +114,7 @@ class _Events:
 
 
 class Snapshot:
-    """`is_wanted` chooses files and folders by their paths. Close it after `take`."""
+    """Copies the paths that `is_wanted` accepts to a sink, as of one instant. Close it after `take`."""
 
     def __init__(
         self,
@@ -127,11 +129,11 @@ class Snapshot:
         self._is_wanted = is_wanted
         self._sink = sink
         self._events = _Events(watches_max)
-        self._stamps: dict[str, dict[str, int]] = {}  # By folder, those of the paths in it.
+        self._stamps: dict[str, dict[str, int]] = {}  # The stamps of each folder's entries.
         self._folder_times: dict[str, float] = {}
         self._unwatched: dict[str, None] = {}
         self._changed: dict[str, None] = {}
-        self._pins: dict[str, _Pin] = {}  # The oldest first.
+        self._pins: dict[str, _Pin] = {}  # Ordered from oldest to newest.
         self._copied: set[str] = set()
         self._left_out: set[str] = set()
         self._looked_at_s = time.monotonic()
@@ -140,9 +142,10 @@ class Snapshot:
         self._pins_max = min(PINS_MAX, (open_files_max(os.getpid()) or 2 * _PINS_ANYWHERE) // 2)
 
     def take(self) -> Taken:
-        """Raises `OSError`, and `Unavailable` if the home does not settle."""
+        """Take the snapshot. Raises `OSError`, or `Unavailable` if the files never stop changing."""
         self._scan("", is_busy=False)
-        self._old_before_s = -math.inf  # A file that changes from now on is recent, whatever its time says.
+        # From here on, every changed file counts as recent, whatever its timestamp.
+        self._old_before_s = -math.inf
         deadline_s = time.monotonic() + SETTLE_WITHIN_S
         while True:
             self._look()
@@ -153,11 +156,11 @@ class Snapshot:
                     removed = sorted(path for path in self._copied if path not in self._known_beside(path))
                     return Taken(at_s, self._folder_times, removed, sorted(self._left_out))
             if time.monotonic() > deadline_s:
-                own = next(filter(self._is_in_place, self._changed), "")
+                busy = next(filter(self._is_in_place, self._changed), "")
                 raise Unavailable(
                     f"the files of {self._root} did not rest for a moment within {SETTLE_WITHIN_S:g} s",
                     hint="repeat the backup under less load, or after `aip down`"
-                    + (f"; or add --without-data, since {own} keeps changing" if own else ""),
+                    + (f"; or add --without-data, since {busy} keeps changing" if busy else ""),
                 )
             changed, self._changed = self._changed, {}
             for path in changed:
@@ -183,7 +186,7 @@ class Snapshot:
             self._changed[""] = None
 
     def _keep_up(self) -> None:
-        """Empty the kernel's queue during long work. After an overflow all folders are scanned again."""
+        """Drain the kernel's event queue during long work, since an overflow forces a rescan of all folders."""
         if time.monotonic() - self._looked_at_s > LOOK_EVERY_S:
             self._look()
 
@@ -194,13 +197,13 @@ class Snapshot:
 
     def _differs(self, folder: str) -> bool:
         try:
-            found = {path: self._stamp_of(path) for path in self._list(folder)}
+            stamps = {path: self._stamp_of(path) for path in self._list(folder)}
         except _GONE:
             return True
-        return {path: stamp for path, stamp in found.items() if stamp is not None} != self._stamps[folder]
+        return {path: stamp for path, stamp in stamps.items() if stamp is not None} != self._stamps[folder]
 
     def _stamp_of(self, path: str) -> int | None:
-        """None for a path that is neither a file nor a folder."""
+        """Return a value that changes when a file changes, or None if the path is neither a file nor a folder."""
         self._keep_up()
         if path.endswith("/"):
             return _FOLDER
@@ -220,9 +223,10 @@ class Snapshot:
             self._pin(path)
 
     def _scan(self, folder: str, *, is_busy: bool) -> None:
-        is_busy |= folder in self._stamps and folder not in self._unwatched  # It keeps its watch.
+        # A watched folder keeps its watch.
+        is_busy |= folder in self._stamps and folder not in self._unwatched
         try:
-            # First: a file that is made meanwhile is listed, or has an event.
+            # Watch before listing, so that a file created in between is either listed or reported by an event.
             is_watched = self._events.watch(self._root, folder, is_busy=is_busy)
             listed = self._list(folder)
             self._folder_times[folder] = os.stat(self._root + folder).st_mtime
@@ -237,21 +241,21 @@ class Snapshot:
             self._unwatched[folder] = None
         if folder:
             self._stamps[_parent(folder)][folder] = _FOLDER
-        known = self._stamps.setdefault(folder, {})
-        for path in known.keys() - set(listed):
+        stamps = self._stamps.setdefault(folder, {})
+        for path in stamps.keys() - set(listed):
             self._forget(path)
         for path in listed:
             if path.endswith("/"):
-                self._scan(path, is_busy=is_busy and path not in known)
-            elif path not in known or known[path] != self._stamp_of(path):
+                self._scan(path, is_busy=is_busy and path not in stamps)
+            elif path not in stamps or stamps[path] != self._stamp_of(path):
                 self._pin(path)
 
     def _list(self, folder: str) -> list[str]:
-        """The wanted paths. In reverse order `state/` and the newest runs get their watches first."""
+        """Return a folder's wanted paths in reverse order, so that `state/` and the newest runs get their watches first."""
         wanted: set[str] = set()
         with os.scandir(self._root + folder) as entries:
             for entry in entries:
-                # Links to folders count at the top only, where they put a part of the home on another disk.
+                # Follow symlinks to folders only at the top level, where they place a store on another disk.
                 path = folder + entry.name + "/" * entry.is_dir(follow_symlinks=not folder)
                 (wanted if self._is_wanted(path) else self._left_out).add(path)
                 self._keep_up()
@@ -280,7 +284,7 @@ class Snapshot:
             if not isinstance(error, _GONE) and os.path.isfile(self._root + path):
                 raise
             if os.path.lexists(self._root + path) and not os.path.isfile(self._root + path):
-                self._left_out.add(path)  # A socket, or a link that leads nowhere.
+                self._left_out.add(path)  # The path is a socket or a dangling symlink.
             return
         status = os.fstat(descriptor)
         if not S_ISREG(status.st_mode):
@@ -303,7 +307,7 @@ class Snapshot:
             self._copy(next(iter(self._pins)))
 
     def _drain(self) -> bool:
-        """Copy all pins. False if a file was cut meanwhile."""
+        """Copy all pinned files. Return False if a file was truncated in the meantime."""
         return all([self._copy(path) for path in list(self._pins)])  # noqa: C419 - all are copied
 
     def _copy(self, path: str) -> bool:
@@ -323,7 +327,7 @@ class Snapshot:
         with pin.file:
             self._sink.add_file(path, pin.size_bytes, pin.changed_s, chunks())
         self._copied.add(path)
-        if not is_whole:  # Its writer has cut a torn end off. The next copy replaces this one.
+        if not is_whole:  # The writer truncated a torn tail. The next copy replaces this one.
             self._changed[path] = None
         return is_whole
 

@@ -1,4 +1,4 @@
-"""Clusters: from a short `cluster.yaml` to the files that `ray up` and KubeRay read."""
+"""Generates the files for `ray up` and KubeRay from a short `cluster.yaml`."""
 
 from .ignored import warnings_of
 from .manifests import Manifest, problems_of, render

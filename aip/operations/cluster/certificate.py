@@ -1,7 +1,8 @@
-"""Certificates for Ray's own traffic: an authority of the cluster, and from it one for each node.
+"""Creates TLS certificates for Ray's internal traffic: a certificate authority for the cluster, and a certificate per node.
 
-`python -m aip.operations.cluster.certificate FOLDER` makes this node's, for all its addresses, from the authority in FOLDER.
-The authority's key gives access to the cluster, like Ray's token: both are copied together, and only their user can read them.
+`python -m aip.operations.cluster.certificate FOLDER` issues this node's certificate, for all its addresses, from the authority
+in FOLDER. Like Ray's token, the authority's key gives access to the cluster: both are copied together, and only their owner can
+read them.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ def make_authority(folder: Path, name: str) -> None:
 
 
 def make_for_node(folder: Path, names: tuple[str, ...], addresses: tuple[str, ...]) -> None:
-    """`node.crt` and `node.key`, valid for these names and addresses."""
+    """Write `node.crt` and `node.key`, valid for these host names and addresses."""
     authority = x509.load_pem_x509_certificate((folder / AUTHORITY).read_bytes())
     signer = serialization.load_pem_private_key((folder / AUTHORITY_KEY).read_bytes(), None)
     assert isinstance(signer, ec.EllipticCurvePrivateKey)
@@ -57,14 +58,16 @@ def make_for_node(folder: Path, names: tuple[str, ...], addresses: tuple[str, ..
 
 
 def own_addresses() -> tuple[str, ...]:
-    found = [one.address for all_of in psutil.net_if_addrs().values() for one in all_of]
-    return tuple(sorted({one.partition("%")[0] for one in found if _is_address(one.partition("%")[0])}))
+    addresses = [nic.address for all_of in psutil.net_if_addrs().values() for nic in all_of]
+    return tuple(
+        sorted({address.partition("%")[0] for address in addresses if _is_address(address.partition("%")[0])})
+    )
 
 
 def _is_address(text: str) -> bool:
     try:
         ipaddress.ip_address(text)
-    except ValueError:  # A hardware address.
+    except ValueError:  # The text may be a MAC address.
         return False
     return True
 
@@ -79,7 +82,7 @@ def _builder(
     now = datetime.datetime.now(datetime.UTC)
     return (
         x509.CertificateBuilder(issuer, subject, key, x509.random_serial_number())
-        .not_valid_before(now - datetime.timedelta(hours=1))  # The clocks of a cluster differ.
+        .not_valid_before(now - datetime.timedelta(hours=1))  # Allow for clock skew between nodes.
         .not_valid_after(now + datetime.timedelta(days=DAYS))
     )
 

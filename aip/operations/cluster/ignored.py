@@ -8,7 +8,7 @@ from .spec import ClusterSpec, Hosts, Provider
 
 _CLOUDS = (Provider.AWS, Provider.GCP)
 _OVER_SSH = (*_CLOUDS, Provider.LOCAL)
-# The providers that read a key. All providers read the keys that are not listed.
+# The providers that use each key. All providers use the keys that are not listed.
 _READ_BY: dict[str, tuple[Provider, ...]] = {
     **dict.fromkeys(("region", "zone", "system", "head.type", "workers.type", "edge.type"), _CLOUDS),
     **dict.fromkeys(("head.disk_gb", "edge.min", "edge.max"), (*_CLOUDS, Provider.KUBERAY)),

@@ -1,4 +1,4 @@
-"""Manifests for KubeRay (ray.io/v1): a cluster, the same with its gateway open, and one that runs a plan and ends.
+"""Builds manifests for KubeRay (ray.io/v1): a cluster, a cluster with an open gateway, and a job that runs one plan.
 
 The operator makes Ray's start commands from `rayStartParams` and `resources`, and has its own TLS (`tlsOptions`).
 """
@@ -14,11 +14,11 @@ from . import node
 from .spec import ClusterSpec
 
 KINDS = ("cluster", "service", "job", "secret")
-RAY = "2.61.0"  # As in the image: the operator's commands depend on it.
+RAY = "2.61.0"  # Must match the image's Ray version, since the operator's commands depend on it.
 HOME = "/var/lib/aip"
-BROUGHT = "/run/aip"  # Keys and secrets for a restore.
+BROUGHT = "/run/aip"  # The mount point of the keys and secrets for a restore.
 GATEWAY_PORT = 8000
-GRACE_S = 60  # From SIGTERM to SIGKILL.
+GRACE_S = 60  # The time from SIGTERM to SIGKILL.
 DRAIN_S = 45  # The part of GRACE_S for a worker's agents to move; the rest is for Ray to end.
 NOTES = {
     "stringData": "Ray's token, and Redis's password where there is one. Empty as written: Ray then refuses to start.\n"
@@ -29,14 +29,14 @@ Json = dict[str, Any]
 
 
 def documents(spec: ClusterSpec, kind: str) -> tuple[str, tuple[Mapping[str, Any], ...]]:
-    """The purpose of the file, and its documents."""
-    made = {"cluster": _cluster, "service": _service, "job": _job, "secret": _secret}.get(kind)
-    if made is None:
+    """Return the header comment and the YAML documents for a kind of manifest."""
+    build = {"cluster": _cluster, "service": _service, "job": _job, "secret": _secret}.get(kind)
+    if build is None:
         raise UsageError(
             f"there is no manifest of the kind {kind!r}", hint=f"the kinds are {', '.join(KINDS)}"
         )
-    purpose, found = made(spec)
-    return f"{purpose} Written by `aip cluster render`: change cluster.yaml, not this.", found
+    purpose, manifests = build(spec)
+    return f"{purpose} Written by `aip cluster render`: change cluster.yaml, not this.", manifests
 
 
 def _cluster(spec: ClusterSpec) -> tuple[str, tuple[Json, ...]]:
@@ -45,7 +45,7 @@ def _cluster(spec: ClusterSpec) -> tuple[str, tuple[Json, ...]]:
 
 
 def _service(spec: ClusterSpec) -> tuple[str, tuple[Json, ...]]:
-    # No RayService: it upgrades by a second cluster beside the first, which would be a second writer of the journals.
+    # RayService is avoided: it upgrades by starting a second cluster, which would be a second writer of the journals.
     about = f"Cluster {spec.name} with its gateway open at port {GATEWAY_PORT}, for KubeRay 1.7."
     head = {"ray.io/cluster": spec.name, "ray.io/node-type": "head"}
     service = {
@@ -63,7 +63,8 @@ def _job(spec: ClusterSpec) -> tuple[str, tuple[Json, ...]]:
         raise UsageError("the cluster of a job ends with its replicas", hint="leave out `replicas`")
     job = {
         "entrypoint": "aip submit /opt/aip/examples/hello/plan.yaml",
-        "submissionMode": "HTTPMode",  # Through Ray's job server: no further pod, and Ray's token stays inside.
+        # Submitting to Ray's job server needs no extra pod, and keeps Ray's token inside.
+        "submissionMode": "HTTPMode",
         "shutdownAfterJobFinishes": True,
         "ttlSecondsAfterFinished": 600,
         "backoffLimit": 0,  # A failed run continues from its journal, which a second job would not.
@@ -97,7 +98,7 @@ def _resource(kind: str, name: str, spec: Json) -> Json:
 
 
 def _home(spec: ClusterSpec) -> Json:
-    """The disk of the platform's journals: it outlives the head's pod."""
+    """Return the volume claim for the data directory, which outlives the head's pod."""
     return {
         "apiVersion": "v1",
         "kind": "PersistentVolumeClaim",
@@ -110,7 +111,7 @@ def _home(spec: ClusterSpec) -> Json:
 
 
 def _spec(spec: ClusterSpec, *, gateway: bool = False) -> Json:
-    found: Json = {
+    cluster: Json = {
         "rayVersion": RAY,
         "authOptions": {"mode": "token", "secretName": _secret_name(spec)},
         "enableInTreeAutoscaling": True,
@@ -118,7 +119,7 @@ def _spec(spec: ClusterSpec, *, gateway: bool = False) -> Json:
     }
     if spec.redis:
         password = {"secretKeyRef": {"name": _secret_name(spec), "key": "redis_password"}}
-        found["gcsFaultToleranceOptions"] = {
+        cluster["gcsFaultToleranceOptions"] = {
             "redisAddress": spec.redis,
             "redisPassword": {"valueFrom": password},
             "externalStorageNamespace": spec.name,
@@ -135,7 +136,7 @@ def _spec(spec: ClusterSpec, *, gateway: bool = False) -> Json:
                 f"{BROUGHT}/{name}",
                 {"secret": {"secretName": f"{spec.name}-{name}", "optional": True}},
             )
-    return found | {"headGroupSpec": head, "workerGroupSpecs": groups}
+    return cluster | {"headGroupSpec": head, "workerGroupSpecs": groups}
 
 
 def _mount(group: Json, name: str, path: str, source: Json) -> None:
@@ -145,7 +146,7 @@ def _mount(group: Json, name: str, path: str, source: Json) -> None:
 
 
 def _spread(spec: ClusterSpec) -> Json:
-    """Replicas on one machine are lost together."""
+    """Return a constraint that spreads pods over machines, since replicas on one machine would be lost together."""
     return {
         "maxSkew": 1,
         "topologyKey": "kubernetes.io/hostname",
@@ -163,7 +164,7 @@ def _head(spec: ClusterSpec, gateway: bool) -> Json:
             *([{"name": "gateway", "containerPort": GATEWAY_PORT}] if gateway else []),
         ],
         "volumeMounts": [{"name": "home", "mountPath": HOME}],
-        # The pod becomes ready after postStart, with the platform. preStop gives runs and agents time to be written.
+        # The pod is ready once postStart has started the platform. preStop gives runs and agents time to save their state.
         "lifecycle": {
             "postStart": _exec(_start(spec, _GATEWAY_UP if gateway else "")),
             "preStop": _exec("aip down"),
@@ -174,14 +175,14 @@ def _head(spec: ClusterSpec, gateway: bool) -> Json:
         container["readinessProbe"] = {"httpGet": ask, "periodSeconds": 5, "timeoutSeconds": 2}
     pod = {
         "terminationGracePeriodSeconds": GRACE_S,
-        # Otherwise the kubelet opens every file to the group again for each new pod, the keys too.
+        # Without this policy, the kubelet gives the group access to every file, including keys, for each new pod.
         "securityContext": {"fsGroup": 1000, "fsGroupChangePolicy": "OnRootMismatch"},
         "containers": [container],
         "volumes": [{"name": "home", "persistentVolumeClaim": {"claimName": f"{spec.name}-home"}}],
     }
     return {
-        "rayStartParams": {"dashboard-host": "0.0.0.0"},  # noqa: S104  # Of the pod's own network.
-        # Not `num-cpus` above: the operator refuses a group that says its resources in both places.
+        "rayStartParams": {"dashboard-host": "0.0.0.0"},  # noqa: S104  # Only the pod's own network.
+        # CPU is set here and not as `num-cpus`, because the operator rejects a group with resources in both places.
         "resources": {"CPU": "0", **{name: str(amount) for name, amount in node.head_resources().items()}},
         "template": {"spec": pod},
     }
@@ -193,7 +194,7 @@ _UP = f"until (exec 3<>/dev/tcp/127.0.0.1/{node.PORT}) 2>/dev/null; do sleep 1; 
 _GATEWAY_UP = f" && aip gateway up --host 0.0.0.0 --port {GATEWAY_PORT} --replicas 3"
 
 
-# Files of a Secret cannot be written and are open to the pod's group, so an empty home gets copies.
+# A Secret's files are read-only and readable by the pod's group, so they are copied into an empty data directory.
 _BRING = (
     f"for file in {BROUGHT}/*/*; do name=${{file#{BROUGHT}/}}; "
     "case $name in keys/effects.key|keys/issuer.pem|keys/identity.pem) name=platform/${name#*/};; esac; "
@@ -203,7 +204,7 @@ _BRING = (
 
 
 def _start(spec: ClusterSpec, then: str) -> str:
-    """The head's start command. With replicas it waits for workers and keys, so it runs in the background, into the pod's log."""
+    """Return the head's start command. With replicas it waits for workers and keys, so it runs in the background."""
     if spec.replicas == 1:
         return f"{_UP}{then}"
     up = f"{_UP} --replicas {spec.replicas} --restore-if-lost"
@@ -215,10 +216,10 @@ def _exec(command: str) -> Json:
 
 
 def _worker(spec: ClusterSpec) -> Json:
-    made = _container(spec, "ray-worker", cpu="4", memory="8Gi")
-    # Ray tells the platform that the pod ends, and waits this long for agents to be checkpointed and moved.
-    made["env"].append({"name": "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S", "value": str(DRAIN_S)})
-    return made
+    container = _container(spec, "ray-worker", cpu="4", memory="8Gi")
+    # Ray notifies the platform that the pod is ending, and waits this long for agents to be checkpointed and moved.
+    container["env"].append({"name": "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S", "value": str(DRAIN_S)})
+    return container
 
 
 def _groups(spec: ClusterSpec) -> list[Json]:

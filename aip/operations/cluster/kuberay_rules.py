@@ -1,9 +1,9 @@
-"""Rules of KubeRay's operator beyond its schema.
+"""Checks the validation rules that KubeRay's operator applies beyond its schema.
 
-A resource that breaks one is accepted by the API server: `kubectl apply` says "created", and nothing starts. The operator only
-adds a warning to the resource's events. The rules are those of `ray-operator/controllers/ray/utils/validation.go`, release
-1.7.0 (Apache-2.0), in its order. They apply to the resource with the defaults of its definition, as the operator gets it. All
-broken rules are reported, not only the first.
+The API server accepts a resource that breaks such a rule: `kubectl apply` prints "created", and nothing starts. The operator
+only adds a warning to the resource's events. The rules follow `ray-operator/controllers/ray/utils/validation.go`, release 1.7.0
+(Apache-2.0), in the same order. They apply to the resource with its definition's defaults filled in, as the operator receives
+it. All broken rules are reported, not only the first.
 
 Some fields need a feature gate of the operator. The arguments of its Deployment show which are on; the default is that of the
 release.
@@ -21,7 +21,7 @@ import yaml
 Json = Mapping[str, Any]
 Gates = Collection[str]
 
-# On in release 1.7.0 unless somebody turns them off (ray-operator/pkg/features/features.go).
+# The feature gates that release 1.7.0 enables by default (ray-operator/pkg/features/features.go).
 GATES = frozenset(
     {
         "RayClusterStatusConditions",
@@ -31,8 +31,9 @@ GATES = frozenset(
     }
 )
 
-CLUSTER_NAME_MAX = 53  # Names of Services have 63 characters, and the operator appends up to 10.
-OWNER_NAME_MAX = CLUSTER_NAME_MAX - 6  # For a RayJob or RayService, whose clusters get a suffix.
+CLUSTER_NAME_MAX = 53  # A Service name has at most 63 characters, and the operator appends up to 10.
+# The operator adds a suffix to name a RayJob's or RayService's cluster.
+OWNER_NAME_MAX = CLUSTER_NAME_MAX - 6
 CRON_NAME_MAX = OWNER_NAME_MAX - 11
 REPLICAS_MAX = 2**31 - 1
 
@@ -52,11 +53,11 @@ _LABEL_1035 = re.compile(r"[a-z]([-a-z0-9]{0,61}[a-z0-9])?")
 _LABEL_1123 = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
 _NAME = re.compile(r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?")
 _SUBDOMAIN = re.compile(r"(?=.{1,253}$)[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*")
-_VERSION = re.compile(r"\s*v?(\d+)\.(\d+)")  # ParseGeneric of pkg/util/version: then anything.
+_VERSION = re.compile(r"\s*v?(\d+)\.(\d+)")  # Like ParseGeneric in pkg/util/version, this ignores the rest.
 
 
 def problems(document: Json, gates: Gates = GATES) -> Iterator[str]:
-    """Find what the operator refuses in a resource of ray.io that its schema takes."""
+    """Yield the reasons why the operator would reject a ray.io resource that is valid by its schema."""
     rules = {"RayCluster": _cluster, "RayJob": _job, "RayService": _service, "RayCronJob": _cron_job}.get(
         str(document.get("kind"))
     )
@@ -65,7 +66,7 @@ def problems(document: Json, gates: Gates = GATES) -> Iterator[str]:
 
 
 def gates_of(deployment: Json) -> Gates:
-    """The feature gates that are on in an operator, by its Deployment."""
+    """Return the feature gates that an operator's Deployment enables."""
     gates = set(GATES)
     for container in _items(deployment, "spec", "template", "spec", "containers"):
         for argument in [*(container.get("command") or ()), *(container.get("args") or ())]:
@@ -162,8 +163,8 @@ def _group(group: Json, where: str) -> Iterator[str]:
     started, resources = _part(group, "rayStartParams"), _part(group, "resources")
     twice = [name for name in ("num-cpus", "num-gpus", "memory", "resources") if started.get(name)]
     if twice and resources:
-        said = ", ".join(twice)
-        yield f"{where}: {said} in rayStartParams, and resources as well; write it as resources, with `CPU: '0'` for num-cpus: 0"
+        names = ", ".join(twice)
+        yield f"{where}: {names} in rayStartParams, and resources as well; write it as resources, with `CPU: '0'` for num-cpus: 0"
     if "labels" in started:
         yield f"{where}.rayStartParams: labels belong in the group's own field `labels`"
     for key, value in _part(group, "labels").items():
@@ -239,7 +240,9 @@ def _autoscaler(spec: Json, *, scales: bool, v2: bool, where: str) -> Iterator[s
         yield f"{where}.headGroupSpec: {AUTOSCALER_V2} is set, and autoscalerOptions.version as well; keep the version"
     if scales and v2:
         groups = [("headGroupSpec", head)]
-        groups += [(f"workerGroupSpecs.{n}", one) for n, one in enumerate(_items(spec, "workerGroupSpecs"))]
+        groups += [
+            (f"workerGroupSpecs.{n}", group) for n, group in enumerate(_items(spec, "workerGroupSpecs"))
+        ]
         for name, group in groups:
             if _restarts(group):
                 yield f"{where}.{name}.template.spec.restartPolicy: only Never with version v2 of the autoscaler"
@@ -258,8 +261,8 @@ def _history(spec: Json, gates: Gates, where: str) -> Iterator[str]:
     collector = _part(spec, "historyServerOptions", "collectorOptions")
     if not collector.get("image"):
         yield f"{place}.collectorOptions.image: missing"
-    values = {one.get("name"): one.get("value") or one.get("valueFrom") for one in _items(collector, "env")}
-    own = (
+    values = {env.get("name"): env.get("value") or env.get("valueFrom") for env in _items(collector, "env")}
+    reserved = (
         "POD_IP",
         "FQ_RAY_IP",
         "RAY_CLUSTER_NAME",
@@ -269,7 +272,7 @@ def _history(spec: Json, gates: Gates, where: str) -> Iterator[str]:
         "OWNER_NAME",
         "EVENTS_PORT",
     )
-    for name in (name for name in own if name in values):
+    for name in (name for name in reserved if name in values):
         yield f"{place}.collectorOptions.env: {name} is the operator's to set"
     backend = values.get("STORAGE_BACKEND")
     if not isinstance(backend, str):
@@ -283,7 +286,7 @@ def _history(spec: Json, gates: Gates, where: str) -> Iterator[str]:
 
 
 def _storage_variables(backend: str, values: Mapping[Any, Any]) -> Iterator[str]:
-    """The required variables that are missing."""
+    """Yield the variables that a storage backend requires and that are missing."""
     needed = {
         "GCS": ("GCS_BUCKET",),
         "S3": ("S3_REGION",),
@@ -326,7 +329,7 @@ def _network(spec: Json, gates: Gates, where: str) -> Iterator[str]:
     for group in sorted(groups):
         if not _LABEL_1123.fullmatch(group):
             yield f"{place}: with it the name of a worker group is a DNS label (RFC 1123), and {group!r} is not"
-    for name in sorted({str(one.get("groupName")) for one in named} - groups):
+    for name in sorted({str(entry.get("groupName")) for entry in named} - groups):
         yield f"{place}.workerGroups: there is no worker group {name!r}"
 
 
@@ -339,8 +342,8 @@ def _tls(spec: Json, gates: Gates, where: str) -> Iterator[str]:
         return
     places = [("headGroupSpec", _containers(_part(spec, "headGroupSpec"))[:1])]
     places += [
-        (f"workerGroupSpecs.{n}", _containers(one)[:1])
-        for n, one in enumerate(_items(spec, "workerGroupSpecs"))
+        (f"workerGroupSpecs.{n}", _containers(group)[:1])
+        for n, group in enumerate(_items(spec, "workerGroupSpecs"))
     ]
     places.append(("autoscalerOptions", [_part(spec, "autoscalerOptions")]))
     for name, containers in places:
@@ -417,21 +420,21 @@ def _deletion_rules(rules: Iterable[Json], where: str) -> Iterator[str]:
     after: dict[tuple[str, str], dict[str, int]] = {}  # Condition -> policy -> seconds.
     for number, rule in enumerate(rules):
         condition = _part(rule, "condition")
-        said = [
+        statuses = [
             (name, str(condition[name]))
             for name in ("jobStatus", "jobDeploymentStatus")
             if condition.get(name)
         ]
         seconds, policy = _number(condition, "ttlSeconds"), str(rule.get("policy"))
-        if len(said) != 1 or seconds < 0:
+        if len(statuses) != 1 or seconds < 0:
             yield f"{where}.deletionRules.{number}: either jobStatus or jobDeploymentStatus, and no ttlSeconds below 0"
-        elif policy in after.setdefault(said[0], {}):
-            yield f"{where}.deletionRules.{number}: a second rule for {policy} at {said[0][1]}"
+        elif policy in after.setdefault(statuses[0], {}):
+            yield f"{where}.deletionRules.{number}: a second rule for {policy} at {statuses[0][1]}"
         else:
-            after[said[0]][policy] = seconds
-    for (_, status), found in after.items():
+            after[statuses[0]][policy] = seconds
+    for (_, status), ttls in after.items():
         order = [
-            found[policy] for policy in ("DeleteWorkers", "DeleteCluster", "DeleteSelf") if policy in found
+            ttls[policy] for policy in ("DeleteWorkers", "DeleteCluster", "DeleteSelf") if policy in ttls
         ]
         if order != sorted(order):
             yield f"{where}.deletionRules: at {status} ttlSeconds let the cluster go before its workers, or the job before both"
@@ -466,7 +469,7 @@ def _named(document: Json, most: int) -> Iterator[str]:
 
 
 def _managed(spec: Json, where: str) -> Iterator[str]:
-    """A rule of the definitions themselves, in CEL."""
+    """Check `managedBy`, as a CEL rule in the resource definitions does."""
     if spec.get("managedBy", MANAGERS[0]) not in MANAGERS:
         yield f"{where}.managedBy: it is {' or '.join(MANAGERS)}"
 
@@ -485,12 +488,12 @@ def _needs(gate: str) -> str:
 
 
 def _version(spec: Json) -> tuple[int, int]:
-    found = _VERSION.match(str(spec.get("rayVersion", "")))
-    return (int(found[1]), int(found[2])) if found else (0, 0)
+    match = _VERSION.match(str(spec.get("rayVersion", "")))
+    return (int(match[1]), int(match[2])) if match else (0, 0)
 
 
 def _is_positive_duration(text: str) -> bool:
-    """Whether Go accepts the text as a positive duration (time.ParseDuration)."""
+    """Return whether Go's time.ParseDuration accepts the text as a positive duration."""
     parts = re.findall(r"(\d+\.?\d*|\.\d+)(ns|us|µs|μs|ms|s|m|h)", text)
     return "".join(map("".join, parts)) == text.removeprefix("+") and any(
         float(number) > 0 for number, _ in parts
@@ -507,7 +510,7 @@ _CRON = (
 
 
 def _is_cron(text: str) -> bool:
-    """Whether github.com/robfig/cron/v3 accepts the text (ParseStandard)."""
+    """Return whether ParseStandard of github.com/robfig/cron/v3 accepts the text."""
     if text.startswith("@"):
         every = text.removeprefix("@every ")
         named = ("@yearly", "@annually", "@monthly", "@weekly", "@daily", "@midnight", "@hourly")
@@ -545,47 +548,47 @@ def _is_mapping(text: str) -> bool:
         return False
 
 
-# Parts of a resource, whatever stands there: a definition may leave types open. ------------------------------------------
+# Accessors that tolerate any value, since a definition may leave types open.
 
 
 def _without_nulls(value: Any) -> Any:
-    """The API server drops them."""
+    """Remove null values from mappings, as the API server does."""
     if isinstance(value, dict):
-        return {key: _without_nulls(one) for key, one in value.items() if one is not None}
-    return [_without_nulls(one) for one in value] if isinstance(value, list) else value
+        return {key: _without_nulls(item) for key, item in value.items() if item is not None}
+    return [_without_nulls(item) for item in value] if isinstance(value, list) else value
 
 
 def _part(document: Json, *path: str) -> Json:
     for key in path:
-        found = document.get(key)
-        document = found if isinstance(found, dict) else {}
+        value = document.get(key)
+        document = value if isinstance(value, dict) else {}
     return document
 
 
 def _items(document: Json, *path: str) -> list[Json]:
-    found = _part(document, *path[:-1]).get(path[-1])
-    return [one for one in found if isinstance(one, dict)] if isinstance(found, list) else []
+    value = _part(document, *path[:-1]).get(path[-1])
+    return [item for item in value if isinstance(item, dict)] if isinstance(value, list) else []
 
 
 def _number(document: Json, key: str, default: int = 0) -> int:
-    found = document.get(key)
-    return found if isinstance(found, int) else default
+    value = document.get(key)
+    return value if isinstance(value, int) else default
 
 
 def _containers(group: Json) -> list[Json]:
-    """The first one is Ray's."""
+    """Return a group's containers, of which the first is Ray's."""
     return _items(group, "template", "spec", "containers")
 
 
 def _variables(containers: Iterable[Json]) -> set[str]:
-    return {str(one.get("name")) for container in containers for one in _items(container, "env")}
+    return {str(env.get("name")) for container in containers for env in _items(container, "env")}
 
 
 def _is_on(group: Json, variable: str) -> bool:
-    variables = [one for container in _containers(group)[:1] for one in _items(container, "env")]
-    return any(one.get("name") == variable and one.get("value") in ("1", "true") for one in variables)
+    variables = [env for container in _containers(group)[:1] for env in _items(container, "env")]
+    return any(env.get("name") == variable and env.get("value") in ("1", "true") for env in variables)
 
 
 def _mounts(containers: Iterable[Json], volume: str, folder: str) -> bool:
-    mounts = [one for container in containers for one in _items(container, "volumeMounts")]
-    return any(one.get("name") == volume or one.get("mountPath") == folder for one in mounts)
+    mounts = [mount for container in containers for mount in _items(container, "volumeMounts")]
+    return any(mount.get("name") == volume or mount.get("mountPath") == folder for mount in mounts)

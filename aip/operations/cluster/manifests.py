@@ -1,11 +1,11 @@
-"""Manifests of clusters: the files that `ray up` and KubeRay read, written and checked.
+"""Renders and validates cluster manifests: the files that `ray up` and KubeRay read.
 
-`render` writes YAML with a reason above each part, for people who read it too. `problems_of` checks a file against the schema
-that its launcher publishes. For `ray up` that is `ray-schema.json` of the installed Ray. For Kubernetes it is the
-CustomResourceDefinition of the target cluster (`kubectl get crd rayclusters.ray.io -o yaml`), which knows its own version as a
-copy of ours would not. `kuberay_rules.py` has what KubeRay's operator refuses beyond that; its Deployment shows which of its
-feature gates are on. `kubernetes.json` has Kubernetes' own kinds that our files use: they change seldom, and only by additions.
-A file with an unknown kind is an error, rather than passed unchecked.
+`render` writes YAML with an explanatory comment above each part. `problems_of` checks a file against the schema that its
+launcher publishes. For `ray up` that is `ray-schema.json` of the installed Ray. For Kubernetes it is the
+CustomResourceDefinition of the target cluster (`kubectl get crd rayclusters.ray.io -o yaml`), which matches the installed
+version as a bundled copy would not. `kuberay_rules.py` has the further rules of KubeRay's operator, whose Deployment shows
+which feature gates are on. `kubernetes.json` has the schemas of the built-in kinds that our files use, which change seldom and
+only by additions. A file with an unknown kind is an error, so that nothing passes unchecked.
 """
 
 from __future__ import annotations
@@ -27,8 +27,9 @@ from .spec import ClusterSpec, Provider
 
 Json = Mapping[str, Any]
 LINE_CHARS = 110
-OPERATOR = "Deployment"  # The kind of KubeRay's operator, among the definitions.
-_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # Definitions have a megabyte each.
+OPERATOR = "Deployment"  # The kind by which KubeRay's operator is recognised among the definitions.
+# Prefer the C loader, since each definition is a megabyte.
+_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +52,7 @@ class Manifest:
 
 
 def render(spec: ClusterSpec, kind: str = "cluster") -> Manifest:
-    """The file for `ray up`, or the `kind` of file for KubeRay."""
+    """Render the file for `ray up`, or for KubeRay the manifest of this `kind`."""
     if spec.provider is Provider.KUBERAY:
         about, documents = kuberay.documents(spec, kind)
         return Manifest(about, documents, kuberay.NOTES)
@@ -63,7 +64,7 @@ def _comment(text: str) -> str:
 
 
 class _Dumper(yaml.SafeDumper):
-    """Long commands as folded blocks, lists indented below their key, nothing as an alias."""
+    """Writes long commands as folded blocks, indents lists below their key, and never uses aliases."""
 
     def ignore_aliases(self, data: Any) -> bool:
         return True
@@ -84,18 +85,18 @@ _Dumper.add_representer(str, _text)
 
 
 def problems_of(text: str, definitions: Iterable[str] = ()) -> list[str]:
-    """The problems of a file's documents, in order. Raises `UsageError`, `NotFound` where it cannot be checked."""
+    """Return the problems of a file's documents, in order. Raises `UsageError` or `NotFound` if it cannot be checked."""
     try:
-        documents = [one for one in yaml.safe_load_all(text) if one is not None]
-        given = [one for source in definitions for one in _listed(source)]
-        known = {**_of_kubernetes(), **dict(_of_definitions(given))}
+        documents = [doc for doc in yaml.safe_load_all(text) if doc is not None]
+        resources = [item for source in definitions for item in _listed(source)]
+        schemas = {**_of_kubernetes(), **dict(_of_definitions(resources))}
     except yaml.YAMLError as error:
         raise UsageError(f"this is not YAML: {error}") from None
     if not documents:
         raise UsageError("there is nothing in it")
-    operators = [kuberay_rules.gates_of(one) for one in given if one["kind"] == OPERATOR]
+    operators = [kuberay_rules.gates_of(item) for item in resources if item["kind"] == OPERATOR]
     gates = operators[-1] if operators else kuberay_rules.GATES
-    return [problem for document in documents for problem in _problems(document, known, gates)]
+    return [problem for document in documents for problem in _problems(document, schemas, gates)]
 
 
 def _problems(document: Any, known: Mapping[tuple[str, str], Json], gates: Collection[str]) -> Iterator[str]:
@@ -107,30 +108,30 @@ def _problems(document: Any, known: Mapping[tuple[str, str], Json], gates: Colle
     elif "kind" in document:
         kind = str(document.get("apiVersion")), str(document["kind"])
         is_of_ray = kind[0].startswith("ray.io/")
-        found = list(_schema_problems(known[kind], document, f"{kind[1]} ")) if kind in known else []
-        if is_of_ray and not found:
-            found = [f"{kind[1]} {problem}" for problem in kuberay_rules.problems(document, gates)]
-        if kind not in known and not found:
+        problems = list(_schema_problems(known[kind], document, f"{kind[1]} ")) if kind in known else []
+        if is_of_ray and not problems:
+            problems = [f"{kind[1]} {problem}" for problem in kuberay_rules.problems(document, gates)]
+        if kind not in known and not problems:
             of_ray = f"kubectl get crd {kind[1].lower()}s.ray.io -o yaml >crd.yaml, then --crd crd.yaml"
             raise NotFound(
                 f"not checked: there is no schema for a {kind[1]} of {kind[0]}",
                 hint=of_ray if is_of_ray else "kubectl apply --dry-run=server -f FILE",
             )
-        yield from found
+        yield from problems
     else:
         yield "neither a file for `ray up` (cluster_name) nor a Kubernetes manifest (kind)"
 
 
 def _schema_problems(schema: Json, document: Json, prefix: str) -> Iterator[str]:
     for error in sorted(
-        Draft7Validator(schema).iter_errors(document), key=lambda one: list(map(str, one.path))
+        Draft7Validator(schema).iter_errors(document), key=lambda error: list(map(str, error.path))
     ):
         closest = best_match([error]) or error
         yield f"{prefix}{'.'.join(map(str, closest.absolute_path)) or 'top'}: {closest.message:.300}"
 
 
 def _ray_stop(document: Json) -> Iterator[str]:
-    """Find `ray stop`, which Ray's schema allows and its defaults contain."""
+    """Report start commands that run `ray stop`, which Ray's schema allows and its defaults contain."""
     for key in ("head_start_ray_commands", "worker_start_ray_commands"):
         commands = document.get(key)
         if commands is None:
@@ -140,9 +141,9 @@ def _ray_stop(document: Json) -> Iterator[str]:
 
 
 def ray_schema() -> Json:
-    """The schema of the installed Ray, without importing Ray."""
-    found = find_spec("ray")
-    places = list(found.submodule_search_locations or ()) if found else []
+    """Load the cluster schema of the installed Ray, without importing Ray."""
+    spec = find_spec("ray")
+    places = list(spec.submodule_search_locations or ()) if spec else []
     for place in places:
         path = Path(place) / "autoscaler" / "ray-schema.json"
         if path.is_file():
@@ -152,26 +153,29 @@ def ray_schema() -> Json:
 
 
 def _of_kubernetes() -> dict[tuple[str, str], Json]:
-    kept = json.loads(Path(__file__).with_name("kubernetes.json").read_bytes())
-    found: dict[tuple[str, str], Json] = {}
-    for named, definition in kept["kinds"].items():
+    bundled = json.loads(Path(__file__).with_name("kubernetes.json").read_bytes())
+    schemas: dict[tuple[str, str], Json] = {}
+    for named, definition in bundled["kinds"].items():
         version, _, kind = named.partition(" ")
-        found[version, kind] = {"allOf": [{"$ref": f"#/$defs/{definition}"}], "$defs": kept["$defs"]}
-    return found
+        schemas[version, kind] = {"allOf": [{"$ref": f"#/$defs/{definition}"}], "$defs": bundled["$defs"]}
+    return schemas
 
 
 def _listed(source: str) -> Iterator[Json]:
     """Read the output of `kubectl get … -o yaml`: one resource, or a list of several."""
     for document in yaml.load_all(source, _LOADER):
         several = document.get("items") if isinstance(document, dict) else [document]
-        for one in [document] if several is None else several:
-            if not isinstance(one, dict) or one.get("kind") not in ("CustomResourceDefinition", OPERATOR):
+        for resource in [document] if several is None else several:
+            if not isinstance(resource, dict) or resource.get("kind") not in (
+                "CustomResourceDefinition",
+                OPERATOR,
+            ):
                 raise UsageError("this is no CustomResourceDefinition", hint="kubectl get crd NAME -o yaml")
-            yield one
+            yield resource
 
 
 def _of_definitions(given: Iterable[Json]) -> Iterator[tuple[tuple[str, str], Json]]:
-    """Each served version of each definition, as a schema that refuses unknown fields."""
+    """Yield the schema of each version of each definition, changed to reject unknown fields."""
     for document in given:
         if document["kind"] == OPERATOR:
             continue
@@ -182,19 +186,19 @@ def _of_definitions(given: Iterable[Json]) -> Iterator[tuple[tuple[str, str], Js
 
 
 def _closed(schema: Any, *, top: bool = False) -> Any:
-    """The schema without room for unknown fields: Kubernetes drops them silently, and a typing error would go unnoticed."""
+    """Make a schema reject unknown fields. Kubernetes drops them silently, so a typo would go unnoticed."""
     if not isinstance(schema, dict):
         return schema
-    found = {key: value for key, value in schema.items() if not key.startswith("x-")}
+    closed = {key: value for key, value in schema.items() if not key.startswith("x-")}
     if schema.get("x-kubernetes-int-or-string"):
         return {"anyOf": [{"type": "integer"}, {"type": "string"}]}
     for key in ("items", "additionalProperties"):
-        if key in found:
-            found[key] = _closed(found[key])
-    if "properties" in found:
-        found["properties"] = {name: _closed(value) for name, value in found["properties"].items()}
+        if key in closed:
+            closed[key] = _closed(closed[key])
+    if "properties" in closed:
+        closed["properties"] = {name: _closed(value) for name, value in closed["properties"].items()}
         if not schema.get("x-kubernetes-preserve-unknown-fields"):
-            found.setdefault("additionalProperties", False)
+            closed.setdefault("additionalProperties", False)
     if top:
-        found["properties"] = {**found.get("properties", {}), "metadata": {"type": "object"}}
-    return found
+        closed["properties"] = {**closed.get("properties", {}), "metadata": {"type": "object"}}
+    return closed

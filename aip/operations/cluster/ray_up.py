@@ -1,4 +1,4 @@
-"""The file for `ray up`: machines of AWS or Google Cloud, or hosts that are there already."""
+"""Builds the configuration file for `ray up`, for AWS, Google Cloud or existing hosts."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ NOTES = {
 _PLACES = {Provider.AWS: "AWS", Provider.GCP: "Google Cloud", Provider.LOCAL: "given hosts"}
 _DEFAULT = {Provider.AWS: "m7i.xlarge", Provider.GCP: "n2-standard-4"}
 _GPU = re.compile(r"[ag]\d+x?-")  # Google's families of machines with GPUs: a2-highgpu-1g, g2-standard-4.
-_LIBRARY = {  # The autoscaler on the head requests machines with it.
+_LIBRARY = {  # The library with which the head's autoscaler requests machines.
     Provider.AWS: "python -m pip install --quiet boto3",
     Provider.GCP: "python -m pip install --quiet google-api-python-client cryptography",
 }
-HOST_TYPE = "local.cluster.node"  # Ray's node type for given hosts.
-WORKER_DISK_GB = 50  # The image and Ray's logs; agents keep nothing there.
+HOST_TYPE = "local.cluster.node"  # Ray's node type for existing hosts.
+WORKER_DISK_GB = 50  # Enough for the image and Ray's logs. Agents store nothing on workers.
 
 
 def about(spec: ClusterSpec) -> str:
@@ -43,7 +43,7 @@ Written by `aip cluster render`: change cluster.yaml, not this.
 def document(spec: ClusterSpec) -> dict[str, Any]:
     auth = {"ssh_user": spec.user, **({"ssh_private_key": spec.key} if spec.key else {})}
     least, most = spec.hosts_in_use(spec.hosts) if spec.hosts else (0, spec.workers.max + spec.edge.max)
-    found: dict[str, Any] = {
+    config: dict[str, Any] = {
         "cluster_name": spec.name,
         "max_workers": most,
         "idle_timeout_minutes": spec.idle_minutes,
@@ -51,7 +51,7 @@ def document(spec: ClusterSpec) -> dict[str, Any]:
         "auth": auth,
     }
     if spec.image:
-        found["docker"] = {
+        config["docker"] = {
             "image": spec.image,
             "container_name": "aip",
             "pull_before_run": True,
@@ -63,8 +63,8 @@ def document(spec: ClusterSpec) -> dict[str, Any]:
             "head_run_options": ["--volume=aip-home:/var/lib/aip"],
         }
     if spec.hosts is None:
-        found |= {"available_node_types": _types(spec), "head_node_type": "head"}
-    found |= {
+        config |= {"available_node_types": _types(spec), "head_node_type": "head"}
+    config |= {
         "file_mounts": {node.SECRETS: spec.secrets},
         "initialization_commands": [f"echo '{seccomp_profile()}' >{_PROFILE}"] if spec.image else [],
         "setup_commands": node.setup_commands(spec),
@@ -74,15 +74,16 @@ def document(spec: ClusterSpec) -> dict[str, Any]:
         "worker_start_ray_commands": [node.worker_start(spec)],
     }
     if spec.hosts and least < len(spec.hosts.workers):
-        found |= _autoscaled_hosts(spec, found, least, most)
-    return found
+        config |= _autoscaled_hosts(spec, config, least, most)
+    return config
 
 
 def _autoscaled_hosts(spec: ClusterSpec, found: dict[str, Any], least: int, most: int) -> dict[str, Any]:
-    """The keys with which Ray takes given hosts when agents need them, and gives them back.
+    """Return the settings that let Ray add existing hosts when agents need them, and release them afterwards.
 
-    By itself Ray gives all hosts one node type without resources, so no demand for slots would start one. It accepts other types
-    only in a file that has its own type too. It takes such a file as complete, and so neither adds defaults nor merges commands.
+    By default Ray gives all hosts one node type without resources, so demand for slots would never start a host. Ray accepts
+    other types only in a file that also has its own type. It treats such a file as complete, and so neither adds defaults nor
+    merges commands.
     """
     agents = {
         "resources": node.worker_resources(spec.workers.slots),
@@ -112,13 +113,13 @@ def _provider(spec: ClusterSpec) -> dict[str, Any]:
     if spec.hosts:
         workers = [str(host) for host in (*spec.hosts.workers, *spec.hosts.edge)]
         return {"type": "local", "head_ip": str(spec.hosts.head), "worker_ips": workers}
-    found: dict[str, Any] = {"type": spec.provider.value, "region": spec.region}
+    provider: dict[str, Any] = {"type": spec.provider.value, "region": spec.region}
     if spec.zone:
-        found["availability_zone"] = spec.zone
+        provider["availability_zone"] = spec.zone
     if spec.provider is Provider.GCP:
-        return found | {"project_id": spec.project}
-    # A stopped machine would come back with the journals of its earlier use, and its disk costs money meanwhile.
-    return found | {"cache_stopped_nodes": False}
+        return provider | {"project_id": spec.project}
+    # A stopped machine would return with its old journals, and its disk costs money in the meantime.
+    return provider | {"cache_stopped_nodes": False}
 
 
 def _types(spec: ClusterSpec) -> dict[str, Any]:
@@ -144,7 +145,7 @@ def _types(spec: ClusterSpec) -> dict[str, Any]:
 
 def _aws(kind: str, disk_gb: int, system: str) -> dict[str, Any]:
     disk = {"DeviceName": "/dev/sda1", "Ebs": {"VolumeSize": disk_gb, "VolumeType": "gp3", "Encrypted": True}}
-    # Version 2 of the metadata service: a request that an agent was tricked into gets no credentials of the machine.
+    # Require IMDSv2, so that an agent which is tricked into a request cannot obtain the machine's credentials.
     return {
         "InstanceType": kind,
         **({"ImageId": system} if system else {}),
@@ -156,24 +157,24 @@ def _aws(kind: str, disk_gb: int, system: str) -> dict[str, Any]:
 def _gcp(kind: str, disk_gb: int, system: str) -> dict[str, Any]:
     source = system or "projects/deeplearning-platform-release/global/images/family/common-cpu"
     disk = {"boot": True, "autoDelete": True, "type": "PERSISTENT"}
-    found: dict[str, Any] = {
+    config: dict[str, Any] = {
         "machineType": kind,
         "disks": [{**disk, "initializeParams": {"diskSizeGb": disk_gb, "sourceImage": source}}],
     }
-    # Machines with GPUs cannot move while their host is maintained, and Google refuses to make one that is to.
-    return found | ({"scheduling": {"onHostMaintenance": "TERMINATE"}} if _GPU.match(kind) else {})
+    # GPU machines cannot be live-migrated during host maintenance, and Google refuses to create one without this setting.
+    return config | ({"scheduling": {"onHostMaintenance": "TERMINATE"}} if _GPU.match(kind) else {})
 
 
 def _cpus(provider: Provider, kind: str) -> dict[str, int]:
-    """Google's names end in the number of processors; for AWS the launcher looks it up."""
-    found = re.search(r"-(\d+)$", kind) if provider is Provider.GCP else None
-    return {"CPU": int(found[1])} if found else {}
+    """Return the CPU count that ends a Google machine type's name. For AWS, the launcher looks the count up itself."""
+    match = re.search(r"-(\d+)$", kind) if provider is Provider.GCP else None
+    return {"CPU": int(match[1])} if match else {}
 
 
 # The container's filter of system calls ---------------------------------------------------------------------------------
 
 
-_PROFILE = "$HOME/aip-seccomp.json"  # The shells of `ray up` know no `~` within a word.
+_PROFILE = "$HOME/aip-seccomp.json"  # The shells that `ray up` uses do not expand `~` inside a word.
 SANDBOX = ("unshare", "mount", "umount2", "pivot_root", "mount_setattr")
 REFUSED = """
 acct add_key bpf chroot clock_settime delete_module fanotify_init finit_module fsconfig fsmount fsopen fspick
@@ -183,27 +184,27 @@ perf_event_open personality pidfd_getfd process_madvise quotactl quotactl_fd reb
 set_mempolicy_home_node setdomainname sethostname setns settimeofday swapoff swapon sysfs syslog uselib
 userfaultfd ustat vhangup
 """.split()  # noqa: SIM905 - a table is read, a list of fifty strings is not
-FAMILIES = (38, 40)  # Sockets AF_ALG and AF_VSOCK: into the kernel's ciphers, and out of a virtual machine.
+FAMILIES = (38, 40)  # AF_ALG reaches the kernel's ciphers, and AF_VSOCK reaches out of a virtual machine.
 
 
 def seccomp_profile() -> str:
-    """The profile of the container that AIP runs in, on one line, for Docker, podman, containerd and CRI-O.
+    """Return the seccomp profile of AIP's container as one line of JSON, for Docker, podman, containerd and CRI-O.
 
-    `isolation: container` unshares namespaces and builds a root of its own in them. Docker's profile, and Kubernetes'
-    `RuntimeDefault` too, allow that to administrators only. This one lists the refused calls instead: those that Docker
-    refuses, without the five of `SANDBOX`. It is also wider for calls of later kernels, and for `clone` with new namespaces,
-    which gives nothing that `unshare` does not; and narrower for `chroot` and `personality`, which AIP does not need. Programs
-    of another architecture are killed. Source: moby/profiles `seccomp/default.json`, `apparmor/template.go`.
+    `isolation: container` unshares namespaces and builds its own root in them. Docker's profile and Kubernetes'
+    `RuntimeDefault` allow that only to administrators. This profile is a denylist instead: the calls that Docker refuses,
+    without the five in `SANDBOX`. It also allows calls of later kernels, and `clone` with new namespaces, which adds nothing to
+    `unshare`; and it refuses `chroot` and `personality`, which AIP does not need. Programs of another architecture are killed.
+    Source: moby/profiles `seccomp/default.json`, `apparmor/template.go`.
 
-    It surrounds our own code. An agent in a sandbox has a filter of its own, which lists the allowed calls.
+    This profile confines AIP's own code. A sandboxed agent has its own filter, which is an allowlist.
     """
     rules: list[dict[str, Any]] = [{"names": REFUSED, "action": "SCMP_ACT_ERRNO"}]
     for family in FAMILIES:
         compared = {"index": 0, "value": family, "op": "SCMP_CMP_EQ"}
         rules.append({"names": ["socket"], "action": "SCMP_ACT_ERRNO", "args": [compared]})
-    found = {
+    profile = {
         "defaultAction": "SCMP_ACT_ALLOW",
         "architectures": ["SCMP_ARCH_X86_64", "SCMP_ARCH_AARCH64"],
         "syscalls": rules,
     }
-    return json.dumps(found, separators=(",", ":"))
+    return json.dumps(profile, separators=(",", ":"))

@@ -18,8 +18,9 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_valida
 
 from ...errors import UsageError
 
-SLOTS = 2_000  # Agents of a node: four cells of 500, which a core and 400 MB carry well.
-NAME = r"^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$"  # Kubernetes has the strictest names; there is room for suffixes.
+SLOTS = 2_000  # The agents per node: four cells of 500, which fit well on one core and 400 MB.
+# Follows Kubernetes' name rules, the strictest, with room for suffixes.
+NAME = r"^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$"
 PLAIN = r"^[\w./:@~+-]+$"  # Characters that need no quotes in a shell command.
 
 Word = Annotated[str, Field(pattern=PLAIN)]
@@ -37,14 +38,14 @@ class _Part(BaseModel):
 
 
 class Head(_Part):
-    """The node of Ray's head and of the platform's journals. No agents of users live there."""
+    """The node that runs Ray's head and stores the platform's journals. It hosts no user agents."""
 
     type: Word = ""
     disk_gb: Annotated[int, Field(ge=20, description="Journals, artifacts and logs are on this disk.")] = 100
 
 
 class Workers(_Part):
-    """Nodes that come and go with the agents on them."""
+    """Worker nodes, which are added and removed according to the demand of agents."""
 
     type: Word = ""
     min: Annotated[int, Field(ge=0)] = 0
@@ -67,7 +68,7 @@ class Hosts(_Part):
 
 
 class ClusterSpec(_Part):
-    """A cluster. `fits` checks the fields that its provider needs."""
+    """The settings in `cluster.yaml`. `fits` checks that the provider's required fields are set."""
 
     name: str = Field("aip", pattern=NAME)
     provider: Provider
@@ -105,7 +106,7 @@ class ClusterSpec(_Part):
     @model_validator(mode="before")
     @classmethod
     def up_to_all_hosts(cls, data: Any) -> Any:
-        """Let `workers.min` stand without a `max` where the hosts are given."""
+        """Default `workers.max` to the number of listed hosts if only `workers.min` is set."""
         match data:
             case {"hosts": {"workers": [*hosts]}, "workers": {"min": _} as workers} if "max" not in workers:
                 return {**data, "workers": {**workers, "max": len(hosts)}}
@@ -147,16 +148,16 @@ class ClusterSpec(_Part):
             raise ValueError(f"{self.replicas} replicas need `workers.min` of at least {self.replicas - 1}")
 
     def is_given(self, key: str) -> bool:
-        """Whether the file or an option has a key, such as `workers.min`."""
+        """Return whether the file or a command-line option sets a key, such as `workers.min`."""
         section, _, name = key.partition(".")
         return section in self.model_fields_set and (
             not name or name in getattr(self, section).model_fields_set
         )
 
     def hosts_in_use(self, hosts: Hosts) -> tuple[int, int]:
-        """The least and the most of the given hosts that run a worker. Without `workers.min` no host is given back."""
+        """Return the minimum and maximum number of listed hosts that run a worker. Without `workers.min` they are equal."""
         count = len(hosts.workers) + len(hosts.edge)
-        if hosts.edge:  # Ray takes any free host for a node, of whatever kind.
+        if hosts.edge:  # Ray uses any free host for a node, regardless of its kind.
             return count, count
         most = min(self.workers.max or count, count) if self.is_given("workers.max") else count
         return min(self.workers.min, most) if self.is_given("workers.min") else most, most
@@ -168,28 +169,31 @@ class ClusterSpec(_Part):
 
 
 def read(source: bytes | str, name: str, changes: dict[str, Any] | None = None) -> ClusterSpec:
-    """The cluster in a file, with the `changes` of the command line over it. Raises `UsageError`."""
+    """Parse a cluster file, and apply the command line's `changes` on top. Raises `UsageError`."""
     try:
-        found = yaml.safe_load(source) or {}
+        values = yaml.safe_load(source) or {}
     except yaml.YAMLError as error:
         raise UsageError(f"{name} is not YAML: {error}") from None
-    if not isinstance(found, dict):
+    if not isinstance(values, dict):
         raise UsageError(f"{name} is not a cluster", hint="it begins with `provider: aws`")
     try:
-        return ClusterSpec.model_validate(_laid_over(found, changes or {}))
+        return ClusterSpec.model_validate(_deep_merge(values, changes or {}))
     except ValidationError as error:
         problems = [
-            {"where": ".".join(map(str, one["loc"])), "message": one["msg"].removeprefix("Value error, ")}
-            for one in error.errors()
+            {
+                "where": ".".join(map(str, detail["loc"])),
+                "message": detail["msg"].removeprefix("Value error, "),
+            }
+            for detail in error.errors()
         ]
         raise UsageError(
             f"{name} is not a valid cluster", hint="see docs/operate/cluster.md", problems=problems
         ) from None
 
 
-def _laid_over(below: dict[str, Any], above: dict[str, Any]) -> dict[str, Any]:
+def _deep_merge(below: dict[str, Any], above: dict[str, Any]) -> dict[str, Any]:
     result = dict(below)
     for key, value in above.items():
         old = result.get(key)
-        result[key] = _laid_over(old, value) if isinstance(old, dict) and isinstance(value, dict) else value
+        result[key] = _deep_merge(old, value) if isinstance(old, dict) and isinstance(value, dict) else value
     return result

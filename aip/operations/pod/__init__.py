@@ -1,7 +1,7 @@
-"""Equal pods of Kubernetes as one platform: `aip cluster pod` is the command of each.
+"""Runs identical Kubernetes pods as one platform. Each pod runs `aip cluster pod`.
 
-The holder of a Lease is the head, and runs the platform and its gateway. The other pods are its nodes. Three pods have a member
-of the Raft group on their volumes, and every pod forwards its port to the head's gateway.
+The holder of a Lease is the head, and runs the platform and its gateway. The other pods are its nodes. Three pods store a
+member of the Raft group on their volumes, and every pod forwards its port to the head's gateway.
 
     state   until                                       then
     node    the Lease has another holder                a node of that one
@@ -10,8 +10,9 @@ of the Raft group on their volumes, and every pod forwards its port to the head'
             the platform ends, or loses its majority    end it, release the Lease; node
             SIGTERM                                     drain, release the Lease, exit
 
-The Lease only chooses who tries. Safety rests on the replicas: after a restore, no write of an earlier head is acknowledged
-(semantics C3). So a head keeps serving while the API server is away, when no other pod can take the Lease either.
+The Lease only decides which pod tries to be the head. Safety comes from the replicas: after a restore, no write of an earlier
+head is acknowledged (semantics C3). So a head keeps serving while the API server is down, when no other pod can take the Lease
+either.
 
 supervisor   the states above
 head         the process that starts the platform, and serves its gateway

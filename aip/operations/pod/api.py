@@ -1,6 +1,6 @@
-"""Reads and replaces objects of a pod's namespace, as its service account.
+"""A minimal Kubernetes client that reads and replaces objects in the pod's namespace, as its service account.
 
-A replacement names the `resourceVersion` that was read, so of two writers one is refused.
+A replacement includes the `resourceVersion` that was read, so one of two concurrent writers is rejected.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ class Api:
         self._account = account
         self._namespace = (account / "namespace").read_text().strip()
         trusted = ssl.create_default_context(cafile=account / "ca.crt")
-        # A proxy of the environment is for addresses outside of the cluster.
+        # Ignore the environment's proxy settings, which are meant for addresses outside the cluster.
         self._client = httpx2.AsyncClient(
             base_url=url, verify=trusted, timeout=ANSWER_WITHIN_S, trust_env=False
         )
 
     @classmethod
     def of_pod(cls) -> Api:
-        """Raises `UsageError` outside of a pod."""
+        """Create a client from the pod's service account. Raises `UsageError` outside a pod."""
         host = os.environ.get(IN_POD, "")
         if not host or not (ACCOUNT / "token").exists():
             raise UsageError(
@@ -49,17 +49,17 @@ class Api:
         await self._client.aclose()
 
     async def get(self, kind: str, name: str) -> Json:
-        """Raises `PlatformUnavailable`."""
+        """Fetch an object. Raises `PlatformUnavailable` if the request fails."""
         return _object(await self._request("GET", kind, name))
 
     async def replace(self, kind: str, changed: Json) -> Json | None:
-        """The stored object; None if another writer was first. Raises `PlatformUnavailable`."""
+        """Replace an object, and return it as stored, or None on a write conflict. Raises `PlatformUnavailable`."""
         answer = await self._request("PUT", kind, changed["metadata"]["name"], changed)
         return None if answer.status_code == httpx2.codes.CONFLICT else _object(answer)
 
     async def _request(self, method: str, kind: str, name: str, body: Json | None = None) -> httpx2.Response:
         try:
-            token = (self._account / "token").read_text().strip()  # The kubelet replaces it every hour.
+            token = (self._account / "token").read_text().strip()  # The kubelet rotates the token every hour.
             path, headers = f"{kind.format(self._namespace)}/{name}", {"Authorization": f"Bearer {token}"}
             return await self._client.request(method, path, json=body, headers=headers)
         except (httpx2.HTTPError, OSError) as error:
@@ -69,12 +69,12 @@ class Api:
 
 def _object(answer: httpx2.Response) -> Json:
     try:
-        found: Json = answer.json()
-    except ValueError:  # A load balancer's page, or the server's plain text under overload.
-        found = {"kind": "Status", "message": answer.text}
-    if answer.is_success and found.get("kind") != "Status":
-        return found
+        body: Json = answer.json()
+    except ValueError:  # A load balancer or an overloaded server may answer with HTML or plain text.
+        body = {"kind": "Status", "message": answer.text}
+    if answer.is_success and body.get("kind") != "Status":
+        return body
     raise PlatformUnavailable(
-        f"Kubernetes answers {answer.status_code}: {str(found.get('message')).strip()[:300]}",
+        f"Kubernetes answers {answer.status_code}: {str(body.get('message')).strip()[:300]}",
         hint="configs/kubernetes/deployment.yaml has the Lease, the Secret and the Role that a pod needs",
     )

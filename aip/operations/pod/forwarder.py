@@ -1,6 +1,7 @@
-"""The port of a pod: passes each TCP connection on to the head's gateway, unread. Without a gateway it answers 503.
+"""Forwards each TCP connection on a pod's port to the head's gateway without parsing it. Answers 503 if there is no gateway.
 
-Beyond its limit it reads the head of a request, and passes on only those that a full gateway answers too (`gateway/overload.py`).
+Above its connection limit it reads the request headers, and forwards only the urgent requests that an overloaded gateway still
+answers (`gateway/overload.py`).
 """
 
 from __future__ import annotations
@@ -15,9 +16,9 @@ from urllib.parse import unquote
 from ...errors import PlatformUnavailable
 from ...gateway.overload import SPARE_CONNECTIONS, GatewayFull, is_urgent
 
-CONNECTIONS_MAX = 16_000  # As many as a replica of the gateway takes.
+CONNECTIONS_MAX = 16_000  # The same limit as that of a gateway replica.
 CONNECT_WITHIN_S = 3.0
-REQUEST_WITHIN_S = 5.0  # For a client that may be refused to send its request, and to read the answer.
+REQUEST_WITHIN_S = 5.0  # The time for a client that may be refused to send its request and read the answer.
 PART_BYTES = 2**16
 RETRY_AFTER_S = 2
 END_OF_HEAD = b"\r\n\r\n"
@@ -29,20 +30,22 @@ Address = tuple[str, int]
 class Forwarder:
     def __init__(self, gateway: Callable[[], Address | None]) -> None:
         self._gateway = gateway
-        self._open: dict[asyncio.StreamWriter, Address] = {}  # By connection to a gateway.
-        self._count = 0  # With the connections that are being opened.
+        # The target address of each open gateway connection.
+        self._open: dict[asyncio.StreamWriter, Address] = {}
+        self._count = 0  # The number of connections, including those that are still being opened.
 
     async def listen(self, host: str, port: int) -> asyncio.Server:
         return await asyncio.start_server(self._serve, host, port, backlog=4_096)
 
     def drop_others(self) -> None:
-        """End the connections to former heads. A machine that is lost closes none, so their clients would wait."""
+        """Abort connections to former heads. A lost machine never closes them, so their clients would hang."""
         if (current := self._gateway()) is not None:
             for writer in [writer for writer, address in self._open.items() if address != current]:
                 writer.transport.abort()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with closing(writer), suppress(OSError):  # Either side has left. `TimeoutError` is one too.
+        # Either side may disconnect. `TimeoutError` is also an `OSError`.
+        with closing(writer), suppress(OSError):
             head = await _read_head(reader) if self._count >= CONNECTIONS_MAX else b""
             limit = CONNECTIONS_MAX + (SPARE_CONNECTIONS if _is_urgent(head) else 0)
             if (address := self._gateway()) is None:
@@ -65,7 +68,7 @@ class Forwarder:
             await _refuse(reader, writer, head, "the head does not answer")
             return
         self._open[requests] = address
-        # Otherwise the client could keep a spare connection, and use it for any request.
+        # Force `Connection: close`, or the client could reuse the spare connection for any request.
         requests.write(head.replace(b"\r\n", b"\r\nConnection: close\r\n", 1) if _is_urgent(head) else head)
         sending = asyncio.ensure_future(_send(reader, requests))
         try:
@@ -77,7 +80,7 @@ class Forwarder:
 
 
 async def _read_head(reader: asyncio.StreamReader) -> bytes:
-    """The line and the headers of a request. Of a head that is cut off or too long, a part that `_is_urgent` does not match."""
+    """Read the request line and headers. If they are cut off or too long, return a fragment that `_is_urgent` rejects."""
     async with asyncio.timeout(REQUEST_WITHIN_S):
         try:
             return await reader.readuntil(END_OF_HEAD)
@@ -99,7 +102,7 @@ async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 
 
 async def _send(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Copy the client's side, and its end: the gateway cancels the work of a client that has left."""
+    """Forward the client's data and its EOF, so that the gateway cancels the work of a client that has disconnected."""
     with suppress(OSError):
         await _copy(reader, writer)
     with suppress(OSError):
@@ -113,7 +116,7 @@ async def _refuse(
     why: str,
     code: str = PlatformUnavailable.code,
 ) -> None:
-    """Answer with the gateway's own form of an error (`aip/gateway/problem.py`). `head` has been read already."""
+    """Answer 503 in the gateway's error format (`aip/gateway/problem.py`). `head` is the part of the request read so far."""
     problem = {
         "type": f"urn:aip:error:{code}",
         "title": "Service Unavailable",

@@ -3,8 +3,8 @@
 It waits for a `Start` on stdin. On stdout it writes an empty line for each step of the start, and a `Report` every second once
 the gateway listens. The supervisor ends the platform.
 
-Imports would be the longest step of a takeover. So every pod has this process on standby, and the gateway runs here, not in Ray
-Serve.
+Imports would be the slowest step of a takeover. So every pod keeps this process on standby, and the gateway runs here instead
+of in Ray Serve.
 """
 
 from __future__ import annotations
@@ -48,12 +48,12 @@ from .mounted import MountedFiles
 
 REPORT_EVERY_S = 1.0
 ANSWER_WITHIN_S = 5.0
-# The gateway imports these only while it opens.
+# The gateway imports these lazily when it opens, so they are preloaded on standby.
 LATE_IMPORTS = ("aip.protocols.mcp.server", "aip.protocols.a2a.server", "aip.protocols.acp.server")
 
 
 def report_of(group: Mapping[str, Any]) -> Report:
-    """The report for an answer of `aip consensus status`."""
+    """Build a `Report` from the output of `aip consensus status`."""
     voters = (row for row in group["members"] if row["role"] in ("leader", "follower"))
     nodes = (
         row["node"] for row in voters if row["behind"] is not None and row["behind"] <= CAUGHT_UP_ENTRIES
@@ -85,7 +85,7 @@ def run(start: Start) -> None:
     mark_as_cluster(home)
     mounted.copy()
     with connect(home, start=True, on_progress=_progress, idle_stop_s=0.0) as platform:
-        # These are made on first use otherwise, and might sign before the Secret has them.
+        # Create these keys now. If created on first use, they might sign before the Secret has stored them.
         identity_key(home)
         issuing_key(home)
         _progress("opening the gateway")
@@ -93,7 +93,7 @@ def run(start: Start) -> None:
 
 
 def _serve(start: Start, platform: Platform, mounted: MountedFiles) -> None:
-    """Serve until SIGTERM, or the end of the platform."""
+    """Serve the gateway until SIGTERM arrives or the platform stops."""
 
     def record(changes: Sequence[ProjectChange]) -> None:
         batch = batch_by(f"user:{getpass.getuser()}", changes, time.time())
@@ -101,7 +101,7 @@ def _serve(start: Start, platform: Platform, mounted: MountedFiles) -> None:
 
     listening: Future[None] = Future()
     ending = threading.Event()
-    # Not in the main thread, where uvicorn would take the signals.
+    # Run the gateway in another thread, because uvicorn would capture signals in the main thread.
     with ThreadPoolExecutor(1) as thread:
         gateway = thread.submit(asyncio.run, _gateway(platform, start.ip, listening, ending))
         try:
@@ -110,7 +110,8 @@ def _serve(start: Start, platform: Platform, mounted: MountedFiles) -> None:
                     mounted.copy(record)
                 except (AIPError, OSError) as error:
                     say(f"{start.mounted} is not copied yet: {text_of(error)}")
-                with suppress(TimeoutError, AIPError):  # The supervisor acts on a long silence.
+                # The supervisor reacts if reports are missing for long.
+                with suppress(TimeoutError, AIPError):
                     listening.result(REPORT_EVERY_S)
                     report = report_of(
                         platform.get(platform.orchestrator.consensus.within(ANSWER_WITHIN_S)())
@@ -137,7 +138,7 @@ def main() -> int:
     try:
         for module in LATE_IMPORTS:
             importlib.import_module(module)
-        if start := sys.stdin.buffer.read():  # Empty if the supervisor has ended.
+        if start := sys.stdin.buffer.read():  # The input is empty if the supervisor has exited.
             run(msgspec.json.decode(start, type=Start))
     except KeyboardInterrupt:
         return 0

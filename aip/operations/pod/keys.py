@@ -1,10 +1,10 @@
-"""The keys and secrets of the head's data directory in a Secret, since replicas never have them.
+"""Stores the keys and secrets of the head's data directory in a Kubernetes Secret, since replicas never contain them.
 
-The head writes the Secret when a file has changed, and the other pods copy it into their data directories. So an erased key
-leaves all volumes, and the files outlive a Secret that was deleted. Files of an encrypted data directory stay encrypted.
+The head writes the Secret when a file changes, and the other pods copy it into their data directories. So an erased key is
+removed from all volumes, and the files survive the deletion of the Secret. Files of an encrypted data directory stay encrypted.
 
-The Secret also has the token of the head's Ray, which is new for each head. A head that finds another token has been replaced,
-and writes no more.
+The Secret also holds the Ray token, which is new for each head. A head that finds a different token has been replaced, and
+stops writing.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from ...storage.settings import Home
 from .api import SECRETS, Api, Json
 
 FILES, TOKEN = "files", "ray-token"  # The keys of the Secret's data.
-FILES_BYTES_MAX = 1_000_000  # A Secret takes 1 MiB.
-ENTRY_BYTES = 10  # For the lengths of a path and its content.
+FILES_BYTES_MAX = 1_000_000  # A Secret holds at most 1 MiB.
+ENTRY_BYTES = 10  # The overhead of encoding the lengths of a path and its content.
 PERSONS = "keys/persons/"
 
 Files = Mapping[str, bytes]
@@ -39,11 +39,11 @@ class KeySecret:
         self._name = name
         self._home = home
         self._say = say
-        self._token = ""  # Of this pod's Ray, as the head.
+        self._token = ""  # The Ray token of this pod, while it is the head.
         self._stored: Files | None = None
 
     async def fetch(self, *, with_files: bool) -> str:
-        """Return the token of the head's Ray, and make the home's files equal to the Secret's, if it has any."""
+        """Return the head's Ray token. With `with_files`, also sync the local key files to the Secret's, if it has any."""
         data = _data(await self._api.get(SECRETS, self._name))
         if with_files and FILES in data:
             await asyncio.to_thread(_write_files, self._home, _decoded(data[FILES]))
@@ -57,7 +57,7 @@ class KeySecret:
         return self._token
 
     async def store(self) -> None:
-        """Write the home's files to the Secret if they have changed. Raises `PlatformUnavailable`."""
+        """Write the local key files to the Secret if they have changed. Raises `PlatformUnavailable`."""
         files = await asyncio.to_thread(_read_files, self._home)
         if files == self._stored:
             return
@@ -76,7 +76,7 @@ class KeySecret:
     async def _replace(self, secret: Json, key: str, value: bytes) -> None:
         changed = {TOKEN: self._token.encode(), key: value}
         data = (secret.get("data") or {}) | {
-            name: base64.b64encode(one).decode() for name, one in changed.items()
+            name: base64.b64encode(raw).decode() for name, raw in changed.items()
         }
         if await self._api.replace(SECRETS, secret | {"data": data}) is None:
             raise PlatformUnavailable(f"another writer has changed the Secret {self._name}", hint="")
@@ -99,7 +99,7 @@ def _decoded(data: bytes) -> Files:
 
 
 def _fitting(files: Files) -> Files:
-    """The files that a Secret has room for. Keys of persons come last, since a platform starts without them."""
+    """Return the files that fit in a Secret. Persons' keys are dropped first, since a platform can start without them."""
     fitting, room_bytes = {}, FILES_BYTES_MAX
     for path in sorted(files, key=lambda path: (path.startswith(PERSONS), len(files[path]), path)):
         size_bytes = len(path.encode()) + len(files[path]) + ENTRY_BYTES
@@ -111,7 +111,7 @@ def _fitting(files: Files) -> Files:
 def _read_files(home: Home) -> Files:
     files = {}
     for path in private_files(home):
-        with suppress(FileNotFoundError):  # It was erased meanwhile.
+        with suppress(FileNotFoundError):  # The file may have been erased in the meantime.
             files[path.relative_to(home.root).as_posix()] = path.read_bytes()
     return files
 

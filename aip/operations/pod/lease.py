@@ -1,9 +1,9 @@
-"""The Lease whose holder is the head, by the rules of client-go's leader election.
+"""Elects the head with a Kubernetes Lease, following the rules of client-go's leader election.
 
-A Lease has expired when it was seen unchanged for its duration, on the reader's own clock, so the clocks of pods need not agree.
-Time in which the API server did not answer does not count: the holder could not renew it either.
+A Lease has expired once a reader has seen it unchanged for its duration on the reader's own clock, so the pods' clocks need not
+agree. Time during which the API server was down does not count, because the holder could not renew the Lease either.
 
-The holder publishes `Notes` in an annotation with each renewal. That is all that pods tell each other outside of Ray.
+The holder publishes `Notes` in an annotation with each renewal. Pods exchange no other information outside Ray.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ ANNOTATION = "aip.io/head"
 
 
 class Notes(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The state of the platform. Pods of other versions read it during a rollout, so fields are only added."""
+    """The platform state that the head publishes. Other versions read it during a rollout, so fields may only be added."""
 
     group: str = ""  # The id of the Raft group, once it is founded.
     writer: str = ""  # The pod whose data directory wrote to the group last, if that is certain.
-    # The others end with the term of the holder.
-    term: str = ""  # Random, and new each time the Lease is taken.
-    ip: str = ""  # Of the head, once the Secret has the token of its Ray.
+    # The remaining fields are reset when the holder's term ends.
+    term: str = ""  # A random id, which is new each time the Lease is taken.
+    ip: str = ""  # The head's address, set once the Secret has its Ray token.
     versions: dict[str, str] = {}
     is_serving: bool = False
-    members: tuple[str, ...] = ()  # The nodes whose members vote, and have caught up.
+    members: tuple[str, ...] = ()  # The nodes whose Raft members vote and have caught up.
 
 
 class Lease:
@@ -45,8 +45,9 @@ class Lease:
         self._stored: Json = {}
         self._unchanged_since_s: float | None = None
         self._own_term = ""
-        self._first_term: str | None = None  # That of the first look.
-        self.notes = Notes()  # As last read; while this pod holds the Lease, as they are to be written.
+        self._first_term: str | None = None  # The term that was seen on the first read.
+        # The notes last read or, while this pod holds the Lease, the notes to write next.
+        self.notes = Notes()
 
     @property
     def holder(self) -> str:
@@ -54,7 +55,7 @@ class Lease:
 
     @property
     def is_held(self) -> bool:
-        """Whether this process holds the Lease, as far as it knows."""
+        """Whether this process holds the Lease, according to its last read or write."""
         return bool(self._own_term) and self.notes.term == self._own_term
 
     @property
@@ -72,7 +73,8 @@ class Lease:
             if self.is_held and await self._write(self.notes, self._pod):
                 return
             self._read(await self._api.get(LEASES, self._name))
-            if self.is_held:  # Another field has changed, or the answer to a write was lost.
+            # The write conflicted with a change to another field, or an earlier response was lost.
+            if self.is_held:
                 await self._write(self.notes, self._pod)
             elif may_take and self._is_free():
                 await self._take()
@@ -81,7 +83,7 @@ class Lease:
             raise
 
     async def release(self) -> None:
-        """Let another pod take over at once. After `PlatformUnavailable` it expires instead."""
+        """Release the Lease, so that another pod can take over at once. If this raises, the Lease expires instead."""
         term, self._own_term = self._own_term, ""
         left = self.notes = Notes(self.notes.group, self.notes.writer)
         if term:
@@ -97,11 +99,11 @@ class Lease:
         if self._first_term is None:
             self._first_term = notes.term
         if self.is_held and (notes.term == self._own_term or not (notes.term or self.holder)):
-            return  # A Lease that was deleted and made again is its holder's, unless another pod is faster.
+            return  # The holder reclaims a deleted and recreated Lease, unless another pod is faster.
         self.notes = notes
 
     def _is_free(self) -> bool:
-        # Kubernetes runs one container of a name, so a holder of this name at the first look has ended.
+        # Kubernetes runs one container per name, so a holder with this pod's name on the first read has exited.
         if not self.holder or (self.holder == self._pod and self.notes.term == self._first_term):
             return True
         duration_s = self._spec.get("leaseDurationSeconds") or DURATION_S
@@ -109,7 +111,7 @@ class Lease:
 
     async def _take(self) -> None:
         self._own_term = os.urandom(8).hex()
-        # Any other pod begins with a restore, which supersedes the last writer even if it fails later.
+        # Any pod but the last writer begins with a restore, which supersedes that writer even if it fails later.
         notes = Notes(self.notes.group, self._pod if self.notes.writer == self._pod else "", self._own_term)
         transitions = self._spec.get("leaseTransitions", -1) + 1
         if await self._write(notes, self._pod, acquireTime=_now(), leaseTransitions=transitions):
@@ -125,7 +127,7 @@ class Lease:
         return stored is not None
 
     def note(self, **changes: object) -> None:
-        """Publish these with the next renewal, if this process still holds the Lease."""
+        """Publish these changes with the next renewal, if this process still holds the Lease."""
         if self.is_held:
             self.notes = replace(self.notes, **changes)
 
@@ -135,10 +137,11 @@ def _notes_of(stored: Json) -> Notes:
         return msgspec.json.decode(
             (stored["metadata"].get("annotations") or {}).get(ANNOTATION, "{}"), type=Notes
         )
-    except msgspec.DecodeError:  # Edited by hand. Without notes the next head restores, which is always safe.
+    # The notes were edited by hand. Without them the next head restores, which is safe.
+    except msgspec.DecodeError:
         return Notes()
 
 
 def _now() -> str:
-    """Kubernetes' MicroTime, which must have six digits after the point."""
+    """Return the current time as a Kubernetes MicroTime, which must have six decimal places."""
     return datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")

@@ -11,7 +11,8 @@ from ...errors import AIPError
 
 REPLICAS = 3
 GATEWAY_PORT = 8001  # Pods forward their own port to it.
-AWAITING = "awaits-restore"  # In `platform/` of a pod's home, while `aip restore` may fill it.
+# A marker file in a pod's `platform/` folder, present while `aip restore` may fill the pod.
+AWAITING = "awaits-restore"
 
 
 class Start(msgspec.Struct, frozen=True):
@@ -20,13 +21,13 @@ class Start(msgspec.Struct, frozen=True):
     ip: str
     token: str
     slots: int
-    is_writer: bool  # Whether this home has all that the replicas have, and needs no restore.
-    is_first: bool  # Whether no group is known yet.
+    is_writer: bool  # Whether this data directory has all the replicas' data, and so needs no restore.
+    is_first: bool  # Whether no Raft group is known yet.
 
 
 class Report(msgspec.Struct, frozen=True):
     has_majority: bool
-    members: tuple[str, ...]  # The nodes whose members vote, and have caught up.
+    members: tuple[str, ...]  # The nodes whose Raft members vote and have caught up.
 
 
 def say(text: str) -> None:

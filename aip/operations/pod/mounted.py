@@ -1,7 +1,7 @@
 """Copies settings and access keys from a mounted Secret into the head's data directory.
 
-A file is copied once for each new content, so a later change on the head stays until the Secret changes again. An invalid file
-is never copied: it would be replicated, and keep every later head from starting.
+A file is copied only when its content changes, so a later edit on the head persists until the Secret changes again. An invalid
+file is never copied, because it would be replicated and prevent every later head from starting.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The Ray node of a pod that is not the head. It lives as long as that head's Ray."""
+"""The Ray node that a pod runs while it is not the head. It lives as long as the head's Ray does."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ from aip.actors.records.platform import PlatformRecord, nodes_of, write_private
 from ...storage.settings import Home
 from ..cluster.node import PORT, SILENCE
 
-DRAIN_S = 20  # For the node's agents to move. Its member never ends, so Ray always waits this long.
-END_S = 5  # For Ray to end after that.
+# The time for the node's agents to move. Its Raft member never exits, so Ray always waits this long.
+DRAIN_S = 20
+END_S = 5  # The time for Ray to exit after draining.
 
 
 class Node:
@@ -30,7 +31,7 @@ class Node:
         self._scratch = Home.find(folder)
         write_private(self._scratch.root / "token", token.encode())
         options = LaunchOptions(slots_per_node=slots, ray_environment=SILENCE)
-        # The number of a head, so that the pod has one replica folder in both roles.
+        # Use the head's node number, so that the pod has the same replica folder in both roles.
         environment = {NODE_NUMBER: "0", "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": str(DRAIN_S)}
         self._process, self._node = local_nodes.begin(self._record, options, environment=environment)
 
@@ -41,13 +42,13 @@ class Node:
     @property
     def name(self) -> str:
         """The platform's name for this node; empty until it has joined."""
-        return next((node_name(one.node_id) for one in nodes_of(self._record) if one.node_id), "")
+        return next((node_name(node.node_id) for node in nodes_of(self._record) if node.node_id), "")
 
     def last_words(self) -> str:
         return "\n".join(local_nodes.log_tail(self._node))
 
     def drain(self) -> None:
-        """Have Ray mark the node as leaving, so that its agents move."""
+        """Make Ray mark the node as draining, so that its agents move to other nodes."""
         self._process.terminate()
 
     def kill(self) -> None:

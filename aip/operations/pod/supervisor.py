@@ -1,6 +1,6 @@
-"""The main process of a pod: keeps the Lease, and is the head or a node accordingly.
+"""The main process of a pod. It competes for the Lease, and runs the pod as the head or as a node accordingly.
 
-It outlives every failure of a role, since Kubernetes waits up to five minutes before it restarts a container that often fails.
+It survives every failure of either role, since Kubernetes waits up to five minutes to restart a container that fails often.
 """
 
 from __future__ import annotations
@@ -41,11 +41,12 @@ from .messages import AWAITING, GATEWAY_PORT, REPLICAS, Report, Start, say, text
 
 LEASE_EVERY_S = 1.0
 LOOK_EVERY_S = 0.2
-KEYS_EVERY_S = 5.0  # Of a node. The head stores a change within a second.
-REST_S = 5.0  # After a failure as the head, so that another pod tries.
-NEWCOMER_S = 30.0  # A pod with a new volume leaves the Lease to the others, which take over sooner.
-NO_MAJORITY_S = 30.0  # Then a head gives up: it may be the one that is cut off, or of the older version.
-STEP_WITHIN_S = 150.0  # Of a start. A restore that loses a member would wait for good.
+KEYS_EVERY_S = 5.0  # How often a node fetches the keys. The head stores a change within a second.
+REST_S = 5.0  # The pause after failing as the head, which lets another pod try.
+NEWCOMER_S = 30.0  # A pod with a new volume waits this long, since other pods can take over faster.
+# A head without a majority resigns after this: it may be partitioned, or run the old version.
+NO_MAJORITY_S = 30.0
+STEP_WITHIN_S = 150.0  # Limits each step of a start, since a restore that loses a member would wait forever.
 HEAD_ENDS_WITHIN_S = 15.0  # The gateway gives its requests 10 s.
 
 
@@ -54,11 +55,12 @@ class Pod:
     name: str
     ip: str
     port: int
-    lease: str  # The name of the Secret too.
+    lease: str  # The name of both the Lease and the Secret.
     slots: int
     home: Home
     mounted: Path
-    awaits_restore: bool = False  # Until a group is founded, only a pod with a restored home takes the Lease.
+    # If set, only a pod with restored data takes the Lease until a group exists.
+    awaits_restore: bool = False
 
     def __post_init__(self) -> None:
         try:
@@ -72,7 +74,7 @@ class Pod:
 
 
 def run(pod: Pod) -> None:
-    """Return after SIGTERM. Raises `UsageError` where this is no pod, or the home is another platform's."""
+    """Run the pod until SIGTERM. Raises `UsageError` outside a pod, or if the data directory is another platform's."""
     api = Api.of_pod()
     pod.home.make()
     if stores.ORCHESTRATOR.at(pod.home).exists() and not (pod.home.is_replicated or pod.awaits_restore):
@@ -92,9 +94,9 @@ class Supervisor:
         self._keys = KeySecret(api, pod.lease, pod.home, say)
         self._forwarder = Forwarder(self._gateway)
         self._versions = versions_here()
-        self._writing = asyncio.Lock()  # Of the Lease.
+        self._writing = asyncio.Lock()  # Serialises writes to the Lease.
         self._is_ending = False
-        self._has_joined = False  # Once true, it stays: a rollout may go on to the next pod.
+        self._has_joined = False  # Never reset once true, so that a rollout can proceed to the next pod.
         self._resting_until_s = 0.0
         self._new_until_s = 0.0 if self._has_replica() else time.monotonic() + NEWCOMER_S
         self._standby: asyncio.subprocess.Process | None = None
@@ -128,7 +130,7 @@ class Supervisor:
         return (notes.ip, GATEWAY_PORT) if notes.is_serving and self._has_joined else None
 
     async def _attempt(self, what: str, work: Awaitable[object]) -> bool:
-        """Whether the work succeeded. A problem that lasts is logged once."""
+        """Await the work, and return whether it succeeded. A persistent problem is logged only once."""
         try:
             await work
         except (AIPError, OSError) as error:
@@ -184,39 +186,39 @@ class Supervisor:
             await self._attempt("Lease", self._lease.release())
 
     def _note_members(self, own: str, notes: Notes) -> None:
-        """Open the port once this pod's member has caught up, or the group is whole without it."""
+        """Start forwarding once this pod's Raft member has caught up, or the group is complete without it."""
         is_settled = own in notes.members or len(notes.members) >= REPLICAS
         if own and notes.is_serving and is_settled and not self._has_joined:
             self._has_joined = True
             say(f"ready at port {self._pod.port}")
 
     def _is_of(self, group: str) -> bool:
-        """Whether the home has no data, or that of this group."""
-        known = group_of(self._pod.home)
-        return known is None or known.group == group
+        """Return whether the data directory has no Raft group, or belongs to this group."""
+        record = group_of(self._pod.home)
+        return record is None or record.group == group
 
     # The head
 
     async def _head_process(self) -> asyncio.subprocess.Process:
-        """The process for this pod's next term as the head."""
+        """Return the standby process for this pod's next term as the head, starting it if needed."""
         if self._standby is None or self._standby.returncode is not None:
             self._standby = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-P", "-m", "aip.operations.pod.head"),
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
-                start_new_session=True,  # A restore is a child process, which must end with it.
+                start_new_session=True,  # A restore runs as a child, which must be killed with this process.
             )
         return self._standby
 
     async def _lead(self) -> None:
         say(f"this pod holds the Lease {self._pod.lease}, and is the head")
         if not await self._attempt("head", self._run_head()) or not self._is_ending:
-            self._lease.note(writer="")  # The home may be at fault, so the next start restores it.
+            self._lease.note(writer="")  # The local data may be at fault, so force a restore next time.
         await self._release()
 
     async def _run_head(self) -> None:
-        pod, notes, known = self._pod, self._lease.notes, group_of(self._pod.home)
-        is_writer = notes.writer == pod.name and known is not None and not known.unfinished
+        pod, notes, record = self._pod, self._lease.notes, group_of(self._pod.home)
+        is_writer = notes.writer == pod.name and record is not None and not record.unfinished
         is_writer = is_writer and self._is_of(notes.group)
         has_own_keys = is_writer or (not notes.group and self._has_backup)
         token = await self._keys.take_over(with_files=not has_own_keys)
@@ -230,12 +232,12 @@ class Supervisor:
             assert process.stdout is not None
             process.stdin.write(msgspec.json.encode(start))
             process.stdin.close()
-            say(await self._watch_head(process.stdout, known.group if known else ""))
+            say(await self._watch_head(process.stdout, record.group if record else ""))
         finally:
             await self._end_head(process)
 
     async def _watch_head(self, reports: asyncio.StreamReader, former_group: str) -> str:
-        """Publish the head's reports, until its term has to end. Returns why."""
+        """Publish the head's reports until its term must end, and return the reason."""
         deadline_s, has_started = time.monotonic() + STEP_WITHIN_S, False
         while self._lease.is_held and not self._is_ending:
             if time.monotonic() > deadline_s:
@@ -249,7 +251,8 @@ class Supervisor:
                 if not has_started and line.isspace():
                     deadline_s = time.monotonic() + STEP_WITHIN_S
                 report = msgspec.json.decode(line, type=Report)
-            except (TimeoutError, msgspec.DecodeError):  # A step of the start.
+            # No report arrived, or the line only marks a step of the start.
+            except (TimeoutError, msgspec.DecodeError):
                 continue
             if report.has_majority:
                 deadline_s, has_started = time.monotonic() + NO_MAJORITY_S, True
@@ -261,8 +264,8 @@ class Supervisor:
         return "stopping" if self._is_ending else f"{self._lease.holder or 'no pod'} holds the Lease now"
 
     async def _begin_serving(self, former_group: str) -> None:
-        known = group_of(self._pod.home)
-        group = known.group if known else ""
+        record = group_of(self._pod.home)
+        group = record.group if record else ""
         self._lease.note(group=group, writer=self._pod.name, is_serving=True)
         await self._renew()
         say("the platform serves")
@@ -291,7 +294,7 @@ class Supervisor:
 
     async def _follow(self, head: Notes) -> None:
         if difference := version_difference(head.versions, self._versions):
-            # Ray would refuse this node. The rollout has to go on until the new version has a majority.
+            # Ray would reject this node. The rollout must continue until the new version has a majority.
             say(f"only forwarding to the head {self._lease.holder}: {difference}")
             while self._follows(head):
                 self._has_joined |= self._lease.notes.is_serving
@@ -337,7 +340,7 @@ async def _kill(process: asyncio.subprocess.Process) -> None:
 
 
 def forget_superseded(home: Home) -> None:
-    """Remove the state of a former head. It is never used again, and would keep what the platform erases later."""
+    """Delete this pod's state as a former head. It is never used again, and would retain data that is erased later."""
     if home.is_replicated:
         set_aside(home)
         shutil.rmtree(home.root / SET_ASIDE, ignore_errors=True)

@@ -1,22 +1,26 @@
-"""Files of a home that are sealed on disk: secrets, keys, files of runs, artifacts, journals (`aip/runtime/journal/sealed.py`).
+"""Encryption at rest of secrets, keys, run files, artifacts and journals (`aip/runtime/journal/sealed.py`).
 
-    `at_rest: {key: secret:HOME_KEY}` in aip.yaml     seals them when the platform starts next, or at once with `aip keys seal`
-    `aip keys open`                                   writes them open again
+In this package's names, to *seal* is to encrypt, and to *open* is to decrypt.
+
+    `at_rest: {key: secret:HOME_KEY}` in aip.yaml     encrypts them when the platform starts next, or at once with `aip keys seal`
+    `aip keys open`                                   decrypts them again
 
     places.py        lists the files
-    sealing.py       seals and opens bytes
-    conversion.py    seals and opens a home
-    lines.py         logs, whose lines are sealed one by one
+    sealing.py       encrypts and decrypts bytes
+    conversion.py    encrypts and decrypts a data directory
+    lines.py         logs, whose lines are encrypted one by one
     memory.py        keeps the key that nodes hold, while a platform runs
-    here             reads and writes the files of a home, sealed or not
+    here             reads and writes files, encrypted or not
 
-`keys/at_rest.json` names the key. It exists before the first sealed file and until after the last one. Each file is replaced
-whole, and its first byte shows whether it is sealed, so that a process may be killed at any step: every file stays readable, and
-the next call continues. A home without that record is read and written as if this package did not exist.
+`keys/at_rest.json` names the key. It is created before the first file is encrypted, and removed after the last is decrypted.
+Each file is replaced atomically, and its first byte shows whether it is encrypted, so a process may be killed at any step:
+every file stays readable, and the next call continues. Without that record, files are read and written as plain files.
 
-The owner's key is in the environment or the keyring, never in the home. With `key: nodes` it comes from the nodes at each start.
+The owner's key is in the environment or the keyring, never in the data directory. With `key: nodes`, the nodes provide it at
+each start.
 
-Limits: sealing protects against readers of the disk. Whoever can write to the home can put an open file in place of a sealed one.
+Limit: encryption protects only against readers of the disk. Anyone who can write to the data directory can replace an encrypted
+file with a plaintext one.
 """
 
 from __future__ import annotations
@@ -38,19 +42,19 @@ from ..settings import Home
 from .sealing import Cipher, HomeKeyNeeded, Seal, is_sealed
 
 RECORD = f"{stores.KEYS.path}/at_rest.json"
-NODES = "the key of the nodes"  # The name for `key: nodes`, which no secret can have.
-KEYS_MAX = 4  # Keys that a process remembers: a home has one.
+NODES = "the key of the nodes"  # The key name for `key: nodes`. It is not a valid secret name.
+KEYS_MAX = 4  # The keys that a process caches. A data directory has only one.
 
-_recovered: dict[Path, str] = {}  # By home.
+_recovered: dict[Path, str] = {}  # Keys from recovery shares, by data directory.
 
 
 @dataclass(frozen=True, slots=True)
 class Sealing:
-    """How a home is sealed: the content of `keys/at_rest.json`."""
+    """The content of `keys/at_rest.json`, which describes how a data directory is encrypted."""
 
     key: str  # The name of the secret, or `NODES`.
     key_id: str
-    seals_new: bool = True  # False while the home is being opened.
+    seals_new: bool = True  # False while the data directory is being decrypted.
 
 
 def record_path(home: Home) -> Path:
@@ -58,7 +62,7 @@ def record_path(home: Home) -> Path:
 
 
 def sealing_of(home: Home) -> Sealing | None:
-    """None for a home that is not sealed."""
+    """Read a data directory's encryption record. Return None if it is not encrypted."""
     path = record_path(home)
     try:
         return Sealing(**json.loads(path.read_bytes()))
@@ -69,7 +73,7 @@ def sealing_of(home: Home) -> Sealing | None:
 
 
 def sealed(home: Home, path: Path, data: bytes) -> bytes:
-    """The bytes to write to a file of this home. Call it and write while the folder is `held`."""
+    """Return the bytes to write to a file, encrypted if the data directory is. Call this and write inside `held`."""
     sealing = sealing_of(home)
     if sealing is None or not sealing.seals_new:
         return data
@@ -77,7 +81,7 @@ def sealed(home: Home, path: Path, data: bytes) -> bytes:
 
 
 def opened(home: Home, path: Path, data: bytes) -> bytes:
-    """The content of a file of this home. Raises `HomeKeyNeeded` without the right key, and `Corrupt` for a changed file."""
+    """Decrypt a file's bytes if they are encrypted. Raises `HomeKeyNeeded` without the right key, `Corrupt` if altered."""
     if not is_sealed(data):
         return data
     sealing = sealing_of(home)
@@ -90,13 +94,13 @@ def opened(home: Home, path: Path, data: bytes) -> bytes:
 
 
 def read_file(path: Path) -> bytes:
-    """The content of a file of any home, sealed or not. Raises as `opened` does."""
+    """Read a file, and decrypt it if it is encrypted. Raises the errors of `opened`."""
     data = path.read_bytes()
     return opener_at(path).open(data) if is_sealed(data) else data
 
 
 def write_file(path: Path, data: bytes, *, replace: bool = True, sync: bool = True) -> None:
-    """Write a whole file of any home, sealed if the home is. Without `replace` it raises `FileExistsError` if there is one."""
+    """Write a file atomically, encrypted if its data directory is. Without `replace`, raise `FileExistsError` if it exists."""
     cipher = cipher_at(path)
     if cipher is None:
         write_private(path, data, replace=replace, sync=sync)
@@ -106,7 +110,7 @@ def write_file(path: Path, data: bytes, *, replace: bool = True, sync: bool = Tr
 
 
 def remove_file(path: Path) -> None:
-    """Remove a file of any home, if it exists, for good: sealing in the background does not bring it back."""
+    """Remove a file if it exists, in a way that background encryption cannot undo."""
     if sealed_home_of(path) is None:
         path.unlink(missing_ok=True)
         return
@@ -115,12 +119,12 @@ def remove_file(path: Path) -> None:
 
 
 def cipher_at(path: Path) -> Cipher | None:
-    """Seals what is written to this path; None in an open home, and for files that stay open. Raises `HomeKeyNeeded`."""
+    """Return the cipher for writing to this path, or None if the file is stored as plaintext. Raises `HomeKeyNeeded`."""
     home = sealed_home_of(path)
     sealing = None if home is None else sealing_of(home)
     if home is None or sealing is None or not sealing.seals_new:
         return None
-    from .places import is_listed  # Most homes are open.
+    from .places import is_listed  # Imported late, since most data directories are not encrypted.
 
     if not is_listed(path.relative_to(home.root)):
         return None
@@ -128,7 +132,7 @@ def cipher_at(path: Path) -> Cipher | None:
 
 
 def opener_at(path: Path) -> Cipher:
-    """Opens what is sealed at this path. Raises `HomeKeyNeeded`."""
+    """Return the cipher that decrypts the file at this path. Raises `HomeKeyNeeded`."""
     home = sealed_home_of(path)
     sealing = None if home is None else sealing_of(home)
     if home is None or sealing is None:
@@ -140,9 +144,9 @@ def opener_at(path: Path) -> Cipher:
 
 
 def sealed_home_of(path: Path) -> Home | None:
-    """The sealed home that this path is in. Stores know their folder only, which may be anywhere in a home."""
+    """Return the encrypted data directory that contains this path, if any. Stores have only their own folder's path."""
     folder = str(path)
-    while (above := os.path.dirname(folder)) != folder:  # A `Path` takes ten times as long.
+    while (above := os.path.dirname(folder)) != folder:  # Using `Path` here takes ten times as long.
         folder = above
         if os.path.exists(f"{folder}/{RECORD}"):
             return Home(Path(folder))
@@ -150,15 +154,16 @@ def sealed_home_of(path: Path) -> Home | None:
 
 
 def place_of(home: Home, path: Path) -> tuple[str, str]:
-    """Kind and name of a file, to which its content is bound. They stay when the home is moved."""
+    """Return the relative folder and name to which a file's ciphertext is bound. They survive a move of the data directory."""
     return path.parent.relative_to(home.root).as_posix(), path.name
 
 
 @contextmanager
 def held(folder: Path, *, strict: bool = False) -> Iterator[None]:
-    """Exclude other writers of a folder, so that sealing neither undoes a change nor restores an erased key.
+    """Lock a folder against other writers, so that encrypting its files neither undoes a change nor restores an erased key.
 
-    Some network file systems cannot lock folders. Writers go on there; with `strict`, which sealing sets, it is `Unavailable`.
+    Some network file systems cannot lock folders. Ordinary writers then proceed without the lock; with `strict`, which the
+    conversion sets, this raises `Unavailable`.
     """
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
@@ -176,7 +181,7 @@ def held(folder: Path, *, strict: bool = False) -> Iterator[None]:
 
 
 def seal_of(home: Home, sealing: Sealing) -> Seal:
-    """The seal of a home. Raises `HomeKeyNeeded` if its key is missing or another one."""
+    """Return the `Seal` of a data directory. Raises `HomeKeyNeeded` if its key is missing or wrong."""
     seal = seal_under(home, sealing.key)
     if seal.key_id.hex() != sealing.key_id:
         raise another_key(sealing, sealing.key)
@@ -184,7 +189,7 @@ def seal_of(home: Home, sealing: Sealing) -> Seal:
 
 
 def check_successor(home: Home, name: str, value: str | None) -> None:
-    """Refuse to replace or remove the key of a sealed home, which would lose its files."""
+    """Raise `Denied` if this change would replace or remove the data directory's key, making its files unreadable."""
     sealing = sealing_of(home)
     if (
         sealing is not None
@@ -216,7 +221,7 @@ def seal_under(home: Home, name: str) -> Seal:
 
 
 def key_named(home: Home, name: str) -> str:
-    """The key of this name, from the environment, the keyring or the nodes. Raises `HomeKeyNeeded`."""
+    """Return the named key from the environment, the keyring or the nodes. Raises `HomeKeyNeeded`."""
     if key := _recovered.get(home.root):
         return key
     if name != NODES:
@@ -233,7 +238,7 @@ def key_named(home: Home, name: str) -> str:
 
 @contextmanager
 def using_key(home: Home, key: str) -> Iterator[None]:
-    """Let this process use a key that recovery shares have brought back."""
+    """Make this process use a key that was reconstructed from recovery shares."""
     _recovered[home.root] = key
     try:
         yield
@@ -246,7 +251,8 @@ def _derived(owner_key: str) -> Seal:
     return Seal(owner_key)
 
 
-@lru_cache(KEYS_MAX)  # A keyring takes milliseconds, and may be locked later. Errors are not cached.
+# A keyring lookup takes milliseconds, and the keyring may be locked later. Errors are not cached.
+@lru_cache(KEYS_MAX)
 def _in_keyring(name: str) -> str:
     if value := from_keyring(name):
         return value

@@ -1,10 +1,10 @@
-"""Seals the files of an open home, and opens those of a sealed one.
+"""Encrypts or decrypts the existing files of a data directory.
 
     seal_home     secrets and keys, before a platform starts
     seal_rest     the others, which may be many: a running platform does it in the background
     open_home     all, while no platform runs
 
-Each file is replaced whole, by a copy with the same content. Its folder is `held` meanwhile, since a run may write or remove it.
+Each file is atomically replaced by a converted copy. Its folder is locked meanwhile, since a run may write or remove the file.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ from .places import REST, SEALED, SECRETS, STAMP_KEY, Patterns
 from .sealing import OVERHEAD_BYTES, Seal, is_sealed
 from .settings import key_name
 
-_LOG = ".jsonl"  # Files whose lines are sealed one by one.
+_LOG = ".jsonl"  # The suffix of files that are encrypted line by line.
 
 
 def seal_home(home: Home) -> int:
-    """Seal the secrets and keys that lie open, if aip.yaml says so. Returns their number.
+    """Encrypt the plaintext secrets and keys, if aip.yaml names a key. Return their number.
 
-    From then on, all that is written is sealed. Raises `HomeKeyNeeded` if the home is sealed and its key is missing: no platform
-    starts without it.
+    All later writes are encrypted too. Raises `HomeKeyNeeded` if the data directory is encrypted and its key is missing, so
+    that no platform starts without the key.
     """
     name, sealing = key_name(home), sealing_of(home)
     if not name:
@@ -58,16 +58,17 @@ def seal_home(home: Home) -> int:
     wanted = Sealing(name, seal.key_id.hex())
     if sealing is not None and sealing.key_id != wanted.key_id:
         raise another_key(sealing, name)
-    with held(home.root, strict=True):  # Before the record: without locks nothing is sealed.
+    # Lock before writing the record, so that nothing is encrypted where locks fail.
+    with held(home.root, strict=True):
         if sealing != wanted:
             _write_record(home, wanted)
         return _convert(home, SECRETS, seal, to_sealed=True, are_secrets=True)
 
 
 def seal_rest(home: Home) -> int:
-    """Seal the other files that lie open in a sealed home, and return their number. A platform may run.
+    """Encrypt the remaining plaintext files of an encrypted data directory, and return their number. A platform may be running.
 
-    Their old bytes are not overwritten, because somebody may be reading them.
+    Their old bytes are not overwritten, because another process may be reading them.
     """
     sealing = sealing_of(home)
     if sealing is None or not sealing.seals_new:
@@ -76,9 +77,9 @@ def seal_rest(home: Home) -> int:
 
 
 def open_home(home: Home, open_journals: Callable[[Home], int]) -> int:
-    """Write the sealed files open again, and return their number. The setting has to be removed before.
+    """Decrypt all encrypted files, and return their number. `at_rest` must first be removed from aip.yaml.
 
-    `open_journals` does so with those of journals, which a higher layer reads (`convert_journals` in
+    `open_journals` decrypts the journals, whose format belongs to a higher layer (`convert_journals` in
     `aip/runtime/journal/disk.py`).
     """
     if key_name(home):
@@ -90,7 +91,7 @@ def open_home(home: Home, open_journals: Callable[[Home], int]) -> int:
 
 
 def open_files(home: Home, open_journals: Callable[[Home], int]) -> int:
-    """Do the same whatever aip.yaml says: after a recovery, the next start seals the home under a new key."""
+    """Decrypt all files regardless of aip.yaml. After a key recovery, the next start encrypts them under a new key."""
     sealing = sealing_of(home)
     if sealing is None:
         return 0
@@ -103,20 +104,20 @@ def open_files(home: Home, open_journals: Callable[[Home], int]) -> int:
 
 
 def lying_open(home: Home) -> list[str]:
-    """Files that are not sealed although the home is, such as a secret that was copied there by hand."""
-    found = []
+    """List the plaintext files in an encrypted data directory, such as a secret that was copied there by hand."""
+    paths = []
     for folder, names in _folders(home, SEALED):
         for path in _files(folder, names):
             with path.open("rb") as file:
                 if not _is_converted(path, file.read(1), to_sealed=True):
-                    found.append("/".join(place_of(home, path)))
-    return found
+                    paths.append("/".join(place_of(home, path)))
+    return paths
 
 
 def _is_converted(path: Path, data: bytes, *, to_sealed: bool) -> bool:
     if path.suffix == _LOG:
         return not data.startswith(b"{") if to_sealed else not has_sealed(data)
-    # These random bytes may begin like a sealed file, but are fewer.
+    # A plaintext stamp key is random and may begin like an encrypted file, but it is shorter than any encrypted file.
     is_raw = path.name == STAMP_KEY and path.stat().st_size < OVERHEAD_BYTES
     return (is_sealed(data) and not is_raw) is to_sealed
 
@@ -137,26 +138,26 @@ def _convert_folder(
     with held(folder, strict=True):
         for draft in list(folder.iterdir()):
             if is_draft(draft) and names.match(name_of_draft(draft)):
-                shred(draft)  # Of a killed writer: a living one would hold the folder.
+                shred(draft)  # Its writer was killed, since a live writer would hold the folder's lock.
         for path in _files(folder, names):
-            # A file that its owner cannot write is sealed too, but its old bytes are not overwritten.
+            # A read-only file is encrypted too, but its old bytes are not overwritten.
             with path.open("r+b" if os.access(path, os.W_OK) else "rb") as file:
                 if to_sealed and _is_converted(path, file.read(1), to_sealed=True):
                     continue
-                # Exclude writers of a log until it is closed (`lines.py`). If there is one, the next start seals it.
+                # Lock out a log's writers (`lines.py`). A log that has a writer is encrypted at the next start instead.
                 if path.suffix == _LOG and not try_lock(file):
                     continue
                 file.seek(0)
                 data = file.read()
                 if _is_converted(path, data, to_sealed=to_sealed):
                     continue
-                # A secret that others can read is refused by its readers, and has to stay so.
+                # Readers refuse a secret that others can read. Rewriting the file would make it acceptable again.
                 if to_sealed and are_secrets and is_exposed(file.fileno()):
                     continue
                 write_private(path, _converted(home, path, data, seal, to_sealed=to_sealed), replace=True)
                 count += 1
-                # Otherwise the disk would keep the old bytes. A backup of hard links still has the file, which stays whole.
-                # Other files than secrets may have a reader.
+                # Overwrite the plaintext of a secret on disk, unless a hard link such as a backup's still uses it. Other files
+                # are left alone, because they may have a reader.
                 if to_sealed and are_secrets and file.writable() and os.fstat(file.fileno()).st_nlink == 0:
                     file.seek(0)
                     file.write(bytes(len(data)))

@@ -1,13 +1,13 @@
-"""Logs that grow by whole lines: each line of a sealed home is sealed on its own, so that a reader can follow the file.
+"""Append-only logs whose lines are encrypted one by one, so that a reader can follow the file.
 
-    a sealed line = Base64 of the sealed bytes. It begins with "+", which no line of JSON does.
+    an encrypted line = Base64 of the ciphertext. It begins with "+", which no line of JSON does.
 
-Lines are bound to their folder, since a full log is renamed from `log.jsonl` to `log.old.jsonl`.
+Lines are bound to their folder and the log's original name, since a full log is renamed from `log.jsonl` to `log.old.jsonl`.
 
-A log with open lines, from before its home was sealed, can be read and continued. Each writer has a shared lock on its file, so
-that `conversion.py` replaces only a log that has no writer.
+A log with plaintext lines from before encryption was enabled can still be read and appended to. Each writer holds a shared lock
+on its file, so that `conversion.py` replaces only logs without a writer.
 
-Limits: whoever can write to the disk can remove lines, or repeat them.
+Limit: anyone who can write to the disk can remove or repeat lines.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from ...errors import Corrupt
 from . import cipher_at, opener_at
 from .sealing import Cipher
 
-_SEALED = b"+"  # The first byte of a sealed file, 0xf8, in Base64.
+_SEALED = b"+"  # The Base64 digit that encodes the start of 0xf8, the first byte of all encrypted data.
 
 
 class LineWriter:
-    """Appends lines to a file. Many processes may do so at once: a line is one `write`."""
+    """Appends lines to a file. Many processes may append at once, since each append is a single `write`."""
 
     def __init__(self, path: Path, *, is_pinned: bool = False) -> None:
-        """`is_pinned`: lock a plain log too, against its removal. Raises `HomeKeyNeeded`."""
+        """Open the log. `is_pinned` also locks a plaintext log, to prevent its removal. Raises `HomeKeyNeeded`."""
         self._cipher = cipher_at(bound_to(path))
         self._file = _opened(path, is_shared=is_pinned or self._cipher is not None)
 
@@ -40,12 +40,12 @@ class LineWriter:
         return os.fstat(self._file).st_size
 
     def has_room(self, size_bytes_max: int) -> bool:
-        """False too if the file was replaced."""
-        found = os.fstat(self._file)
-        return found.st_nlink > 0 and found.st_size <= size_bytes_max
+        """Return whether the file is within the size limit, and has not been removed or replaced."""
+        status = os.fstat(self._file)
+        return status.st_nlink > 0 and status.st_size <= size_bytes_max
 
     def write(self, lines: bytes) -> None:
-        """Append whole lines with their ends: all, or none and an `OSError`."""
+        """Append complete lines, including their newlines. On `OSError`, none of them is written."""
         if self._cipher is not None:
             lines = sealed_lines(self._cipher, lines)
         append_whole(self._file, lines)
@@ -59,21 +59,21 @@ def _opened(path: Path, *, is_shared: bool) -> int:
         file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         if not is_shared:
             return file
-        with suppress(OSError):  # A file system without locks: there no home is sealed.
+        with suppress(OSError):  # A file system without locks cannot hold an encrypted data directory.
             fcntl.flock(file, fcntl.LOCK_SH)
         with suppress(FileNotFoundError):
             if os.path.samestat(os.fstat(file), os.stat(path)):
                 return file
-        os.close(file)  # It was removed, or replaced by its sealed copy, in the meantime.
+        os.close(file)  # The file was removed, or replaced by its encrypted copy, in the meantime.
 
 
 def bound_to(path: Path) -> Path:
-    """The first name of a log."""
+    """Return a log's path from before its rotation, to which its ciphertext is bound."""
     return path.with_name(path.name.replace(".old.", "."))
 
 
 def sealed_lines(cipher: Cipher, lines: bytes) -> bytes:
-    """Whole lines, each sealed. Those that are sealed already stay as they are."""
+    """Encrypt each line separately, skipping lines that are already encrypted."""
     return b"".join(
         line if line.startswith(_SEALED) else b64encode(cipher.seal(line)) + b"\n"
         for line in lines.splitlines(keepends=True)
@@ -81,7 +81,7 @@ def sealed_lines(cipher: Cipher, lines: bytes) -> bytes:
 
 
 def line_opener(path: Path) -> Callable[[bytes], bytes]:
-    """Gives the content of a line of this file. Raises `HomeKeyNeeded` or `Corrupt` for one that does not open."""
+    """Return a function that decrypts a line of this file, raising `HomeKeyNeeded` or `Corrupt` if that fails."""
 
     cipher: Cipher | None = None
 
@@ -100,5 +100,5 @@ def line_opener(path: Path) -> Callable[[bytes], bytes]:
 
 
 def has_sealed(data: bytes) -> bool:
-    """Whether any line of this log is sealed."""
+    """Return whether any line of this log is encrypted."""
     return data.startswith(_SEALED) or b"\n" + _SEALED in data

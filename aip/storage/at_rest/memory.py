@@ -1,4 +1,4 @@
-"""The key of a home whose nodes hold it, while its platform runs: a private file in shared memory, which is on no disk."""
+"""Keeps the key for `key: nodes` in a private file in shared memory while the platform runs, so that it is never on disk."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ..settings import Home
 
 
 def keep(home: Home, key: str) -> None:
-    """Raises `Unavailable`."""
+    """Store the key in shared memory. Raises `Unavailable` if that fails."""
     folder = _folder(home)
     try:
         folder.mkdir(mode=0o700, exist_ok=True)
@@ -29,7 +29,7 @@ def keep(home: Home, key: str) -> None:
 
 
 def read(home: Home) -> str:
-    """Empty without a key."""
+    """Return the key from shared memory, or "" if there is none."""
     folder = _folder(home)
     try:
         return (folder / "key").read_text() if is_own(folder) else ""

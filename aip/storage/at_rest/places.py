@@ -1,4 +1,4 @@
-"""The files of a home that are sealed, from the declarations of `aip/storage/stores`."""
+"""Lists the files that are encrypted at rest, from the declarations in `aip/storage/stores`."""
 
 from __future__ import annotations
 
@@ -8,31 +8,30 @@ from pathlib import PurePath
 from ..stores.lookup import all_files, declared
 from ..stores.store import Encryption
 
-Patterns = dict[str, re.Pattern[str]]  # Folders, and the names of files there.
+Patterns = dict[str, re.Pattern[str]]  # Maps a folder's glob to the pattern of the file names in it.
 
 STAMP_KEY = "effects.key"
-JOURNAL = (
-    "journal"  # `aip/runtime/journal/sealed.py` seals the files of a journal under places with this name.
-)
+# `aip/runtime/journal/sealed.py` binds the ciphertext of all of a journal's files to this name.
+JOURNAL = "journal"
 
 
 def patterns(*kinds: Encryption) -> Patterns:
     names: dict[str, list[str]] = {}
-    for one in all_files():
-        if one.files.encryption in kinds:
-            names.setdefault(one.folder, []).append(one.names)
-    return {folder: re.compile(f"(?:{'|'.join(found)})\\Z") for folder, found in names.items()}
+    for entry in all_files():
+        if entry.files.encryption in kinds:
+            names.setdefault(entry.folder, []).append(entry.names)
+    return {folder: re.compile(f"(?:{'|'.join(regexes)})\\Z") for folder, regexes in names.items()}
 
 
 SECRETS, REST = patterns(Encryption.FIRST), patterns(Encryption.FILE)
 SEALED = patterns(Encryption.FIRST, Encryption.FILE)
-# The folders at the top of a home that have journals, at any depth.
+# The top-level folders of the data directory that contain journals at any depth.
 JOURNALS = tuple(dict.fromkeys(folder.partition("/")[0] for folder in patterns(Encryption.JOURNAL)))
 
 
 def is_listed(place: PurePath) -> bool:
-    """Whether the file at this path, relative to its home, is sealed in a sealed home."""
+    """Return whether the file at this relative path is encrypted when encryption at rest is on."""
     if place.parts[0] in JOURNALS and place.name == JOURNAL:
         return True
-    found = declared(place.as_posix())
-    return found is not None and found.files.encryption in (Encryption.FIRST, Encryption.FILE)
+    entry = declared(place.as_posix())
+    return entry is not None and entry.files.encryption in (Encryption.FIRST, Encryption.FILE)

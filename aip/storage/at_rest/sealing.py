@@ -1,12 +1,13 @@
-"""Authenticated encryption of small files under a key of their owner.
+"""Authenticated encryption of small files under their owner's key.
 
     sealed = version (1 byte) · key id (8) · nonce (12) · ciphertext and tag (AES-256-GCM)
 
-Each folder ("kind"), and so each run, has a data key of its own, derived from the owner's key (HKDF with SHA-256, RFC 5869). The
-associated data are version, key id, folder and name: a file that was changed, cut, moved or given another's name does not open.
+Each folder ("kind"), and so each run, has its own data key, derived from the owner's key (HKDF with SHA-256, RFC 5869). The
+associated data are version, key id, folder and name, so a file that was changed, truncated, moved or renamed fails to decrypt.
 
-The version byte never occurs in UTF-8 (RFC 3629), and in MessagePack it is a whole value, the number -8: no text and no object is
-taken for a sealed file. A nonce is 96 random bits: one key is good for 2^32 files (NIST SP 800-38D section 8.3).
+The version byte never occurs in UTF-8 (RFC 3629), and in MessagePack it is a complete value, the number -8, so no text or
+object is mistaken for an encrypted file. A nonce is 96 random bits, so one key is good for 2^32 files (NIST SP 800-38D section
+8.3).
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ def is_sealed(data: bytes) -> bool:
 
 
 class Seal:
-    """Seals and opens bytes under one owner's key. `entropy` is `os.urandom` outside of tests."""
+    """Encrypts and decrypts bytes under one owner's key. `entropy` is `os.urandom` outside of tests."""
 
     def __init__(self, owner_key: str, entropy: Callable[[int], bytes] = os.urandom) -> None:
         if len(owner_key) < OWNER_KEY_CHARS_MIN:
@@ -54,7 +55,7 @@ class Seal:
         return self.cipher(kind, name).seal(data)
 
     def open(self, kind: str, name: str, sealed: bytes) -> bytes:
-        """Raises `HomeKeyNeeded` if another key sealed the bytes, and `Corrupt` if they are not what was sealed there."""
+        """Decrypt bytes. Raises `HomeKeyNeeded` if another key encrypted them, and `Corrupt` if they were altered or moved."""
         return self.cipher(kind, name).open(sealed)
 
     def cipher(self, kind: str, name: str) -> Cipher:
@@ -70,7 +71,7 @@ class Seal:
 
 
 class Cipher:
-    """Seals and opens the bytes of one place, such as the lines of a log."""
+    """Encrypts and decrypts the data of one file, such as the lines of a log."""
 
     def __init__(self, head: bytes, key: bytes, place: str, entropy: Callable[[int], bytes]) -> None:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -86,7 +87,7 @@ class Cipher:
         return self._head + nonce + self._key.encrypt(nonce, data, self._bound)
 
     def open(self, sealed: bytes) -> bytes:
-        """Raises as `Seal.open` does."""
+        """Decrypt bytes. Raises the same errors as `Seal.open`."""
         from cryptography.exceptions import InvalidTag
 
         if not is_sealed(sealed) or len(sealed) < OVERHEAD_BYTES:

@@ -1,4 +1,4 @@
-"""The section `at_rest:` of aip.yaml: the key that seals files of the home."""
+"""The section `at_rest:` of aip.yaml, which names the key that encrypts the data directory."""
 
 from __future__ import annotations
 
@@ -35,6 +35,6 @@ class AtRestSettings(Section):
 
 
 def key_name(home: Home) -> str:
-    """The name of the key, `NODES`, or "". Raises `SettingsInvalid`."""
+    """Return the configured key's name, `NODES`, or "" if encryption is off. Raises `SettingsInvalid`."""
     key = section(home, NAME, AtRestSettings).key
     return NODES if key == "nodes" else key.removeprefix(PREFIX)

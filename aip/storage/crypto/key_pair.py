@@ -1,4 +1,4 @@
-"""Key pairs of people who sign policies and releases (Ed25519): `ops.pem` has the private key, `ops.pub.pem` the public one."""
+"""Ed25519 key pairs for signing policies and releases: `ops.pem` holds the private key, and `ops.pub.pem` the public key."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from ...base.system.private_file import write_private
 from ...errors import UsageError
 
 PUBLIC_ENDING = ".pub.pem"
-# PEM files derive their key with 2,048 rounds of PBKDF2 (`cryptography` offers no more), which protects no short passphrase.
+# PEM encryption uses only 2,048 rounds of PBKDF2, the most that `cryptography` offers, so short passphrases are unsafe.
 PASSPHRASE_CHARS_MIN = 12
-# The first line of a person's private key, by which bundles leave the file out. Readers of PEM skip it (RFC 7468, section 2).
+# The first line of a private key, by which bundles recognise and omit the file. PEM readers skip it (RFC 7468, section 2).
 PRIVATE_HEAD = b"This is a signing key of AIP. Keep it secret.\n"
 
 
@@ -52,5 +52,5 @@ def create(path: Path, passphrase: str = "") -> Path:
 
 
 def name_of(path: Path) -> str:
-    """`ops` of ops.pem and of ops.pub.pem."""
+    """Return the name of a key pair: `ops` for both ops.pem and ops.pub.pem."""
     return path.name.removesuffix(".pem").removesuffix(".pub")

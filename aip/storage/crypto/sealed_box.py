@@ -1,4 +1,4 @@
-"""Encrypts a secret for the owner of a public key. Keys are 32 bytes, and a private one is any 32 random bytes.
+"""Encrypts a secret for the owner of a public key. Keys have 32 bytes, and any 32 random bytes are a valid private key.
 
 Sources: RFC 7748 (X25519), RFC 5869 (HKDF), RFC 8439 (ChaCha20-Poly1305). Each box has its own key pair, so that the constant
 nonce is used once.
@@ -21,13 +21,13 @@ def public_of(private: bytes) -> bytes:
 
 
 def seal(public: bytes, secret: bytes, ephemeral: bytes) -> bytes:
-    """`ephemeral` is a private key for this box alone. Raises `ValueError` for an invalid key."""
+    """Encrypt a secret for `public`. `ephemeral` is a single-use private key. Raises `ValueError` for an invalid key."""
     sender = public_of(ephemeral)
     return sender + _cipher(ephemeral, public, sender + public).encrypt(_NONCE, secret, None)
 
 
 def unseal(private: bytes, box: bytes) -> bytes | None:
-    """The secret; None if the box was sealed for another key, or altered."""
+    """Decrypt a box. Return None if it was encrypted for another key, or altered."""
     sender, sealed = box[:KEY_BYTES], box[KEY_BYTES:]
     try:
         return _cipher(private, sender, sender + public_of(private)).decrypt(_NONCE, sealed, None)

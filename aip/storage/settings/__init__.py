@@ -1,4 +1,4 @@
-"""The settings of a platform: its home folder (`Home`) and its limits (`Limits`), each with its reason."""
+"""The data directory (`Home`) and the limits (`Limits`) of a platform."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from typing import ClassVar
 from .. import stores
 
 VERSION = "0.1.0"
-GROUP_RECORD = stores.GROUP.path  # A home with replicas has this file.
-GATEWAY_RECORD = stores.GATEWAY.path  # A home whose gateway returns with the platform has this file.
+GROUP_RECORD = stores.GROUP.path  # This file exists if the data directory has replicas.
+GATEWAY_RECORD = stores.GATEWAY.path  # This file exists if the gateway restarts with the platform.
 SHARED_KEYS = {"issuing": "keys/issuer.json", "home": "keys/home.json"}  # Records of keys that nodes hold.
 RECOVERY_RECORD = "keys/recovery.json"
 
@@ -23,69 +23,68 @@ class Limits:
     `aip.testing.platform(limits=Limits(mailbox_max=2))` tests an agent under other limits.
     """
 
-    # Messages
-    # A larger value belongs in an artifact: it would delay its whole frame.
+    # The largest payload. A larger value would delay its whole frame, and belongs in an artifact.
     payload_bytes_max: int = 8 * 2**20
-    payload_depth_max: int = 64  # Deeper JSON attacks recursive readers.
-    frame_items_max: int = 2_000  # One delivery must fit well inside a second of a receiver's loop.
-    frame_bytes_max: int = 16 * 2**20  # One delivery between two processes.
-    call_depth_max: int = 32  # A chain of calls this long is a loop that changes its keys.
+    payload_depth_max: int = 64  # Deeper JSON could overflow the stack of recursive readers.
+    frame_items_max: int = 2_000  # Messages per frame. A receiver must handle a frame in well under a second.
+    frame_bytes_max: int = 16 * 2**20  # The size of one frame between two processes.
+    call_depth_max: int = 32  # A longer chain of calls is assumed to be a loop with changing keys.
     call_timeout_s: float = 60.0  # The deadline of calls that set none.
     # Mailboxes
-    mailbox_max: int = 1_000  # Messages that wait for one agent.
-    stalled_max: int = 10_000  # Messages of one cell that wait for a full mailbox somewhere.
-    pairs_max: int = 4_096  # Senders whose last sequence number one agent remembers.
+    mailbox_max: int = 1_000  # The most messages that wait for one agent.
+    stalled_max: int = 10_000  # The most messages of one cell that wait for space in a full mailbox.
+    pairs_max: int = 4_096  # The senders whose last sequence number one agent remembers.
     # Cells
-    density: int = 500  # Agents of one cell, unless the pool sets another number.
+    density: int = 500  # The agents per cell, unless the pool sets another number.
     agents_per_cell_max: int = 200_000  # The highest `density` that a plan may set.
-    spawn_per_agent_max: int = 10_000  # Children one agent may spawn: spawning without end ends here.
-    threads_max: int = 16  # Synchronous capabilities of one cell that run at the same time.
-    idle_passivate_s: float = 300.0  # An agent without messages this long is checkpointed and leaves memory.
+    spawn_per_agent_max: int = 10_000  # The children that one agent may spawn, which stops runaway spawning.
+    threads_max: int = 16  # The synchronous capabilities that one cell runs at the same time.
+    idle_passivate_s: float = 300.0  # An agent that is idle this long is checkpointed and unloaded.
     idle_pool_s: float = 120.0  # A pool without agents and runs keeps its cells this long.
-    checkpoint_bytes_max: int = 16 * 2**20  # The state that one `ctx.checkpoint` saves.
-    # Audit entries that agents write themselves. They are kept for good, and must not fill the disk: 1.4 GB a day at most.
+    checkpoint_bytes_max: int = 16 * 2**20  # The size of the state that one `ctx.checkpoint` saves.
+    # The size of an audit entry that an agent writes. These are kept forever, so the limits allow at most 1.4 GB a day.
     note_bytes_max: int = 16 * 2**10
-    notes_per_s: float = 10.0  # The rate of such entries.
-    note_bytes_per_s: float = 16 * 2**10  # The rate of their bytes.
-    notes_ahead_s: float = 10.0  # Bursts may use these rates for so many seconds at once.
-    stream_window: int = 64  # Chunks of one stream in flight before its agent waits for its reader.
+    notes_per_s: float = 10.0  # The rate at which agents may write audit entries.
+    note_bytes_per_s: float = 16 * 2**10  # The byte rate of agents' audit entries.
+    notes_ahead_s: float = 10.0  # A burst may use this many seconds' worth of these rates at once.
+    stream_window: int = 64  # The unread chunks of a stream at which its agent waits for the reader.
     loop_warn_s: float = 1.0  # The watchdog reports the agent that blocks its cell's loop this long.
-    loop_fatal_s: float = 30.0  # After this long the cell is ended, for the sake of its other agents.
-    # Any other process of the platform that is silent this long is replaced, which takes up to 20 s more on a busy machine.
+    loop_fatal_s: float = 30.0  # A cell that is blocked this long is killed, to protect its other agents.
+    # Any other platform process that is unresponsive this long is replaced, which takes up to 20 s more on a busy machine.
     frozen_s: float = 25.0
-    # Failed starts of one agent within agent_restart_window_s before it is given up.
+    # An agent is no longer restarted after this many failed starts within agent_restart_window_s.
     agent_restarts_max: int = 5
     agent_restart_window_s: float = 60.0  # The time in which failed starts are counted.
-    idle_stop_s: float = 1_800.0  # A platform that is unused this long ends itself; 0: never.
-    # The orchestrator restarts after so many ends of its children. Ray keeps about 15 KB of each in it (`root/leftovers.py`).
+    idle_stop_s: float = 1_800.0  # A platform that is unused this long stops itself; 0 means never.
+    # The orchestrator restarts after this many child exits, since Ray keeps about 15 KB for each (`root/leftovers.py`).
     ended_processes_max: int = 10_000
     # Plans
-    idle_run_s: float = 15.0  # A run that only waits for a person this long gives up its processes.
+    idle_run_s: float = 15.0  # A run that has only waited for a person this long releases its processes.
     # An update of a service whose work fails within this time is rolled back.
     update_watch_s: float = 3_600.0
-    plan_bytes_max: int = 8 * 2**20  # The file of a plan.
-    plan_depth_max: int = 50  # Levels of nesting in its YAML.
-    plan_tasks_max: int = 20_000  # Tasks of one plan.
-    fan_out_max: int = 100_000  # Items of one for_each.
+    plan_bytes_max: int = 8 * 2**20  # The size of a plan file.
+    plan_depth_max: int = 50  # The nesting depth of a plan's YAML.
+    plan_tasks_max: int = 20_000  # The number of tasks in one plan.
+    fan_out_max: int = 100_000  # The number of items in one for_each.
     inline_bytes_max: int = 4 * 2**10  # Larger results are artifacts; the journal keeps their hashes.
-    bundle_bytes_max: int = 32 * 2**20  # Code and data beside a plan, copied to the cells.
+    bundle_bytes_max: int = 32 * 2**20  # The size of the code and data beside a plan, which cells copy.
     # Journals
-    segment_bytes_max: int = 32 * 2**20  # One file of a journal.
-    record_bytes_max: int = 16 * 2**20  # One record of a journal.
+    segment_bytes_max: int = 32 * 2**20  # The size of one journal file.
+    record_bytes_max: int = 16 * 2**20  # The size of one journal record.
     # Runs
-    run_hosts: int = 2  # Processes that runs share.
+    run_hosts: int = 2  # The number of processes that runs share.
     # Workspaces
-    workspace_command_s: float = 120.0  # The time of one command.
+    workspace_command_s: float = 120.0  # The time limit of one command.
     workspace_memory_bytes: int = 2**30  # The memory of all processes of a command.
     workspace_processes_max: int = 128  # The processes and threads of a command.
-    workspace_bytes_max: int = 256 * 2**20  # The files of one workspace, without its attachments.
+    workspace_bytes_max: int = 256 * 2**20  # The total size of a workspace's files, without attachments.
     workspace_files_max: int = 20_000  # The files and folders of one workspace.
     workspace_commands_max: int = 8  # The commands that one cell runs at a time.
     # The broker
-    broker_partitions: int = 1  # The processes among which people's chats are divided.
+    broker_partitions: int = 1  # The number of broker processes among which people's chats are divided.
 
     def but(self, **changes: float) -> Limits:
-        """A copy with some limits changed.
+        """Return a copy with some limits changed.
 
         Args:
             changes: New values, by the names of their limits.
@@ -98,14 +97,14 @@ DEFAULT_LIMITS = Limits()
 
 @dataclass(frozen=True, slots=True)
 class Home:
-    """The folder with all state of one platform (`AIP_HOME`, default `~/.aip`)."""
+    """The data directory, which holds all state of one platform (`AIP_HOME`, default `~/.aip`)."""
 
     root: Path
     embedded: ClassVar[Home | None] = None
 
     @classmethod
     def find(cls, given: Home | Path | str | None = None) -> Home:
-        """The given data directory, else the one that this process embeds, else that of `AIP_HOME`, else `~/.aip`."""
+        """Return the given data directory, else the one that this process embeds, else `AIP_HOME`, else `~/.aip`."""
         if isinstance(given, Home):
             return given
         if not given and Home.embedded is not None:
@@ -113,12 +112,12 @@ class Home:
         return cls(Path(given or os.environ.get("AIP_HOME") or Path.home() / ".aip").expanduser().absolute())
 
     def make(self) -> None:
-        """Create the folder, for its owner only: it has the inputs and answers of agents."""
+        """Create the data directory, accessible only to its owner because it holds agents' inputs and answers."""
         self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
 
     @property
     def platform(self) -> Path:
-        """Files of the running platform: token, address, sockets, fence page, health pages, logs."""
+        """The folder of the running platform's token, address, sockets, fence page, health pages and logs."""
         return stores.PLATFORM.at(self)
 
     @property
@@ -131,12 +130,12 @@ class Home:
 
     @property
     def code(self) -> Path:
-        """Bundles of user code by digest."""
+        """The folder with the bundles of user code, by digest."""
         return stores.CODE.at(self)
 
     @property
     def state(self) -> Path:
-        """Journals of the control actors: orchestrator, registry, checkpoint shards."""
+        """The folder with the journals of the control actors: orchestrator, registry and checkpoint shards."""
         return self.root / "state"
 
     def data(self, project: str, name: str) -> Path:
@@ -164,5 +163,5 @@ class Home:
 
     @property
     def shared_keys(self) -> list[str]:
-        """The names of the keys that nodes hold."""
+        """The names of the keys that are secret-shared among the nodes."""
         return [name for name, record in SHARED_KEYS.items() if (self.root / record).exists()]

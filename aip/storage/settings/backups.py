@@ -1,4 +1,4 @@
-"""The section `backups` of aip.yaml: when the platform backs itself up, how many files it keeps, and what it hands them to."""
+"""The section `backups` of aip.yaml: the backup schedule, the number of files to keep, and the command to run on each."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TIMEOUT_S_MAX = 86_400
 
 def _absolute(folder: str) -> str:
     if folder and ("\0" in folder or not Path(folder).is_absolute()):
-        raise ValueError("an absolute path, such as /var/backups/aip")
+        raise ValueError("write an absolute path, such as /var/backups/aip")
     return folder
 
 
@@ -44,7 +44,7 @@ def _timezone(name: str) -> str:
 
 def _command(words: list[str]) -> list[str]:
     if words and (not words[0] or any("\0" in word for word in words)):
-        raise ValueError("a program and its arguments, as a list")
+        raise ValueError("write a program and its arguments, as a list")
     if words and not any(FILE_WORD in word or FOLDER_WORD in word for word in words[1:]):
         raise ValueError(f'no argument names the backup: add "{FILE_WORD}" or "{FOLDER_WORD}"')
     return words
@@ -84,5 +84,5 @@ class BackupSettings(Section):
         return self
 
     def next_s(self, after_s: float) -> float:
-        """The first time of the schedule that is later than this one."""
+        """Return the first scheduled time after `after_s`."""
         return next(cron_times(self.cron, self.timezone, after_s), float("inf"))

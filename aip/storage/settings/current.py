@@ -1,7 +1,7 @@
-"""The settings of a section that are in force, for processes that only read them.
+"""Provides the settings of a section that are currently in force, to processes that only read them.
 
-One process follows each section, records its changes and keeps the last valid settings (`actors/records/live_settings.py`). While
-the file is invalid, those hold for every reader.
+One process watches each section, records its changes and stores the last valid settings (`actors/records/live_settings.py`).
+While the file is invalid, every reader uses those stored settings.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class CurrentSettings(Generic[M]):
         self._value = model()
 
     def get(self) -> M:
-        """The settings now. It takes one system call while the file is unchanged."""
+        """Return the current settings. This costs one system call while the file is unchanged."""
         if (seen := stamp(self._path)) != self._seen:
             self._seen = seen
             try:
@@ -44,16 +44,16 @@ def kept_at(home: Home, name: str) -> Path:
 
 
 def last_good(home: Home, name: str, model: type[M]) -> M | None:
-    """The last valid settings that differed from the file; None if only the defaults were ever in force."""
+    """Return a section's last valid settings, or None if only the defaults were ever in force."""
     try:
         return model.model_validate_json(kept_at(home, name).read_bytes())
-    except (FileNotFoundError, ValidationError):  # It may be from a version with other settings.
+    except (FileNotFoundError, ValidationError):  # The file may be from a version with different settings.
         return None
 
 
 def stamp(path: os.PathLike[str]) -> tuple[int, int, int] | None:
     try:
-        found = os.stat(path)
+        status = os.stat(path)
     except FileNotFoundError:
         return None
-    return found.st_mtime_ns, found.st_size, found.st_ino
+    return status.st_mtime_ns, status.st_size, status.st_ino

@@ -1,7 +1,8 @@
-"""The record of each running `aip dev` for the other processes of its home: its `gateway`, and the `folder` of its `.env`.
-Each replica of a gateway offers its public address as `console`.
+"""Lets a running `aip dev` publish its `gateway`, and the `folder` of its `.env`, to other processes of its data directory.
 
-A record counts while its command holds a lock on it, so none outlives `kill -9`.
+Each gateway replica publishes its public address as `console`.
+
+A record is valid only while its process holds a lock on it, so no record outlives `kill -9`.
 """
 
 from __future__ import annotations
@@ -33,10 +34,10 @@ def offer(home: Home, kind: Kind, value: str) -> Iterator[None]:
 
 
 def offered(home: Home, kind: Kind) -> Iterator[str]:
-    """The values, the oldest first. Removes the records of commands that were killed."""
+    """Yield the published values of this kind, oldest first. Records of killed processes are removed."""
     for path in sorted(home.platform.glob(f"dev-*.{kind}")):
         with suppress(FileNotFoundError), path.open("rb") as file:
-            if value := file.read():  # An empty one may not be locked yet.
+            if value := file.read():  # An empty file may not have been locked by its writer yet.
                 try:
                     fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
                     path.unlink()

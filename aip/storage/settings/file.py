@@ -1,4 +1,4 @@
-"""`AIP_HOME/aip.yaml`: the settings of a platform, in sections, each with a model of its own.
+"""Reads and validates `AIP_HOME/aip.yaml`, the platform's settings file. Each section has its own pydantic model.
 
     kill:
       reset_signers: 3
@@ -9,10 +9,10 @@
     settings`,
                           configs/aip.yaml and the tests then have it too
 
-Nothing in the file is ignored. An unknown section or setting is an error that names its line and the nearest known name; so are a
-value out of its range and a key that occurs twice. A wrong value in one section leaves the others readable: a typing error in
-`notify` does not reset the kill switch to its defaults. Defaults hold without the file, and for settings that it leaves out;
-`sample` lists them (configs/aip.yaml).
+Nothing in the file is ignored. An unknown section or setting is an error that names its line and the nearest known name. A
+value out of range and a duplicate key are errors too. A wrong value in one section leaves the others readable: a typo in
+`notify` does not reset the kill switch to its defaults. Defaults apply to a missing file and to omitted settings; `sample`
+lists them (configs/aip.yaml).
 
 Readers decide when a change takes effect: `limits` at the next start, the others within a second
 (`actors/records/live_settings.py`).
@@ -35,10 +35,10 @@ from ...errors import UsageError
 from . import Home
 
 FILE = "aip.yaml"
-FILE_BYTES_MAX = 256 * 2**10  # The file is written by hand: a larger one is another file.
-DEPTH_MAX = 20  # libyaml's own loader recurses as deep as the text, until the process crashes.
+FILE_BYTES_MAX = 256 * 2**10  # The file is written by hand, so a larger one is probably the wrong file.
+DEPTH_MAX = 20  # libyaml's loader recurses without a limit, so deep nesting would crash the process.
 PROBLEMS_MAX = 100
-# The model of each section, by name: a reader imports only its own.
+# The import path of each section's model, so that a reader imports only the model that it needs.
 SECTIONS: Mapping[str, str] = {
     "limits": "aip.storage.settings.limits:LimitSettings",
     "kill": "aip.governance.kill.settings:KillSettings",
@@ -56,16 +56,16 @@ SECTIONS: Mapping[str, str] = {
     "facilitator": "aip.protocols.x402.settings:FacilitatorSettings",
     "consensus": "aip.consensus.settings:ConsensusSettings",
 }
-# Sections that used to be files of their own: kill.yaml, …
+# Sections that older versions read from separate files, such as kill.yaml.
 ONCE_FILES = frozenset({"kill", "notify", "audit"})
-# By pydantic's error: what a setting takes, and the types that give it.
+# For each pydantic error type: a description of the expected value, and its Python types.
 _PLAIN: Mapping[str, tuple[str, tuple[type, ...]]] = {
     "int_type": ("a whole number", (int,)),
     "float_type": ("a number", (int, float)),
     "bool_type": ("true or false", (bool,)),
 }
 KeyPath = tuple[str | int, ...]
-Place = tuple[int, int]  # Line and column, from 1.
+Place = tuple[int, int]  # The 1-based line and column.
 M = TypeVar("M", bound="Section")
 B = TypeVar("B", bound=BaseModel)
 
@@ -92,7 +92,7 @@ class Problem:
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """The content of the file: plain values, and the place of each."""
+    """A parsed settings file: its plain values, and the position of each key and value."""
 
     path: Path
     values: dict[str, Any] = field(default_factory=dict)
@@ -100,46 +100,46 @@ class Document:
     places: dict[KeyPath, Place] = field(default_factory=dict)
 
     def where(self, path: KeyPath, *, key: bool = False) -> str:
-        """FILE:LINE:COLUMN of a value or its key, or of the nearest part around it that the file has."""
-        known = self.keys if key else self.places
-        while path and path not in known:
+        """Return FILE:LINE:COLUMN of a value or its key, or of its nearest ancestor that the file contains."""
+        positions = self.keys if key else self.places
+        while path and path not in positions:
             path = path[:-1]
-        line, column = known.get(path, (1, 1))
+        line, column = positions.get(path, (1, 1))
         return f"{self.path}:{line}:{column}"
 
 
 def section(home: Home, name: str, model: type[M]) -> M:
-    """A section as it is in the file now. Raises `SettingsInvalid` for an error in it, or one that may hide it."""
+    """Read one section from the file. Raises `SettingsInvalid` for an error in the section, or one that may hide it."""
     document = read(home)
-    found, problems = _validated(home, document, name, model)
-    if found is None:
+    settings, problems = _validated(home, document, name, model)
+    if settings is None:
         raise invalid(problems)
-    return found
+    return settings
 
 
 def check(home: Home) -> dict[str, Section]:
-    """All sections. Raises `SettingsInvalid` with the problems of all."""
+    """Read all sections. Raises `SettingsInvalid` with the problems of all of them."""
     document = read(home)
     sections: dict[str, Section] = {}
     problems: list[Problem] = []
     for name in SECTIONS:
-        found, wrong = _validated(home, document, name, model_of(name))
+        settings, wrong = _validated(home, document, name, model_of(name))
         problems += wrong
-        if found is not None:
-            sections[name] = found
+        if settings is not None:
+            sections[name] = settings
     if problems:
         raise invalid(problems)
     return sections
 
 
 def flat(values: Mapping[str, Any], before: str = "") -> dict[str, Any]:
-    """Every setting by its path: `triggers.spend_rate.level`. An empty map is a value."""
-    found: dict[str, Any] = {}
+    """Flatten settings to dotted paths such as `triggers.spend_rate.level`. An empty map counts as a value."""
+    flattened: dict[str, Any] = {}
     for key, value in values.items():
-        found |= (
+        flattened |= (
             flat(value, f"{before}{key}.") if isinstance(value, dict) and value else {f"{before}{key}": value}
         )
-    return found
+    return flattened
 
 
 def model_of(name: str) -> type[Section]:
@@ -152,22 +152,22 @@ def invalid(problems: list[Problem]) -> SettingsInvalid:
     first = problems[0]
     more = f" (and {len(problems) - 1} more)" if len(problems) > 1 else ""
     listed = [
-        {"where": one.where, "message": one.message, "hint": one.hint} for one in problems[:PROBLEMS_MAX]
+        {"where": item.where, "message": item.message, "hint": item.hint} for item in problems[:PROBLEMS_MAX]
     ]
     rest = {"problems": listed} if more else {}
     return SettingsInvalid(f"{first.where}: {first.message}{more}", hint=first.hint, **rest)
 
 
-# From text to values with places ----------------------------------------------------------------------------------------
+# Parsing text into values with positions
 
 
 def read(home: Home) -> Document:
-    """The content of the file. Raises `SettingsInvalid` for invalid YAML, a key that occurs twice and an unknown section."""
+    """Parse aip.yaml. Raises `SettingsInvalid` for invalid YAML, a duplicate key or an unknown section."""
     return _read(home.root / FILE, SECTIONS)
 
 
 def read_other(path: Path, models: Mapping[str, type[Section]]) -> dict[str, Section]:
-    """The sections of another file that is read with the same care. Raises `SettingsInvalid` with the problems of all."""
+    """Read and validate the sections of another settings file. Raises `SettingsInvalid` with all its problems."""
     document = _read(path, models)
     found = {name: _validated(Home(path.parent), document, name, models[name]) for name in document.values}
     if problems := [problem for _, wrong in found.values() for problem in wrong]:
@@ -176,7 +176,7 @@ def read_other(path: Path, models: Mapping[str, type[Section]]) -> dict[str, Sec
 
 
 def read_whole(path: Path, model: type[B], size_bytes_max: int) -> B:
-    """Another file that is one model as a whole, and may have aliases. Raises `SettingsInvalid` with all its problems."""
+    """Validate a whole YAML file, which may use aliases, as one model. Raises `SettingsInvalid` with all its problems."""
     document = _read(path, model.model_fields, size_bytes_max, aliases=True)
     try:
         return model.model_validate(document.values)
@@ -241,17 +241,17 @@ def _fill(document: Document, data: bytes, sections: Collection[str], aliases: b
 
 
 def _stray(path: Path, text: str, marks: list[Any]) -> Problem | None:
-    """A look-alike character in one of these lines, if there is one."""
+    """Report a look-alike character in the lines of these YAML error marks, if there is one."""
     lines = text.split("\n")
-    # A key without its colon continues in the next line, and the error names only that one.
+    # Also check the previous line: a key without its colon continues on the next line, which the error then names.
     for line in sorted({line for mark in marks for line in (mark.line, mark.line + 1)}):
-        if (found := stray_in(lines, line)) is not None:
-            return Problem(f"{path}:{line}:{found.column}", f"here is {found.message}", found.hint)
+        if (odd := stray_in(lines, line)) is not None:
+            return Problem(f"{path}:{line}:{odd.column}", f"here is {odd.message}", odd.hint)
     return None
 
 
 def _refuse_unfit(path: Path, text: str, aliases: bool) -> None:
-    """Refuse what the loader must not see, event by event. Raises `SettingsInvalid`."""
+    """Raise `SettingsInvalid` for excessive nesting or forbidden aliases, before the loader sees them."""
     depth = 0
     for event in yaml.parse(text, Loader=yaml.CSafeLoader):
         depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
@@ -264,7 +264,7 @@ def _refuse_unfit(path: Path, text: str, aliases: bool) -> None:
 
 
 def _places(document: Document, node: yaml.Node, path: KeyPath, seen: set[yaml.Node]) -> Iterator[Problem]:
-    """Enter the places of all keys and values. An alias is not followed: it may lead to its own node."""
+    """Record the positions of all keys and values, and report duplicate keys. Aliases may be cyclic, and are not followed."""
     document.places[path] = (node.start_mark.line + 1, node.start_mark.column + 1)
     if node in seen:
         return
@@ -307,17 +307,17 @@ def _problems(
     document: Document, start: KeyPath, model: type[BaseModel], error: ValidationError
 ) -> list[Problem]:
     shape = Shape(model)
-    # Unknown names first: a missing one is mostly the one that was meant.
-    found = sorted(error.errors(include_url=False), key=lambda one: one["type"] == "missing")
-    return [_problem(document, start, shape, one) for one in found[:PROBLEMS_MAX]]
+    # Report unknown names before missing ones, since an unknown name is usually a misspelling of the missing one.
+    details = sorted(error.errors(include_url=False), key=lambda detail: detail["type"] == "missing")
+    return [_problem(document, start, shape, detail) for detail in details[:PROBLEMS_MAX]]
 
 
 def _problem(document: Document, start: KeyPath, shape: Shape, error: Any) -> Problem:
     kind, inner = error["type"], tuple(error["loc"])
     path, dotted = (*start, *inner), ".".join(map(str, (*start, *inner)))
     if kind == "extra_forbidden":
-        known = shape.at(inner[:-1]).get("properties", {})
-        hint = nearest(str(inner[-1]), known) or f"there are {', '.join(known)}"
+        names = shape.at(inner[:-1]).get("properties", {})
+        hint = nearest(str(inner[-1]), names) or f"there are {', '.join(names)}"
         around = ".".join(map(str, path[:-1]))
         return Problem(document.where(path, key=True), f"`{around}` has no setting `{inner[-1]}`", hint)
     if kind == "missing":
@@ -333,7 +333,7 @@ def _problem(document: Document, start: KeyPath, shape: Shape, error: Any) -> Pr
         hint = "remove the quotes around it" if quoted_kind(error["input"]) in types else ""
         return Problem(place, f"`{dotted}` is a text, and must be {wanted}{limits}", hint)
     if range_ := bounds(schema):
-        # Only numbers are quoted: a text may be a secret in the wrong place.
+        # Only numbers are echoed, since a string may be a misplaced secret.
         is_number = isinstance(error["input"], int | float) and not isinstance(error["input"], bool)
         given = f" is {error['input']}; it" if is_number else ""
         return Problem(place, f"`{dotted}`{given} must be {range_}")
@@ -342,13 +342,13 @@ def _problem(document: Document, start: KeyPath, shape: Shape, error: Any) -> Pr
 
 
 class Shape:
-    """A model's JSON Schema, walked by the path of a value."""
+    """Looks up parts of a model's JSON Schema by the path of a value."""
 
     def __init__(self, model: type[BaseModel]) -> None:
         self._whole = model.model_json_schema()
 
     def at(self, path: KeyPath) -> dict[str, Any]:
-        """The schema of the value there; empty where the schema has none."""
+        """Return the schema of the value at this path, or an empty schema if there is none."""
         here = self.resolved(self._whole)
         for part in path:
             inner = here.get("properties", {}).get(part) or here.get("additionalProperties")
@@ -357,19 +357,19 @@ class Shape:
         return here
 
     def resolved(self, schema: dict[str, Any]) -> dict[str, Any]:
-        """The schema with its references resolved, and the X of `X or nothing`. Keys beside a reference override it."""
-        found = dict(schema)
-        while "$ref" in found or "anyOf" in found:
-            if "$ref" in found:
-                inner = self._whole["$defs"][found.pop("$ref").rpartition("/")[2]]
+        """Resolve a schema's references, and reduce `X | None` to X. Keys beside a reference override its target's."""
+        merged = dict(schema)
+        while "$ref" in merged or "anyOf" in merged:
+            if "$ref" in merged:
+                inner = self._whole["$defs"][merged.pop("$ref").rpartition("/")[2]]
             else:
-                inner = next(one for one in found.pop("anyOf") if one.get("type") != "null")
-            found = {**inner, **found}
-        return found
+                inner = next(branch for branch in merged.pop("anyOf") if branch.get("type") != "null")
+            merged = {**inner, **merged}
+        return merged
 
 
 def bounds(schema: Mapping[str, Any]) -> str:
-    """The allowed values in words: `1 to 16`, `more than 0, at most 60`, `one of a, b`; "" without a limit."""
+    """Describe the allowed values, such as `1 to 16` or `one of a, b`. Return "" if there is no limit."""
     if options := schema.get("enum"):
         return f"one of {', '.join(map(str, options))}"
     low, high = schema.get("minimum"), schema.get("maximum")
@@ -404,10 +404,11 @@ HEAD = """\
 
 
 def sample() -> str:
-    """Every setting with its default, as a file that changes nothing: configs/aip.yaml, and the output of `aip settings sample`.
+    """Return a commented-out file with every setting and its default: configs/aip.yaml, and the output of `aip settings
+    sample`.
 
-    It is made from the models that read aip.yaml. A line that begins with `#` and a letter or space of the YAML itself is a
-    setting: without its `#` it has the default, or an example where there is none.
+    It is generated from the models that read aip.yaml. Removing the leading `#` from a setting's line gives its default, or an
+    example if it has no default.
     """
     return (
         "\n".join([HEAD, *(line for name in SECTIONS for line in (*_section(name), ""))]).rstrip("\n") + "\n"
@@ -425,26 +426,26 @@ def _section(name: str) -> Iterator[str]:
 
 
 def _settings(shape: Shape, schema: dict[str, Any], given: dict[str, Any], depth: int) -> Iterator[str]:
-    """The settings of a map. Values of an example override the defaults."""
+    """Yield the sample lines for the settings of a map. The example values in `given` override the defaults."""
     for key, property_ in schema["properties"].items():
-        one = shape.resolved(property_)
-        value = given.get(key, next(iter(one.get("examples", ())), one.get("default", {})))
-        if "properties" in one:
+        sub = shape.resolved(property_)
+        value = given.get(key, next(iter(sub.get("examples", ())), sub.get("default", {})))
+        if "properties" in sub:
             if key in given or ("default" in property_ and property_["default"] is not None):
-                yield _line(depth, f"{key}:", one.get("description", ""))
-                yield from _settings(shape, one, given.get(key, {}), depth + 1)
-        elif isinstance(inner := one.get("additionalProperties"), dict) and "$ref" in inner and value:
-            yield _line(depth, f"{key}:", one["description"])
-            yield from _entries(shape, one, value, depth + 1)
+                yield _line(depth, f"{key}:", sub.get("description", ""))
+                yield from _settings(shape, sub, given.get(key, {}), depth + 1)
+        elif isinstance(inner := sub.get("additionalProperties"), dict) and "$ref" in inner and value:
+            yield _line(depth, f"{key}:", sub["description"])
+            yield from _entries(shape, sub, value, depth + 1)
         else:
-            range_ = bounds(one)
+            range_ = bounds(sub)
             yield _line(
-                depth, f"{key}: {_written(value)}", one["description"] + (f" [{range_}]" if range_ else "")
+                depth, f"{key}: {_written(value)}", sub["description"] + (f" [{range_}]" if range_ else "")
             )
 
 
 def _entries(shape: Shape, schema: dict[str, Any], examples: dict[str, Any], depth: int) -> Iterator[str]:
-    """The settings of a map whose names the owner chooses."""
+    """Yield the sample lines for a map whose keys the user chooses."""
     inner = shape.resolved(schema["additionalProperties"])
     for name, example in examples.items():
         yield _line(depth, f"{name}:", inner["description"])
@@ -457,7 +458,7 @@ def _line(depth: int, text: str, meaning: str) -> str:
 
 
 def _written(value: Any) -> str:
-    """The value without quotes that YAML does not need."""
+    """Format a value as YAML, without unnecessary quotes."""
     if isinstance(value, float) and value == int(value):
         return str(int(value))
     if isinstance(value, str) and value and value.replace("-", "").replace(".", "").isalnum():

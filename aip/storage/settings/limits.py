@@ -1,8 +1,8 @@
-"""The section `limits` of aip.yaml: the limits that a person has a reason to change, with their ranges.
+"""The section `limits` of aip.yaml: the limits that an operator may change, with their ranges.
 
-The other ones of `aip.storage.settings.Limits` depend on each other (a frame must carry a payload, a journal's record a
-checkpoint) or protect a reader from hostile input, and change only with the code. The control node reads these when its
-platform starts, and passes them to every process on every node.
+The other limits in `aip.storage.settings.Limits` depend on each other (a frame must fit a payload, and a journal record a
+checkpoint) or protect a reader from hostile input, so they change only with the code. The control node reads this section when
+its platform starts, and passes it to every process on every node.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The section `retention` of aip.yaml: how long a home keeps what has ended. Without a time, a kind of data is kept for good."""
+"""The section `retention` of aip.yaml: how long finished work is kept. Data without a setting is kept forever."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from .file import FILE, Section, section
 NAME = "retention"
 DAYS_MAX = 36_600
 
-# The text of a new home's aip.yaml.
+# The initial aip.yaml of a new data directory.
 NEW_HOME = """\
 # The settings of this platform. `aip settings sample` shows all that there are.
 
@@ -57,18 +57,18 @@ class RetentionSettings(Section):
     ] = None
 
     def days_of(self, store: Store) -> float | None:
-        """How long a store keeps its data; None for good, or by rules of its own."""
+        """Return the days for which a store keeps its data, or None if it keeps data forever or by its own rules."""
         times = [getattr(self, name) for name in store.retention.settings]
         return max(times) if times and all(times) else None
 
 
 def load(home: Home) -> RetentionSettings:
-    """Raises `SettingsInvalid` that names the line and the setting."""
+    """Read the `retention` section. Raises `SettingsInvalid`, which names the line and the setting."""
     return section(home, NAME, RetentionSettings)
 
 
 def write_defaults(home: Home) -> None:
-    """Give a new home its aip.yaml. A file that its owner has written stays as it is."""
+    """Write the initial aip.yaml of a new data directory, unless the file already exists."""
     if not (home.root / FILE).is_symlink():
         with suppress(FileExistsError):
             write_private(home.root / FILE, NEW_HOME)

@@ -11,7 +11,7 @@ from .. import stores
 from . import Home
 
 PREFIX = "secret:"
-# The name of an environment variable, and so also of a file.
+# A secret's name must be a valid environment variable name, which is also a safe file name.
 NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,127}\Z")
 
 
@@ -20,7 +20,7 @@ def is_reference(text: str) -> bool:
 
 
 def check_name(name: str) -> str:
-    """Return the name, or raise `UsageError`, without quoting a text that may be the secret itself."""
+    """Return the name, or raise `UsageError`. The error does not quote the text, which may be the secret itself."""
     if not NAME.match(name):
         raise UsageError(
             "this is not the name of a secret", hint="letters, digits and _, not beginning with a digit"
@@ -29,7 +29,7 @@ def check_name(name: str) -> str:
 
 
 def file_of(name: str, home: Home | None = None) -> Path:
-    """Raises `UsageError` if this disk takes the name for that of another secret."""
+    """Return the path of a secret's file. Raises `UsageError` if it collides with another on a case-insensitive disk."""
     path = stores.SECRETS.at(home or Home.find()) / check_name(name)
     if other := other_spelling(path):
         raise UsageError(

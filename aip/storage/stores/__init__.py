@@ -1,4 +1,4 @@
-"""Every store of a home, declared once. Code gets its paths here, as in `stores.LEDGER.at(home)`.
+"""Declares every store of the data directory. Code gets its paths here, as in `stores.LEDGER.at(home)`.
 
     store.py       the fields of a declaration
     lookup.py      finds the declaration of a file
@@ -579,11 +579,11 @@ SETTINGS = Store(
 )
 
 
-# Notes of the platform to itself ------------------------------------------------------------------------------------------
+# The platform's own bookkeeping
 
 
 def _note(name: str, path: str, holds: str, files: tuple[Files, ...], if_lost: str) -> Store:
-    """A store that has nothing of people, and does not grow."""
+    """Declare a store that holds no personal data and does not grow."""
     return Store(name, path, holds, 1, files, "", IMPERSONAL, FOR_GOOD, Quota.NONE, if_lost)
 
 
@@ -666,9 +666,9 @@ FORMER_PROXY = _note(
     "former proxy", "state/proxy", "spending of an earlier version", journal(), "nothing changes"
 )
 
-ALL = tuple(one for one in globals().values() if isinstance(one, Store))
+ALL = tuple(value for value in globals().values() if isinstance(value, Store))
 
 
 def has_messages(home: Rooted, *project: str) -> bool:
-    """Whether the broker has a journal, of this project or of any. A request to it would start it, and make one."""
+    """Return whether the broker has a journal for this project, or for any. Asking the broker would create a journal."""
     return MESSAGES.at(home, *project).exists() or PARTITIONS.at(home, *project).exists()

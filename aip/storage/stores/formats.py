@@ -1,4 +1,4 @@
-"""Records the version of each store in a home, so that an earlier AIP refuses the home before it touches anything."""
+"""Records each store's format version, so that an older AIP refuses a newer data directory before changing anything."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ def versions() -> dict[str, int]:
 
 
 def recorded(home: Rooted) -> dict[str, int]:
-    """Empty for a new home, and for one from before this record. Raises `Corrupt`."""
+    """Return the recorded version of each store; empty for a new or very old data directory. Raises `Corrupt`."""
     path = FORMATS.at(home)
     try:
-        found = json.loads(path.read_bytes())["stores"]
-        return {str(name): int(version) for name, version in found.items()}
+        stores = json.loads(path.read_bytes())["stores"]
+        return {str(name): int(version) for name, version in stores.items()}
     except (
         FileNotFoundError,
         NotADirectoryError,
         PermissionError,
-    ):  # The command that needs the home reports those.
+    ):  # The command that needs the data directory reports these errors.
         return {}
     except (ValueError, LookupError, TypeError, AttributeError):
         raise Corrupt(
@@ -38,25 +38,25 @@ def recorded(home: Rooted) -> dict[str, int]:
 
 
 def refuse_later(home: Rooted) -> None:
-    """Raise `FromLater` if a later AIP has used this home."""
-    known = versions()
+    """Raise `FromLater` if a later version of AIP has used this data directory."""
+    supported = versions()
     for name, version in recorded(home).items():
-        if version > known.get(name, 0):
-            raise from_later(home, name, version, known.get(name, 0))
+        if version > supported.get(name, 0):
+            raise from_later(home, name, version, supported.get(name, 0))
 
 
 def from_later(home: Rooted, name: str, version: int, known: int) -> FromLater:
-    told = (
+    detail = (
         f"version {version} of its format, and this AIP knows {known}"
         if known
         else "a format that this AIP lacks"
     )
     return FromLater(
-        f"a later version of AIP has used {home.root}: the store {name[:80]!r} has {told}. Nothing was changed",
+        f"a later version of AIP has used {home.root}: the store {name[:80]!r} has {detail}. Nothing was changed",
         hint=WAY_BACK,
     )
 
 
 def text() -> str:
-    """The record of today's versions."""
+    """Return the JSON record of the current format versions."""
     return json.dumps({"stores": versions()}, indent=1) + "\n"

@@ -1,4 +1,4 @@
-"""Finds the declaration of a file. Paths are relative to the home, and those of folders end with a slash."""
+"""Finds the store that declares a file. Paths are relative to the data directory, and those of folders end with a slash."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from . import ALL, KEYS, OPERATORS, PLATFORM, SECRETS
 from .store import ANY, ITSELF, Copy, Files, Store
 
 _PART = r"\{\w+\}"
-# Drafts of `write_private` and of journals, locks, and what a journal has set aside.
+# Matches temporary files of `write_private` and of journals, lock files, and damaged files that a journal has set aside.
 _DRAFT = re.compile(r"(.*/)?\.[^/]*\.part|.*/(lock|[^/]*\.(lock|tmp|damaged))", re.DOTALL)
 
 
@@ -21,13 +21,13 @@ class Declared(NamedTuple):
 
     @property
     def folder(self) -> str:
-        """A glob within the home."""
+        """The glob of the files' folder, relative to the data directory."""
         path = self.store.path.rpartition("/")[0] if self.files.names == ITSELF else self.store.path
         return "/".join(filter(None, (re.sub(_PART, "*", path), self.files.folder)))
 
     @property
     def names(self) -> str:
-        """A regular expression."""
+        """The regular expression that matches the files' names."""
         return self.files.names or "[^/]+".join(
             map(re.escape, re.split(_PART, self.store.path.rpartition("/")[2]))
         )
@@ -38,11 +38,11 @@ def all_files() -> Iterator[Declared]:
 
 
 def declared(path: str) -> Declared | None:
-    """None also for a draft or a lock, and for most folders."""
+    """Return the declaration of a file. Return None for undeclared files, drafts, locks and most folders."""
     rules = _rules(path.partition("/")[0] if "/" in path else "")
-    found = next((one for pattern, one in rules if pattern.fullmatch(path)), None)
-    is_named_freely = found is not None and (found.files.names == ANY or found.store is SECRETS)
-    return found if is_named_freely or not is_draft(path) else None
+    entry = next((rule for pattern, rule in rules if pattern.fullmatch(path)), None)
+    is_named_freely = entry is not None and (entry.files.names == ANY or entry.store is SECRETS)
+    return entry if is_named_freely or not is_draft(path) else None
 
 
 def is_draft(path: str) -> bool:
@@ -50,13 +50,13 @@ def is_draft(path: str) -> bool:
 
 
 def copy_of(path: str) -> Copy | None:
-    """None for what is not AIP's. An undeclared file in a folder of a store is copied too, so that no oversight loses it."""
-    if found := declared(path):
-        return found.files.copy
+    """Return how a path is copied, or None if it is not AIP's. Undeclared files in a store are copied too, to be safe."""
+    if entry := declared(path):
+        return entry.files.copy
     top, slash, _ = path.partition("/")
     if is_draft(path):
         return Copy.NONE
-    copies = {one.files.copy for _, one in _rules(top)} if slash else set()
+    copies = {rule.files.copy for _, rule in _rules(top)} if slash else set()
     if top in (KEYS.path, SECRETS.path, OPERATORS.path, PLATFORM.path) and slash:
         return Copy.KEY
     return None if not copies else copies.pop() if len(copies) == 1 else Copy.WHOLE
@@ -64,8 +64,8 @@ def copy_of(path: str) -> Copy | None:
 
 @cache
 def _rules(top: str) -> list[tuple[re.Pattern[str], Declared]]:
-    """Those for a folder at the top of the home; "" for the files there."""
-    return [(_pattern(one), one) for one in all_files() if one.folder.partition("/")[0] == top]
+    """Return the patterns and declarations for a top-level folder, or for top-level files if `top` is ""."""
+    return [(_pattern(entry), entry) for entry in all_files() if entry.folder.partition("/")[0] == top]
 
 
 def _pattern(one: Declared) -> re.Pattern[str]:

@@ -13,7 +13,7 @@ from .store import Rooted, Store
 
 
 def person_folder(person: str) -> str:
-    """The name for `{person}` in a store's path."""
+    """Return the folder name that replaces `{person}` in a store's path."""
     return hashlib.sha256(person.encode(errors="surrogatepass")).hexdigest()
 
 
@@ -30,13 +30,13 @@ def remove_person(home: Rooted, store: Store, person: str) -> int:
 
 
 def older_files(home: Rooted, store: Store, before_s: float) -> Iterator[tuple[Path, int]]:
-    """The files of a store that have not changed since then, with their sizes."""
+    """Yield the path and size of each file of a store that has not changed since `before_s`."""
     for path in store.at(home).rglob("*"):
-        found = declared(path.relative_to(home.root).as_posix())
+        entry = declared(path.relative_to(home.root).as_posix())
         with suppress(FileNotFoundError):
             if (
-                found
-                and found.store is store
+                entry
+                and entry.store is store
                 and path.is_file()
                 and (status := path.stat()).st_mtime < before_s
             ):

@@ -1,4 +1,4 @@
-"""The questions that each store has to answer. No field has a default, so none can be forgotten."""
+"""The fields of a store's declaration. No field has a default, so none can be forgotten."""
 
 from __future__ import annotations
 
@@ -6,41 +6,41 @@ from enum import Enum
 from pathlib import Path
 from typing import Literal, NamedTuple, Protocol
 
-ANY = ".*"  # As `Files.names`: people name these files, so none of them is a draft or a lock.
-ITSELF = ""  # As `Files.names`: the store's path is its one file.
+ANY = ".*"  # For `Files.names`: users choose these names, so no file counts as a draft or a lock.
+ITSELF = ""  # For `Files.names`: the store's path is a single file.
 
 
 class Copy(Enum):
-    """The copies of a file in replicas and backups."""
+    """How a file is copied to replicas and backups."""
 
-    NONE = "none"  # Neither: locks, pages of shared memory, ties to processes, and what is computed again.
-    WHOLE = "whole"  # Both. The file is only ever replaced.
-    GROWS = "grows"  # Both. It is appended to, and later records may rest on each line.
-    LOG = "log"  # Both. It is appended to, and its writer calls `flush` where something rests on it.
-    KEY = "key"  # Backups with keys. Replicas have only its name, so that a restore can list it.
-    NODE_KEY = "node key"  # Backups with keys. It belongs to one node.
-    WITNESS = "witness"  # The same, and no key: a witness refuses a log under a new key, so it goes where the keys go.
-    IN_PLACE = "in place"  # Backups only. Its writer is not AIP, and may change any byte of it.
+    NONE = "none"  # Never copied: locks, shared memory pages, records of processes, and recomputable data.
+    WHOLE = "whole"  # Copied to both. The file is only ever replaced as a whole.
+    GROWS = "grows"  # Copied to both. The file is append-only, and later records may depend on any line.
+    LOG = "log"  # Copied to both. The file is append-only, and its writer calls `flush` when needed.
+    KEY = "key"  # Only in backups with keys. Replicas store just its name, so that a restore can list it.
+    NODE_KEY = "node key"  # Only in backups with keys. The key belongs to one node.
+    WITNESS = "witness"  # Only in backups with keys, because a witness rejects a log that has a new key.
+    IN_PLACE = "in place"  # Only in backups. The file is not written by AIP, and any byte of it may change.
 
 
 class Encryption(Enum):
-    """The encryption of a file under `at_rest` in aip.yaml."""
+    """How a file is encrypted when `at_rest` is set in aip.yaml."""
 
     NONE = "none"
-    FIRST = "first"  # It is sealed before a platform starts, and its old bytes are overwritten.
-    FILE = "file"  # It is sealed whole, or by lines; an earlier one in the background. Write it with `at_rest.write_file`.
-    JOURNAL = "journal"  # Its journal seals each write (`aip/runtime/journal/sealed.py`).
-    OWN = "own"  # Its content is encrypted in any home, with a key of its person.
+    FIRST = "first"  # Encrypted before a platform starts, and its plaintext is overwritten.
+    FILE = "file"  # Encrypted whole or by line; existing files in the background. Use `at_rest.write_file`.
+    JOURNAL = "journal"  # The journal encrypts each write (`aip/runtime/journal/sealed.py`).
+    OWN = "own"  # Always encrypted, with the key of the person who owns it.
 
 
 class Files(NamedTuple):
-    folder: str  # Below the store's path. `*` is any part of a name, and `**` any number of folders.
-    names: str  # A regular expression.
+    folder: str  # A glob below the store's path. `*` matches within a name, and `**` any number of folders.
+    names: str  # A regular expression for the file names.
     copy: Copy
     encryption: Encryption
 
 
-# `folder` removes the store's folder `{person}`. The others only name the step that `aip/client/erasure.py` has for it.
+# The erasure step of a store. `folder` removes its `{person}` folder; the others name steps in `aip/client/erasure.py`.
 Step = Literal[
     "", "messages", "runs", "conversations", "memories", "transcripts", "logins", "audit", "name", "folder"
 ]
@@ -48,23 +48,24 @@ Step = Literal[
 
 class Erasure(NamedTuple):
     step: Step
-    leaves: str  # The data that stays of a person, as `aip erase` reports it.
+    leaves: str  # The personal data that remains after an erasure, as `aip erase` reports it.
 
 
 class Retention(NamedTuple):
-    """`settings` are keys of `retention` in aip.yaml: the store stops growing if all are set, after the longest time."""
+    """When a store's data expires. If all its `settings` are set in aip.yaml's `retention`, the longest of them applies."""
 
     settings: tuple[str, ...]
     text: str
-    by_age: bool  # The sweep removes each file that has not changed for that time. Otherwise the store's owner does.
+    # Whether the sweep removes files by modification time. Otherwise the store's owner removes them.
+    by_age: bool
 
 
 class Quota(Enum):
-    """How a store counts for a project's `stored_bytes`."""
+    """How a store counts towards a project's `stored_bytes`."""
 
     NONE = "none"
-    RUN = "run"  # With the run that it belongs to.
-    FOLDER = "folder"  # By its folder `{project}`.
+    RUN = "run"  # Counted with the run to which the data belongs.
+    FOLDER = "folder"  # Counted by the size of its `{project}` folder.
 
 
 class Rooted(Protocol):
@@ -73,19 +74,20 @@ class Rooted(Protocol):
 
 
 class Store(NamedTuple):
-    name: str  # It is in the home's record of formats, so it never changes.
-    path: str  # Within the home. A part in braces stands for any name.
+    name: str  # The name is stored in the record of format versions, so it must never change.
+    path: str  # Relative to the data directory. A part in braces is a placeholder for a name.
     holds: str
-    version: int  # Raise it whenever an earlier AIP would misread what is written.
-    files: tuple[Files, ...]  # The first match holds.
-    readable: str  # Its plaintext in an encrypted home, for `aip doctor`; empty if that is only ids, hashes and public keys.
+    version: int  # Increment this whenever an earlier AIP would misread what is written.
+    files: tuple[Files, ...]  # The first matching entry applies.
+    # What stays plaintext under `at_rest`, for `aip doctor`; empty if only ids, hashes and public keys.
+    readable: str
     erasure: Erasure
     retention: Retention
     quota: Quota
     if_lost: str
 
     def at(self, home: Rooted, *names: str) -> Path:
-        """Its path with these names for the parts in braces, up to the first one without a name."""
+        """Return the store's path with `names` filled into its placeholders, ending before the first unfilled placeholder."""
         return home.root / self.relative(*names)
 
     def relative(self, *names: str) -> str:
@@ -105,7 +107,7 @@ class Store(NamedTuple):
 
 
 def journal(folder: str = "") -> tuple[Files, ...]:
-    """The files of a journal (`aip/runtime/journal/records.py`)."""
+    """Declare the files of a journal (`aip/runtime/journal/records.py`)."""
     return (
         Files(folder, r"segment-\d+\.log", Copy.LOG, Encryption.JOURNAL),
         Files(folder, r"snapshot-\d+\.snap|page-\d+\.page", Copy.WHOLE, Encryption.JOURNAL),

@@ -1,4 +1,4 @@
-"""The declarations in words: the manual's table, and the lists of `aip doctor` and `aip erase`."""
+"""Describes the declared stores in text: the manual's table, and the lists of `aip doctor` and `aip erase`."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ _COLUMNS = (
 
 
 def readable() -> list[str]:
-    """The data that stays plaintext in spite of `at_rest`."""
-    return [*dict.fromkeys(one.readable for one in ALL if one.readable)]
+    """List the data that stays plaintext even with `at_rest`."""
+    return [*dict.fromkeys(store.readable for store in ALL if store.readable)]
 
 
 def not_reached() -> list[str]:
-    """The data that an erasure leaves of any person."""
-    return [*dict.fromkeys(one.erasure.leaves for one in ALL if one.erasure.leaves)]
+    """List the personal data that remains after an erasure."""
+    return [*dict.fromkeys(store.erasure.leaves for store in ALL if store.erasure.leaves)]
 
 
 def table() -> str:
@@ -46,14 +46,14 @@ def _row(store: Store) -> tuple[str, ...]:
 
 
 def _encryption(store: Store) -> str:
-    kinds = {one.encryption for one in store.files if one.copy is not Copy.NONE}
+    kinds = {files.encryption for files in store.files if files.copy is not Copy.NONE}
     if kinds == {Encryption.OWN}:
         return "always"
     return "no" if kinds <= {Encryption.NONE} else "in part" if Encryption.NONE in kinds else "yes"
 
 
 def _copies(store: Store) -> str:
-    copies = {one.copy for one in store.files} - {Copy.NONE}
+    copies = {files.copy for files in store.files} - {Copy.NONE}
     of_keys = {Copy.KEY, Copy.NODE_KEY, Copy.WITNESS}
     if not copies or copies == {Copy.IN_PLACE}:
         return "backup" if copies else "none"
