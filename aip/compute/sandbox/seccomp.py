@@ -277,7 +277,10 @@ def container_profile(machine: str) -> bytes:
             )
         ),
         _rule(["clone"], _argument(0, "SCMP_CMP_MASKED_EQ", CLONE_NEW, 0)),
-        _rule(["ioctl"], _argument(1, "SCMP_CMP_NE", _TIOCSTI), _argument(1, "SCMP_CMP_NE", _TIOCLINUX)),
+        *(
+            _rule(["ioctl"], _argument(1, "SCMP_CMP_MASKED_EQ", mask, bits))
+            for mask, bits in _patterns_except(_TIOCSTI, _TIOCLINUX)
+        ),
         *(_rule(["socket"], _argument(0, "SCMP_CMP_EQ", family)) for family in FAMILIES),
         # A filter cannot follow the pointer to the flags of `clone3`, so return ENOSYS, and libc falls back to `clone`.
         {"names": ["clone3"], "action": "SCMP_ACT_ERRNO", "errnoRet": errno.ENOSYS},
@@ -290,6 +293,21 @@ def container_profile(machine: str) -> bytes:
             "syscalls": rules,
         }
     ).encode()
+
+
+def _patterns_except(first: int, second: int) -> Iterator[tuple[int, int]]:
+    """Yield pairs of a mask and its bits that together match every 32-bit value but these two.
+
+    Two `SCMP_CMP_NE` conditions would allow everything, since runc makes a rule of each condition on the same argument
+    (`matchCall` in libcontainer/seccomp). Masks also ignore the upper 32 bits, as the kernel does for a request of `ioctl`.
+    """
+    differing = first ^ second
+    for bit in (1 << place for place in range(32)):
+        if not bit & differing:
+            yield bit, ~first & bit
+    for bits in range(differing + 1):
+        if not bits & ~differing and bits not in (first & differing, second & differing):
+            yield differing, bits
 
 
 def _rule(names: list[str], *arguments: dict[str, Any]) -> dict[str, Any]:

@@ -110,6 +110,19 @@ def test_its_programs_may_start_others_and_none_of_what_break_outs_are_made_of(m
     assert rules["defaultAction"] == "SCMP_ACT_ERRNO"
 
 
+def test_a_container_may_make_every_ioctl_but_those_that_type_into_a_terminal():
+    rules = json.loads(container_profile(seccomp.X86_64))["syscalls"]
+    conditions = [rule["args"] for rule in rules if rule["names"] == ["ioctl"]]
+    assert {(len(args), args[0]["op"]) for args in conditions} == {(1, "SCMP_CMP_MASKED_EQ")}
+    requests = [*range(0x5000, 0x6000), *(0x5412 ^ 1 << place for place in range(12, 33))]
+    refused = [
+        request
+        for request in requests
+        if not any(request & args[0]["value"] == args[0]["valueTwo"] for args in conditions)
+    ]
+    assert refused == [0x5412, 0x541C, 0x1_0000_5412]
+
+
 HELD = {
     "Uid": "1900000007\t1900000007\t1900000007\t1900000007",
     **{f"Cap{name}": "0000000000000000" for name in ("Inh", "Prm", "Eff", "Bnd", "Amb")},
