@@ -940,6 +940,9 @@ def test_inputs_are_read_by_their_declared_types() -> None:
         ({"s": "a", "l": "1,2"}, "cannot be `1,2`", "JSON list"),
         ({"s": "a", "l": "[true]"}, "`l.0` is a boolean", ""),
         ({"s": "a", "l": "[" * 100_000}, "cannot be", ""),
+        pytest.param(
+            {"s": "a", "l": f'["{"]" * 5_000}", {"[" * 5_000}'}, "cannot be", "", id="brackets in a string"
+        ),
         ({"s": "a", "o": '{"b": 1}'}, "`o.b` is not known", ""),
     ],
 )

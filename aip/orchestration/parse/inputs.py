@@ -29,6 +29,7 @@ NESTING_MAX = 64  # The same depth limit as for payloads.
 
 _NUMBERS = ("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum")
 _COUNTS = ("minLength", "maxLength", "minItems", "maxItems")
+_JSON_STRING = re.compile(r'"(?:[^"\\]|\\.)*+"?', re.DOTALL)
 _INTEGER = re.compile(r"[-+]?[0-9]{1,18}\Z")
 _TRUE, _FALSE = frozenset({"true", "yes", "1", "on"}), frozenset({"false", "no", "0", "off"})
 
@@ -220,9 +221,9 @@ def _refuse_constant(text: str) -> Any:
 
 
 def _depth(text: str) -> int:
-    """Estimate the nesting depth of JSON text, so that deep input never reaches the recursive parser."""
+    """Return the nesting depth of JSON text, so that deep input never reaches the recursive parser."""
     deepest = depth = 0
-    for char in text:
+    for char in _JSON_STRING.sub("", text):
         depth += (char in "[{") - (char in "]}")
         deepest = max(deepest, depth)
     return deepest
