@@ -369,7 +369,9 @@ class Connection:
                 update={"input_responses": answers or None, "request_state": answer.request_state}
             )
             answer = await self._send(request.model_copy(update={"params": params}), kind, call)
-        raise self._failed(tool, f"asked for input {ROUNDS_MAX} times")
+        if isinstance(answer, types.InputRequiredResult):
+            raise self._failed(tool, f"asked for input {ROUNDS_MAX} times")
+        return answer
 
     async def _respond(self, request: types.InputRequest) -> Any:
         """Answer a server's request under versions before 2026-07-28, where it does not identify the call that it belongs to.

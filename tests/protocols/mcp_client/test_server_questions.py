@@ -153,6 +153,12 @@ async def test_a_server_that_asks_for_ever_is_stopped() -> None:
                     answers |= {one.id: {"seats": 1} for one in questions_in(needed)}
 
 
+async def test_the_answer_to_the_last_allowed_round_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("aip.protocols.mcp.connection.ROUNDS_MAX", 1)
+    async with asking() as platform:
+        assert (await call(platform, "open"))["action"] == "decline"
+
+
 async def test_of_several_calls_each_gets_its_own_question_or_none(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("aip.protocols.mcp.connection.ALONE_WITHIN_S", 0.2)
     async with asking(protocol="2025-11-25") as platform:
