@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -16,9 +16,6 @@ from .framework.session import Format, Json, Session
 from .framework.transcripts import find_transcript, transcript_rows, transcripts_of
 from .run.replay.turn import replay_turn
 from .transcript_test import save_test
-
-if TYPE_CHECKING:
-    pass
 
 INDENT = "     "
 PROMPT_CHARS_MIN = 20

@@ -102,7 +102,7 @@ class InferredSteps:
             name in str(error) for name in self._classes
         ):
             return (
-                "a step or an effect returns what its function returns, with its class; for maps, as at commit b1c29a8d, "
+                "a step or an effect returns what its function returns, with its class; to get maps instead, "
                 'set step_results = "plain" in the agent\'s class'
             )
         return ""
