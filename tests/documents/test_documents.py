@@ -48,7 +48,7 @@ def test_one_broken_character_leaves_the_rest_of_utf_8_alone() -> None:
     assert read(TEXT.encode() + b"\0", "").text == TEXT
 
 
-def test_the_content_decides_the_type() -> None:
+def test_mime_type_is_detected_from_the_content() -> None:
     assert mime_of(b"RIFF\n\0\0\0WEBP", "a.pdf") == "image/webp"
     assert mime_of(b"A PDF begins with %PDF-1.4.", "A.MD") == "text/markdown"
     assert mime_of(b"Content-Type: x\r\n\r\n" + pdf("a")) == "application/pdf"

@@ -191,7 +191,7 @@ def test_a_word_table_gives_each_value_at_its_place(read: Read, thorough: bool) 
         (-1, "yyyy", "-1"),
     ],
 )
-def test_a_format_only_says_what_a_value_is(value: float, code: str, text: str) -> None:
+def test_number_format_never_changes_a_cells_value(value: float, code: str, text: str) -> None:
     assert cell_text(value, code) == text
 
 
@@ -268,7 +268,7 @@ def test_a_second_table_has_its_own_header_of_two_rows(read: Read) -> None:
     assert headers_of(sheet(read, *rows, merges="A4:A5 B4:C4"))[1] == "Town | Sales / Q1 | Sales / Q2"
 
 
-def test_a_row_that_may_be_a_header_is_named(read: Read) -> None:
+def test_possible_header_row_gets_a_warning(read: Read) -> None:
     close = sheet(read, ("Item", "Debit", "Credit"), ("x", 1, 2), ("Town", "Rate", "Days"), ("Ulm", 3, 4))
     assert lacks(close).startswith("Sheet Sums: Row 3 may be the header of another table.")
     apart = sheet(read, ("Town", "Sales"), ("Ulm", 1), (), ("Bonn", "Closed"), ("Kiel", 3))
@@ -281,7 +281,7 @@ def test_a_merged_amount_that_looks_like_a_year_is_given_once(read: Read) -> Non
 
 
 @pytest.mark.parametrize("write", [office.xlsx, office.xls, office.xlsb])
-def test_a_format_that_scales_or_reverses_a_number_is_named(
+def test_format_that_scales_or_negates_a_number_gets_a_warning(
     write: Callable[[list[list[Cell]], set[int]], bytes], read: Read
 ) -> None:
     def said(code: str) -> str:
@@ -349,7 +349,7 @@ def test_clauses_have_their_numbers(read: Read) -> None:
     assert "tracked deletion" in lacks(document)
 
 
-def test_word_gives_what_lies_around_its_text(read: Read) -> None:
+def test_word_text_boxes_and_other_side_content_are_read(read: Read) -> None:
     box = f"<w:txbxContent>{para('Due 1 May')}</w:txbxContent>"
     forms = f"<Choice><w:drawing>{box}</w:drawing></Choice><Fallback><w:pict>{box}</w:pict></Fallback>"
     shape = f"<w:r><AlternateContent>{forms}</AlternateContent></w:r>"
@@ -569,7 +569,7 @@ def test_an_open_document_text_has_its_superscripts_and_list_numbers(read: Read)
         "ÅÅÅÅ-MM-DD",
     ],
 )
-def test_western_text_in_its_code_page_is_read_and_the_guess_is_said(text: str, read: Read) -> None:
+def test_western_text_is_read_as_windows_1252_with_a_warning(text: str, read: Read) -> None:
     document = read(text.encode("cp1252"), "a.csv")
     assert document.text == text
     assert "Windows-1252 is assumed" in lacks(document)

@@ -156,7 +156,7 @@ def test_a_short_header_reaches_all_columns_whose_names_repeat(x):
     assert under(at(x, 100, "East") + at(x + 180, 100, "West"), names * 2) == (expected, [])
 
 
-def test_a_short_header_reaches_as_far_as_the_rule_under_it_or_is_named_as_a_guess():
+def test_short_header_spans_its_underline_or_gets_a_warning():
     groups, names = at(208, 100, "2025") + at(388, 100, "2026"), ["Oct", "Nov", "Dec", "Jan", "Feb", "Mar"]
     expected = [f"{2025 + place // 3} {name}" for place, name in enumerate(names)]
     assert under(groups + rule(148, 103, 295, 103) + rule(328, 103, 475, 103), names) == (expected, [])
@@ -180,7 +180,7 @@ def test_a_wrapped_name_stays_in_its_column_without_a_note():
     ],
     ids=["font", "gap", "rule", "equal groups"],
 )
-def test_a_header_that_lines_up_with_one_name_is_named_if_it_looks_like_a_group(above):
+def test_possible_group_header_above_one_column_gets_a_warning(above):
     assert under(above, ["Qty", "Price", "Tax", "Net", "Fee", "Sum"])[1] == [UNCLEAR_REACH.format("Plan")]
 
 
@@ -236,7 +236,7 @@ def ledger(rng, count):
     ]
 
 
-def test_no_row_loses_its_names_silently_to_a_row_of_text():
+def test_text_row_never_silently_replaces_a_table_header():
     for seed in range(SEEDS):
         rng = random.Random(seed)
         first = rng.choice([OWNERS, [COSTS[0], *ledger(rng, rng.randint(2, 6))]])
@@ -250,7 +250,7 @@ def test_no_row_loses_its_names_silently_to_a_row_of_text():
         assert is_whole or f'whose columns are "{", ".join(first[0])}"' in document.text, f"seed {seed}"
 
 
-def test_no_tables_are_joined_silently_against_a_sign():
+def test_visibly_separate_tables_are_never_joined_silently():
     for seed in range(SEEDS):
         rng = random.Random(seed)
         first, sign = rng.choice([OWNERS, INCOME]), rng.choice(["gap", "columns", "words"])
@@ -287,7 +287,7 @@ def test_a_word_for_a_missing_amount_is_no_header(word):
 
 
 @pytest.mark.parametrize(("look", "y"), [("bold", 156), ("rule", 156), ("", 166)])
-def test_a_row_with_one_sign_of_a_header_is_named(look, y):
+def test_row_with_weak_evidence_of_being_a_header_gets_a_warning(look, y):
     page = "".join(drawn(OWNERS, look=look) + drawn(DEPUTIES, y, look=look))
     assert notes_of(page) == [MAY_BE_HEADER.format("Room, Deputy")]
 

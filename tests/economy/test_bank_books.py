@@ -63,7 +63,7 @@ def test_transfers_that_are_journaled_together_are_decided_as_one_by_one(
             do(apart, [] if isinstance(alone, str) else alone)
 
 
-def test_what_is_held_can_be_paid_once_and_in_part() -> None:
+def test_hold_can_be_captured_once_and_partially() -> None:
     books = funded()
     do(books, books.hold(Entry("h", 1.0, ACME, BETA, 700, until=10.0)))
     with pytest.raises(NoFunds):
@@ -82,7 +82,7 @@ def test_what_is_held_can_be_paid_once_and_in_part() -> None:
     assert books.paid("h") == 200
 
 
-def test_a_hold_ends_with_its_time() -> None:
+def test_hold_expires_at_its_deadline() -> None:
     books = funded()
     do(books, books.hold(Entry("h", 1.0, ACME, BETA, 700, until=10.0)))
     assert books.outdated(9.9) == []
@@ -124,12 +124,12 @@ def test_the_same_id_is_the_same_payment() -> None:
         lambda books: books.allow(ACME, -1),
     ],
 )
-def test_what_is_no_payment_is_refused(wrong: Callable[[Books], object]) -> None:
+def test_invalid_payment_is_refused(wrong: Callable[[Books], object]) -> None:
     with pytest.raises(UsageError):
         wrong(funded())
 
 
-def test_nothing_is_paid_from_a_hold_that_is_not_there() -> None:
+def test_capturing_an_unknown_hold_raises_not_found() -> None:
     with pytest.raises(NotFound):
         funded().post("h", 1, 1.0)
 

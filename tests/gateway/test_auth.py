@@ -81,7 +81,7 @@ async def test_every_mount_requires_authentication(home: Home) -> None:
             assert answer.json() == ["user:ada", DEFAULT, "operator"]
 
 
-async def test_a_revoked_key_opens_nothing_from_the_next_request_on(home: Home) -> None:
+async def test_revoked_key_is_refused_from_the_next_request(home: Home) -> None:
     name, shown = key(home)
     async with client(home) as http:
         headers = {"Authorization": f"Bearer {shown}"}
@@ -93,7 +93,7 @@ async def test_a_revoked_key_opens_nothing_from_the_next_request_on(home: Home) 
         assert refused.headers["www-authenticate"] == "Bearer"
 
 
-async def test_who_asks_too_often_is_told_when_to_come_back_and_nobody_else_is(home: Home) -> None:
+async def test_rate_limit_applies_per_key_and_sets_retry_after(home: Home) -> None:
     (_, busy), (_, other) = key(home), key(home)
     async with client(home, limits=Limits(requests_per_s=0.1, burst=3)) as http:
         codes = [
@@ -153,7 +153,7 @@ def test_a_flood_of_addresses_fills_no_memory() -> None:
     assert len(limits._buckets) == NAMES_MAX
 
 
-def test_a_host_with_all_of_an_ipv6_network_is_one() -> None:
+def test_ipv6_network_counts_as_one_client_address() -> None:
     def site(host: str) -> str:
         return client_address({"type": "http", "client": (host, 1)})
 
@@ -162,7 +162,7 @@ def test_a_host_with_all_of_an_ipv6_network_is_one() -> None:
     assert site("what a proxy says") == client_address({"type": "http", "client": None})
 
 
-async def test_who_is_refused_is_told_by_name_or_address_and_summed_up(home: Home) -> None:
+async def test_refusals_are_audited_in_aggregate_by_key_or_address(home: Home) -> None:
     refusals, entries = Refusals(), []
     name, shown = key(home)
     with ProjectStore(home).changed(lambda changes: None) as page:
@@ -180,7 +180,7 @@ async def test_who_is_refused_is_told_by_name_or_address_and_summed_up(home: Hom
 
 
 @pytest.mark.parametrize("error", [None, QuotaExceeded("too much"), Denied("a policy's word")])
-async def test_a_role_or_a_quota_that_is_short_is_told_and_what_others_refuse_is_their_own_to_tell(
+async def test_only_role_and_quota_errors_of_a_route_are_audited_as_refusals(
     home: Home, error: AIPError | None
 ) -> None:
     async def submit(request: Request) -> JSONResponse:
@@ -266,7 +266,9 @@ def token(signed: str = "ES256", kid: str | None = None, **changed: Any) -> str:
 
 
 @pytest.mark.parametrize("algorithm", KEYS)
-async def test_a_token_says_who_and_the_book_says_where(home: Home, tokens: Tokens, algorithm: str) -> None:
+async def test_token_identifies_the_person_and_membership_gives_the_role(
+    home: Home, tokens: Tokens, algorithm: str
+) -> None:
     with ProjectStore(home).changed(lambda changes: None) as page:
         for name, role in (("acme", Role.VIEWER), ("north", Role.ADMIN)):
             found = page.create(name, 0.0)
@@ -280,7 +282,7 @@ async def test_a_token_says_who_and_the_book_says_where(home: Home, tokens: Toke
         assert nowhere.status_code == 403
 
 
-async def test_a_token_that_does_not_hold_is_refused(tokens: Tokens) -> None:
+async def test_invalid_token_is_refused(tokens: Tokens) -> None:
     assert await tokens.person(token()) == "user:ada"
     stranger = ec.generate_private_key(ec.SECP256R1())
     claims = {"iss": ISSUER, "aud": AUDIENCE, "sub": "ada", "exp": time.time() + 60}
@@ -367,7 +369,7 @@ async def test_attributes_come_from_the_claims_that_the_issuer_s_entry_names(tok
     assert told.attributes(shown) == {"team": "red", "groups": ["a", "b"]}
 
 
-async def test_a_client_certificate_is_a_member_s_where_no_key_is_shown(home: Home) -> None:
+async def test_client_certificate_authenticates_a_member_without_a_key(home: Home) -> None:
     with ProjectStore(home).changed(lambda changes: None) as page:
         acme = page.create("acme", 0.0)
         page.put(type(acme)("acme", members={"user:ada": Role.VIEWER}))

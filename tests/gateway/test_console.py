@@ -68,7 +68,7 @@ async def test_only_the_pages_open_without_a_key(http: httpx2.AsyncClient) -> No
         ({"Origin": "http://evil.example"}, 403),
     ],
 )
-async def test_a_foreign_name_is_refused(
+async def test_foreign_host_header_is_refused(
     http: httpx2.AsyncClient, headers: dict[str, str], status: int
 ) -> None:
     assert (await http.get("/console", headers=headers)).status_code == status
@@ -92,12 +92,12 @@ async def test_a_browser_signs_in_with_a_code_once(http: httpx2.AsyncClient, hom
     assert (await http.post("/v1/runs/r-1/cancel", headers=theirs)).json()["code"] == "refused.key"
 
 
-async def test_a_key_without_runs_opens_no_console(http: httpx2.AsyncClient, home: Home) -> None:
+async def test_key_without_the_runs_scope_cannot_sign_in(http: httpx2.AsyncClient, home: Home) -> None:
     answer = await http.post("/v1/console/codes", headers=new_key(home, scopes=("mcp",)))
     assert answer.json()["code"] == "refused.role"
 
 
-async def test_a_code_of_the_command_line_works_at_any_server_of_the_home(
+async def test_cli_sign_in_code_works_at_any_gateway_of_the_data_directory(
     http: httpx2.AsyncClient, home: Home
 ) -> None:
     with ProjectStore(home).changed(lambda changes: None) as page:

@@ -111,7 +111,7 @@ def test_a_thousand_tasks_are_drawn_as_a_few_boxes_and_a_hundred_rows(
     sync_api.expect(page.locator(".pages")).to_contain_text("101 to 200")
 
 
-def test_of_ten_thousand_runs_fifty_are_drawn(browser: Any, scene: Scene, link: str) -> None:
+def test_run_list_shows_fifty_of_ten_thousand_runs(browser: Any, scene: Scene, link: str) -> None:
     spec = next(
         (scene.home.runs / scene.add(gate.plan(), gate.outcome, lasts_s=1)).glob("spec.msgpack")
     ).read_bytes()
@@ -207,7 +207,7 @@ def test_a_viewer_has_no_button_that_is_refused(browser: Any, scene: Scene, port
         assert names <= {"Copy", "Save", "Sign out"}
 
 
-def test_all_of_it_works_by_keyboard(browser: Any, scene: Scene, link: str) -> None:
+def test_console_is_usable_by_keyboard(browser: Any, scene: Scene, link: str) -> None:
     run = scene.add(gate.plan(), gate.outcome, lasts_s=198)
     page = signed_in(browser, link, viewport=WIDE)
     page.locator(f"#run-{run}").wait_for()
@@ -264,7 +264,7 @@ def check_rules(page: Any, axe: str, view: str) -> None:
 
 @pytest.mark.parametrize("scheme", ["dark", "light"])
 @pytest.mark.parametrize("size", [WIDE, PHONE], ids=["wide", "phone"])
-def test_axe_finds_nothing(
+def test_axe_finds_no_accessibility_violations(
     browser: Any, scene: Scene, link: str, axe: str, scheme: str, size: dict[str, int]
 ) -> None:
     run = scene.add(gate.plan(), gate.outcome, lasts_s=198, log={"licences": ["read 41 of 107 wheels"]})

@@ -99,7 +99,7 @@ def reason(gateway: Gateway, presentation: Any) -> str:
     return str(refused.value.details["reason"])
 
 
-def test_a_credential_is_good_for_an_ordinary_key(tmp_path: Path) -> None:
+def test_credential_is_exchanged_for_an_access_key(tmp_path: Path) -> None:
     gateway = Gateway(tmp_path, role="viewer", may=("historian.*",), attributes={"team": "department"})
     answer = gateway.ask(shown())
     key = proven(answer["key"], gateway.projects.page().keys, NOW)
@@ -125,7 +125,7 @@ def test_each_bad_presentation_gets_its_reason_and_no_key(gateway: Gateway) -> N
     assert reason(gateway, shown()) == "revoked"
 
 
-def test_a_presentation_counts_once_and_its_nonce_is_remembered_longer_than_it_counts(
+def test_presentation_is_single_use_and_its_nonce_outlives_it(
     gateway: Gateway,
 ) -> None:
     """I2."""

@@ -68,7 +68,7 @@ URGENT = (
 )
 
 
-async def test_a_full_replica_refuses_in_its_own_words_and_answers_urgent_requests(full):
+async def test_full_replica_raises_gateway_full_but_answers_urgent_requests(full):
     async with httpx2.AsyncClient(base_url=f"{full.url}/v1", timeout=60) as http:
         for path in ("chat/turns", "killer", "runs/kill", "chat/conversations/c/turns/stop"):
             answer = await http.post(path)
@@ -79,7 +79,7 @@ async def test_a_full_replica_refuses_in_its_own_words_and_answers_urgent_reques
 
 
 @pytest.mark.parametrize("crowd", [100, 1_000])
-async def test_an_urgent_request_overtakes_a_crowd_that_begins_in_its_order(crowd):
+async def test_urgent_request_overtakes_queued_requests_which_stay_in_order(crowd):
     begun = []
 
     async def app(scope, receive, send):
@@ -102,7 +102,7 @@ async def test_an_urgent_request_overtakes_a_crowd_that_begins_in_its_order(crow
 
 
 @pytest.mark.parametrize("owns_process", [True, False])
-async def test_a_replica_collects_all_garbage_more_rarely_only_while_a_crowd_lasts(monkeypatch, owns_process):
+async def test_full_garbage_collections_are_rarer_only_under_load(monkeypatch, owns_process):
     monkeypatch.setattr(overload, "CROWD_REQUESTS", 3)
     usual, set_to, released = gc.get_threshold(), [], asyncio.Event()
     monkeypatch.setattr(gc, "set_threshold", lambda *thresholds: set_to.append(thresholds))

@@ -68,7 +68,7 @@ async def http(app: Starlette, headers: dict[str, str]) -> AsyncIterator[httpx2.
         ("PATCH", "/v1/kill/", "GET, HEAD, OPTIONS, POST"),
     ],
 )
-async def test_a_method_that_a_path_does_not_take_is_405_with_those_it_takes(
+async def test_unsupported_method_is_405_with_an_allow_header(
     http: httpx2.AsyncClient, method: str, path: str, allow: str
 ) -> None:
     answer = await http.request(method, path)
@@ -78,7 +78,7 @@ async def test_a_method_that_a_path_does_not_take_is_405_with_those_it_takes(
     assert (asked.status_code, asked.headers["allow"], asked.content) == (204, allow, b"")
 
 
-async def test_every_path_says_what_it_takes(http: httpx2.AsyncClient) -> None:
+async def test_options_lists_the_methods_of_every_route(http: httpx2.AsyncClient) -> None:
     for route in (*ROUTES, *KILL_ROUTES):
         path = route.path.replace("{", "").replace("}", "")
         allow = (await http.options(f"/v1{path}")).headers["allow"].split(", ")
@@ -112,7 +112,7 @@ async def test_a_slash_at_the_end_changes_nothing(http: httpx2.AsyncClient) -> N
         (b"<name>Ada</name>", "application/xml", 415, "payload.media_type"),
     ],
 )
-async def test_a_body_that_is_no_json_is_told_apart_from_one_that_never_was_meant_to_be(
+async def test_malformed_json_is_400_and_other_media_types_are_415(
     http: httpx2.AsyncClient, path: str, content: bytes, kind: str, status: int, code: str
 ) -> None:
     answer = await http.post(path, content=content, headers={"Content-Type": kind} if kind else {})
@@ -120,7 +120,7 @@ async def test_a_body_that_is_no_json_is_told_apart_from_one_that_never_was_mean
     assert answer.headers.get("accept") == ("application/json" if status == 415 else None)
 
 
-async def test_json_is_taken_under_any_name_and_not_compressed(http: httpx2.AsyncClient) -> None:
+async def test_json_is_accepted_under_any_content_type_but_not_compressed(http: httpx2.AsyncClient) -> None:
     form = {"Content-Type": "application/x-www-form-urlencoded"}  # What `curl -d` says of all that it sends.
     answer = await http.post("/v1/runs", content=b'{"plans": ""}', headers=form)
     assert "plans" in answer.json()["detail"]
@@ -129,7 +129,7 @@ async def test_json_is_taken_under_any_name_and_not_compressed(http: httpx2.Asyn
 
 
 @given(content=st.binary(min_size=1, max_size=40))
-def test_no_body_is_a_defect(content: bytes) -> None:
+def test_invalid_body_is_always_a_client_error(content: bytes) -> None:
     request = Request({"type": "http", "headers": [(b"content-type", content)]})
     assert status_of(not_json(request, "why").code) in (400, 415)
 
@@ -144,7 +144,7 @@ async def test_a_body_that_is_too_large_is_answered_while_it_is_sent(
         assert (answer.status_code, answer.json()["code"]) == (413, "payload.too_large")
 
 
-def test_what_is_followed_is_not_begun_for_who_asks_for_its_head_only(app: Starlette) -> None:
+def test_head_request_does_not_start_an_event_stream(app: Starlette) -> None:
     request = Request({"type": "http", "method": "HEAD", "headers": [], "app": app})
     answer = event_stream(request, iter([{"index": 1}]))
     assert (answer.body, answer.media_type) == (b"", "text/event-stream")

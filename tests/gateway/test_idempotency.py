@@ -60,7 +60,7 @@ def submit(tmp_path: Path) -> Submitter:
     return Submitter(tmp_path)
 
 
-def test_the_same_again_is_the_first_run(submit: Submitter) -> None:
+def test_identical_submission_returns_the_first_run(submit: Submitter) -> None:
     run = submit(name="Ada")
     (submit.folder / "report.txt").write_text("what the first run wrote")
     assert submit(name="Ada") == submit(name="Ada", times=1) == run

@@ -90,9 +90,7 @@ def typed(home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Type:
     return type_words
 
 
-def test_an_order_is_given_looked_at_and_lifted_from_elsewhere(
-    typed: Type, home: Home, tmp_path: Path
-) -> None:
+def test_kill_order_is_issued_listed_and_lifted_remotely(typed: Type, home: Home, tmp_path: Path) -> None:
     told = typed("kill", "reviewr", "--reason", "odd", "-o", "json")
     assert told.exit_code == 0, told.output
     assert json.loads(told.stdout)["near"] == []
@@ -126,7 +124,7 @@ def test_a_reset_is_signed_where_its_operators_are(typed: Type, home: Home, tmp_
 @pytest.mark.parametrize(
     "words", [("kill", "reset", "key", "ada"), ("kill", "drill"), ("kill", "a", "--local")]
 )
-def test_what_belongs_to_the_platforms_machine_is_refused(
+def test_local_only_kill_commands_are_refused_remotely(
     words: tuple[str, ...], typed: Type, home: Home
 ) -> None:
     assert typed(*words).exit_code != 0
@@ -134,7 +132,9 @@ def test_what_belongs_to_the_platforms_machine_is_refused(
 
 
 @pytest.mark.parametrize(("project", "role"), [(DEFAULT, Role.OPERATOR), ("acme", Role.ADMIN)])
-def test_nobody_else_gives_orders_or_sees_them(project: str, role: Role, home: Home) -> None:
+def test_only_admins_of_the_default_project_issue_or_list_orders(
+    project: str, role: Role, home: Home
+) -> None:
     with RemotePlatform(place(home, project, role), Served(home)) as platform:
         for ask in (
             partial(platform.kill, "platform"),

@@ -126,7 +126,7 @@ def test_a_certificate_without_a_common_name_has_its_alternative_one(certificate
     assert name_in(certificate) == name
 
 
-async def test_replicas_share_a_port_and_one_may_leave(home: Home) -> None:
+async def test_shared_port_still_serves_after_a_replica_stops(home: Home) -> None:
     place = Endpoint("127.0.0.1", free_port())
     async with listening(APP, [place], home):
         async with listening(APP, [place], home):
@@ -229,7 +229,7 @@ def test_addresses_overlap_where_one_client_reaches_both(one: str, other: str, m
     assert shared_port.overlap(one, other) is shared_port.overlap(other, one) is meet
 
 
-def test_an_address_that_is_not_of_this_machine_is_said_to_be_so() -> None:
+def test_binding_a_non_local_address_raises_with_a_hint() -> None:
     with pytest.raises(UsageError, match=r"192\.0\.2\.254") as refusal:
         shared_port.bind_shared("192.0.2.254", free_port())
     assert "--host" in refusal.value.hint

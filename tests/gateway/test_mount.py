@@ -223,7 +223,7 @@ async def test_only_public_types_are_seen_without_a_key(app: FastAPI, home: Home
             assert (await http.get(path)).status_code == 401
 
 
-async def test_a_client_that_leaves_within_its_body_is_no_defect(app: FastAPI, home: Home) -> None:
+async def test_client_disconnect_during_the_body_is_499(app: FastAPI, home: Home) -> None:
     messages = iter([{"type": "http.request", "body": b"[", "more_body": True}, {"type": "http.disconnect"}])
     statuses = []
 
@@ -265,7 +265,7 @@ def depth(value: Any) -> int:
 
 @given(value=values, levels=st.integers(0, 5))
 @example(value=[[], [[]]], levels=2)
-def test_nesting_is_that_of_the_json_value(value: Any, levels: int) -> None:
+def test_nesting_check_agrees_with_the_json_depth(value: Any, levels: int) -> None:
     is_deeper = depth(value) > levels
     try:
         check_nesting(json.dumps(value).encode(), levels)
@@ -276,5 +276,5 @@ def test_nesting_is_that_of_the_json_value(value: Any, levels: int) -> None:
 
 
 @given(content=st.binary(max_size=40) | st.text('[]{}"\\', max_size=40).map(str.encode))
-def test_any_bytes_have_a_nesting(content: bytes) -> None:
+def test_nesting_check_accepts_arbitrary_bytes(content: bytes) -> None:
     check_nesting(content, 40)

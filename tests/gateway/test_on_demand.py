@@ -69,7 +69,7 @@ async def served(app: OnDemand) -> AsyncIterator[httpx2.AsyncClient]:
     await life
 
 
-async def test_it_joins_with_the_first_request_and_leaves_when_nobody_asks(
+async def test_console_joins_the_platform_on_first_request_and_leaves_when_idle(
     world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with served(OnDemand(Home(tmp_path))) as http:
@@ -85,7 +85,7 @@ async def test_it_joins_with_the_first_request_and_leaves_when_nobody_asks(
     assert world.opened == ["open p1", "close", "open p1", "close"]
 
 
-async def test_a_platform_that_ends_is_told_and_its_successor_joined(world: World, tmp_path: Path) -> None:
+async def test_console_reports_a_stopped_platform_and_joins_the_next(world: World, tmp_path: Path) -> None:
     async with served(OnDemand(Home(tmp_path))) as http:
         assert (await http.get("/v1/about")).text == "hello"
         world.platform = None

@@ -16,7 +16,9 @@ async def never() -> Any:
     await asyncio.Event().wait()
 
 
-async def test_a_part_does_not_pass_the_beat_that_begins_a_response(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_part_never_overtakes_the_heartbeat_that_starts_a_response(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     sent, beginning = list[Any](), asyncio.Event()
 
     async def parts() -> AsyncGenerator[int, None]:

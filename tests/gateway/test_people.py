@@ -137,7 +137,7 @@ async def test_one_issuer_keeps_the_plain_names_when_it_moves_and_may_share_them
         Gateway(home, {**STAFF, "name": "webhook"})
 
 
-async def test_an_earlier_home_gives_a_name_only_to_the_issuer_that_must_have_it(home: Home) -> None:
+async def test_upgrade_gives_a_legacy_name_only_to_its_proven_issuer(home: Home) -> None:
     shutil.copytree(EARLIER_HOME, home.root, dirs_exist_ok=True)
     gateway = Gateway(home, CUSTOMERS, STAFF, SIGN_ON, chatted=("user:1", "user:5", "user:6"))
     for subject in ("3", "6", "Ada@Example.org", "low@example.org"):
@@ -200,12 +200,12 @@ async def test_the_audit_log_tells_of_people_whose_roles_keys_and_chats_are_gone
         assert UNDECIDED in await gateway.of(CUSTOMERS, subject)
 
 
-async def test_an_issuer_of_addresses_has_no_other_earlier_name(home: Home) -> None:
+async def test_email_issuer_does_not_compete_for_other_legacy_names(home: Home) -> None:
     grant(home, {"user:1": Role.ADMIN}, is_earlier=True)
     assert await Gateway(home, {**PARTNERS, "person": "email"}, STAFF).of(STAFF, "1") == "user:1 admin"
 
 
-async def test_a_member_goes_on_from_one_issuer_until_the_owner_has_decided(home: Home) -> None:
+async def test_ambiguous_member_signs_in_from_one_issuer_until_the_owner_decides(home: Home) -> None:
     grant(home, {"user:1": Role.ADMIN, "user:2": Role.VIEWER}, is_earlier=True)
     gateway = Gateway(home, STAFF, PARTNERS)
     assert await gateway.of(PARTNERS, "1") == "user:1 admin"
@@ -232,7 +232,7 @@ async def test_an_address_at_a_second_issuer_does_not_lock_its_member_out(home: 
         assert UNDECIDED in await gateway.of(PARTNERS, "ada@example.org")
 
 
-async def test_a_caller_with_other_capitals_than_the_first_has_them_as_an_attribute(home: Home) -> None:
+async def test_different_email_capitalization_becomes_a_caller_attribute(home: Home) -> None:
     async def spelled(person: str) -> str:
         return "user:ADA@example.org"
 
@@ -333,7 +333,7 @@ def test_a_trigger_gets_no_key_and_no_membership() -> None:
         check_member("user:webhook/desk.orders")
 
 
-def test_what_an_address_with_capitals_has_spent_before_the_upgrade_counts() -> None:
+def test_spending_of_a_mixed_case_email_before_the_upgrade_still_counts() -> None:
     ada, ledger = "user:Ada@Example.org", PlatformLedger()
     account = plan_account("", "desk", "r-1", {"per_person.per_day.tokens": 10})
     ledger.change(Hold("old", account, {"tokens": 6}, hashlib.sha256(ada.encode()).hexdigest()[:24]), 0)

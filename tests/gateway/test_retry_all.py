@@ -13,7 +13,7 @@ from aip.gateway.run_routes import Retry
 
 
 @pytest.mark.parametrize("each", [False, True])
-def test_what_a_client_asks_for_is_what_the_platform_is_told(each: bool) -> None:
+def test_retry_all_flag_reaches_the_platform(each: bool) -> None:
     sent: list[bytes] = []
 
     def gateway(request: httpx2.Request) -> httpx2.Response:

@@ -69,13 +69,13 @@ async def test_a_task_has_its_attempts_input_and_output(http: httpx2.AsyncClient
         assert (await http.get(f"/runs/{path}")).json()["code"] == "user.not_found"
 
 
-async def test_a_graph_has_places(http: httpx2.AsyncClient) -> None:
+async def test_graph_has_box_positions_and_edges(http: httpx2.AsyncClient) -> None:
     graph = (await http.get(f"/runs/{WAITS}/graph")).json()
     assert [(box["label"], box["x"]) for box in graph["boxes"]] == [("write", 0), ("approve", 1), ("send", 2)]
     assert [(line["from"], line["to"]) for line in graph["lines"]] == [(0, 1), (1, 2)]
 
 
-async def test_changes_of_a_run_begin_with_all_of_it(http: httpx2.AsyncClient) -> None:
+async def test_change_stream_starts_with_the_whole_run(http: httpx2.AsyncClient) -> None:
     answer = await http.get(f"/runs/{WAITS}/watch?changes=true")
     first, end = answer.text.strip().split("\n\n")
     assert json.loads(first.removeprefix("data: "))["tasks"].keys() == {"write", "approve", "send"}

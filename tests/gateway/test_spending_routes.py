@@ -40,7 +40,7 @@ def spent(home: Home) -> None:
         (Role.VIEWER, "person=user:ada&days=92", 1),
     ],
 )
-async def test_a_role_sees_its_part(
+async def test_spending_is_filtered_by_role(
     http: httpx2.AsyncClient, home: Home, role: Role, query: str, usd_micro: int
 ) -> None:
     found = (await http.get(f"/v1/spending?{query}", headers=new_key(home, role))).json()
@@ -59,7 +59,7 @@ async def test_a_role_sees_its_part(
         ("days=week", (), "user.usage"),
     ],
 )
-async def test_all_else_is_refused(
+async def test_invalid_or_unauthorized_spending_queries_are_refused(
     http: httpx2.AsyncClient, home: Home, query: str, scopes: tuple[str, ...], code: str
 ) -> None:
     answer = await http.get(f"/v1/spending?{query}", headers=new_key(home, Role.OPERATOR, scopes=scopes))

@@ -98,7 +98,7 @@ async def test_each_form_of_token_gives_the_stated_person(
     assert said in await who(gateway_of(home, **settings), claims)
 
 
-def test_an_address_that_does_not_count_is_no_attribute() -> None:
+def test_unverified_email_is_not_an_attribute() -> None:
     named = {"mail": "email", "team": "team", "proven": "email_verified"}
     issuer = Issuer(issuer=URL, audience="aip", jwks_url=URL, attributes=named)
     claims = {"email": ADA, "team": "red"}
@@ -107,7 +107,7 @@ def test_an_address_that_does_not_count_is_no_attribute() -> None:
     assert attributes_in(claims, issuer.model_copy(update=STRICT)) == {"team": "red"}
 
 
-async def test_an_account_keeps_its_person_and_no_other_gets_it_across_a_restart(home: Home) -> None:
+async def test_account_stays_bound_to_its_person_across_a_restart(home: Home) -> None:
     assert await who(gateway_of(home), GOOGLE) == ADMIN
     gateway = gateway_of(home)
     assert await who(gateway, GOOGLE, email=BOB) == ADMIN
@@ -141,7 +141,7 @@ async def test_a_name_that_is_shared_on_purpose_is_not_bound(home: Home, setting
     assert not names_file(home).current().bound
 
 
-async def test_of_two_accounts_at_once_one_is_bound_and_a_stranger_never(home: Home) -> None:
+async def test_only_one_of_concurrent_accounts_is_bound_and_never_a_non_member(home: Home) -> None:
     replicas = gateway_of(home), gateway_of(home)
     answers = await asyncio.gather(*(who(replicas[n % 2], GOOGLE, sub=str(n)) for n in range(6)))
     assert answers.count(ADMIN) == 1
@@ -149,7 +149,7 @@ async def test_of_two_accounts_at_once_one_is_bound_and_a_stranger_never(home: H
     assert [*names_file(home).current().bound[URL].names.values()] == [ADA]
 
 
-async def test_a_full_record_admits_further_people_and_says_so(
+async def test_full_binding_table_admits_more_people_and_reports_it(
     home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bindings, "BOUND_MAX", 1)

@@ -73,7 +73,7 @@ def plan(*sections: str) -> Plan:
         ),
     ],
 )
-def test_what_reaches_beyond_a_sandbox_is_the_owners_to_grant(
+def test_access_beyond_the_sandbox_needs_the_owners_grant(
     sections: list[str], told: str, grant: str | None
 ) -> None:
     problems = violations(plan(*sections), Project("acme"), has_code=False)
@@ -83,7 +83,7 @@ def test_what_reaches_beyond_a_sandbox_is_the_owners_to_grant(
 
 
 @pytest.mark.parametrize("agents", [ONE, "agents: {one: {use: 'aip.records:Records'}}"])
-def test_a_plan_in_a_sandbox_needs_no_grant_nor_does_an_agent_of_ours(agents: str) -> None:
+def test_sandboxed_plans_and_builtin_agents_need_no_grant(agents: str) -> None:
     assert violations(plan(agents), Project("acme"), has_code=True) == []
 
 
@@ -105,14 +105,14 @@ def test_the_machines_cloud_credentials_are_the_owners_to_grant(sections: list[s
     assert violations(plan(*sections), granted, has_code=False) == []
 
 
-def test_code_beside_a_plan_cannot_take_the_name_of_what_is_installed() -> None:
+def test_plan_code_cannot_shadow_an_installed_module() -> None:
     installed = plan("agents: {one: {use: 'reviews:Reviewer'}}")
     project = Project("acme", uses=("agent:reviews:Reviewer",))
     assert violations(installed, project, has_code=False) == []
     assert "take its name" in violations(installed, project, has_code=True)[0].message
 
 
-def test_a_folder_arrives_as_it_was(tmp_path: Path) -> None:
+def test_folder_survives_packing_and_unpacking(tmp_path: Path) -> None:
     here, there = tmp_path / "here", tmp_path / "there"
     (here / "deep").mkdir(parents=True)
     there.mkdir()

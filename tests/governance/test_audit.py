@@ -29,7 +29,7 @@ def log(tmp_path):
     return path
 
 
-def test_what_was_written_verifies_and_reads_back(log):
+def test_written_log_verifies_and_reads_back(log):
     report = verify(log)
     assert (report.ok, report.entries, report.gaps, report.torn) == (True, 5, 0, False)
     assert [entry["subject"] for entry in read(log)] == [f"subject-{n}" for n in (1, 2, 3, 1, 2)]
@@ -75,7 +75,7 @@ def test_a_torn_last_line_is_a_crash_and_a_torn_middle_is_tampering(log):
     assert not verify(log).ok
 
 
-def test_a_lost_number_becomes_a_gap_and_a_repeated_one_nothing(tmp_path):
+def test_skipped_number_becomes_a_gap_and_a_duplicate_is_dropped(tmp_path):
     path = tmp_path / "audit.jsonl"
     chain = AuditChain()
     path.write_bytes(
@@ -131,7 +131,7 @@ async def test_admissions_are_entered_per_flush_with_the_root_of_their_digests()
     assert "refused" in kinds
 
 
-async def test_what_could_not_be_sent_is_sent_later_under_the_same_numbers():
+async def test_unsent_entries_are_resent_under_the_same_numbers():
     log = Log()
     log.down = True
     feed = AuditFeed("cell", log.send, lambda: 1.0)

@@ -184,7 +184,7 @@ def test_archived_segments_are_read_as_before_and_may_be_taken_away(log, tmp_pat
     assert not verify(log.path).ok, "only the oldest may go"
 
 
-def test_a_segment_that_was_not_archived_is_still_missed(log):
+def test_deleted_unarchived_segment_is_reported_missing(log):
     count = archived(log, 1)["segments"]
     for segment in sealed_segments(log.path)[: count + 1]:
         segment.path.unlink()
@@ -217,7 +217,7 @@ def aged(folder, count):
 
 
 @pytest.mark.parametrize("harm", ["", "no index", "garbage"])
-def test_look_ups_give_what_reading_the_whole_log_gives(tmp_path, harm):
+def test_lookups_match_a_full_scan(tmp_path, harm):
     log = aged(tmp_path, 30)
     if harm != "no index":
         with AuditIndex(log.folder) as indexed:

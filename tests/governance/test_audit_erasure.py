@@ -72,7 +72,7 @@ def test_an_erased_person_has_a_new_key_with_the_next_note(vault):
     assert vault.sealed(note(1, ADA, to="x")).detail["personal"]["key"] != first
 
 
-def test_the_key_folder_names_nobody_and_is_its_owners(vault, tmp_path):
+def test_person_key_file_is_anonymous_and_owner_only(vault, tmp_path):
     vault.sealed(note(0, ADA, to="x"))
     (path,) = (tmp_path / "keys" / "persons").iterdir()
     assert "ada" not in path.name
@@ -80,7 +80,7 @@ def test_the_key_folder_names_nobody_and_is_its_owners(vault, tmp_path):
     assert ADA.encode() not in path.read_bytes()
 
 
-def test_an_erasure_that_died_halfway_is_one(vault, tmp_path):
+def test_interrupted_erasure_counts_as_erased(vault, tmp_path):
     sealed = vault.sealed(note(0, ADA, to="x"))
     (path,) = (tmp_path / "keys" / "persons").iterdir()
     path.write_bytes(bytes(path.stat().st_size))
@@ -108,7 +108,7 @@ def test_a_sealed_value_cannot_be_moved_into_another_kind_of_entry_or_changed(va
 @pytest.mark.parametrize(
     "told", ["Ada", {"of": ADA}, {"of": "", "values": {}}, {"of": ADA, "values": {}, "and": 1}]
 )
-def test_personal_values_of_nobody_are_not_written_at_all(vault, told):
+def test_personal_values_without_a_person_are_not_written(vault, told):
     sealed = vault.sealed(Note(0, 1.0, "k", "s", {"n": 1, "personal": told}))
     assert sealed.detail == {"n": 1, "personal": {"refused": "not from personal()"}}
 
@@ -127,14 +127,14 @@ def test_a_person_without_a_name_cannot_be_erased(vault):
 @pytest.mark.parametrize(
     "harm", [lambda text: text + "\n", lambda text: text[:-4], lambda text: "?" + text[1:]]
 )
-def test_sealed_values_that_are_spelt_otherwise_are_not_what_was_sealed(log, vault, harm):
+def test_reencoded_ciphertext_fails_authentication(log, vault, harm):
     entry = next(read(log.path))
     entry["detail"]["personal"]["sealed"] = harm(entry["detail"]["personal"]["sealed"])
     with pytest.raises(Corrupt, match="fail authentication"):
         vault.opened(entry)
 
 
-def test_a_reader_that_had_the_keys_sees_those_that_came_and_went_since(log, vault, tmp_path):
+def test_reader_sees_keys_added_and_erased_since_it_opened(log, vault, tmp_path):
     reader = Vault(PersonKeyFolder(Home(tmp_path)), os.urandom)
     entries = list(read(log.path))
     assert reader.opened(entries[1]) == {"of": BOB, "values": {"to": "Bob"}}
@@ -157,7 +157,7 @@ def test_values_are_shown_as_erased_only_where_the_log_says_that_they_were(log, 
     assert shown(vault) == ["erased", {"of": BOB, "values": {"to": "Bob"}}, "erased", None]
 
 
-def test_a_follower_hears_of_an_erasure(log, vault):
+def test_log_follower_sees_a_later_erasure(log, vault):
     disclosed = Disclosure(vault, log.path)
     ada, *_ = read(log.path)
     assert disclosed(ada)["detail"]["personal"]["of"] == ADA

@@ -40,7 +40,7 @@ def call(number: int, run: str) -> Envelope:
     )
 
 
-async def test_calls_that_ended_are_one_entry_a_run_with_who_asked_whom_and_why() -> None:
+async def test_finished_calls_become_one_entry_per_run() -> None:
     log = Log()
     feed = AuditFeed("cell-1#1", log.append, lambda: 9.0)
     feed.settled(call(1, "r-1"), 1.0, 2.0, "")
@@ -64,7 +64,7 @@ async def test_an_entry_has_a_bounded_number_of_rows() -> None:
     assert [len(entry.detail["rows"]) for entry in log.of("messages")] == [ROWS_MAX, 1]
 
 
-async def test_many_who_wait_for_their_entry_share_a_message() -> None:
+async def test_concurrent_records_share_one_batch() -> None:
     log, messages = Log(), []
 
     async def send(batch: Batch) -> None:
@@ -78,7 +78,7 @@ async def test_many_who_wait_for_their_entry_share_a_message() -> None:
     assert messages == [(100, True)]
 
 
-async def test_who_waits_is_not_held_up_by_what_others_go_on_to_note() -> None:
+async def test_record_is_not_delayed_by_later_notes() -> None:
     log = Log()
 
     async def send(batch: Batch) -> None:
@@ -90,7 +90,7 @@ async def test_who_waits_is_not_held_up_by_what_others_go_on_to_note() -> None:
         await feed.record("effect.begun", "a/1", {})
 
 
-async def test_an_entry_for_which_there_is_no_room_is_never_taken_for_recorded(
+async def test_entry_dropped_from_a_full_buffer_is_never_reported_as_recorded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(feeding, "NOTES_MAX", 1)
@@ -104,7 +104,7 @@ async def test_an_entry_for_which_there_is_no_room_is_never_taken_for_recorded(
     assert [(entry.kind, entry.number) for entry in log.entries] == [("first", 1), ("effect.begun", 3)]
 
 
-async def test_a_log_that_hangs_is_one_that_cannot_be_reached(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hanging_log_is_treated_as_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(feeding, "RECORD_TIMEOUT_S", 0.05)
     log, hangs = Log(), True
 
@@ -121,7 +121,7 @@ async def test_a_log_that_hangs_is_one_that_cannot_be_reached(monkeypatch: pytes
     assert [entry.subject for entry in log.entries] == ["a/1", "a/2"]
 
 
-async def test_what_cannot_be_sent_at_all_is_told_to_who_waits() -> None:
+async def test_permanent_send_error_is_raised_by_record() -> None:
     async def send(batch: Batch) -> None:
         raise TypeError("no such type on the wire")
 

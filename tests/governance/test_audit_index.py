@@ -98,7 +98,7 @@ QUESTIONS = [
 
 @pytest.mark.parametrize("fields", QUESTIONS, ids=str)
 @pytest.mark.parametrize("limit", [3, 10_000])
-def test_an_answer_is_what_reading_the_whole_log_would_give(log, index, fields, limit):
+def test_search_matches_a_full_scan(log, index, fields, limit):
     question = Query(**fields, limit=limit)
     expected = [entry for entry in read(log.path) if fits(entry, question)]
     expected.sort(key=lambda entry: (entry["at"], entry["index"]), reverse=True)
@@ -107,7 +107,7 @@ def test_an_answer_is_what_reading_the_whole_log_would_give(log, index, fields, 
     assert answer.complete == (len(expected) <= limit)
 
 
-def test_what_comes_later_is_indexed_later_and_once(log, index):
+def test_new_entries_are_indexed_exactly_once(log, index):
     before = index.catch_up()
     log.write(5)
     assert index.catch_up() >= before + 5
@@ -119,7 +119,7 @@ def test_what_comes_later_is_indexed_later_and_once(log, index):
 
 
 @pytest.mark.parametrize("harm", ["gone", "garbage", "another format", "another log"])
-def test_an_index_that_is_no_good_is_made_again(log, index, tmp_path, harm):
+def test_damaged_index_is_rebuilt(log, index, tmp_path, harm):
     index.close()
     path = log.path.with_suffix(".index")
     if harm == "gone":
@@ -141,7 +141,7 @@ def test_an_index_that_is_no_good_is_made_again(log, index, tmp_path, harm):
         )
 
 
-def test_an_entry_whose_body_was_dropped_is_no_longer_an_answer(log, index):
+def test_search_omits_entries_dropped_by_retention(log, index):
     log.sign()
     end = sealed_segments(log.path)[1].first
     log.writer.drop(log.writer.droppable(end), at=2_000.0)
@@ -151,7 +151,7 @@ def test_an_entry_whose_body_was_dropped_is_no_longer_an_answer(log, index):
     assert len(found) == len(list(read(log.path)))
 
 
-def test_a_look_through_that_was_cut_says_so(log, index, monkeypatch):
+def test_truncated_search_is_marked_incomplete(log, index, monkeypatch):
     monkeypatch.setattr("aip.governance.audit.index.EXAMINED_MAX", 10)
     answer = index.search(Query(subject="a/1", tenant="north"))
     assert not answer.complete

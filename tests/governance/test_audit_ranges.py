@@ -51,7 +51,7 @@ def entries(count, chain=None):
     return (chain or AuditChain()).lines(Batch("p", [Note(n, 1.5 * n, "k", "s", {}) for n in range(count)]))
 
 
-def test_a_block_that_holds_says_what_goes_on_behind_it():
+def test_valid_block_reports_its_range_and_chain_head():
     chain = AuditChain()
     entries(3, chain)
     previous = chain.head
@@ -82,13 +82,13 @@ def test_a_block_that_holds_says_what_goes_on_behind_it():
     ],
     ids=lambda block: repr(block[:20]),
 )
-def test_a_block_with_anything_wrong_in_it_is_left_to_the_slow_look(block):
+def test_invalid_block_falls_back_to_line_by_line_checks(block):
     assert check_range(block) is None
 
 
 @settings(max_examples=60, deadline=None)
 @given(data=st.data())
-def test_whatever_was_done_to_a_log_is_found_alike_line_by_line(written, data):
+def test_block_and_line_by_line_verification_agree(written, data):
     with tempfile.TemporaryDirectory() as place, pytest.MonkeyPatch.context() as patched:
         folder = Path(place) / "audit"
         shutil.copytree(written.folder, folder)
@@ -116,7 +116,7 @@ def test_whatever_was_done_to_a_log_is_found_alike_line_by_line(written, data):
 
 
 @pytest.mark.parametrize("spare", [0, 1, 700])
-def test_a_line_that_is_too_long_is_said_to_be_wherever_a_stretch_ends(tmp_path, monkeypatch, spare):
+def test_overlong_line_is_reported_at_any_block_boundary(tmp_path, monkeypatch, spare):
     log = Log(tmp_path / "audit", segment_bytes_max=10**9)
     log.write(3)
     log.writer.close()
@@ -148,7 +148,7 @@ def alone(monkeypatch):
 
 @pytest.mark.usefixtures("small")
 @pytest.mark.parametrize("harm", [False, True])
-def test_several_processes_find_what_one_does(written, tmp_path, alone, harm):
+def test_parallel_verification_matches_one_process(written, tmp_path, alone, harm):
     folder = tmp_path / "audit"
     shutil.copytree(written.folder, folder)
     path = log_path(folder)
@@ -163,7 +163,7 @@ def test_several_processes_find_what_one_does(written, tmp_path, alone, harm):
 
 
 @pytest.mark.usefixtures("small")
-def test_a_process_that_dies_is_done_without(written, alone, monkeypatch):
+def test_verification_survives_a_dead_worker_process(written, alone, monkeypatch):
     monkeypatch.setattr(verification, "_check_share", lambda *_: os._exit(1))
     report = verify(written.path, processes=2)
     assert report.ok
@@ -171,7 +171,7 @@ def test_a_process_that_dies_is_done_without(written, alone, monkeypatch):
 
 
 @pytest.mark.usefixtures("small")
-def test_who_has_threads_forks_nothing(written, alone, monkeypatch):
+def test_multithreaded_process_does_not_fork(written, alone, monkeypatch):
     monkeypatch.setattr(threading, "active_count", lambda: 2)
     monkeypatch.setattr(verification, "_forked", None)
     assert verify(written.path, processes=2).ok

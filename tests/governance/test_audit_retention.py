@@ -25,16 +25,16 @@ SEGMENTS = [
         (183, 0, 0),
     ],
 )
-def test_what_is_old_enough_and_signed_for_goes(keep_days, signed, end):
+def test_old_signed_segments_are_dropped(keep_days, signed, end):
     assert dropped_before(SEGMENTS, Retention(keep_days), NOW, signed) == end
 
 
-def test_nothing_goes_from_behind_something_that_stays():
+def test_no_segment_is_dropped_after_a_retained_one():
     young_first = [SealedRange(0, 10, NOW), *SEGMENTS[1:]]
     assert dropped_before(young_first, Retention(183), NOW, 50) == 0
 
 
-def test_less_than_six_months_has_to_be_said():
+def test_retention_under_six_months_must_be_explicit():
     with pytest.raises(UsageError, match="keep_days"):
         Retention(KEEP_DAYS_MIN - 1)
     with pytest.raises(UsageError):

@@ -47,7 +47,7 @@ def active_lines(log):
     return log.path.read_bytes().splitlines(keepends=True)
 
 
-def test_a_log_of_several_segments_holds_and_its_checkpoint_with_it(log):
+def test_multi_segment_log_and_its_checkpoint_verify(log):
     assert len(sealed_segments(log.path)) > 1
     report = verify(log.path, [point(log)])
     assert (report.ok, report.first, report.torn) == (True, 0, False)
@@ -73,17 +73,17 @@ def test_a_flipped_bit_is_called_changed_and_points_at_its_line(log):
     assert any("its content does not have its hash" in problem for problem in report.problems)
 
 
-def test_a_cut_tail_is_called_so(log):
+def test_truncated_log_is_reported_as_cut_tail(log):
     log.path.write_bytes(b"".join(active_lines(log)[:-2]))
     assert found(log) == {"cut tail"}
 
 
-def test_a_tail_cut_at_the_end_of_a_segment_is_called_so(log):
+def test_deleted_active_segment_is_reported_as_cut_tail(log):
     log.path.unlink()
     assert found(log) == {"cut tail"}
 
 
-def test_a_torn_last_line_is_a_crash_unless_somebody_signed_for_it(log):
+def test_torn_last_line_is_a_crash_unless_a_checkpoint_covers_it(log):
     log.path.write_bytes(log.path.read_bytes() + b'{"at":1,"detail":')
     report = verify(log.path)
     assert report.ok
@@ -115,7 +115,7 @@ def test_a_beginning_that_is_gone_without_an_entry_is_called_missing(log):
     assert "missing" in found(log)
 
 
-def test_a_producer_cannot_excuse_what_is_gone(tmp_path):
+def test_producer_cannot_forge_a_retention_entry(tmp_path):
     log = Log(tmp_path / "audit")
     log.write(30)
     end = sealed_segments(log.path)[1].first
@@ -186,7 +186,7 @@ def test_two_checkpoints_of_one_size_are_called_a_split_view(log):
     assert "split view" in found(log, other)
 
 
-def test_a_checkpoint_that_was_edited_or_signed_by_another_is_called_so(log):
+def test_edited_or_foreign_checkpoint_is_a_signature_problem(log):
     path = checkpoint_path(log.path)
     whole = path.read_text()
     path.write_text(whole.replace(f"\n{point(log).size}\n", f"\n{point(log).size - 1}\n"))
@@ -199,7 +199,7 @@ def test_a_checkpoint_that_was_edited_or_signed_by_another_is_called_so(log):
     assert found(log) == {"signature"}
 
 
-def test_a_changed_leaf_in_the_trees_files_is_called_tree(log):
+def test_changed_leaf_file_is_a_tree_problem(log):
     path = tree_path(log.path) / "0"
     leaves = bytearray(path.read_bytes())
     leaves[40] ^= 1
@@ -207,7 +207,7 @@ def test_a_changed_leaf_in_the_trees_files_is_called_tree(log):
     assert found(log) == {"tree"}
 
 
-def test_what_retention_dropped_is_not_missing_and_the_rest_still_has_its_root(log):
+def test_log_verifies_after_retention_drops_segments(log):
     log.open()
     log.writer.drop(log.writer.droppable(12), at=5.0)
     log.sign()
@@ -218,7 +218,7 @@ def test_what_retention_dropped_is_not_missing_and_the_rest_still_has_its_root(l
     assert not sealed_path(log.path, 0).exists()
 
 
-def test_a_log_of_before_checkpoints_is_held_to_its_chain(tmp_path):
+def test_legacy_log_without_checkpoints_verifies_by_its_chain(tmp_path):
     """Lines as they were written before RFC 8785 was followed: numbers spelt as Python spells them."""
     path = tmp_path / "audit.jsonl"
     path.write_bytes(

@@ -36,7 +36,7 @@ def order(target, lifted=False):
         ("middle@0123456789ab/7", {"chain": ("middle@0123456789ab/7", "asker@0123456789ab/1")}, True),
     ],
 )
-def test_what_an_order_reaches(target, message, killed):
+def test_order_covers_the_messages_of_its_target(target, message, killed):
     orders = KillOrders()
     orders.apply(order(target))
     assert (orders.against(envelope(**message)) is not None) is killed
@@ -58,7 +58,7 @@ def test_an_order_is_seen_by_every_reader_at_once_and_stands_after_a_restart(tmp
     assert check.peek(envelope(), 0.0) is None
 
 
-def test_an_order_is_obeyed_before_a_busy_disk_has_it_and_said_to_stand_after(tmp_path, monkeypatch):
+def test_order_is_enforced_before_its_fsync_completes(tmp_path, monkeypatch):
     writer, reader = Fence(tmp_path), Fence(tmp_path)
     check, seen = KillCheck(reader.revision, reader.orders), []
     monkeypatch.setattr(os, "fsync", lambda _: seen.append(check.peek(envelope(), 0.0)))
@@ -113,12 +113,12 @@ def test_a_wrong_target_is_refused(target):
         check_target(target)
 
 
-def test_a_fence_has_one_name_for_all_that_open_it_and_no_other_has_it(tmp_path):
+def test_fence_identity_is_stable_and_unique(tmp_path):
     assert Fence(tmp_path / "a").identity() == Fence(tmp_path / "a").identity()
     assert Fence(tmp_path / "a").identity() != Fence(tmp_path / "b").identity()
 
 
-def test_births_are_read_with_the_orders_and_survive_their_writer(tmp_path):
+def test_spawn_records_are_read_with_the_orders_and_survive_their_writer(tmp_path):
     parent, child = "asker@0123456789ab/1", "child@0123456789ab/1"
     Fence(tmp_path, "cell-0").record_spawn(parent, child)
     with (tmp_path / "lineage" / "cell-0").open("ab") as torn:
@@ -130,7 +130,7 @@ def test_births_are_read_with_the_orders_and_survive_their_writer(tmp_path):
     assert orders.against(envelope(sender="client/c", recipient="hal")) is None
 
 
-def test_an_order_and_a_birth_that_meet_end_in_a_covered_child(tmp_path):
+def test_order_racing_with_a_spawn_covers_the_child(tmp_path):
     """Whoever checks after the birth was noted sees either the order, or a fence that will tell of both."""
     fence = Fence(tmp_path, "cell-0")
     check = KillCheck(fence.revision, fence.orders, on_spawn=fence.record_spawn, invalidate=fence.invalidate)
@@ -171,7 +171,7 @@ def test_a_lift_decides_on_what_stands_at_that_moment(tmp_path):
 
 
 @pytest.mark.parametrize("chunk", [b"{", b'"', b"\xff", b"[]"])
-def test_no_damage_in_the_middle_of_the_orders_passes_for_an_order(tmp_path, chunk):
+def test_damage_in_the_middle_of_the_orders_raises_corrupt(tmp_path, chunk):
     fence = Fence(tmp_path)
     fence.write(order("greeter"))
     path = tmp_path / "orders.jsonl"

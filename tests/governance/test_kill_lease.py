@@ -182,7 +182,7 @@ def two(tmp_path) -> Orderly:
     return Orderly(tmp_path)
 
 
-def test_without_a_lease_mail_waits_and_effects_are_refused_by_name_and_worth_another_try(
+def test_without_a_lease_messages_wait_and_effects_raise_a_retryable_error(
     two: Orderly,
 ) -> None:
     refusal = two.check.effect(envelope(), 0.0)
@@ -200,7 +200,7 @@ def test_without_a_lease_mail_waits_and_effects_are_refused_by_name_and_worth_an
     assert isinstance(two.check.effect(envelope(), 0.0), LeaseLapsed)
 
 
-def test_an_order_that_stands_says_more_than_a_lease_that_lapsed(two: Orderly) -> None:
+def test_standing_order_takes_precedence_over_a_lapsed_lease(two: Orderly) -> None:
     two.node.write(order("greeter"))
     assert isinstance(two.check.effect(envelope(), 0.0), Killed)
 
@@ -223,13 +223,13 @@ def test_one_node_alone_needs_no_lease(tmp_path) -> None:
         "before the machine was booted",
     ],
 )
-def test_the_word_of_the_page_is_believed_only_where_a_term_can_be(written_s, now_s, lapsed) -> None:
+def test_shared_lease_expiry_is_trusted_only_if_plausible(written_s, now_s, lapsed) -> None:
     words = [0] * 512
     words[WORD] = int(written_s * NANO)
     assert LeaseWord(words, lambda: now_s * NANO).lapsed() is lapsed
 
 
-def test_an_order_that_a_node_raises_reaches_the_switch_once_and_keeps_who_and_why(two: Orderly) -> None:
+def test_order_raised_on_a_node_reaches_the_switch_once_with_author_and_reason(two: Orderly) -> None:
     two.node.write(order("greeter", Level.PAUSE, by="user:eve", reason="odd"))
     renewal = two.holder.renewal()
     for _ in range(3):
@@ -257,7 +257,7 @@ def test_a_lift_reaches_the_node_and_lowers_only_what_its_signers_saw(two: Order
     assert levels(two.node) == {}
 
 
-def test_what_a_node_had_raised_before_it_joined_stands_everywhere_but_for_what_was_lifted(
+def test_unlifted_orders_of_a_joining_node_reach_the_switch(
     two: Orderly,
 ) -> None:
     two.node.write(order("greeter"))
@@ -268,7 +268,7 @@ def test_what_a_node_had_raised_before_it_joined_stands_everywhere_but_for_what_
     assert levels(two.switch) == {"tenant:acme": Level.PAUSE}
 
 
-def test_a_node_that_follows_lowers_nothing_by_itself(two: Orderly) -> None:
+def test_follower_node_cannot_lower_an_order(two: Orderly) -> None:
     two.switch.write(order("greeter"))
     two.renew()
     with pytest.raises(FenceChanged, match="kill switch's node"):
@@ -276,7 +276,7 @@ def test_a_node_that_follows_lowers_nothing_by_itself(two: Orderly) -> None:
     assert levels(two.node) == {"greeter": Level.TERMINATE}
 
 
-def test_a_node_takes_no_term_until_it_has_every_order(two: Orderly, monkeypatch) -> None:
+def test_node_gets_no_lease_until_it_has_every_order(two: Orderly, monkeypatch) -> None:
     monkeypatch.setattr("aip.governance.kill.renewal.ORDERS_MAX", 2)
     for number in range(5):
         two.switch.write(order(f"greeter/{number}"))
@@ -305,7 +305,7 @@ def test_a_switch_that_lost_orders_or_is_another_one_grants_nothing(two: Orderly
     assert levels(two.node) == {"greeter": Level.TERMINATE}
 
 
-def test_a_late_answer_never_makes_a_term_shorter_nor_one_that_is_over_longer(two: Orderly) -> None:
+def test_late_grant_neither_shortens_a_lease_nor_revives_an_expired_one(two: Orderly) -> None:
     renewal = two.holder.renewal()
     grant = two.granter.answer(renewal)
     two.now_ns += NANO
@@ -328,7 +328,7 @@ def test_a_late_answer_never_makes_a_term_shorter_nor_one_that_is_over_longer(tw
         max_size=12,
     )
 )
-def test_no_merge_loses_or_lowers_what_was_raised_on_the_node(tmp_path_factory, steps) -> None:
+def test_merge_never_loses_or_lowers_a_local_order(tmp_path_factory, steps) -> None:
     two = Orderly(tmp_path_factory.mktemp("pair"))
     for what, target, level in steps:
         before = levels(two.node)

@@ -14,7 +14,7 @@ from aip.governance.kill import LEVEL_RULES, Level, LevelRules, Treatment
 SEMANTICS = Path(__file__).parents[2] / "docs" / "reference" / "semantics.md"
 
 
-def test_every_level_has_a_rung_and_they_are_in_order():
+def test_every_level_has_rules_and_levels_are_ordered():
     assert list(LEVEL_RULES) == sorted(LEVEL_RULES) == list(Level)
     assert [str(level) for level in Level] == [
         "throttle",
@@ -28,12 +28,12 @@ def test_every_level_has_a_rung_and_they_are_in_order():
 
 
 @pytest.mark.parametrize("column", [field.name for field in fields(LevelRules)])
-def test_no_column_ever_gets_milder_from_rung_to_rung(column):
+def test_no_rule_gets_milder_at_a_higher_level(column):
     for lower, higher in pairwise(LEVEL_RULES.values()):
         assert getattr(higher, column) >= getattr(lower, column)
 
 
-def test_each_rung_is_stricter_somewhere_than_the_one_below():
+def test_each_level_differs_from_the_one_below():
     for lower, higher in pairwise(LEVEL_RULES.values()):
         assert lower != higher
 
@@ -55,7 +55,7 @@ def test_the_semantics_page_shows_the_table_as_the_guard_reads_it():
 
 
 @pytest.mark.parametrize("level", Level)
-def test_the_guard_does_with_each_question_what_the_table_says(level):
+def test_guard_enforces_the_level_table(level):
     board = Board(order("greeter", level, rate=1.0 if level is Level.THROTTLE else 0.0))
     check, rules, message = board.check(), LEVEL_RULES[level], envelope()
     assert (check.enters(message, 5.0) is not None) is (rules.messages >= Treatment.REFUSED)

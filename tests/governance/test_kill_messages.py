@@ -82,7 +82,7 @@ async def until(condition) -> None:
 
 
 @pytest.mark.parametrize("level", [Level.PAUSE, Level.QUARANTINE])
-async def test_paused_mail_waits_and_goes_on_in_order_when_the_order_is_lowered(level):
+async def test_paused_messages_resume_in_order_when_the_order_is_lifted(level):
     """K3."""
     async with governed() as (board, platform):
         await platform.call("worker/a", "hear", number=0)
@@ -96,7 +96,7 @@ async def test_paused_mail_waits_and_goes_on_in_order_when_the_order_is_lowered(
         assert await platform.call("worker/a", "recall") == [0, 1, 2, 3, 4, 5]
 
 
-async def test_paused_mail_waits_up_to_its_deadline_and_no_longer():
+async def test_paused_message_waits_only_until_its_deadline():
     async with governed() as (board, platform):
         board.write(order("platform", Level.PAUSE))
         with pytest.raises(DeadlineExceeded):
@@ -105,7 +105,7 @@ async def test_paused_mail_waits_up_to_its_deadline_and_no_longer():
         assert await platform.call("worker/a", "recall") == []
 
 
-async def test_an_agent_does_not_come_to_life_for_mail_that_waits_and_a_platform_can_stop_over_it():
+async def test_paused_message_neither_starts_its_agent_nor_blocks_shutdown():
     async with governed() as (board, platform):
         board.write(order("worker", Level.PAUSE))
         await platform.tell("worker/new", "hear", number=1)
@@ -114,7 +114,7 @@ async def test_an_agent_does_not_come_to_life_for_mail_that_waits_and_a_platform
     assert Worker.started == 0
 
 
-async def test_mail_of_others_passes_by_what_is_held_back_and_later_mail_of_its_sender_does_not():
+async def test_paused_message_blocks_only_later_messages_of_its_sender():
     async with governed() as (board, platform):
         await platform.call("worker/a", "hear", number=0)
         board.write(order("capability:linger", Level.PAUSE))
@@ -153,7 +153,7 @@ async def test_a_turn_under_quarantine_or_drain_goes_on_and_begins_no_effect(lev
         assert await running == "done"
 
 
-async def test_a_drained_target_refuses_new_mail_and_what_waits():
+async def test_drained_target_refuses_new_and_queued_messages():
     """K3."""
     async with governed() as (board, platform):
         running = asyncio.ensure_future(platform.call("worker/a", "linger", seconds=0.3))
@@ -197,7 +197,7 @@ async def test_a_running_turn_is_stopped_from_terminate_on(level):
 
 
 @pytest.mark.parametrize("capability", ["cling", "sit"])
-async def test_a_cell_can_tell_who_goes_on_working_though_it_was_stopped(capability):
+async def test_cell_reports_agents_that_keep_running_after_a_kill(capability):
     async with governed() as (board, platform):
         (cell,) = platform.cells.values()
         running = asyncio.ensure_future(platform.call("worker/a", capability))
@@ -211,7 +211,7 @@ async def test_a_cell_can_tell_who_goes_on_working_though_it_was_stopped(capabil
         await until(lambda: not cell.host.overrun(cell.clock()))
 
 
-async def test_an_agent_that_is_spawned_is_under_the_orders_on_its_parent_also_when_others_ask_it():
+async def test_order_on_a_parent_covers_its_child_for_every_caller():
     """K6."""
     async with governed() as (board, platform):
         child = await platform.call("worker/parent", "beget", key="child")
@@ -248,7 +248,7 @@ async def test_a_child_whose_parent_is_killed_during_the_spawn_never_starts():
         assert board.children
 
 
-async def test_an_agent_that_starts_is_stopped_like_one_that_works():
+async def test_order_stops_an_agent_during_on_start():
     class Slow(aip.Agent):
         async def on_start(self, ctx: aip.Context) -> None:
             await asyncio.sleep(30)

@@ -12,7 +12,7 @@ from aip.governance.kill.lease import LIFE_S, NodeReport
 from aip.governance.kill.nodes import NodeReports, node_states
 
 
-def test_every_node_is_told_with_its_last_numbers_whoever_does_not_answer(tmp_path: Path) -> None:
+def test_every_node_is_listed_with_its_last_report_even_if_unreachable(tmp_path: Path) -> None:
     now = [1_000.0]
     book = NodeReports(tmp_path, clock=lambda: now[0])
     book.store("node-0", NodeReport(epoch=2, has_lease=False))
@@ -35,7 +35,7 @@ def test_every_node_is_told_with_its_last_numbers_whoever_does_not_answer(tmp_pa
     assert book.nodes() == []
 
 
-def test_a_full_disk_costs_what_a_node_said_and_not_that_it_was_heard(
+def test_full_disk_loses_a_nodes_report_but_not_its_heartbeat(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(path: Path, data: bytes, **options: bool) -> None:
@@ -50,6 +50,6 @@ def test_a_full_disk_costs_what_a_node_said_and_not_that_it_was_heard(
     assert [(node.reachable, node.census.agents) for node in book.nodes()] == [(True, 7)]
 
 
-def test_a_name_is_looked_at_before_it_becomes_a_file(tmp_path: Path) -> None:
+def test_node_name_is_validated_before_use_as_a_file_name(tmp_path: Path) -> None:
     with pytest.raises(UsageError):
         NodeReports(tmp_path).store("../orders.jsonl")

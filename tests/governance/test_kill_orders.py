@@ -52,13 +52,13 @@ ORDERS = st.builds(
         ("critic", {"recipient": f"reviewer@0123456789ab/{RUN}.critic.0.4-1"}, False),
     ],
 )
-def test_what_an_order_reaches_by_name(target, message, covered):
+def test_order_covers_messages_by_target_name(target, message, covered):
     """K1′."""
     orders = folded(order(check_target(target)))
     assert (orders.against(envelope(**message)) is not None) is covered
 
 
-def test_an_order_on_a_place_reaches_what_is_looked_at_there():
+def test_order_on_a_node_or_pool_covers_messages_checked_there():
     board = Board(order("node:node-0"), order("pool:p1", Level.PAUSE))
     assert board.check("node:node-0", "pool:p1").peek(envelope(), 0.0).details["target"] == "node:node-0"
     assert board.check("node:node-1", "pool:p1").peek(envelope(), 0.0) is None
@@ -93,7 +93,7 @@ def test_a_kind_without_a_proper_name_is_no_target(target):
 
 
 @given(st.lists(ORDERS, max_size=8), st.randoms(use_true_random=False))
-def test_the_order_in_which_orders_are_raised_changes_nothing_of_what_stands(given_orders, rng):
+def test_raising_orders_is_commutative(given_orders, rng):
     shuffled = list(given_orders)
     rng.shuffle(shuffled)
     one, other = folded(*given_orders), folded(*shuffled)
@@ -153,7 +153,7 @@ def test_the_runs_that_a_run_started_are_covered():
     assert board.check().enters(envelope(run="r-2"), 0.0) is not None
 
 
-def test_an_order_on_a_plan_reaches_its_runs_under_way_and_those_to_come():
+def test_order_on_a_plan_covers_its_current_and_future_runs():
     board = Board(order("greeter", Level.PAUSE))
     check, other = board.check(), board.check()
     check.record_spawn("plan:report", "run/r-1")
@@ -168,7 +168,7 @@ def test_an_order_on_a_plan_reaches_its_runs_under_way_and_those_to_come():
     assert other.enters(envelope(run="r-3", recipient="writer@0123456789ab/1"), 0.0) is None
 
 
-def test_who_read_an_order_before_a_birth_was_written_reads_again_after_it():
+def test_cached_orders_are_reread_after_a_spawn():
     board = Board()
     here, elsewhere = board.check(), board.check()
     assert here.order_on("run/r-1") is None
@@ -178,13 +178,13 @@ def test_who_read_an_order_before_a_birth_was_written_reads_again_after_it():
     assert elsewhere.order_on("run/r-1") is not None
 
 
-def test_a_circle_of_births_ends():
+def test_spawn_cycle_does_not_hang_the_check():
     board = Board(order("a@0123456789ab/1"))
     board.children = {"a@0123456789ab/1": ["b@0123456789ab/1"], "b@0123456789ab/1": ["a@0123456789ab/1"]}
     assert board.check().enters(envelope(recipient="b@0123456789ab/1"), 0.0) is not None
 
 
-def test_a_child_that_is_born_under_an_order_is_under_it_for_every_process_at_once():
+def test_child_spawned_under_an_order_is_covered_in_every_process():
     board = Board(order("asker", Level.PAUSE))
     here, elsewhere = board.check(), board.check()
     message = envelope(sender="client/c", recipient="child@0123456789ab/1")
@@ -232,7 +232,7 @@ BORN = {ASKER: ["child@0123456789ab/1"], "child@0123456789ab/1": ["grand@0123456
         ("run/r-1", "run/r-2", False),
     ],
 )
-def test_agents_stop_only_themselves_and_what_descends_from_them(by, target, may):
+def test_agents_may_stop_only_themselves_and_their_descendants(by, target, may):
     if may:
         check_may_stop(by, target, BORN)
     else:
@@ -248,11 +248,11 @@ def test_a_rate_belongs_to_a_throttle_and_is_bounded(level, rate):
         new_order("greeter", "user:ada", "", 0.0, level, rate)
 
 
-def test_nothing_is_strictest_of_nothing():
+def test_strictest_of_no_orders_is_none():
     assert strictest([]) is None
 
 
-def test_what_was_revoked_stays_void_when_the_order_is_lowered_until_it_is_issued_anew(tmp_path):
+def test_revoked_credential_stays_void_after_the_order_is_lowered(tmp_path):
     fence = Fence(tmp_path)
     check = KillCheck.at(fence)
     fence.write(order("nobody"))
@@ -268,7 +268,7 @@ def test_what_was_revoked_stays_void_when_the_order_is_lowered_until_it_is_issue
 
 
 @pytest.mark.parametrize("level", list(Level))
-def test_the_levels_that_make_credentials_void_are_those_of_the_ladder(level):
+def test_credentials_are_voided_as_the_level_table_says(level):
     orders = folded(order("platform", level))
     assert (orders.void_since(envelope()) > 0) is (LEVEL_RULES[level].credentials is Treatment.VOID)
 
@@ -286,7 +286,7 @@ def test_credentials_of_descendants_are_revoked_with_their_parent_also_after_the
     assert orders.void_since(envelope(recipient="stranger/1")) == 0
 
 
-def test_a_node_that_follows_takes_what_it_revoked_itself_for_newer_than_all_it_was_told(tmp_path):
+def test_follower_treats_its_own_revocation_as_newer_than_merged_orders(tmp_path):
     switch, node = Fence(tmp_path / "switch"), Fence(tmp_path / "node")
     for number in range(3):
         switch.write(order(f"other/{number}"))

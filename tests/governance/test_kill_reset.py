@@ -57,7 +57,7 @@ def test_two_operators_lower_an_order():
     assert not orders.standing
 
 
-def test_what_is_left_standing_is_what_was_signed():
+def test_reset_leaves_the_signed_level_standing():
     orders = folded(STANDS)
     orders.apply(submitted(signed("ada", "eve", of=reset(level=Level.THROTTLE, rate=5)), orders))
     assert (orders.standing["run/r-1"].level, orders.standing["run/r-1"].rate) == (Level.THROTTLE, 5.0)
@@ -104,7 +104,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("why", REFUSED)
-def test_a_reset_is_refused_for_want_of(why):
+def test_invalid_reset_is_refused(why):
     """K7."""
     with pytest.raises(ResetRefused):
         REFUSED[why]()
@@ -121,7 +121,7 @@ def test_a_reset_is_used_once_even_if_the_same_order_stands_again():
 
 
 @pytest.mark.parametrize("level", [Level.TERMINATE, Level.REVOKE, Level.LOCKDOWN])
-def test_a_reset_cannot_raise(level):
+def test_reset_cannot_raise_the_level(level):
     with pytest.raises(ResetRefused, match="not milder"):
         reset(level=level)
     forged = msgspec.structs.replace(reset(), level=level)
@@ -150,7 +150,7 @@ def test_no_bit_of_a_signed_reset_can_be_changed(place, bit):
     raise AssertionError(f"accepted: {bytes(document)!r}")
 
 
-def test_a_signature_has_one_text_only():
+def test_signature_must_be_canonical_base64():
     """Two spare bits stand before the padding of 64 bytes in base64: lenient decoders drop them."""
     document = signed("ada", "eve")
     first, second = document.signatures
@@ -170,7 +170,7 @@ def test_the_signed_text_is_canonical_json_and_names_its_kind():
 
 
 @pytest.mark.parametrize("document", [b"", b"{}", b"[]", b"\xff", b"x" * 70_000])
-def test_what_is_no_reset_is_told_so(document):
+def test_malformed_reset_raises_invalid_payload(document):
     with pytest.raises(InvalidPayload):
         decode_reset(document)
 
@@ -191,7 +191,7 @@ def test_on_a_laptop_one_person_raises_and_lifts_and_the_key_is_made_on_the_way(
     assert operator_private_key(home, "ada")
 
 
-def test_where_two_must_sign_one_alone_lowers_nothing(home):
+def test_single_signer_cannot_lower_an_order_on_a_cluster(home):
     home.make()
     settings.mark_as_cluster(home)
     operations.raise_order(home, "greeter", "", "user:ada", NOW)
@@ -212,7 +212,7 @@ def test_where_two_must_sign_one_alone_lowers_nothing(home):
         operations.submit(home, document, "user:eve", NOW)
 
 
-def test_nothing_that_does_not_stand_can_be_reset(home):
+def test_reset_without_a_standing_order_raises_not_found(home):
     with pytest.raises(NotFound):
         operations.reset_of(home, "greeter", "", NOW)
 
@@ -223,7 +223,7 @@ def test_a_private_key_that_others_may_read_signs_nothing(home):
         operator_private_key(home, "ada")
 
 
-def test_an_operator_has_one_key_until_it_is_given_up(home):
+def test_creating_an_operator_twice_is_refused(home):
     create_operator(home, "ada")
     with pytest.raises(UsageError, match="already"):
         create_operator(home, "ada")
@@ -232,7 +232,7 @@ def test_an_operator_has_one_key_until_it_is_given_up(home):
 @pytest.mark.parametrize(
     "text", ["", "ssh-ed25519 ada AAAA", "aip-operator eve AAAA", "aip-operator ada AAAA"]
 )
-def test_a_register_that_cannot_be_read_is_said_and_not_passed_over(home, text):
+def test_unreadable_operator_key_raises_corrupt(home, text):
     create_operator(home, "ada")
     (operators_folder(home) / "ada.pub").write_text(text)
     with pytest.raises(Corrupt, match=r"ada\.pub"):

@@ -94,7 +94,7 @@ async def test_a_listener_hears_each_order_as_it_is_raised_and_lowered(fence: Fe
     assert event["data"]["reason"] == 'it\n"loops"'
 
 
-async def test_a_listener_that_comes_back_goes_on_behind_the_last_event_it_had(fence: Fence) -> None:
+async def test_reconnecting_listener_resumes_after_its_last_event(fence: Fence) -> None:
     for number in range(5):
         fence.write(order(f"greeter/{number}"))
     async with served(fence) as client:
@@ -111,7 +111,7 @@ async def test_a_listener_that_comes_back_goes_on_behind_the_last_event_it_had(f
     assert len({one["id"] for one in again}) == 6
 
 
-async def test_a_stream_that_has_nothing_to_say_says_so(fence: Fence) -> None:
+async def test_idle_stream_sends_keepalives(fence: Fence) -> None:
     async with served(fence, quiet_s=0.05) as client, listening(client) as listener:
         await anext(listener)
         assert await anext(listener) == {"": ""}
@@ -131,14 +131,14 @@ async def test_a_stream_that_has_nothing_to_say_says_so(fence: Fence) -> None:
         ("GET", "/events", BEARS | {"last-event-id": "nothing"}, 400),
     ],
 )
-async def test_what_is_refused(
+async def test_invalid_or_unauthorized_stream_requests_are_refused(
     fence: Fence, method: str, path: str, headers: dict[str, str], status: int
 ) -> None:
     async with served(fence) as client:
         assert (await client.request(method, path, headers=headers)).status_code == status
 
 
-async def test_no_more_listen_than_are_let(fence: Fence, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_number_of_listeners_is_limited(fence: Fence, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(events, "LISTENERS_MAX", 1)
     async with served(fence) as client:
         async with listening(client) as listener:
@@ -152,7 +152,7 @@ async def test_no_more_listen_than_are_let(fence: Fence, monkeypatch: pytest.Mon
                 await asyncio.sleep(0.01)
 
 
-def test_a_short_token_is_none(fence: Fence) -> None:
+def test_short_token_is_refused(fence: Fence) -> None:
     with pytest.raises(UsageError, match="16 characters"):
         EventStream(FenceEvents(fence), "short")
 

@@ -22,7 +22,7 @@ def started(pace: ThrottleRate, throttle, until_s: float, step_s: float) -> int:
 
 
 @given(st.sampled_from([0.1, 0.5, 1.0, 3.0, 10.0, 250.0]), st.sampled_from([0.01, 0.1]))
-def test_as_many_begin_as_the_rate_says_and_no_more_than_its_head_start(rate, step_s):
+def test_throttle_admits_its_rate_plus_a_bounded_burst(rate, step_s):
     throttle = order("greeter", Level.THROTTLE, rate=rate, epoch=7)
     count = started(ThrottleRate([0] * 16), throttle, 20.0, step_s)
     assert rate * (20.0 - step_s) - 1 <= count <= rate * (20.0 + EARLY_S) + 1

@@ -78,7 +78,7 @@ def test_a_lost_majority_is_noticed_with_the_level_that_was_set():
     assert (order.level, order.at, order.by) == (Level.DRAIN, 10.0, "trigger:lost_quorum")
 
 
-def test_what_is_off_raises_nothing():
+def test_disabled_triggers_raise_no_orders():
     off = Triggers.model_validate({"audit_failure": {"enabled": False}, "lost_quorum": {"enabled": False}})
     events = [(t, event) for t in (0.0, 900.0) for event in (AuditAnswered(False), QuorumSeen(False))]
     storm = [(0.0, CircuitOpened(f"c{n}")) for n in range(100)]
@@ -86,7 +86,7 @@ def test_what_is_off_raises_nothing():
 
 
 @given(st.lists(st.tuples(st.floats(0, 1e4), st.sampled_from(["a", "b"]), st.integers(0, 300)), max_size=30))
-def test_spending_is_judged_by_what_lies_within_a_minute(spent):
+def test_spend_trigger_uses_a_one_minute_window(spent):
     spent.sort(key=lambda one: one[0])
     for order in raised([(now, Spent(run, "tokens", amount)) for now, run, amount in spent]):
         run = order.target.removeprefix("run/")
@@ -97,7 +97,7 @@ def test_spending_is_judged_by_what_lies_within_a_minute(spent):
 # The file
 
 
-def test_two_sign_on_a_cluster_and_one_on_a_laptop_unless_the_file_says_so(tmp_path):
+def test_reset_needs_two_signers_on_a_cluster_and_one_locally_by_default(tmp_path):
     home = Home(tmp_path)
     assert settings.signers_needed(home) == 1
     settings.mark_as_cluster(home)

@@ -37,7 +37,7 @@ def indexes(found):
     return [entry["index"] for entry in found]
 
 
-def test_a_segment_begins_with_what_its_writer_must_know_of_those_before(log):
+def test_segment_header_lets_a_restarted_writer_deduplicate(log):
     log.write(30)
     first = json.loads(log.path.read_bytes().splitlines()[0])
     assert first["kind"] == "audit.segment"
@@ -70,7 +70,7 @@ def test_a_reader_that_began_before_a_sealing_sees_each_entry_once(log):
     assert len(seen) >= stood
 
 
-def test_a_single_file_of_before_becomes_the_first_segment(tmp_path):
+def test_legacy_single_file_becomes_the_first_segment(tmp_path):
     path = log_path(tmp_path)
     path.write_bytes(AuditChain().lines(batch(0, 50)) + b'{"torn')
     writer = LogWriter(tmp_path, LOG_KEY, segment_bytes_max=2_000)
@@ -95,7 +95,7 @@ def test_every_entry_is_proved_by_its_line_and_every_checkpoint_continues_the_la
         verify_inclusion(leaf_hash(line[:-1]), index, new.size, inclusion_proof(tree, index), new.root)
 
 
-def test_a_checkpoint_covers_what_is_durable_and_nothing_more(tmp_path):
+def test_checkpoint_covers_only_synced_entries(tmp_path):
     log = Log(tmp_path, segment_bytes_max=10**6)
     log.write(5)
     assert log.writer.statement() is None
@@ -106,7 +106,7 @@ def test_a_checkpoint_covers_what_is_durable_and_nothing_more(tmp_path):
 
 
 @pytest.mark.parametrize("lost", ["tree", "level", "torn"])
-def test_what_the_trees_files_lack_is_made_again_from_the_lines(log, lost):
+def test_damaged_tree_files_are_rebuilt_from_the_log(log, lost):
     log.write(30)
     log.sign()
     log.writer.close()
@@ -156,7 +156,7 @@ def no_beginning(log):
 
 
 @pytest.mark.parametrize("harm", [cut, change, another_key, no_beginning])
-def test_a_log_that_is_not_what_was_signed_for_is_not_gone_on_with(log, harm):
+def test_writer_refuses_a_log_that_contradicts_its_checkpoint(log, harm):
     log.write(30)
     log.sign()
     log.writer.close()
@@ -166,7 +166,7 @@ def test_a_log_that_is_not_what_was_signed_for_is_not_gone_on_with(log, harm):
     assert "evidence" in refusal.value.hint
 
 
-def test_a_log_signed_with_another_key_is_not_signed_on_with_this_one(log):
+def test_writer_refuses_a_log_signed_with_another_key(log):
     log.write(3)
     log.sign()
     log.writer.close()
@@ -220,7 +220,7 @@ def test_a_failed_fsync_ends_the_writer(log, monkeypatch):
     assert verify(log.path).ok
 
 
-def test_what_cannot_be_said_canonically_or_is_too_long_is_entered_as_well_as_it_can(log):
+def test_non_canonical_or_oversized_details_are_logged_in_reduced_form(log):
     deep: list[object] = []
     for _ in range(200):
         deep = [deep]
@@ -256,7 +256,7 @@ def test_bodies_are_dropped_by_whole_segments_and_only_with_an_entry_about_it(lo
     assert verify(log.path).ok
 
 
-def test_a_segment_that_is_not_what_was_entered_is_evidence_and_is_not_dropped(log):
+def test_tampered_segment_is_kept_as_evidence(log):
     log.write(40)
     log.sign()
     first = sealed_segments(log.path)[0].path

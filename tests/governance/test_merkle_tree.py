@@ -122,7 +122,7 @@ def test_a_tree_in_levels_has_the_rfcs_root_however_it_grew(size, data):
 
 
 @given(st.data())
-def test_no_changed_proof_holds(data):
+def test_changed_proof_never_verifies(data):
     tree = Tree.of(leaves(100))
     proof = inclusion_proof(tree, 37)
     at = data.draw(st.integers(0, len(proof) - 1))

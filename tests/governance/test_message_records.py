@@ -58,7 +58,7 @@ def place(tmp_path):
     return Place(tmp_path / "audit")
 
 
-async def test_each_message_of_a_flush_is_found_under_its_entry_without_its_content(place):
+async def test_message_records_are_found_by_their_flush_entry_and_hold_no_content(place):
     for count in (3, 1, 5):
         await place.flush(count)
     assert [place.ids(entry) for entry in read(place.path)] == [
@@ -73,7 +73,7 @@ async def test_each_message_of_a_flush_is_found_under_its_entry_without_its_cont
 
 
 @pytest.mark.parametrize("count", [1, 2, 7, 64, 65])
-async def test_one_message_is_proved_to_be_of_a_flush_that_the_signed_log_has(place, count):
+async def test_single_message_has_a_proof_up_to_the_signed_log(place, count):
     await place.flush(2)
     await place.flush(count)
     place.log.sign()
@@ -120,7 +120,7 @@ async def test_a_changed_message_is_found_and_so_is_a_changed_root(place):
         place.ids({**second, "detail": {"admitted": 4, "root": "0" * 64}})
 
 
-async def test_the_oldest_go_when_there_is_no_more_room_and_the_log_says_what_it_said(place):
+async def test_oldest_message_records_are_trimmed_without_affecting_the_log(place):
     for _ in range(60):
         await place.flush(20)
     sizes = [path.stat().st_size for path in messages_path(place.path).iterdir()]

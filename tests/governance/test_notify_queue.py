@@ -31,7 +31,7 @@ def with_queued(*ids, receivers=("pager",), now=0.0):
     return outbox
 
 
-def test_a_notification_is_due_at_once_and_told_in_order():
+def test_notifications_are_due_at_once_and_sent_in_order():
     outbox = with_queued("1", "2")
     assert (outbox.head("pager").id, outbox.head("pager").due_at) == ("1", 0.0)
     keep(outbox, outbox.sent(outbox.head("pager")))
@@ -45,7 +45,7 @@ def test_the_same_notification_is_queued_once():
     assert len(outbox) == 1
 
 
-def test_pauses_double_up_to_five_minutes_and_never_all_at_once():
+def test_retry_pauses_double_up_to_five_minutes_with_jitter():
     outbox, now, pauses = with_queued("1"), 0.0, []
     for _ in range(14):
         parcel = outbox.head("pager")
@@ -57,7 +57,7 @@ def test_pauses_double_up_to_five_minutes_and_never_all_at_once():
     assert len(set(pauses)) == len(pauses)
 
 
-def test_after_a_day_it_is_given_up_and_that_is_said():
+def test_notification_is_given_up_after_a_day():
     outbox = with_queued("1")
     record = outbox.failed(outbox.head("pager"), boxes.AGE_MAX_S, RNG)
     assert record == Settled("pager", "1", told=False)
@@ -76,7 +76,7 @@ def test_one_receiver_does_not_hold_up_another():
     assert outbox.head("mail").due_at == 0.0
 
 
-def test_what_waits_for_a_receiver_that_is_no_more_is_given_up():
+def test_notifications_for_a_removed_receiver_are_dropped():
     outbox = with_queued("1", receivers=("pager", "mail"))
     keep(outbox, *outbox.forget(["mail"]))
     assert [parcel.receiver for parcel in outbox.notifications()] == ["mail"]
@@ -111,7 +111,7 @@ def test_an_outbox_that_is_made_again_from_its_records_is_the_same(acts):
 # The event
 
 
-def test_an_order_is_told_as_a_cloud_event():
+def test_order_is_sent_as_a_cloud_event():
     told = event_of(order("greeter", epoch=3), "f00d")
     assert told == {
         "specversion": "1.0",
@@ -143,7 +143,7 @@ def test_an_order_is_told_as_a_cloud_event():
         (order("aip-drill"), "DRILL aip-drill: terminate by user:ada"),
     ],
 )
-def test_a_person_reads_it_in_one_line_without_what_somebody_wrote(given_order, words):
+def test_order_summary_is_one_line_without_the_reason(given_order, words):
     told = event_of(msgspec.structs.replace(given_order, reason="x\r\nBcc: all@example.com"), "f00d")
     assert sentence(told) == words
 

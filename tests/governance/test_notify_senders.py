@@ -89,7 +89,7 @@ async def test_a_webhook_hears_the_event_signed_under_the_shared_secret():
 
 
 @pytest.mark.parametrize(("status", "final"), [(500, False), (404, False), (302, False), (410, True)])
-async def test_an_answer_that_is_no_success_is_none_and_no_redirect_is_followed(status, final):
+async def test_non_success_status_fails_delivery_and_redirects_are_not_followed(status, final):
     async with http(status) as (heard, url):
         with pytest.raises(NotDelivered) as caught:
             await delivery.send_webhook(PARCEL, hook(url), lambda name: SECRET, 1.0)
@@ -97,7 +97,7 @@ async def test_an_answer_that_is_no_success_is_none_and_no_redirect_is_followed(
     assert caught.value.final is final
 
 
-async def test_a_receiver_that_nobody_answers_for_was_not_told():
+async def test_unreachable_webhook_raises_not_delivered():
     async with http(200) as (_, url):
         pass
     with pytest.raises(NotDelivered):
@@ -147,13 +147,13 @@ async def test_a_mail_says_what_happened_and_a_reason_cannot_become_a_header():
     assert "id: f00d-3" in message.get_content()
 
 
-async def test_a_server_that_refuses_the_mail_was_not_told():
+async def test_refused_mail_raises_not_delivered():
     async with smtp_server("554 no") as (_, port):
         with pytest.raises(NotDelivered):
             await delivery.send_mail(PARCEL, mailbox(port), lambda name: "")
 
 
-async def test_whoever_a_mail_server_refused_is_named_and_told_alone():
+async def test_mail_is_retried_only_for_refused_recipients():
     people = ["eve@example.com", "bob@example.com", "ann@example.com"]
     refused = ["bob@example.com", "ann@example.com"]
     async with smtp_server(refused=refused) as (messages, port):
@@ -218,7 +218,7 @@ async def until(condition):
             await asyncio.sleep(0.01)
 
 
-async def test_the_journal_says_who_of_a_receivers_people_was_never_told():
+async def test_journal_names_the_recipients_that_were_never_reached():
     async def tell(parcel):
         raise NotDelivered("refused", final=True, left=("bob@example.com",))
 
@@ -258,7 +258,7 @@ async def test_a_receiver_without_its_secret_is_tried_again_and_that_is_noted_on
     assert desk.outbox.head("pager").due_at > 1_000.0
 
 
-async def test_a_courier_that_comes_back_tells_what_the_last_one_did_not():
+async def test_restarted_courier_sends_pending_notifications():
     async def down(parcel):
         raise NotDelivered("down", final=False)
 
@@ -279,7 +279,7 @@ async def test_a_courier_that_comes_back_tells_what_the_last_one_did_not():
     assert heard == [("1", 0)]
 
 
-async def test_from_the_file_to_the_socket():
+async def test_configured_receivers_deliver_by_webhook_and_mail():
     async with http(500, 200) as (heard, url), smtp_server() as (messages, port):
         found = parsed(
             pager={"webhook": {"url": url, "secret": "secret:HOOK"}},
@@ -334,7 +334,7 @@ def test_a_wrong_receiver_names_the_field_and_never_repeats_a_secret(receiver, f
     assert "pw@" not in caught.value.message
 
 
-def test_a_receiver_hears_from_its_level_on():
+def test_receiver_gets_orders_at_or_above_its_level():
     one = parsed(pager={"webhook": {"url": "https://x/", "secret": "secret:H"}, "from_level": "drain"})
     wanted = [str(level) for level in settings.Level if one.receivers["pager"].wants(level)]
     assert wanted == ["drain", "terminate", "revoke", "lockdown"]

@@ -54,7 +54,7 @@ def test_a_flood_becomes_summaries_that_leave_nothing_out(announcer, each):
     assert len(heard) <= 3 * 11
 
 
-def test_only_what_still_waits_is_sent_and_nothing_twice(announcer):
+def test_only_pending_items_are_announced_and_only_once(announcer):
     budget = Waiting("budget", "r-1", "default", "desk", {"limit": 5})
     announcer.update([approval(), approval("m-2/a"), budget], SETTINGS, 0)
     announcer.update([approval(), budget], SETTINGS, 1)

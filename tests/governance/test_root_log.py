@@ -68,7 +68,7 @@ def test_a_shards_other_checkpoint_is_not_in_the_root(root, shards):
         verify_shard(other, root.checkpoint())
 
 
-def test_a_shard_that_takes_something_back_is_not_taken_in(root, shards):
+def test_shard_that_rewrites_its_history_is_refused(root, shards):
     before = root.checkpoint()
     shard = shards[0]
     for size in (10, 49):
@@ -86,7 +86,7 @@ def test_only_the_key_of_a_shard_signs_its_checkpoints(root, shards):
         root.accept(a.note(50), b.key.verifier)
 
 
-def test_a_shard_that_rests_adds_nothing(root, shards):
+def test_idle_shard_adds_no_root_entry(root, shards):
     size = root.checkpoint().size
     assert shards[1].report(root, 50, 50) == root.prove(shards[1].key.name).index
     assert root.checkpoint().size == size

@@ -13,7 +13,7 @@ from aip.errors import Corrupt
 from aip.governance.session_labels import LABELS_MAX, SessionLabels
 
 
-def test_what_one_process_adds_another_sees_at_once(tmp_path: Path) -> None:
+def test_label_added_in_one_process_is_visible_in_another_at_once(tmp_path: Path) -> None:
     here, there = SessionLabels(tmp_path), SessionLabels(tmp_path)
     assert there.seen("r-1") == ()
     here.add("r-1", ("secret",), 1.0)
@@ -23,7 +23,7 @@ def test_what_one_process_adds_another_sees_at_once(tmp_path: Path) -> None:
     assert here.seen("r-1") == ("pii", "secret")
 
 
-def test_the_same_again_is_written_once(tmp_path: Path) -> None:
+def test_repeated_label_is_written_once(tmp_path: Path) -> None:
     labels = SessionLabels(tmp_path)
     for at in range(5):
         labels.add("r-1", ("secret",), float(at))
@@ -31,7 +31,7 @@ def test_the_same_again_is_written_once(tmp_path: Path) -> None:
     assert len((tmp_path / "labels.jsonl").read_text().splitlines()) == 1
 
 
-def test_it_outlives_every_process_and_the_page(tmp_path: Path) -> None:
+def test_labels_survive_restarts_and_loss_of_the_shared_page(tmp_path: Path) -> None:
     SessionLabels(tmp_path).add("r-1", ("secret",), 1.0)
     (tmp_path / "labels").unlink()
     again = SessionLabels(tmp_path)
@@ -41,7 +41,7 @@ def test_it_outlives_every_process_and_the_page(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("cut", range(1, 20))
-def test_a_line_that_was_cut_off_is_what_nobody_was_told(tmp_path: Path, cut: int) -> None:
+def test_torn_last_line_is_ignored(tmp_path: Path, cut: int) -> None:
     labels = SessionLabels(tmp_path)
     labels.add("r-1", ("secret",), 1.0)
     with (tmp_path / "labels.jsonl").open("ab") as file:
@@ -52,13 +52,13 @@ def test_a_line_that_was_cut_off_is_what_nobody_was_told(tmp_path: Path, cut: in
     assert SessionLabels(tmp_path).seen("r-2") == ("pii",)
 
 
-def test_a_file_that_is_none_is_said_to_be_none(tmp_path: Path) -> None:
+def test_malformed_label_file_raises_corrupt(tmp_path: Path) -> None:
     (tmp_path / "labels.jsonl").write_text("what is this?\n")
     with pytest.raises(Corrupt, match=r"labels\.jsonl"):
         SessionLabels(tmp_path).seen("r-1")
 
 
-def test_a_session_has_at_most_so_many(tmp_path: Path) -> None:
+def test_labels_per_session_are_limited(tmp_path: Path) -> None:
     labels = SessionLabels(tmp_path)
     labels.add("r-1", tuple(f"label-{n}" for n in range(LABELS_MAX + 9)), 1.0)
     assert len(labels.seen("r-1")) == LABELS_MAX

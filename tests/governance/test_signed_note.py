@@ -67,7 +67,7 @@ def test_a_cosignature_signs_the_header_the_time_and_the_text():
     plain.check(f"cosignature/v1\ntime 1679315147\n{POINT.text}", packed[12:])
 
 
-def test_what_was_signed_verifies_and_counts_its_witnesses():
+def test_signed_note_verifies_and_counts_its_witnesses():
     text = signed(*WITNESSES)
     assert signed_note.verify(text, keys(LOG, *WITNESSES), witnesses_min=2) == POINT
     assert signed_note.open_note(text, keys(LOG, *WITNESSES)).witnessed == {
@@ -86,12 +86,12 @@ def test_a_witness_that_signs_twice_counts_once():
         signed_note.verify(text, keys(LOG, WITNESSES[0]), witnesses_min=2)
 
 
-def test_witnesses_alone_do_not_make_it_the_logs_word():
+def test_witness_signatures_alone_do_not_verify():
     with pytest.raises(Unverified, match="has not signed"):
         signed_note.verify(signed(*WITNESSES), keys(*WITNESSES))
 
 
-def test_no_key_no_trust_and_another_key_of_the_same_name_neither():
+def test_note_does_not_verify_without_its_exact_key():
     with pytest.raises(Unverified):
         signed_note.verify(signed(), [])
     with pytest.raises(Unverified):
@@ -131,7 +131,7 @@ def test_no_flipped_bit_of_what_is_signed_verifies(data):
     ],
     ids=range(12),
 )
-def test_what_is_no_checkpoint_is_unverified_and_nothing_else(text):
+def test_malformed_checkpoint_raises_unverified(text):
     with pytest.raises(Unverified):
         signed_note.parse(text)
 
@@ -172,14 +172,14 @@ def respelt(text):
     return respelling
 
 
-def test_one_signature_has_one_text():
+def test_signature_must_be_canonical_base64():
     whole = signed()
     assert signed_note.verify(whole, keys(LOG)) == POINT
     with pytest.raises(Unverified, match="signature line"):
         signed_note.verify(respelt(whole), keys(LOG))
 
 
-def test_one_root_has_one_text_also_under_a_signature_that_holds():
+def test_root_must_be_canonical_base64_even_if_validly_signed():
     text = respelt(POINT.text)
     with pytest.raises(Unverified, match="not a checkpoint"):
         signed_note.verify(f"{text}\n{LOG.line(text)}", keys(LOG))

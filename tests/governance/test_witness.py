@@ -68,7 +68,7 @@ def add(witness, old, new, tree=TREE, **changes):
     return witness.add_checkpoint(**how)
 
 
-def test_what_continues_is_cosigned_and_then_kept(witness, memory):
+def test_consistent_checkpoint_is_cosigned_and_stored(witness, memory):
     for old, new in ((0, 7), (7, 7), (7, 8), (8, 40)):
         line = add(witness, old, new)
         cosigned = signed(new) + line
@@ -96,7 +96,7 @@ def test_what_continues_is_cosigned_and_then_kept(witness, memory):
         (UnknownLog, 10, 20, {"log": Signer("another.log", b"x" * 32).verifier}),
     ],
 )
-def test_what_does_not_continue_is_refused_and_changes_nothing(witness, memory, refusal, old, new, changes):
+def test_inconsistent_checkpoint_is_refused_and_changes_nothing(witness, memory, refusal, old, new, changes):
     add(witness, 0, 10)
     kept = dict(memory)
     with pytest.raises(refusal):
@@ -125,7 +125,7 @@ def test_an_older_checkpoint_is_never_cosigned_again(witness):
         st.tuples(st.integers(0, 40), st.integers(0, 40), st.sampled_from(["ours", "other"])), max_size=30
     )
 )
-def test_whatever_is_asked_all_that_is_cosigned_is_one_history(asked):
+def test_witness_never_cosigns_two_histories(asked):
     memory = Memory()
     witness = Witness(WITNESS_KEY, memory)
     seen = []
@@ -141,13 +141,13 @@ def test_whatever_is_asked_all_that_is_cosigned_is_one_history(asked):
     assert roots, "two histories were cosigned"
 
 
-def test_an_empty_log_is_a_beginning(witness):
+def test_witness_accepts_an_empty_log_as_first_checkpoint(witness):
     empty = signed_note.sign(Checkpoint(LOG_KEY.name, 0, EMPTY_ROOT), LOG_KEY)
     add(witness, 0, 0, note=empty)
     add(witness, 0, 5)
 
 
-def test_a_memory_in_files_outlives_its_witness_and_keeps_the_first_key(tmp_path):
+def test_witness_folder_persists_and_pins_the_first_key(tmp_path):
     folder = tmp_path / "witness-node-0"
     memory = WitnessFolder(folder)
     assert memory.trusted(LOG_KEY.verifier) == LOG_KEY.verifier

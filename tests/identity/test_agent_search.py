@@ -65,7 +65,7 @@ def test_a_search_asks_for_the_reputation_of_rated_agents_that_fit_only() -> Non
     assert {hit["agent"] for hit in search.find("reads", "", 2, 0.0, reputation)} == {"reader", "outside7"}
 
 
-def test_the_agent_that_is_lost_for_longest_makes_room() -> None:
+def test_longest_lost_outside_agent_is_evicted_first() -> None:
     search = AgentSearch()
     assert search.lost_longest(1e9) == ""
     search.put([entry("own", outside=False)], 0.0)
@@ -77,7 +77,7 @@ def test_the_agent_that_is_lost_for_longest_makes_room() -> None:
 
 
 @given(st.integers(0, 2**32))
-def test_a_changed_search_finds_what_a_new_one_finds(seed: int) -> None:
+def test_updated_index_finds_the_same_as_a_rebuilt_one(seed: int) -> None:
     rng = random.Random(seed)
     names = ["ada", "bob", "eve", "joe"]
     texts = ["reads invoices", "pays invoices", "tells the weather"]

@@ -36,12 +36,12 @@ def test_bytes_read_back_from_base_58(data):
 
 
 @given(st.text(max_size=200) | st.text("z1239ABCxyz", max_size=200).map("z".__add__))
-def test_a_text_that_is_read_is_the_only_one_of_its_bytes(text):
+def test_multibase_text_is_canonical(text):
     with suppress(ProofRefused):
         assert to_multibase(from_multibase(text)) == text
 
 
-def test_a_did_key_is_its_key():
+def test_did_key_decodes_to_its_public_key():
     assert key_of(did_of(KEY)).public_bytes_raw() == KEY.public_bytes_raw()
 
 
@@ -85,7 +85,7 @@ def test_a_host_has_a_did_whose_document_vouches_for_its_key(url):
 @pytest.mark.parametrize(
     "did", ["did:web:", "did:web:a%2Fb", "did:web:a%40b", "did:web:example.com:path", "did:key:z6Mk"]
 )
-def test_a_did_that_is_no_host_is_never_fetched(did):
+def test_did_without_a_valid_host_is_never_fetched(did):
     with pytest.raises(UsageError):
         document_url(did)
 

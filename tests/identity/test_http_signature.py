@@ -112,7 +112,7 @@ def test_input_that_covers_too_little_or_says_more_than_is_known_is_refused(
 
 
 @given(st.integers(0, 2**32))
-def test_damaged_headers_are_refused_and_nothing_else_happens(seed: int) -> None:
+def test_damaged_headers_raise_only_proof_refused(seed: int) -> None:
     rng = random.Random(seed)
     sent = sign(KEY, METHOD, "POST", URL, b"{}", NOW)
     name = rng.choice(sorted(sent))

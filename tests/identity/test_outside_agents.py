@@ -39,7 +39,7 @@ def reason(document: bytes, agents: OutsideAgents | None = None, **more: Any) ->
     return str(refused.value.details["reason"])
 
 
-def test_a_card_counts_by_the_signature_of_its_owner() -> None:
+def test_card_needs_its_owners_signature() -> None:
     agents = OutsideAgents()
     assert announce(agents, card()) == did(ADA)
     assert agents.of("")[did(ADA)].card.address == "clerk/eve"
@@ -69,7 +69,7 @@ def test_the_same_card_again_is_not_journaled() -> None:
     assert agents.announce("", card(), "user:ada", NOW) == (did(ADA), [])
 
 
-def test_an_agent_that_proved_its_did_needs_no_signature_and_speaks_for_itself_only() -> None:
+def test_agent_with_a_proven_did_may_announce_only_its_own_unsigned_card() -> None:
     agents, eve = OutsideAgents(), "did:wba:partner.example:eve"
     plain = {"id": eve, "owner": eve, "address": "Eve", "more": 1}
     assert announce(agents, json.dumps(plain).encode(), proven=eve) == eve

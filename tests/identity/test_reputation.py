@@ -93,7 +93,7 @@ def test_a_person_counts_as_three_observations_however_many_runs_they_have() -> 
     assert found.marks(GREETER, 0.0)[RELIABILITY].observations == pytest.approx(2 * OF_ONE_PERSON_MAX)
 
 
-def test_what_people_say_of_agents_that_they_brought_counts_for_them_alone() -> None:
+def test_ratings_of_a_persons_own_agents_count_only_for_that_person() -> None:
     found = known(reported(20, 5, brought=True), reported(1, 0, run="r-2", person="user:bob"))
     assert found.marks(GREETER, 0.0) == {RELIABILITY: Beta(1, 0)}
     assert found.marks(GREETER, 0.0, "user:bob") == {RELIABILITY: Beta(1, 0)}
@@ -143,7 +143,7 @@ def test_runs_that_count_against_an_agent_are_named_newest_first() -> None:
     assert found.against(GREETER, 5.0)[0]["marks"] == {RELIABILITY: 2}
 
 
-def test_policies_are_told_only_of_agents_with_something_against_them() -> None:
+def test_policies_get_bounds_only_for_agents_with_bad_ratings() -> None:
     found = known(reported(5, 0), reported(1, 9, agent="waiter@3f2a9c01d2e4", brought=True))
     assert found.upper_bounds(found.subjects(), 0.0) == {"waiter@3f2a9c01d2e4": {"": 1.0, "user:ada": 0.3}}
 

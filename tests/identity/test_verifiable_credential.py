@@ -61,7 +61,7 @@ def reason(act, *arguments, **options):
 # Credentials
 
 
-def test_a_credential_says_what_its_issuer_said():
+def test_issued_credential_reads_back_with_its_claims():
     found = read(json.loads(json.dumps(issued())))
     assert (found.issuer, found.subject, found.claims) == (did(ISSUER), did(ADA), {"department": "billing"})
     assert found.types == ("VerifiableCredential", "AgentIdentityCredential")
@@ -119,14 +119,14 @@ JSON = st.recursive(
 
 
 @given(st.sampled_from(sorted(issued())), JSON)
-def test_a_credential_with_any_other_value_is_refused_and_nothing_else_happens(name, value):
+def test_changing_any_credential_field_raises_only_proof_refused(name, value):
     good = issued()
     if good[name] != value:
         assert reason(read, good | {name: value})
 
 
 @given(st.sampled_from(sorted(issued()["proof"])), JSON)
-def test_a_proof_with_any_other_value_is_refused_and_nothing_else_happens(name, value):
+def test_changing_any_proof_field_raises_only_proof_refused(name, value):
     good = issued()
     if good["proof"][name] != value:
         assert reason(read, good | {"proof": good["proof"] | {name: value}})
@@ -228,7 +228,7 @@ def test_a_credential_is_revoked_by_its_bit():
     assert listed(5, {4, 6}) is False
 
 
-def test_a_list_that_proves_nothing_refuses_the_credential():
+def test_invalid_status_list_refuses_the_credential():
     assert reason(listed, 5, {5}, key=MALLORY) == "issuer"
     assert reason(listed, 5, (), now=NOW - 7_200, until=NOW - 3_600) == "expired"
     assert reason(listed, ENTRIES, ()) == "status"
@@ -253,7 +253,7 @@ def test_a_list_is_unpacked_up_to_its_limit():
         assert reason(decoded, text) == "status"
 
 
-def test_places_are_free_again_when_their_credentials_have_expired(monkeypatch):
+def test_status_list_indexes_are_reused_after_credentials_expire(monkeypatch):
     import random
 
     monkeypatch.setattr(status, "ISSUED_MAX", 3)

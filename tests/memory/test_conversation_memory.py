@@ -21,7 +21,7 @@ def sent_for(person: str, *roles: str) -> dict[str, Any]:
     return {"credential": aip.testing.CREDENTIALS.issue(Claims(person, roles, expires_at=time.time() + 600))}
 
 
-async def test_it_is_listed_for_its_person_and_goes_whole_with_them(
+async def test_conversation_memory_is_listed_for_and_erased_with_its_person(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AIP_HOME", str(tmp_path))
@@ -40,5 +40,5 @@ async def test_it_is_listed_for_its_person_and_goes_whole_with_them(
         assert await p.call("memory/any", "memories", fields=ada) == []
 
 
-def test_the_policy_does_not_take_it_for_that_of_another_person() -> None:
+def test_policy_sees_no_owner_for_a_conversation_memory() -> None:
     assert owner_of_memory(f"{well_known('memory', 'acme')}/{KEY}") == ""

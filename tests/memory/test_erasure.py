@@ -102,7 +102,7 @@ def erased(contents: Contents, person: str, memory: str = "shop") -> tuple[list[
     return [one.id for one in erasure.gone], [one.id for one in erasure.doubtful]
 
 
-def test_items_go_by_the_identity_of_their_person() -> None:
+def test_items_are_erased_by_the_identity_of_their_person() -> None:
     persons = [LI, f"user:{LI.upper()}", f"wei.{LI}", f"张{LI}", "4711", "order:4711", "user:will", "will.i"]
     contents = contents_of(*(Item(id, "tea", 0, person) for id, person in enumerate(persons, 1)))
     assert erased(contents, LI) == ([1, 2], [])

@@ -150,7 +150,7 @@ async def test_the_rules_and_the_trust_of_a_search_hold_for_an_opened_page(
             assert await p.call("clerk/a", "work") == "paid"
 
 
-async def test_an_authors_own_attributes_and_fields_of_these_names_stay_theirs() -> None:
+async def test_custom_attributes_named_knowledge_or_skills_add_no_tools() -> None:
     class Own(LLMConfig):
         skills: str = ""
 

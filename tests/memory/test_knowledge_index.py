@@ -148,7 +148,7 @@ def test_a_slow_model_embeds_after_the_words_and_only_once(
         assert (index.search("sleep", 1)[0].section, index.parsed, index._model.count) == ("A", 0, 2)
 
 
-async def test_what_a_text_lacks_is_named_in_report_list_hit_and_page(
+async def test_unread_content_is_named_in_report_list_hit_and_page(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     scans = tuple(LeftOut("It is a scan.", page) for page in (2, 3, 5))
@@ -172,7 +172,7 @@ async def test_what_a_text_lacks_is_named_in_report_list_hit_and_page(
             await p.call("knowledge-docs/a", SEARCH, query="lease", file="empty.txt")
 
 
-def test_a_folder_named_build_is_served_and_what_is_not_is_named(
+def test_folder_named_build_is_served_and_skipped_paths_are_logged(
     home: Home, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     served = {"handbook/build/dist/a.md": "A hotel.", "skills/build/SKILL.md": SKILL}

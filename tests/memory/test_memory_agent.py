@@ -55,7 +55,7 @@ async def platform() -> AsyncIterator[aip.testing.TestPlatform]:
         yield running
 
 
-async def test_what_was_told_on_friday_is_known_after_a_restart() -> None:
+async def test_remembered_items_survive_a_restart() -> None:
     """M1, M3."""
     async with platform() as p:
         old = await p.call("friend/any", "tell", whose="ada@example.org", text="Ada lives in Rome")
@@ -86,7 +86,7 @@ async def test_what_was_told_on_friday_is_known_after_a_restart() -> None:
         assert [one["name"] for one in await p.call("memory/any", "memories")] == ["ada@example.org"]
 
 
-async def test_an_agents_own_memory_belongs_to_nobody_else(home: Path) -> None:
+async def test_agents_own_memory_is_private(home: Path) -> None:
     async with platform() as p:
         (hit,) = await p.call("friend/bo", "own", text="a riddle")
         assert hit["text"] == "a riddle"
@@ -162,7 +162,7 @@ async def test_unknown_ids_are_refused_and_others_stay() -> None:
         assert len(await p.call("memory/m", "history")) == 1
 
 
-async def test_the_time_of_a_question_is_a_day_or_a_moment() -> None:
+async def test_time_filter_takes_a_date_or_a_timestamp() -> None:
     async with platform() as p:
         await p.call("memory/m", "remember", text="a word")
         (item,) = await p.call("memory/m", "history")
@@ -172,7 +172,7 @@ async def test_the_time_of_a_question_is_a_day_or_a_moment() -> None:
         assert await p.call("memory/m", "history", since=item["at"])
 
 
-async def test_a_damaged_memory_says_so_and_others_go_on(home: Path) -> None:
+async def test_damaged_memory_raises_corrupt_and_others_keep_working(home: Path) -> None:
     async with platform() as p:
         for name in ("one", "two"):
             for number in range(3):
@@ -215,13 +215,13 @@ async def test_many_texts_at_once_get_their_vectors_and_so_do_later_ones() -> No
         assert "nuts" in (await p.call("memory/m", "recall", query="food allergy"))[0]["text"]
 
 
-async def test_a_name_is_needed_where_one_was_meant() -> None:
+async def test_empty_memory_name_is_refused() -> None:
     async with platform() as p:
         with pytest.raises(UsageError):
             await p.call("friend/any", "tell", whose="", text="whose is this?")
 
 
-async def test_who_recalls_a_secret_has_seen_a_secret() -> None:
+async def test_recalling_a_secret_item_labels_the_session() -> None:
     """Else a memory would be the way around "after a secret nothing goes out"."""
     async with platform() as p:
         one, two, three = ({"run": run} for run in ("r-one", "r-two", "r-three"))
@@ -255,7 +255,7 @@ async def test_an_impossible_time_is_refused(at: Any) -> None:
             await p.call("memory/m", "remember", text="Hello", at=at)
 
 
-async def test_a_text_that_is_said_again_is_as_new_as_its_last_time_and_in_each_session() -> None:
+async def test_repeated_text_has_its_latest_time_and_belongs_to_each_session() -> None:
     async with platform() as p:
         for drink, day in (("cola", 2), ("coffee", 3), ("cola", 4), ("cola", 1)):
             await p.call(
@@ -271,7 +271,7 @@ async def test_a_text_that_is_said_again_is_as_new_as_its_last_time_and_in_each_
         assert await p.call("memory/m", "history", session="s1", since="2025-05-02") == []
 
 
-async def test_a_retry_does_not_say_a_text_again(home: Path) -> None:
+async def test_retried_remember_writes_nothing_new(home: Path) -> None:
     """M2."""
 
     async def stored_after(key: str) -> bytes:

@@ -174,7 +174,7 @@ def test_a_repeated_import_neither_renews_items_nor_undoes_corrections(
     assert journal.read_bytes() == before
 
 
-def test_an_erasure_takes_what_an_import_derived_under_other_ids(user: User) -> None:
+def test_erasure_removes_derived_items_imported_under_other_ids(user: User) -> None:
     user.types("add m first second third --at 2025-05-08")
     user.types("import m -", lines(WHOLE))
     user.types("erase ada@example.org")
@@ -265,7 +265,7 @@ def test_a_bad_row_is_named_and_changes_nothing(user: User, file: str | bytes, f
 
 
 @given((st.text() | st.text("'=+-@ \t\r\n\",a\0")).filter(str.strip))
-def test_a_cell_is_no_formula_and_comes_back_as_it_was(text: str) -> None:
+def test_csv_cell_is_formula_safe_and_round_trips(text: str) -> None:
     row = {"text": text, "person": text[:100]}
     file = "".join(csv_lines([row])).removeprefix("\ufeff")
     _, cells = csv.reader(io.StringIO(file, newline=""))

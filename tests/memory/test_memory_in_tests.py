@@ -64,12 +64,14 @@ async def test_real_memories_are_neither_read_nor_written(
     assert files(tmp_path) == before
 
 
-async def test_a_named_home_keeps_memories_for_the_next_platform(tmp_path: Path) -> None:
+async def test_explicit_memory_home_keeps_memories_for_the_next_platform(tmp_path: Path) -> None:
     await known_after("one", memory_home=tmp_path / "prepared")
     assert await known_after("two", memory_home=str(tmp_path / "prepared")) == ["one", "two"]
 
 
-async def test_a_scratch_aip_home_keeps_them_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_scratch_aip_home_keeps_memories_for_the_next_platform(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("AIP_HOME", str(tmp_path / "scratch"))
     await known_after("one")
     assert await known_after("two") == ["one", "two"]

@@ -48,7 +48,7 @@ def test_words_are_found_in_any_case_form_and_script() -> None:
     "question",
     ['"', "oslo AND (", "NEAR(oslo", "oslo*", "text: oslo", "-oslo", "oslo'; DROP TABLE x", "", "\0", "^"],
 )
-def test_a_question_is_text_whatever_its_signs(question: str) -> None:
+def test_punctuation_in_a_question_is_plain_text(question: str) -> None:
     assert ids(search_of("Ada moved to Oslo", "nuts"), question) == ([1] if "oslo" in question else [])
 
 
@@ -68,7 +68,7 @@ def test_a_hit_says_why_it_was_found_and_if_it_is_weak() -> None:
     assert weak.weak
 
 
-def test_a_limit_below_one_is_an_error_and_a_huge_one_is_the_most_there_is() -> None:
+def test_limit_below_one_raises_and_a_huge_limit_is_capped() -> None:
     search = search_of(*["oslo"] * (HITS_MAX + 1))
     assert len(ids(search, "oslo", limit=10**9)) == HITS_MAX
     for limit in (0, -1):
@@ -90,7 +90,7 @@ def test_an_answer_is_found_by_the_question_before_it() -> None:
     assert ids(search, "your holidays")[:2] == [2, 3]
 
 
-def test_a_hit_leads_to_what_shares_its_names() -> None:
+def test_search_also_finds_items_that_share_names_with_a_hit() -> None:
     search = search_of("Ada works for Acme", "Rain fell in Rome", "Bob likes the sea", "Acme moved to Bergen")
     assert ids(search, "Where does Ada work?")[:2] == [1, 4]
 

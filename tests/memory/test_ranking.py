@@ -26,7 +26,7 @@ def ids(items: Sequence[Item], query: Query | str) -> list[int]:
 
 
 @pytest.mark.parametrize("person", ["Zoë Berg", "user:zoe", "zoe.berg@example.org"])
-def test_a_name_prefers_its_bearers_words_to_those_said_to_them(person: str) -> None:
+def test_name_in_a_question_prefers_items_spoken_by_that_person(person: str) -> None:
     items = [
         Item(1, "Zoe, my hobby is chess", 0, "bob", session="s"),
         Item(2, "My hobby is sailing", 0, person, session="s"),
@@ -52,7 +52,7 @@ def test_a_common_word_is_not_taken_for_a_name() -> None:
     assert ids(items, "Will I get the bill?")[0] == 1
 
 
-def test_a_date_prefers_what_was_said_then_or_names_it() -> None:
+def test_date_in_a_question_prefers_items_from_or_about_that_date() -> None:
     items = [
         Item(1, "I cooked soup", 130 * DAY_S),
         Item(2, "I cooked rice", 200 * DAY_S, earlier=((40 * DAY_S, ""),)),
@@ -129,7 +129,7 @@ def test_a_missing_reranker_is_an_error_that_names_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("count", [20, 200])
-def test_many_items_leave_the_vectors_in_one_pass(count: int) -> None:
+def test_removing_many_items_updates_the_vector_index_once(count: int) -> None:
     search = MemorySearch(load(STATIC))
     search.add([Item(id, f"tea {id}", 0) for id in range(1, count + 1)])
     index = search._vectors._index

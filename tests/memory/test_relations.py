@@ -45,7 +45,7 @@ def test_the_path_between_two_things_follows_relations_both_ways() -> None:
     assert found(made, subject="Oslo", to="dog") == found(made, subject="Oslo", to="nowhere") == []
 
 
-def test_a_removed_relation_is_gone_and_so_are_things_without_any() -> None:
+def test_removing_a_relation_also_removes_orphaned_entities() -> None:
     made = search()
     made.unrelate(4)
     made.unrelate(4)
@@ -53,7 +53,7 @@ def test_a_removed_relation_is_gone_and_so_are_things_without_any() -> None:
     assert found(made, object="ACME") == [3]
 
 
-def test_what_is_close_to_a_named_thing_is_found_by_its_path() -> None:
+def test_item_related_to_a_named_entity_is_found_with_its_path() -> None:
     made = search()
     made.relate(Relation(7, "Acme", "is based in", "Bergen", at_s=7.0, source=20))
     made.add([Item(20, "The office moved there in May", at_s=0.0), Item(21, "Rain all day", at_s=0.0)])
@@ -64,7 +64,7 @@ def test_what_is_close_to_a_named_thing_is_found_by_its_path() -> None:
         assert hit.reasons["relation"] > 0
 
 
-def test_a_thing_with_many_ways_to_it_is_closer() -> None:
+def test_entity_with_more_paths_is_closer() -> None:
     relations = Relations()
     for id, (subject, thing) in enumerate(
         [("a", "b"), ("a", "c"), ("b", "d"), ("c", "d"), ("b", "e"), ("e", "f")], 1
@@ -76,13 +76,13 @@ def test_a_thing_with_many_ways_to_it_is_closer() -> None:
     assert max(near.values()) == 1
 
 
-def test_a_question_names_things_of_several_words() -> None:
+def test_multi_word_entities_are_found_in_a_question() -> None:
     relations = Relations()
     relations.add(Relation(1, "New York City", "has", "Ada", at_s=0.0))
     assert relations.named("Is Ada's flat in 'new york city'?") == ["ada", "new york city"]
 
 
-def test_other_tools_read_the_graph() -> None:
+def test_networkx_reads_the_exported_graphml() -> None:
     graph = nx.parse_graphml(search().graphml(), force_multigraph=True)
     assert graph.number_of_edges() == len(STATEMENTS)
     assert {edge["relation"] for edge in graph.get_edge_data("Bob", "ACME").values()} == {"works for"}

@@ -102,9 +102,7 @@ HIT = "marker-folder/marker-name.md", "A hotel has a marker."
 
 
 @pytest.mark.parametrize("is_computed", [False, True])
-def test_documents_are_sealed_when_they_come_and_those_from_before_the_key_too(
-    home: Home, tmp_path: Path, is_computed: bool
-) -> None:
+def test_new_and_existing_documents_are_sealed(home: Home, tmp_path: Path, is_computed: bool) -> None:
     code = {"plan.yaml": plan("desk:Clerk"), "desk.py": CLASS.format('"hand" + "book"')}
     folder = write(tmp_path / "app", {**DOCUMENTS, **(code if is_computed else {"plan.yaml": plan()})})
     first = submitted(home, folder)

@@ -63,7 +63,7 @@ def test_a_correction_replaces_and_the_history_has_both(tmp_path: Path) -> None:
         ("Is it here?", "Is it here", False),
     ],
 )
-def test_the_same_twice_is_one_item_and_alike_is_not_the_same(
+def test_duplicate_text_is_one_item_but_similar_text_is_not(
     tmp_path: Path, one: str, other: str, is_same: bool
 ) -> None:
     store = opened(tmp_path / "m")
@@ -94,7 +94,7 @@ def test_an_erasure_finds_a_person_in_an_earlier_session(tmp_path: Path) -> None
     assert b"ada@" not in bytes_below(tmp_path)
 
 
-def test_forgetting_takes_what_was_made_of_it(tmp_path: Path) -> None:
+def test_forgetting_an_item_removes_derived_items_and_relations(tmp_path: Path) -> None:
     store = opened(tmp_path / "m")
     a, b = store.remember(["Ada moved to Oslo", "Bob moved to Rome"], item())
     (both,) = store.remember(["Two people moved"], item(sources=(a, b)))
@@ -131,7 +131,7 @@ def opened_again(store: MemoryStore, folder: Path) -> MemoryStore:
 
 
 @pytest.mark.parametrize("crashes", [False, True])
-def test_what_was_forgotten_leaves_the_disk_at_once(
+def test_forgotten_item_is_removed_from_disk_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, crashes: bool
 ) -> None:
     monkeypatch.setattr("aip.memory.store.SNAPSHOT_RECORDS", 3)
@@ -159,7 +159,7 @@ def test_a_memory_without_contents_has_no_folder(tmp_path: Path) -> None:
     assert not (tmp_path / "m").exists()
 
 
-def test_a_full_memory_forgets_what_is_worth_least(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_memory_evicts_the_least_important_item(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(contents, "ITEMS_MAX", 4)
     store = opened(tmp_path / "m")
     store.remember(["pinned one"], item(importance=0.0, pinned=True))
@@ -174,7 +174,7 @@ def test_a_full_memory_forgets_what_is_worth_least(tmp_path: Path, monkeypatch: 
     assert len(store.contents.items) == 4
 
 
-def test_a_memory_keeps_its_size_in_bytes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_stays_within_its_byte_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(contents, "BYTES_MAX", 100)
     store = opened(tmp_path / "m")
     for number in range(10):
@@ -207,7 +207,7 @@ def test_texts_that_cannot_be_kept_are_refused(tmp_path: Path, text: str) -> Non
     assert not store.contents.items
 
 
-def test_a_memory_has_one_writer_and_an_instance_that_was_dropped_holds_nothing(
+def test_memory_has_one_writer_and_a_dropped_instance_releases_its_lock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("aip.memory.store.HELD_WAIT_S", 0.0)

@@ -58,7 +58,7 @@ def test_english_has_one_term_for_each_word() -> None:
     assert "win" not in terms("I won’t")
 
 
-def test_parts_that_no_text_has_are_not_asked_for() -> None:
+def test_word_parts_absent_from_the_index_are_not_queried() -> None:
     assert question_terms("pizza", lambda term: False) == {"pizza": 1}
 
 

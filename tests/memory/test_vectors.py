@@ -31,7 +31,7 @@ def test_a_text_is_found_without_any_word_of_the_question() -> None:
     assert best.reasons["meaning"] > best.reasons.get("words", 0)
 
 
-def test_words_answer_until_many_texts_have_their_vectors() -> None:
+def test_keyword_search_serves_while_vectors_are_pending() -> None:
     search = MemorySearch(model())
     count = 3 * model().texts_at_once
     search.add([Item(id, f"note {id} about nuts", at_s=0.0) for id in range(1, count + 1)])
@@ -100,7 +100,7 @@ def test_the_static_model_gives_a_text_the_same_vector_with_each_release_of_its_
     )
 
 
-def test_an_empty_text_is_like_nothing() -> None:
+def test_empty_text_has_a_zero_vector() -> None:
     (empty, text) = model().embed(["", "nuts"])
     assert not empty.any()
     assert np.linalg.norm(text) == pytest.approx(1, abs=1e-3)

@@ -44,7 +44,7 @@ def price() -> int:
 
 
 @pytest.mark.parametrize("tool", [price, "price"])
-async def test_the_log_has_the_line_of_a_tool_and_the_model_has_not(tool, caplog):
+async def test_tool_error_location_is_logged_but_not_sent_to_the_model(tool, caplog):
     clerk = type("Clerk", (aip.LLMAgent,), {"model": "writer", "tools": [tool]})
     model = ScriptedModel("writer", tool_call("price"), "Sorry.")
     async with aip.testing.platform(clerk, price, model) as p:

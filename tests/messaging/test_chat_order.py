@@ -157,7 +157,7 @@ def test_the_turn_beyond_the_limit_waits_until_one_has_ended() -> None:
 
 
 @pytest.mark.parametrize("reason", ["the agent", "the plan", "an update", "the prompt's approval", "a doubt"])
-def test_a_turn_is_not_overtaken_because_of(reason: str) -> None:
+def test_turn_is_not_overtaken_where_order_is_required(reason: str) -> None:
     talk = Conversation()
     id = talk.send(allows_background=reason != "the plan")
     talk.say(talk.begin(), keeps_order=reason == "the agent")

@@ -94,7 +94,7 @@ async def test_the_map_is_a_sorted_dict_across_snapshots(
         assert list(store.chats.map.scan(key[1:])) == sorted(meant)
 
 
-async def test_ten_times_the_conversations_take_little_memory_and_as_many_reads(store: Store) -> None:
+async def test_memory_and_reads_stay_small_with_ten_times_the_conversations(store: Store) -> None:
     for count in (300, 3_000):
         for number in range(count):
             store.talk(f"p{number % 30}", f"c{count}-{number}", f"question {count} {number}")
@@ -108,7 +108,7 @@ async def test_ten_times_the_conversations_take_little_memory_and_as_many_reads(
         assert len(store.messages.snapshot()) < 500 + 2 * count
 
 
-async def test_turn_200_and_step_2000_write_what_early_ones_do(store: Store) -> None:
+async def test_late_turns_and_steps_write_as_many_bytes_as_early_ones(store: Store) -> None:
     def written(steps: int) -> int:
         before = store.written_bytes
         ids = [f"{step:04}" for step in range(steps)]

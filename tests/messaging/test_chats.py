@@ -67,7 +67,7 @@ def test_a_reader_ends_with_the_last_attempt_whenever_it_reads(attempts: list[li
 
 @settings(max_examples=50)
 @given(st.lists(TEXTS | st.integers(0, 1), max_size=8), st.integers(0, 8))
-def test_an_attempt_that_says_the_same_in_other_pieces_resets_no_reader(
+def test_retry_with_the_same_output_in_other_chunks_resets_no_reader(
     steps: list[str | int], cut: int
 ) -> None:
     first = TurnLog()
@@ -126,9 +126,7 @@ def talk(
         ({"ends_chat_turn": True}, State.FAILED),
     ],
 )
-def test_only_a_turn_ends_at_a_pause_that_no_person_waits_for(
-    details: dict[str, object], state: State
-) -> None:
+def test_only_a_chat_turn_fails_on_a_long_retry_pause(details: dict[str, object], state: State) -> None:
     """L10."""
     messages = Messages()
 
@@ -151,7 +149,7 @@ def test_a_long_history_loses_its_older_half_at_once(monkeypatch: pytest.MonkeyP
     assert histories == ["", "a", "ab", "abc", "abcd", "de", "def", "defg", "gh"]
 
 
-def test_temporary_conversations_make_room_and_others_never_do(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_temporary_conversations_are_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chats, "CONVERSATIONS_MAX", 3)
     table = Chats()
     talk(table, "kept")

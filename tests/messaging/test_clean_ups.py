@@ -50,7 +50,7 @@ async def test_a_cancelled_wait_gets_one_clean_up_for_the_same_work(world: World
     assert (shown["waits"], shown["clean_up"]["state"]) == ([], "done")
 
 
-async def test_work_that_never_began_is_not_durable_or_is_erased_gets_none(world: World) -> None:
+async def test_unstarted_non_durable_or_erased_work_gets_no_clean_up(world: World) -> None:
     world.errors = [needed(), InputNeeded("?"), asleep(world)]
     held, plain, erased = [await world.send(name) for name in ("held", "plain", "erased")]
     timer = await world.send("timer", after_s=60.0)

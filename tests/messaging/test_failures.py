@@ -54,7 +54,7 @@ def test_dead_letters_are_selected_by_cause_agent_and_period() -> None:
         assert listed(one, since_s=15.0, until_s=25.0) == [("model.rejected", "shop.clerk", 1)]
 
 
-def test_what_a_person_knows_of_or_has_decided_is_no_dead_letter() -> None:
+def test_seen_or_decided_failures_are_not_dead_letters() -> None:
     chat = message("chat", "client/user:ada", f"desk@1/{conversation_key('user:ada', 'c')}")
     box = accepted(chat, *map(message, ("denied", "cancelled", "retried", "dismissed")))
     for id in ("chat", "retried", "dismissed"):

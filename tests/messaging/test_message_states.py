@@ -59,9 +59,7 @@ def test_a_message_is_tried_five_times_with_growing_pauses_and_is_a_dead_letter_
         (InputNeeded("x", questions=[]), State.ASKING),
     ],
 )
-def test_an_error_that_no_retry_cures_ends_a_message_at_once_and_a_question_waits(
-    error: Any, state: State
-) -> None:
+def test_non_retryable_error_ends_a_message_at_once_and_a_question_waits(error: Any, state: State) -> None:
     box = accepted(message("m-1"), message("m-2"))
     assert fail(box, "m-1", error) is state
     assert next_of(box) == "m-2"
@@ -80,7 +78,7 @@ def test_kept_effects_have_a_limit_of_their_own(monkeypatch: pytest.MonkeyPatch)
         box.accept(message("e-5", recipient="effects/hq", keep_s=60.0))
 
 
-def test_a_full_queue_refuses_and_says_when_to_come_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_queue_refuses_with_retry_after(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(messages, "WAITING_MAX", 2)
     box = accepted(message("m-1"), message("m-2", sender="c/1"))
     with pytest.raises(QueueFull) as refused:
@@ -274,7 +272,7 @@ def whole(*parts: dict[str, Any]) -> dict[str, Any]:
         ({}, [{"type": "data", "data": {}}], {}),
     ],
 )
-def test_a_whole_message_is_taken_apart_for_plain_parameters(
+def test_message_parts_are_mapped_to_plain_parameters(
     fields: dict[str, Any], parts: list[dict[str, Any]], expected: Any
 ) -> None:
     found = manifest(greet=fields)
@@ -285,7 +283,7 @@ def test_a_whole_message_is_taken_apart_for_plain_parameters(
             addressed(found, "", whole(*parts))
 
 
-def test_a_parameter_for_messages_gets_everything_and_a_text_as_one() -> None:
+def test_message_parameter_gets_the_whole_message_and_text_is_wrapped() -> None:
     found = manifest(file={"message": WHOLE})
     found["capabilities"]["file"]["input"]["$defs"] = {"Message": MESSAGE}
     message = whole({"type": "blob", "data": "eA=="})
@@ -294,7 +292,7 @@ def test_a_parameter_for_messages_gets_everything_and_a_text_as_one() -> None:
     assert given["message"]["parts"] == [{"type": "text", "text": "Ada"}]
 
 
-def test_every_state_but_the_last_ones_can_be_left() -> None:
+def test_ended_states_are_exactly_the_five_terminal_ones() -> None:
     assert {State.DONE, State.FAILED, State.REFUSED, State.CANCELLED, State.EXPIRED} == ENDED
     assert msgspec.to_builtins(State.DONE) == "done"
 
@@ -341,7 +339,7 @@ def test_a_message_to_a_url_is_tried_for_a_day_unless_the_receiver_is_gone() -> 
     ("asked", "least_s", "most_s"),
     [(900, 900, 990), (1e30, 86_400, 95_040), (-5, 0.8, 1.2), ("soon", 0.8, 1.2)],
 )
-def test_no_attempt_comes_earlier_than_the_last_error_has_asked_for(
+def test_retry_honours_the_retry_after_of_the_last_error(
     recipient: str, asked: Any, least_s: float, most_s: float
 ) -> None:
     box = accepted(message("m-1", recipient=recipient))

@@ -47,7 +47,7 @@ async def test_watchers_hear_states_progress_and_parts_in_order() -> None:
     assert world.updates.parts("m-1") == []
 
 
-async def test_a_watcher_of_the_process_before_hears_the_present_state() -> None:
+async def test_watcher_gets_the_current_state_after_a_broker_restart() -> None:
     world = World()
     number = world.updates.position("m-1")
     world.now += 1.0
@@ -73,7 +73,7 @@ async def test_a_watcher_that_is_too_slow_learns_that_updates_are_lost(
         await world.updates.after("m-1", number, 0.0)
 
 
-async def test_waiting_for_a_message_ends_with_its_end_or_its_question_or_the_time() -> None:
+async def test_waiting_for_a_message_returns_on_its_end_a_question_or_timeout() -> None:
     world = World()
     await world.updates.settled("m-1", 0.0)
     waiting = asyncio.create_task(world.updates.settled("m-1", 60.0))

@@ -56,7 +56,7 @@ def test_a_restarted_broker_has_the_same_changes_to_post(seed: int) -> None:
     assert left[0] == left[1]
 
 
-def test_a_message_has_a_limit_of_webhooks_and_takes_them_with_it() -> None:
+def test_webhooks_per_message_are_limited_and_removed_with_it() -> None:
     held = Messages()
     keep([held], *held.accept(Message("m-1", "a/1", "b/1", "do", b"", 0.0)))
     for number in range(WEBHOOKS_MAX):

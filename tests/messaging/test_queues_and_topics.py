@@ -81,7 +81,7 @@ def test_a_lease_that_has_ended_settles_nothing() -> None:
         desk.settle(id, new, now=12.0)
 
 
-def test_what_no_consumer_can_handle_is_a_dead_letter() -> None:
+def test_message_that_every_consumer_fails_becomes_a_dead_letter() -> None:
     desk, now = Desk(), 0.0
     id = desk.send()
     for _ in range(FAILURES_MAX):

@@ -13,7 +13,7 @@ from aip.messaging.turn_log import Event
     ("later_s", "is_told", "noticed"),
     [(60, True, ["refund"]), (6 * 86_400, False, ["refund"]), (8 * 86_400, False, [])],
 )
-def test_the_model_is_told_for_an_hour_and_the_person_for_a_week(
+def test_earlier_effects_are_shown_to_the_model_for_an_hour_and_the_person_for_a_week(
     later_s: int, is_told: bool, noticed: list[str]
 ) -> None:
     events = Event("tool_call", "{}", "1", "billing"), Event("tool_result", "paid", "1", "billing")

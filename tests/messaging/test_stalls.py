@@ -110,7 +110,7 @@ def failing():
 
 
 @pytest.mark.parametrize("error", OUTSIDE, ids=lambda one: one.code)
-def test_a_message_waits_out_a_day_of_what_is_not_its_fault(failing, error):
+def test_message_survives_a_day_long_outage_without_counting_failures(failing, error):
     world = failing(error)
     world.accept("m")
     world.passes(24 * HOUR_S)
@@ -135,14 +135,14 @@ def test_a_message_waits_out_a_day_of_what_is_not_its_fault(failing, error):
         (CutOff("may be charged"), State.FAILED, retries.COSTLY_FAILURES_MAX),
     ],
 )
-def test_an_error_that_may_be_its_own_ends_it(failing, error, state, attempts):
+def test_error_that_the_message_may_have_caused_ends_it(failing, error, state, attempts):
     world = failing(error)
     world.accept("m")
     world.passes(3 * HOUR_S)
     assert (world.state("m"), world.attempts["m"]) == (state, attempts)
 
 
-def test_an_outage_uses_none_of_the_attempts_at_its_own_failures(failing):
+def test_outage_does_not_use_up_the_failure_limit(failing):
     world = failing(DOWN)
     world.accept("m")
     world.passes(HOUR_S)
@@ -169,7 +169,7 @@ def test_a_stall_ends_after_seven_days_with_its_cause(failing):
 
 @pytest.mark.parametrize("error", [DOWN, SPENT, AgentFailed("no")])
 @pytest.mark.parametrize("attempts", [1, 3, 8])
-def test_a_written_limit_counts_every_attempt(failing, error, attempts):
+def test_explicit_attempt_limit_counts_every_attempt(failing, error, attempts):
     world = failing(error)
     world.accept("m", attempts=attempts)
     world.passes(HOUR_S)
@@ -177,7 +177,7 @@ def test_a_written_limit_counts_every_attempt(failing, error, attempts):
 
 
 @pytest.mark.parametrize("error", [DOWN, SPENT, RateLimited("", after_s=9_000), Sleeping("", until_s=1e12)])
-def test_a_written_deadline_ends_any_wait(failing, error):
+def test_explicit_deadline_ends_any_wait(failing, error):
     world = failing(error)
     for id in "ab":
         world.accept(id, "clerk@1/one", within_s=600)
@@ -190,7 +190,7 @@ def test_a_written_deadline_ends_any_wait(failing, error):
 
 @pytest.mark.parametrize("error", [DOWN, SPENT, PERSON_SPENT])
 @pytest.mark.parametrize("source", ["journal", "snapshot"])
-def test_a_line_keeps_its_order_through_a_stall_and_a_restart(failing, error, source):
+def test_messages_keep_their_order_through_a_stall_and_a_restart(failing, error, source):
     world = failing(lambda message: error if message.id == "a" else None)
     for id in "abc":
         world.accept(id, "clerk@1/one")
@@ -217,7 +217,7 @@ def test_one_persons_budget_does_not_hold_up_what_an_agent_sends_for_others(fail
     assert world.done == ["bob", "ada"]
 
 
-def test_cancelling_a_stalled_message_frees_its_line(failing):
+def test_cancelling_a_stalled_message_unblocks_the_next(failing):
     world = failing(lambda message: SPENT if message.id == "a" else None)
     for id in "ab":
         world.accept(id, "clerk@1/one")
@@ -227,7 +227,7 @@ def test_cancelling_a_stalled_message_frees_its_line(failing):
     assert world.done == ["b"]
 
 
-def test_a_crowd_spares_an_endpoint_that_is_down_and_follows_the_first_that_gets_through(failing):
+def test_stalled_messages_back_off_together_and_resume_after_one_succeeds(failing):
     world = failing(DOWN)
     for number in range(1_000):
         world.accept(f"m{number}")
@@ -264,7 +264,7 @@ def plain_work(failing, is_probe_right=True, **more):
     return world
 
 
-def test_work_without_a_record_starts_five_times_in_the_longest_outage(failing):
+def test_non_durable_work_starts_five_times_in_the_longest_outage(failing):
     world = plain_work(failing)
     world.passes(200)
     assert len(world.starts) == 2
@@ -280,7 +280,7 @@ def test_starts_become_rare_where_the_probe_passes_and_the_work_stalls(failing):
     assert 15 <= len(world.starts) <= 21
 
 
-def test_a_persons_retry_and_a_written_limit_do_without_the_probe(failing):
+def test_manual_retry_and_explicit_attempt_limit_skip_the_probe(failing):
     world = plain_work(failing)
     world.passes(100)
     for probes, starts in ((True, 2), (False, 3)):

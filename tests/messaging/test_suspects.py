@@ -137,7 +137,7 @@ def test_the_messages_of_a_killed_process_go_on_together() -> None:
     play(story)
 
 
-def test_a_slow_suspect_keeps_its_own_pool_waiting_for_a_while_and_no_other() -> None:
+def test_slow_suspected_poison_message_briefly_blocks_only_its_own_pool() -> None:
     async def story(world: World) -> None:
         world.accept("slow")
         await asyncio.sleep(0.1)

@@ -127,7 +127,7 @@ def test_pages_agree_with_a_scan(seed: int) -> None:
     }
 
 
-def test_nothing_stays_of_waits_that_have_ended_and_a_snapshot_has_the_others() -> None:
+def test_ended_waits_leave_the_index_and_a_snapshot_keeps_open_ones() -> None:
     inbox, facts = generated(0)
     again, query = Inbox(), WaitQuery(True, KINDS)
     again.messages.restore(inbox.messages.snapshot())

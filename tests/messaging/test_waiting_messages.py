@@ -150,7 +150,7 @@ async def test_work_that_asks_again_for_what_was_approved_is_refused(world: Worl
     assert world.state(id) is State.REFUSED
 
 
-async def test_beyond_the_limit_a_message_tries_again_for_a_place(
+async def test_message_retries_when_too_many_approvals_are_pending(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(approvals, "HELD_MAX", 1)
@@ -210,7 +210,7 @@ async def test_a_repeated_attempt_neither_cancels_nor_sets_a_timer_again(world: 
     assert world.delivered == ["remind"]
 
 
-async def test_timers_that_are_set_at_each_start_keep_their_times(world: World) -> None:
+async def test_timers_that_are_set_again_at_each_start_keep_their_times(world: World) -> None:
     for _ in range(9):
         await world.send("tick", key="tick", every_s=100.0)
         await world.send("noon", key="noon", at=1_040.0)

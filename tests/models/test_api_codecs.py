@@ -55,7 +55,7 @@ def spoiled(value: Any) -> Iterator[Any]:
 
 
 @each_api
-def test_a_stream_is_the_whole_answer_wherever_its_bytes_are_split_and_cut_off_wherever_they_end(
+def test_split_stream_parses_whole_and_truncated_stream_raises_cut_off(
     api: str,
 ) -> None:
     fake, rng = FAKES[api](), random.Random(1)
@@ -111,7 +111,7 @@ def test_an_unknown_event_is_skipped_and_an_unknown_part_goes_back_as_it_came(ap
         ("responses", {"input_tokens_details": {"cached_tokens": 101}}),
     ],
 )
-def test_usage_that_cannot_be_true_counts_as_missing(api: str, change: dict[str, Any]) -> None:
+def test_implausible_usage_counts_as_missing(api: str, change: dict[str, Any]) -> None:
     document = FAKES[api]().document(Say("hi"))
     assert whole(api, {**document, "usage": document["usage"] | change}).usage is None
 
@@ -126,7 +126,7 @@ def test_the_first_count_of_a_streamed_message_is_not_taken_for_the_last() -> No
     assert usage["prompt_tokens_details"]["cache_write_1h_tokens"] == 30
 
 
-def test_a_refusal_of_responses_is_declined() -> None:
+def test_refusal_from_the_responses_api_is_declined() -> None:
     document = Responses().document(Say("hi"))
     document["output"][1]["content"] = [{"type": "refusal", "refusal": "I cannot."}]
     assert isinstance(answer_error(whole("responses", document), Request((HELLO,)), 9), Declined)

@@ -38,7 +38,7 @@ class Source:
         return Token(f"key-{self.readings}", self.now_s + 3_600)
 
 
-async def test_many_calls_share_one_reading_at_first_when_refused_and_when_expired() -> None:
+async def test_concurrent_calls_share_one_key_fetch() -> None:
     source = Source()
     assert set(await asyncio.gather(*(source.key.current(WAIT_S) for _ in range(50)))) == {"key-1"}
     assert all(await asyncio.gather(*(source.key.renewed("key-1", WAIT_S) for _ in range(50))))
@@ -68,7 +68,7 @@ async def test_an_endpoint_that_refuses_every_key_does_not_flood_the_login_servi
     assert (sum(renewed), source.readings) == (1, 2)
 
 
-async def test_a_reading_outlives_calls_that_give_up() -> None:
+async def test_key_fetch_outlives_cancelled_callers() -> None:
     source = Source()
     source.may_answer.clear()
     cancelled = asyncio.create_task(source.key.current(WAIT_S))
@@ -97,7 +97,7 @@ async def test_a_secret_that_has_changed_is_sent_after_a_401_and_only_the_answer
     assert (answer["text"], answer["usage"]["requests"], p.spent["tokens"]) == ("hi", 1, 17)
 
 
-async def test_a_secret_that_is_the_same_is_not_sent_again() -> None:
+async def test_unchanged_secret_is_not_retried_after_a_401() -> None:
     with scripted(Status(401)) as server:
         async with platform(model(server)) as p:
             with pytest.raises(Rejected, match="401"):
@@ -105,7 +105,7 @@ async def test_a_secret_that_is_the_same_is_not_sent_again() -> None:
     assert len(server.requests) == 1
 
 
-async def test_there_is_one_more_attempt_and_its_error_has_neither_key(
+async def test_rotated_key_is_tried_once_and_the_error_hides_both_keys(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def rotate(request: dict[str, Any]) -> Status:

@@ -134,7 +134,7 @@ async def test_a_recorded_step_keeps_its_reasoning_over_an_approval(api: str) ->
 
 
 @each_api
-async def test_a_value_is_asked_for_in_the_field_of_the_api_and_repaired(api: str) -> None:
+async def test_structured_output_uses_the_apis_field_and_is_repaired(api: str) -> None:
     schema = {"type": "object", "properties": {"sum": {"type": "integer"}}, "required": ["sum"]}
     fake = FAKES[api](*SUMS, Say('{"sum": "x"}'), Say('{"sum": 33}'))
     with scripted(fake) as server:
@@ -151,7 +151,7 @@ async def test_a_value_is_asked_for_in_the_field_of_the_api_and_repaired(api: st
         assert server.requests[2]["text"]["format"]["schema"] == schema
 
 
-async def test_a_schema_that_an_endpoint_ignores_is_sent_in_words_from_then_on() -> None:
+async def test_ignored_schema_is_put_in_the_prompt_from_then_on() -> None:
     with scripted(lambda request: Say("7" if "JSON" in str(request["messages"]) else "Seven.")) as server:
         async with platform(model(server)) as p:
             for streamed in (False, False, True):
@@ -362,7 +362,7 @@ async def test_a_stream_that_breaks_off_is_charged_in_full(api: str, ending: lis
     ],
 )
 @whole_and_streamed
-async def test_an_answer_without_use_is_paid_as_reported(
+async def test_unusable_answer_is_charged_as_reported(
     api: str, say: Say, expected: type, streamed: bool
 ) -> None:
     with scripted(FAKES[api](say)) as server:
@@ -371,7 +371,7 @@ async def test_an_answer_without_use_is_paid_as_reported(
 
 
 @each_api
-async def test_an_answer_of_another_api_is_garbage_and_no_usage_is_the_whole_reservation(api: str) -> None:
+async def test_wrong_api_format_is_garbage_and_missing_usage_costs_the_reservation(api: str) -> None:
     with scripted(Say("hi"), Reply({**FAKES[api]().document(Say("hi")), "usage": None})) as server:
         failed, tokens = await failure_of(server, api, streamed=False)
         async with platform(model(server, api=api)) as p:

@@ -124,7 +124,7 @@ def test_the_region_of_bedrock_is_that_of_its_host(monkeypatch: pytest.MonkeyPat
 @pytest.mark.parametrize(
     ("cloud", "cure"), [("azure", "az login"), ("vertex", "gcloud auth"), ("bedrock", "aws sso login")]
 )
-async def test_missing_credentials_cost_nothing_and_count_once_they_are_there(
+async def test_missing_credentials_cost_nothing_and_are_picked_up_later(
     cloud: str, cure: str, login: Login, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with scripted(Say("hi")) as server:
@@ -137,7 +137,7 @@ async def test_missing_credentials_cost_nothing_and_count_once_they_are_there(
             assert await chat(p) == "hi"
 
 
-async def test_of_a_login_service_that_refuses_only_the_code_is_quoted(
+async def test_login_refusal_quotes_only_the_error_code(
     login: Login, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     log_in("vertex", monkeypatch, login)
@@ -230,7 +230,7 @@ def test_a_key_goes_to_its_vendor_and_to_the_owners_origins(cloud: str, url: str
         ("bedrock", "https://proxy.example:444/v1"),
     ],
 )
-def test_a_key_goes_to_no_host_that_only_looks_like_these(cloud: str, url: str) -> None:
+def test_key_is_not_sent_to_lookalike_hosts(cloud: str, url: str) -> None:
     with pytest.raises(Denied):
         check_destination(cloud, url, "https://proxy.example")
 

@@ -61,7 +61,7 @@ def test_the_journal_of_a_run_of_a_hundred_calls_stays_under_a_megabyte(answer_b
 
 
 @pytest.mark.parametrize("bytes_max", [16_384, 1_048_576])
-async def test_what_the_agent_checkpoints_in_a_hundred_calls_stays_under_a_megabyte(
+async def test_checkpoints_of_a_hundred_calls_stay_under_a_megabyte(
     bytes_max: int,
 ) -> None:
     rng = random.Random(2)

@@ -33,7 +33,9 @@ def dialect(**config: Any) -> Dialect:
         ),
     ],
 )
-def test_the_other_field_for_the_limit_is_taken_once_and_kept(field: Any, says: str, other: str) -> None:
+def test_alternative_output_limit_field_is_tried_once_and_remembered(
+    field: Any, says: str, other: str
+) -> None:
     one = dialect(output_limit_field=field)
     body = one.body(ASKED, streamed=False)
     again = one.other(body, Rejected(says, status=400), ASKED)
@@ -54,7 +56,7 @@ def test_the_other_field_for_the_limit_is_taken_once_and_kept(field: Any, says: 
         PromptTooLong("too long"),
     ],
 )
-def test_what_a_caller_asked_for_is_not_left_out(error: ModelFailed) -> None:
+def test_dialect_never_drops_a_field_that_the_caller_set(error: ModelFailed) -> None:
     one = dialect()
     assert one.other(one.body(ASKED, streamed=True), error, ASKED) is None
 

@@ -139,7 +139,7 @@ async def test_l2_without_a_plausible_report_the_bound_is_charged(usage: Any, ch
     assert p.spent["usd_micro"] == charged
 
 
-async def test_l3_l4_each_attempt_is_paid_by_what_is_known_of_it() -> None:
+async def test_l3_l4_each_attempt_is_charged_its_known_cost_or_the_bound() -> None:
     with scripted(Status(429, {"retry-after": "0"}), Drop(), Raw(b"<html>"), embedded) as server:
         async with platform(model(server), budget=BUDGET) as p:
             assert (await embed(p))["usage"]["tokens"] == 2 * BOUND + 4
@@ -154,7 +154,7 @@ async def test_l5_a_model_without_prices_is_refused_where_money_is_limited() -> 
     assert server.requests == []
 
 
-async def test_no_other_model_stands_in_after_an_outage_or_for_a_model_that_is_full(
+async def test_embeddings_never_fall_back_to_another_model(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with scripted(Status(503)) as first, scripted(embedded) as second:

@@ -47,7 +47,7 @@ def config(**given: Any) -> ModelConfig:
         ({"extra_body": HOUR, "prices": {**PRICES, "cache_write_1h": 2}}, HOUR),
     ],
 )
-def test_a_setting_is_sent_in_the_words_of_its_api(given: dict[str, Any], sent: dict[str, Any]) -> None:
+def test_setting_is_translated_to_its_apis_field(given: dict[str, Any], sent: dict[str, Any]) -> None:
     body = Dialect(config(**given)).body(Request(({"role": "user", "content": "hello"},)), streamed=False)
     assert {name: body[name] for name in sent} == sent
 

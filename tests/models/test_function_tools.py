@@ -103,7 +103,7 @@ def of_pydantic_ai(tools):
 
 @pytest.mark.parametrize("make", [clerk, of_pydantic_ai])
 @pytest.mark.parametrize("wrap", [lambda one: one, decorated, functools.partial])
-async def test_a_function_has_the_options_of_its_mark(make, wrap):
+async def test_function_tool_has_the_options_of_its_decorator(make, wrap):
     paid = []
 
     @aip.capability(effect=True, cost={"tool_calls": 2}, approval=aip.Approval("role:boss", when="usd > 5"))
@@ -144,7 +144,7 @@ def parts():
         ("tools.git", "not a list"),
     ],
 )
-def test_what_is_no_tool_is_refused_with_its_class(tools, cause):
+def test_invalid_tool_is_refused_at_class_definition(tools, cause):
     with pytest.raises(UsageError, match=cause):
         clerk(tools=tools)
 

@@ -135,7 +135,7 @@ class WithMixin(Shelf, Keeper):
 
 
 @pytest.mark.parametrize("kind", [WithoutSuper, WithSuper, Inheriting, WithMixin])
-async def test_a_subclass_may_have_an_on_start_of_its_own(kind: type[LLMAgent]) -> None:
+async def test_subclass_may_override_on_start(kind: type[LLMAgent]) -> None:
     with scripted(Say(calls=(("shelf", {}),)), Say("one book")) as server:
         async with platform(configured(kind, "keeper", {}), model(server)) as p:
             assert await p.call("keeper/a", "ask", prompt="What is there?") == "one book"
@@ -184,13 +184,13 @@ async def test_an_own_tool_answers_with_plain_values_like_any_other() -> None:
     assert json.loads(results(server.requests[1])[0]) == {"title": "Omoo", "year": 1847}
 
 
-async def test_a_capability_of_whoever_has_it_is_a_tool_too() -> None:
+async def test_tool_can_be_referenced_by_capability_name() -> None:
     with scripted(Say(calls=(find("X"),)), Say("found")) as server:
         async with platform(thinker(tools=["capability:book.find"]), Library, model(server)) as p:
             assert await p.call("thinker/a", "ask", prompt="x") == "found"
 
 
-async def test_a_stream_tells_texts_and_calls_and_ends_with_the_answer() -> None:
+async def test_stream_yields_texts_and_calls_and_ends_with_the_answer() -> None:
     with scripted(Say(calls=(find("X"),)), Say("it is found")) as server:
         async with platform(thinker(tools=["library"]), Library, model(server)) as p:
             parts = [part async for part in p.stream("thinker/a", "ask_stream", prompt="x")]
@@ -208,14 +208,14 @@ class Reader(LLMAgent):
     output = Book
 
 
-async def test_an_output_type_is_what_the_ask_answers_with() -> None:
+async def test_ask_returns_its_output_type() -> None:
     with scripted(Say('{"title": "Moby Dick", "year": 1851}')) as server:
         async with platform(Reader, model(server)) as p:
             assert await p.call("reader/a", "ask", prompt="x") == {"title": "Moby Dick", "year": 1851}
     assert server.requests[0]["response_format"]["json_schema"]["schema"]["required"] == ["title", "year"]
 
 
-async def test_with_tools_the_form_is_asked_for_once_more_at_the_end_if_need_be() -> None:
+async def test_with_tools_the_output_schema_is_requested_last_if_needed() -> None:
     with scripted(Say(calls=(find("X"),)), Say("It is from 1851."), Say("1851")) as server:
         async with platform(
             thinker(tools=["library"], output={"type": "integer"}), Library, model(server)
@@ -336,7 +336,7 @@ async def test_a_tool_that_the_budget_does_not_pay_for_ends_the_ask() -> None:
                 await p.call("thinker/a", "ask", prompt="x")
 
 
-async def test_a_conversation_is_remembered_where_it_is_asked_for() -> None:
+async def test_conversation_is_remembered_per_agent_when_memory_is_set() -> None:
     with scripted(Say("I am Ada"), Say("Ada")) as server:
         async with platform(thinker(memory={"turns_max": 2}), model(server)) as p:
             await p.call("thinker/a", "ask", prompt="Who are you?")
@@ -346,7 +346,7 @@ async def test_a_conversation_is_remembered_where_it_is_asked_for() -> None:
     assert said == [["Who are you?"], ["Who are you?", "I am Ada", "Again?"], ["And you?"]]
 
 
-async def test_without_memory_no_task_hears_of_another() -> None:
+async def test_without_memory_asks_share_no_history() -> None:
     with scripted(Say("a secret")) as server:
         async with platform(thinker(), model(server)) as p:
             await p.call("thinker/a", "ask", prompt="one")
@@ -367,7 +367,7 @@ async def test_without_memory_no_task_hears_of_another() -> None:
         ({"steps": 3}, aip.AIPError, "steps"),
     ],
 )
-async def test_a_wrong_configuration_is_told_at_the_first_ask(
+async def test_invalid_configuration_raises_at_the_first_ask(
     config: Any, error: type[Exception], says: str
 ) -> None:
     with scripted(Say("x")) as server:
@@ -377,7 +377,7 @@ async def test_a_wrong_configuration_is_told_at_the_first_ask(
     assert server.requests == []
 
 
-async def test_what_it_was_told_is_read_as_data_with_its_source_after_a_restart(
+async def test_recalled_memory_is_sent_as_data_with_its_source_after_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AIP_HOME", str(tmp_path))

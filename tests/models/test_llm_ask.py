@@ -78,7 +78,7 @@ def step(ask: AskLimits, *made: tuple[ToolCall, str | AIPError]) -> list[str]:
 
 
 @pytest.mark.parametrize("arguments", ["{", "[1]", "7", "look at this", "\ud800" * 2, '{"x": 1}'])
-def test_slips_in_a_row_are_told_and_then_end_the_ask(arguments: str) -> None:
+def test_consecutive_invalid_tool_calls_warn_and_then_end_the_ask(arguments: str) -> None:
     ask, slip = AskLimits(LOOK, 8), (wants(arguments=arguments), InvalidPayload("at: Field required"))
     assert step(ask, slip, slip, slip)[0].startswith("error: ")
     assert "you are stopped" in step(ask, slip)[0]
@@ -86,7 +86,7 @@ def test_slips_in_a_row_are_told_and_then_end_the_ask(arguments: str) -> None:
         step(ask, slip)
 
 
-def test_slips_between_good_calls_end_nothing() -> None:
+def test_invalid_calls_between_valid_ones_do_not_end_the_ask() -> None:
     ask = AskLimits(LOOK, 8)
     for page in range(20):
         assert "note" not in step(ask, (wants(arguments="{"), ""))[0]
@@ -94,7 +94,7 @@ def test_slips_between_good_calls_end_nothing() -> None:
 
 
 @pytest.mark.parametrize("name", ["look", "made_up"])
-def test_the_same_call_with_the_same_result_is_told_and_then_a_loop(name: str) -> None:
+def test_repeated_call_with_the_same_result_warns_and_then_raises_looped(name: str) -> None:
     ask = AskLimits(LOOK, 8, repeats_max=4)
     read = [step(ask, (wants(name), "queued"))[0] for _ in range(4)]
     assert ["you are stopped" in text for text in read] == [False, False, True, True]
@@ -140,7 +140,7 @@ def test_too_many_calls_at_once_are_refused_beyond_the_limit() -> None:
     assert [call.tool is None for call in checked] == [False] * CALLS_AT_ONCE_MAX + [True, True]
 
 
-def test_steps_end() -> None:
+def test_step_limit_raises_steps_exhausted() -> None:
     ask = AskLimits(LOOK, 2)
     ask.begin_step()
     ask.begin_step()
@@ -151,7 +151,7 @@ def test_steps_end() -> None:
 @pytest.mark.parametrize(
     "error", [BudgetExceeded("x"), Killed("x"), Cancelled("x"), EffectInDoubt("x"), AgentLost("x")]
 )
-def test_what_no_model_may_talk_itself_around_ends_the_ask(error: AIPError) -> None:
+def test_fatal_tool_errors_end_the_ask(error: AIPError) -> None:
     ask = AskLimits(LOOK, 8)
     (call,) = ask.check((wants(),))
     with pytest.raises(type(error)):
@@ -192,12 +192,14 @@ def test_a_long_result_is_cut_and_says_so() -> None:
         ("capability:web.search", None, "web.search"),
     ],
 )
-def test_a_reference_names_an_agent_and_what_it_can_do(text: str, agent: str | None, capability: str) -> None:
+def test_tool_reference_parses_into_agent_and_capability(
+    text: str, agent: str | None, capability: str
+) -> None:
     assert Reference.parse(text) == Reference(agent, capability)
 
 
 @pytest.mark.parametrize("text", ["", "tools", ".search", "researcher.", "capability:", "a b"])
-def test_what_names_no_tool_is_refused(text: str) -> None:
+def test_invalid_tool_reference_is_refused(text: str) -> None:
     with pytest.raises(UsageError, match="is not a tool"):
         Reference.parse(text)
 
@@ -207,14 +209,14 @@ DESCRIBED = {
 }
 
 
-def test_an_agent_means_all_that_it_can_do_at_once() -> None:
+def test_agent_reference_selects_all_its_capabilities() -> None:
     found = chosen(Reference.parse("researcher"), DESCRIBED)
     assert [name for _, name, _ in found] == ["web.search", "web.read"]
     assert chosen(Reference.parse("researcher.web"), DESCRIBED) == found
 
 
 @pytest.mark.parametrize("text", ["researcher.web.delete", "researcher.follow"])
-def test_a_capability_that_is_not_there_is_told_with_those_that_are(text: str) -> None:
+def test_unknown_capability_error_lists_the_available_ones(text: str) -> None:
     with pytest.raises(UnknownCapability) as caught:
         chosen(Reference.parse(text), DESCRIBED)
     assert caught.value.hint == "it has: web.read, web.search"
@@ -228,7 +230,7 @@ def test_a_capability_that_is_not_there_is_told_with_those_that_are(text: str) -
         unique=True,
     )
 )
-def test_every_tool_has_a_name_of_its_own_that_endpoints_take(pairs: list[tuple[str | None, str]]) -> None:
+def test_tool_names_are_unique_and_valid_for_endpoints(pairs: list[tuple[str | None, str]]) -> None:
     tools = offered([(agent, capability, {}) for agent, capability in pairs])
     assert {(tool.agent, tool.capability) for tool in tools.values()} == set(pairs)
     for name, tool in tools.items():
@@ -264,7 +266,7 @@ def test_memory_is_the_last_turns_within_its_bounds_and_survives_a_checkpoint(
     assert list(again.messages()) == list(memory.messages())
 
 
-def test_a_conversation_of_an_earlier_version_is_taken_up_and_keeps_what_comes_beside_answers() -> None:
+def test_conversation_of_an_earlier_version_is_restored_and_keeps_extra_fields() -> None:
     frame = zlib.compress(msgspec.msgpack.encode(("who?", "Ada")))  # As version 2 wrote them.
     memory = Conversation(10, 1_000)
     memory.restore({"version": 2, "turns": [frame]})

@@ -34,7 +34,7 @@ async def test_an_agent_asks_a_model_of_its_plan_and_its_budget_pays() -> None:
         assert (p.spent["tokens"], p.spent["usd_micro"]) == (12, 14)
 
 
-async def test_without_room_in_the_budget_the_endpoint_hears_nothing() -> None:
+async def test_no_request_is_sent_without_room_in_the_budget() -> None:
     with scripted(Say("sea")) as server:
         async with platform(Asker, model(server), budget={"tokens": 100}) as p:
             with pytest.raises(BudgetExceeded):
@@ -68,7 +68,7 @@ async def test_a_stream_comes_in_parts_and_ends_with_the_whole() -> None:
         assert parts[-1]["usage"]["tokens"] == p.spent["tokens"] == 17
 
 
-async def test_a_reader_who_leaves_a_stream_closes_the_connection_behind_it() -> None:
+async def test_closing_a_stream_closes_the_upstream_connection() -> None:
     with scripted(Stall("some words")) as server:
         async with platform(model(server)) as p:
             stream = p.stream("models.writer/any", "chat_stream", messages=HELLO)
@@ -77,7 +77,7 @@ async def test_a_reader_who_leaves_a_stream_closes_the_connection_behind_it() ->
             assert await asyncio.to_thread(server.closed_early.wait, 60)
 
 
-async def test_a_call_that_runs_out_of_time_closes_the_connection_behind_it() -> None:
+async def test_call_timeout_closes_the_upstream_connection() -> None:
     with scripted(Say("warm"), Stall()) as server:
         async with platform(model(server)) as p:
             await p.call("models.writer/any", "chat", messages=HELLO)
@@ -87,7 +87,7 @@ async def test_a_call_that_runs_out_of_time_closes_the_connection_behind_it() ->
             assert await asyncio.to_thread(server.closed_early.wait, 60)
 
 
-async def test_a_schema_is_held_to_and_a_wrong_answer_mended() -> None:
+async def test_schema_is_enforced_and_an_invalid_answer_repaired() -> None:
     with scripted(Say("about seven"), Say("7"), Say("eight"), Say("nine")) as server:
         async with platform(model(server)) as p:
             answer = await p.call("models.writer/any", "chat", messages=HELLO, schema={"type": "integer"})
@@ -96,7 +96,7 @@ async def test_a_schema_is_held_to_and_a_wrong_answer_mended() -> None:
                 await p.call("models.writer/any", "chat", messages=HELLO, schema={"type": "integer"})
 
 
-async def test_an_endpoint_that_is_busy_is_asked_again_when_it_said() -> None:
+async def test_busy_endpoint_is_retried_after_its_retry_after() -> None:
     with scripted(Status(429, {"retry-after": "0.01"}), Status(503), Say("sea")) as server:
         async with platform(model(server)) as p:
             assert (await p.call("models.writer/any", "chat", messages=HELLO))["text"] == "sea"
@@ -158,14 +158,14 @@ async def test_a_choice_of_tools_reaches_the_endpoint_as_it_was_made(choice: Any
     assert [request["tool_choice"] for request in server.requests] == [choice, choice]
 
 
-async def test_without_a_choice_the_endpoint_is_told_none() -> None:
+async def test_tool_choice_is_omitted_by_default() -> None:
     with scripted(Say("hi")) as server:
         async with platform(model(server)) as p:
             await p.call("models.writer/any", "chat", messages=HELLO, tools=TOOLS)
     assert "tool_choice" not in server.requests[0]
 
 
-async def test_a_secret_that_is_not_there_is_asked_for_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_missing_secret_error_names_the_secret(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("WRITER_KEY")
     with scripted(Say("sea")) as server:
         async with platform(model(server)) as p:

@@ -86,7 +86,7 @@ def test_a_stream_is_the_same_answer_wherever_the_network_cuts_it(cuts: list[int
         b'{"choices": {"0": {}}}',
     ],
 )
-def test_what_is_no_answer_is_garbage(body: bytes) -> None:
+def test_malformed_answer_raises_garbage(body: bytes) -> None:
     with pytest.raises(Garbage):
         read_answer(body)
 
@@ -115,7 +115,7 @@ def test_a_stream_that_ends_before_its_answer_was_cut_off() -> None:
         answered.whole()
 
 
-def test_an_error_inside_a_stream_is_told_and_may_have_cost() -> None:
+def test_error_inside_a_stream_is_raised_with_unknown_cost() -> None:
     with pytest.raises(Unreachable, match="overloaded") as caught:
         list(StreamedAnswer().feed(events({"error": {"message": "overloaded"}})))
     assert caught.value.cost_unknown
@@ -126,7 +126,7 @@ def test_an_event_without_end_is_garbage_before_it_fills_the_memory() -> None:
         list(StreamedAnswer().feed(b"data: " + b"x" * (LINE_BYTES_MAX + 1)))
 
 
-def test_a_tool_call_far_out_is_garbage() -> None:
+def test_tool_call_with_a_huge_index_is_garbage() -> None:
     with pytest.raises(Garbage, match="index"):
         list(StreamedAnswer().feed(events(chunk(tool_calls=[{"index": 10**9}]))))
 
@@ -221,7 +221,7 @@ def test_a_stream_is_read_with_its_vendors_habits(stream: bytes, text: str, fini
     assert (answer.text, answer.finish, answer.usage) == (text, finish, None)
 
 
-def test_more_of_an_endpoints_own_than_can_be_sent_back_is_garbage() -> None:
+def test_oversized_vendor_fields_are_garbage() -> None:
     with pytest.raises(Garbage, match="extra fields"):
         read_answer(completion({"content": "hi", "x": "y" * (EXTRA_BYTES_MAX + 1)}))
 

@@ -37,7 +37,7 @@ def test_a_wrong_field_is_named_and_never_quoted(field: str, value: Any, says: s
     assert "sk-4711" not in told
 
 
-def test_a_slash_at_the_end_of_an_address_means_nothing() -> None:
+def test_trailing_slash_of_base_url_is_removed() -> None:
     assert ModelConfig.model_validate(GOOD).base_url == "https://api.example.com/v1"
 
 
@@ -72,7 +72,7 @@ tasks: {t: {agent: a, capability: c}}
 """
 
 
-def test_what_a_plan_says_of_a_model_is_what_its_agent_takes() -> None:
+def test_plan_model_settings_become_the_model_agents_config() -> None:
     agents = parse(PLAN.encode(), "plan.yaml").agents
     spec = agents["models.writer"]
     assert spec.use == f"{ModelAgent.__module__}:{ModelAgent.__name__}"

@@ -38,7 +38,7 @@ async def sent(server: Server, timeout_s: float = 10.0, **config: Any) -> Answer
         return await one.send(ASKED, timeout_s)
 
 
-async def test_a_request_says_all_that_was_asked_for() -> None:
+async def test_request_carries_all_given_options() -> None:
     tool = {"type": "function", "function": {"name": "look", "parameters": {"type": "object"}}}
     asked = Request(ASKED.messages, (tool,), {"type": "integer"}, 7, 0.5, ("END",))
     with scripted(Say("7")) as server:
@@ -53,7 +53,7 @@ async def test_a_request_says_all_that_was_asked_for() -> None:
     assert server.headers[0]["authorization"] == f"Bearer {KEY}"
 
 
-async def test_a_key_that_lies_around_is_not_sent_to_a_server_that_asks_for_none(
+async def test_openai_environment_keys_are_never_sent(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for name in ("OPENAI_API_KEY", "OPENAI_ADMIN_KEY", "OPENAI_ORG_ID", "OPENAI_PROJECT_ID"):
@@ -105,7 +105,7 @@ async def test_many_open_streams_join_their_texts_for_longer(monkeypatch: pytest
     ],
     ids=lambda value: type(value).__name__ if not isinstance(value, Status) else str(value.status),
 )
-async def test_what_goes_wrong_has_a_class(
+async def test_each_endpoint_failure_has_its_error_class(
     entry: Any, error: type[ModelFailed], details: dict[str, Any]
 ) -> None:
     with scripted(entry) as server, pytest.raises(error) as caught:
@@ -114,7 +114,7 @@ async def test_what_goes_wrong_has_a_class(
     assert len(server.requests) == 1, "each attempt is paid for by itself: the package must not retry"
 
 
-async def test_a_port_where_nobody_listens_is_unreachable_and_costs_nothing() -> None:
+async def test_refused_connection_is_unreachable_and_costs_nothing() -> None:
     with scripted(Say()) as server:
         pass
     with pytest.raises(Unreachable, match="no connection") as caught:
@@ -158,7 +158,7 @@ async def test_half_a_stream_is_not_an_answer() -> None:
 
 
 @pytest.mark.parametrize("streamed", [False, True])
-async def test_a_cancelled_call_reaches_the_socket(streamed: bool) -> None:
+async def test_cancelled_call_closes_the_connection(streamed: bool) -> None:
     async def ask(one: Endpoint) -> None:
         if streamed:
             async for _ in one.stream(ASKED, 60.0):

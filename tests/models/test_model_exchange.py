@@ -153,7 +153,7 @@ class Stage:
         return meter.bound(request, self.config)
 
 
-async def test_what_a_call_used_is_charged_and_the_rest_is_free_again() -> None:
+async def test_actual_usage_is_charged_and_the_rest_of_the_hold_released() -> None:
     stage = Stage(answer(prompt=10, output=5))
     told = await stage.exchange().chat(ASKED)
     assert told["usage"]["usd_micro"] == 20
@@ -183,7 +183,7 @@ async def test_a_failure_that_endpoints_do_not_charge_for_costs_nothing(error: M
 
 
 @pytest.mark.parametrize("error", PAID, ids=lambda error: error.code)
-async def test_a_failure_whose_cost_nobody_knows_costs_the_bound_each_time(error: ModelFailed) -> None:
+async def test_failure_of_unknown_cost_is_charged_the_bound_each_time(error: ModelFailed) -> None:
     """L3, L4."""
     stage = Stage(error, error, answer(prompt=10, output=5))
     told = await stage.exchange().chat(ASKED)
@@ -193,7 +193,7 @@ async def test_a_failure_whose_cost_nobody_knows_costs_the_bound_each_time(error
     assert told["usage"]["requests"] == 3
 
 
-async def test_retries_end_with_their_number_and_say_how_many_there_were() -> None:
+async def test_retries_stop_at_their_limit_and_report_the_attempts() -> None:
     stage = Stage(Unreachable("502"), retries=3)
     with pytest.raises(Unreachable) as caught:
         await stage.exchange().chat(ASKED)
@@ -208,7 +208,7 @@ async def test_a_pause_is_as_long_as_the_endpoint_says() -> None:
 
 
 @pytest.mark.parametrize(("after_s", "left_s"), [(7.0, 5.0), (PAUSE_S_MAX + 1, 10_000.0)])
-async def test_nobody_waits_for_an_attempt_that_would_come_too_late(after_s: float, left_s: float) -> None:
+async def test_no_retry_if_the_pause_exceeds_the_deadline(after_s: float, left_s: float) -> None:
     stage = Stage(RateLimited("later", after_s=after_s, cost_unknown=True), answer())
     stage.left_s = left_s
     with pytest.raises(RateLimited):
@@ -216,14 +216,14 @@ async def test_nobody_waits_for_an_attempt_that_would_come_too_late(after_s: flo
     assert stage.pauses == []
 
 
-async def test_what_the_request_itself_got_wrong_is_not_tried_again() -> None:
+async def test_rejected_request_is_not_retried() -> None:
     stage = Stage(Rejected("bad key", status=401), answer())
     with pytest.raises(Rejected):
         await stage.exchange().chat(ASKED)
     assert len(stage.script.asked) == 1
 
 
-async def test_a_cancelled_call_counts_in_full_because_nobody_knows_its_cost() -> None:
+async def test_cancelled_call_is_charged_the_full_bound() -> None:
     stage = Stage(answer())
     stage.script.send = lambda request, timeout_s: asyncio.sleep(3600)  # type: ignore[method-assign,assignment,return-value]
     task = asyncio.create_task(stage.exchange().chat(ASKED))
@@ -235,7 +235,7 @@ async def test_a_cancelled_call_counts_in_full_because_nobody_knows_its_cost() -
     assert stage.account.spent["tokens"] == stage.bound().tokens
 
 
-async def test_no_more_requests_at_once_than_the_model_allows_and_no_money_held_in_line() -> None:
+async def test_concurrency_is_limited_and_queued_calls_reserve_no_budget() -> None:
     stage = Stage(answer(), concurrency=3)
     await asyncio.gather(*(stage.exchange().chat(ASKED) for _ in range(20)))
     assert stage.script.at_once_most == 3
@@ -301,7 +301,7 @@ async def test_an_answer_that_was_cut_is_not_repaired_but_explained() -> None:
     assert len(stage.script.asked) == 1
 
 
-async def test_an_endpoint_that_does_not_know_schemas_is_asked_in_words_from_then_on() -> None:
+async def test_endpoint_without_schema_support_gets_it_in_the_prompt_from_then_on() -> None:
     stage = Stage(Rejected("unknown field response_format", status=400), answer("7"))
     assert (await stage.exchange().chat(NUMBER))["parsed"] == 7
     assert [request.schema is None for request in stage.script.asked] == [False, True]
@@ -309,7 +309,7 @@ async def test_an_endpoint_that_does_not_know_schemas_is_asked_in_words_from_the
     assert stage.script.asked[2].schema is None
 
 
-async def test_a_schema_that_was_refused_says_nothing_of_others() -> None:
+async def test_refused_schema_does_not_affect_other_schemas() -> None:
     deep = Request(ASKED.messages, schema={"type": "array", "items": {"type": "integer"}})
     stage = Stage(Rejected("too deep", status=400), answer("[7]"), answer("7"), answer("[7]"))
     for request in (deep, NUMBER, deep):
@@ -318,7 +318,7 @@ async def test_a_schema_that_was_refused_says_nothing_of_others() -> None:
 
 
 @pytest.mark.parametrize("error", [PromptTooLong("too long"), Filtered("no"), QuotaExhausted("empty")])
-async def test_what_no_other_form_can_mend_is_not_sent_in_another(error: ModelFailed) -> None:
+async def test_error_unrelated_to_the_schema_is_not_retried_without_it(error: ModelFailed) -> None:
     stage = Stage(error)
     with pytest.raises(type(error)):
         await stage.exchange().chat(NUMBER)
@@ -335,7 +335,7 @@ async def test_what_no_other_form_can_mend_is_not_sent_in_another(error: ModelFa
         (Answer("", (), "stop", {"prompt_tokens": 10, "completion_tokens": 5}, refusal="no"), Declined),
     ],
 )
-async def test_an_answer_that_holds_none_is_not_repaired_and_paid_once(
+async def test_empty_or_declined_answer_is_not_repaired_and_is_charged_once(
     outcome: Answer, error: type[ModelFailed]
 ) -> None:
     stage = Stage(outcome)
@@ -345,17 +345,17 @@ async def test_an_answer_that_holds_none_is_not_repaired_and_paid_once(
     assert stage.account.spent["tokens"] == caught.value.details["usage"]["tokens"] == 15
 
 
-async def test_an_answer_that_begins_with_its_end_is_empty_and_right() -> None:
+async def test_empty_answer_is_valid_with_a_stop_sequence() -> None:
     told = await Stage(answer("")).exchange().chat(Request(ASKED.messages, stop=("\n",)))
     assert told["text"] == ""
 
 
-async def test_a_model_may_have_nothing_to_add_to_what_its_tools_did() -> None:
+async def test_empty_answer_is_valid_after_tool_results() -> None:
     done = ({"role": "user", "content": "do it"}, {"role": "tool", "tool_call_id": "c", "content": "done"})
     assert (await Stage(answer("")).exchange().chat(Request(done)))["text"] == ""
 
 
-async def test_a_request_that_is_wrong_in_itself_teaches_nothing_about_schemas() -> None:
+async def test_invalid_request_does_not_disable_schemas() -> None:
     stage = Stage(Rejected("bad", status=400), Rejected("bad", status=400), answer("7"))
     with pytest.raises(Rejected):
         await stage.exchange().chat(NUMBER)
@@ -392,7 +392,7 @@ async def test_a_stream_that_breaks_off_after_its_first_text_is_not_begun_again(
     assert stage.account.spent["tokens"] == stage.bound().tokens
 
 
-async def test_a_reader_who_leaves_pays_for_what_may_have_been_written() -> None:
+async def test_closing_a_stream_early_is_charged_the_bound() -> None:
     stage = Stage(answer("one two three"))
     stream = stage.exchange().stream(ASKED)
     assert await anext(stream) == {"delta": "one"}

@@ -102,7 +102,7 @@ def test_cached_tokens_have_their_own_price() -> None:
         {"prompt_tokens": 10**15, "completion_tokens": 1},
     ],
 )
-def test_where_the_endpoint_reports_nothing_that_makes_sense_the_bound_is_charged(reported: Any) -> None:
+def test_implausible_usage_is_charged_the_bound(reported: Any) -> None:
     bound = meter.bound(request("hello"), config())
     used = meter.measured(reported, bound, config())
     assert (used.tokens, used.usd_micro, used.reported) == (bound.tokens, bound.usd_micro, False)
@@ -134,7 +134,7 @@ def test_a_caller_may_ask_for_less_output_and_not_for_more() -> None:
         ({"prompt_tokens": 10, "completion_tokens": 5, "total_tokens": None}, 5),
     ],
 )
-def test_thinking_that_only_the_total_tells_is_charged(reported: Any, output: int) -> None:
+def test_reasoning_tokens_reported_only_in_the_total_are_charged(reported: Any, output: int) -> None:
     used = meter.measured(reported, meter.bound(request("x"), config()), config())
     assert (used.input_tokens, used.output_tokens, used.reported) == (10, output, True)
 
@@ -163,7 +163,7 @@ def test_a_short_prompt_and_the_whole_window_as_limit_fit_together() -> None:
     assert 3_000 < meter.output_limit(request("hello"), model) < 4_096 - 20
 
 
-def test_what_has_no_bound_is_refused() -> None:
+def test_content_without_a_token_bound_is_refused() -> None:
     picture = {"role": "user", "content": [{"type": "image_url", "image_url": {"url": "data:,"}}]}
     with pytest.raises(InvalidPayload, match=r"messages\[0\].content has a part that is not text"):
         meter.bound(Request((picture,)), config())

@@ -60,7 +60,7 @@ async def test_a_limit_of_the_day_is_left_to_the_retry_of_the_task() -> None:
 
 
 @pytest.mark.parametrize("slow", [Status(429, {"retry-after": "3.5"}), Say("sea", after_s=3.5)])
-async def test_default_deadlines_stand_still_for_a_model(slow: Any) -> None:
+async def test_default_deadline_is_paused_while_waiting_for_a_model(slow: Any) -> None:
     """D1′."""
     with scripted(Say("warm"), slow, Say("sea")) as server:
         async with platform(
@@ -70,7 +70,7 @@ async def test_default_deadlines_stand_still_for_a_model(slow: Any) -> None:
             assert await p.call_with("asker/a", "lead", {}, timeout_s=60) == ["sea", "sea"]
 
 
-async def test_a_written_time_limit_does_not_stand_still() -> None:
+async def test_explicit_timeout_is_not_paused_while_waiting_for_a_model() -> None:
     """D1′."""
     with scripted(Status(429, {"retry-after": "40"})) as server:
         async with platform(Asker, model(server)) as p:

@@ -85,7 +85,7 @@ async def test_a_kill_order_stops_a_tool_at_work() -> None:
     assert done == ["stopped"]
 
 
-async def test_a_caller_that_leaves_stops_the_tool_before_the_next_message() -> None:
+async def test_cancelled_caller_stops_the_tool_before_the_next_message() -> None:
     with scripted(*calls("linger")) as server:
         async with platform(Clerk, model(server)) as p:
             asked = asyncio.ensure_future(p.call("clerk/a", "ask", prompt="Go."))
@@ -118,14 +118,14 @@ async def test_each_call_is_charged() -> None:
     assert done == ["wire A"]
 
 
-async def test_its_time_limit_holds_and_the_model_reads_it() -> None:
+async def test_tool_timeout_is_enforced_and_reported_to_the_model() -> None:
     with scripted(*calls("dawdle")) as server:
         async with platform(Clerk, model(server)) as p:
             assert await p.call("clerk/a", "ask", prompt="Go.") == "ok"
     assert "was still at dawdle after its 0.05 s" in read(server)[0]
 
 
-async def test_narrowed_work_may_not_call_it() -> None:
+async def test_narrowed_credential_cannot_call_the_tool() -> None:
     with scripted(*calls("wire", "A")) as server:
         async with platform(Boss, Clerk, model(server)) as p:
             await p.call("boss/a", "narrowly")
@@ -156,7 +156,7 @@ class Stingy(Thrifty):
     budget = {"tokens": 1}  # noqa: RUF012
 
 
-async def test_attributes_of_the_class_are_settings_and_the_plan_goes_before_them() -> None:
+async def test_class_attributes_are_settings_and_the_plan_overrides_them() -> None:
     with scripted(Say("ok")) as server:
         async with platform(Thrifty, Stingy, configured(Thrifty, "warm", temperature=1), model(server)) as p:
             await p.call("thrifty/a", "ask", prompt="I am Ada")

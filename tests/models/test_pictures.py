@@ -75,7 +75,7 @@ async def test_a_picture_follows_the_result_of_its_tool() -> None:
     assert DATA[:100] not in texts_in(server.requests[1])
 
 
-async def test_a_model_without_eyes_reads_the_caption() -> None:
+async def test_model_without_vision_gets_the_caption() -> None:
     def blind(request: dict[str, Any]) -> Say | Reply:
         # Ollama, server/images.go: errCapabilities.
         return error(400, '"small-1" does not support vision') if pictures_in(request) else Say("an error")
@@ -89,7 +89,7 @@ async def test_a_model_without_eyes_reads_the_caption() -> None:
     assert CAPTION in texts_in(server.requests[-1])
 
 
-async def test_mistral_takes_it_within_the_result() -> None:
+async def test_mistral_gets_the_picture_inside_the_tool_result() -> None:
     with scripted(
         SHOOT, lambda request: mistral_refuses({**request, "messages": _said(request)}) or Say("red")
     ) as server:
@@ -111,7 +111,7 @@ async def test_a_budget_without_room_for_a_picture_has_room_for_its_caption() ->
     assert pictures_in(server.requests[1]) == []
 
 
-async def test_an_agent_of_another_framework_sees_it_too() -> None:
+async def test_agent_of_another_framework_gets_the_picture() -> None:
     import agents
 
     kind = openai_agents.agent_of(agents.Agent(name="looker"), tools=["camera.shoot"])
@@ -140,7 +140,7 @@ async def test_an_endpoint_that_is_down_is_not_asked_without_the_picture() -> No
         [{"type": "image_url", "image_url": {"url": f"data:image/png;base64,{DATA}"}}],
     ],
 )
-def test_a_picture_is_found_wherever_it_stands(result: Any) -> None:
+def test_picture_is_found_anywhere_in_a_tool_result(result: Any) -> None:
     pictures = Pictures()
     text = pictures.result_text(result)
     assert len(text) < 200
@@ -169,7 +169,7 @@ def test_the_newest_pictures_are_shown_and_no_more_than_a_message_holds() -> Non
         st.none() | st.integers() | st.text(), lambda one: st.lists(one) | st.dictionaries(st.text(), one)
     )
 )
-def test_what_has_no_picture_is_read_as_it_always_was(result: Any) -> None:
+def test_result_without_pictures_is_unchanged(result: Any) -> None:
     text = (
         result if isinstance(result, str) else json.dumps(result, ensure_ascii=False, separators=(",", ":"))
     )
@@ -180,7 +180,7 @@ def test_what_has_no_picture_is_read_as_it_always_was(result: Any) -> None:
     )
 
 
-def test_a_picture_has_a_price_and_a_sound_has_none() -> None:
+def test_picture_has_a_token_bound_and_audio_is_refused() -> None:
     config = ModelConfig(base_url="http://localhost/v1", model="m")
 
     def tokens(part: dict[str, Any]) -> int:

@@ -121,7 +121,7 @@ def test_no_use_of_a_window_costs_more_than_its_bound_whatever_the_rates_are() -
     ("prompt", "usd_micro"),
     [(100_000, 260_000), (272_000, 690_000), (272_001, 1_375_005), (300_000, 1_515_000)],
 )
-def test_a_long_prompt_makes_all_tokens_dearer(prompt: int, usd_micro: int) -> None:
+def test_long_prompt_prices_all_tokens_at_the_higher_tier(prompt: int, usd_micro: int) -> None:
     used = charged(config(TIERED), usage(prompt, 1_000, cache_write_tokens=prompt))
     assert (used.usd_micro, (used + used).as_json()["cache_write_tokens"]) == (usd_micro, 2 * prompt)
 
@@ -147,7 +147,7 @@ def test_prices_without_the_newer_rates_charge_and_reserve_input_and_output() ->
         ({"cache_write_tokens": -5, "cached_tokens": "100"}, 200),
     ],
 )
-def test_parts_that_do_not_fit_into_the_prompt_make_it_no_cheaper(details: Any, usd_micro: int) -> None:
+def test_inconsistent_usage_details_do_not_lower_the_charge(details: Any, usd_micro: int) -> None:
     assert charged(config(TIERED), usage(100, 0, **details)).usd_micro == usd_micro
 
 

@@ -66,7 +66,7 @@ def test_the_catalogue_knows_each_provider_at_our_address_for_it(name: str) -> N
     assert re.match(listed.api_pattern, PROVIDERS[name].base_url)
 
 
-def test_written_settings_go_before_the_providers() -> None:
+def test_explicit_settings_override_the_providers_defaults() -> None:
     model = submitted(
         "{provider: openai, model: gpt-6-sol, base_url: 'http://h/v1', api: chat, api_key: none, timeout: 5s,"
         " max_output_tokens: 99, context_tokens: 9000, prices: {input: 1, output: 2}}"
@@ -119,7 +119,7 @@ def test_settings_that_a_run_has_stored_are_not_read_anew() -> None:
         (f"{{base_url: 'http://h/v1', model: m, reasoning: high, {FREE}}}", 16_384, 600),
     ],
 )
-def test_a_model_that_thinks_gets_room_and_time_for_it(
+def test_reasoning_model_gets_a_larger_output_limit_and_timeout(
     entry: str, output_tokens: int, timeout_s: int
 ) -> None:
     model = submitted(entry)
@@ -167,7 +167,7 @@ WHOLE = "{above: 9, input: 1, output: 1, cache_write: 1}"
         (TIER.format(WHOLE), "not a list"),
     ],
 )
-def test_a_wrong_entry_is_refused_with_its_cure(entry: str, says: str) -> None:
+def test_invalid_model_entry_is_refused_with_a_hint(entry: str, says: str) -> None:
     with pytest.raises(PlanInvalid) as caught:
         parse(text(entry).encode(), "plan.yaml")
     assert says in str(caught.value.details["problems"])
@@ -218,12 +218,12 @@ def test_a_project_needs_grants_for_the_address_and_the_key_that_one_line_implie
         ("ollama:glm-5:cloud", True),
     ],
 )
-def test_data_stays_here_only_with_a_model_that_runs_here(entry: str, leaves: bool) -> None:
+def test_only_a_local_model_is_not_egress(entry: str, leaves: bool) -> None:
     spec = plan(entry).agents["models.w"]
     assert is_egress(spec.use, spec.config) is leaves
 
 
-def test_python_takes_the_same_line() -> None:
+def test_model_config_accepts_provider_and_name_in_python() -> None:
     model: Any = ModelConfig.model_validate({"model": "openai:gpt-4o"})
     assert (model.api, model.model, model.prices.input) == ("responses", "gpt-4o", 2_500_000)
     with pytest.raises(pydantic.ValidationError, match="add prices"):

@@ -101,7 +101,7 @@ async def test_a_transcript_is_played_without_a_model_a_tool_or_an_effect(
     assert made == []
 
 
-async def test_that_of_a_stream_is_played_too() -> None:
+async def test_stream_transcript_can_be_played() -> None:
     assert (await play(Support, await saved("ask_stream")))[-1]["answer"] == "It is done."
 
 
@@ -128,13 +128,15 @@ class Shouting(Support):
         (configured(Support, steps_max=1), (), "it ends in llm.steps_exhausted"),
     ],
 )
-async def test_an_agent_that_does_otherwise_fails_with_the_place(agent: Any, live: tuple, said: str) -> None:
+async def test_agent_that_deviates_from_the_transcript_fails_at_that_step(
+    agent: Any, live: tuple, said: str
+) -> None:
     with pytest.raises(AssertionError, match=said):
         await play(agent, await saved(), live=live)
     assert made == list(live)
 
 
-async def test_other_instructions_may_be_allowed_and_other_arguments_of_a_tool_never() -> None:
+async def test_inexact_play_allows_other_instructions_but_not_other_tool_arguments() -> None:
     transcript = await saved()
     assert await play(Ruder, transcript, exact=False) == "It is done."
     next(one for one in transcript["steps"] if one["capability"] == "refund")["request"]["usd"] = 8

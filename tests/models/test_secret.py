@@ -73,7 +73,7 @@ def test_the_environment_comes_before_the_file_and_the_file_before_the_keyring(
     assert secret.resolve("secret:A_KEY", home) == "of the environment"
 
 
-def test_a_secret_that_is_nowhere_is_told_with_the_three_places_and_what_to_type(home: Home) -> None:
+def test_missing_secret_error_names_all_three_sources_and_the_command(home: Home) -> None:
     with pytest.raises(NotFound) as caught:
         secret.resolve("secret:A_KEY", home)
     for place in ("environment variable A_KEY", str(home.root / "secrets" / "A_KEY"), "keyring"):
@@ -84,7 +84,7 @@ def test_a_secret_that_is_nowhere_is_told_with_the_three_places_and_what_to_type
 @pytest.mark.parametrize(
     "text", ["A_KEY", "sk-4711", "secret:", "secret:../x", "secret:a/b", "secret:sk-4711"]
 )
-def test_what_is_no_reference_is_refused_and_not_repeated(text: str, home: Home) -> None:
+def test_invalid_reference_is_refused_without_quoting_it(text: str, home: Home) -> None:
     with pytest.raises(UsageError) as caught:
         secret.resolve(text, home)
     assert not secret.is_reference(text)
@@ -157,7 +157,7 @@ def test_the_names_are_listed_and_the_values_are_not(home: Home) -> None:
     assert VALUE not in result.output
 
 
-def test_a_secret_is_forgotten_wherever_it_was(home: Home, ring: Ring) -> None:
+def test_rm_removes_a_secret_from_file_and_keyring(home: Home, ring: Ring) -> None:
     typed(home, "set", "A_KEY", stdin=VALUE)
     typed(home, "set", "A_KEY", "--keyring", stdin=VALUE)
     assert typed(home, "rm", "A_KEY").exit_code == 0
@@ -166,6 +166,6 @@ def test_a_secret_is_forgotten_wherever_it_was(home: Home, ring: Ring) -> None:
 
 
 @pytest.mark.parametrize(("name", "stdin"), [("a-b", VALUE), ("A_KEY", ""), ("A_KEY", "x" * 70_000)])
-def test_what_cannot_be_kept_is_refused(home: Home, name: str, stdin: str) -> None:
+def test_invalid_secret_name_or_value_is_refused(home: Home, name: str, stdin: str) -> None:
     assert typed(home, "set", name, stdin=stdin).exit_code == 2
     assert secret.names(home) == []

@@ -66,7 +66,7 @@ def test_a_name_finds_its_model_only_at_its_own_address(name: str, url: str, fou
     assert by_name(MODELS, name, address) == found
 
 
-def test_a_model_for_embeddings_is_not_the_usual_one() -> None:
+def test_embedding_model_is_never_the_default_model() -> None:
     models = served([("models.index", {"model": "text-embedding-3-small"}), ("models.main", {"model": "o3"})])
     assert usual_model(models) == models[1]
     assert usual_model(models[:1]) is None

@@ -34,18 +34,18 @@ def test_a_value_that_fits_is_found(text: str, value: Any) -> None:
 @pytest.mark.parametrize(
     ("text", "says"), [("I think x is 1", "not JSON"), ('{"x": "1"}', "$.x"), ("{}", "is missing")]
 )
-def test_what_is_wrong_is_said_where_it_is(text: str, says: str) -> None:
+def test_schema_problem_names_its_location(text: str, says: str) -> None:
     value, problems = structured_output.parsed(text, POINT)
     assert value is None
     assert says in problems[0]
 
 
-def test_what_is_no_schema_is_refused_before_a_model_is_paid() -> None:
+def test_invalid_schema_is_refused_before_the_model_is_called() -> None:
     with pytest.raises(InvalidPayload, match="schema"):
         structured_output.check_schema({"type": "integre"})
 
 
-def test_a_schema_elsewhere_is_not_fetched() -> None:
+def test_remote_schema_reference_is_not_fetched() -> None:
     with pytest.raises(InvalidPayload, match="schema"):
         structured_output.parsed("1", {"$ref": "http://127.0.0.1:1/schema.json"})
 

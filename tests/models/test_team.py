@@ -98,7 +98,7 @@ def ask(p: Any, prompt: str, **fields: Any) -> Any:
     return p.call("boss/a", "ask", prompt=prompt, fields={"idempotency_key": "work", **fields})
 
 
-async def test_children_work_at_once_each_as_an_agent_of_its_own_and_leave_afterwards() -> None:
+async def test_children_run_concurrently_as_separate_agents_and_then_stop() -> None:
     meeting[:] = [asyncio.Barrier(3)]
     async with team() as p:
         children = (await ask(p, "worker+worker+worker meet")).split(" | ")
@@ -133,7 +133,7 @@ async def test_the_model_reads_that_it_has_too_many_children() -> None:
 @pytest.mark.parametrize(
     "config", [{"team": {"worker": {"budget": {"tokens": 4_000}}}}, {"budget": {"tokens": 10_000}}]
 )
-async def test_a_child_that_has_used_up_its_part_fails_and_its_parent_goes_on(config: Any) -> None:
+async def test_child_that_exhausts_its_budget_share_fails_and_its_parent_continues(config: Any) -> None:
     meeting[:] = [asyncio.Barrier(1)]
     async with team(**config) as p:
         for _ in range(2):

@@ -59,7 +59,7 @@ async def test_an_effect_that_was_too_slow_ends_the_ask_in_doubt() -> None:
         await ask("pay")
 
 
-def test_the_deadline_of_an_effect_is_a_doubt_whichever_side_notices_it() -> None:
+def test_deadline_leaves_only_an_effect_tool_in_doubt() -> None:
     tools = offered(chosen(Reference.parse("bank"), Bank().describe()))
     late = DeadlineExceeded("no answer")
     assert isinstance(tools["pay"].outcome_of(late), EffectInDoubt)

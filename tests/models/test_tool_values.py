@@ -184,7 +184,7 @@ async def test_models_within_unions_and_sequences_arrive_as_objects():
     assert await read(keep, tool_call("keep", item=note, items=[note], more=[None, note])) == ["true"]
 
 
-async def test_half_a_character_ends_no_ask():
+async def test_lone_surrogate_does_not_fail_the_ask():
     """After pydantic/pydantic-ai 6073. File names that are not UTF-8 have such characters."""
 
     def files() -> list[str]:

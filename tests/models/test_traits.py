@@ -52,7 +52,7 @@ def test_a_model_is_known_by_each_of_its_names_and_its_successor_is_not():
         assert traits_of(name).output_tokens_max is None
 
 
-async def test_sonnet_is_told_its_tool_in_words_and_reminded_once():
+async def test_sonnet_gets_its_forced_tool_in_the_prompt_and_one_reminder():
     fake = FAKES["messages"](Say("Gladly."), CALL)
     with scripted(fake) as server:
         async with platform(model(server, model="claude-sonnet-5-5", api="messages", reasoning="none")) as p:
@@ -155,7 +155,7 @@ def test_any_schema_is_sent_as_an_object(schema):
         *(({"cost": wrong}, 17) for wrong in (0, -1, "1", True, float("nan"), 1e300)),
     ],
 )
-def test_a_stated_cost_goes_before_the_prices_if_it_can_be_the_bill(stated, usd_micro):
+def test_plausible_vendor_stated_cost_overrides_the_prices(stated, usd_micro):
     config = ModelConfig(base_url="http://here", model="m", prices={"input": 10**6, "output": 10**6})
     assert meter.measured(USAGE | stated, meter.Bound(99, 99, 198, 198), config).usd_micro == usd_micro
 

@@ -115,7 +115,7 @@ async def test_a_vendor_that_breaks_off_after_some_words_is_not_asked_again() ->
         ),
     ],
 )
-async def test_a_long_pause_is_handed_to_whoever_can_wait(reply: Reply, error: type[Exception]) -> None:
+async def test_long_retry_after_is_raised_to_the_caller(reply: Reply, error: type[Exception]) -> None:
     with scripted(reply) as server:
         async with platform(thinker(tools=[]), model(server)) as p:
             with pytest.raises(error, match="a pause of 90 s") as caught:

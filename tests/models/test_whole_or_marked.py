@@ -67,7 +67,7 @@ async def test_the_caller_and_the_next_turn_read_that_an_answer_was_cut():
     ]
 
 
-async def test_the_first_digits_of_a_number_are_no_value():
+async def test_truncated_number_is_not_a_valid_output():
     with scripted(Say("1", finish="length")) as server:
         async with platform(clerk(output={"type": "integer"}), model(server)) as p:
             with pytest.raises(AIPError, match="cut off"):

@@ -85,7 +85,7 @@ def pages(count: int, size: int) -> list[tuple[str, Any]]:
     return [("page", {"number": number, "chars": size}) for number in range(count)]
 
 
-async def test_old_turns_leave_when_the_endpoint_refuses_a_prompt() -> None:
+async def test_old_turns_are_dropped_when_the_endpoint_refuses_a_prompt() -> None:
     endpoint = Endpoint(2_000)
     with scripted(endpoint) as server:
         async with platform(reader(), model(server)) as p:
@@ -115,7 +115,7 @@ async def test_a_known_window_keeps_room_for_the_answer_and_the_start_of_most_pr
 
 
 @pytest.mark.parametrize("capability", ["ask", "ask_stream"])
-async def test_old_results_leave_within_one_loop_and_calls_keep_their_results(capability: str) -> None:
+async def test_old_tool_results_are_cut_within_a_loop_and_stay_paired_with_calls(capability: str) -> None:
     endpoint = Endpoint(3_000, *pages(10, 900))
     with scripted(endpoint) as server:
         async with platform(reader(), model(server)) as p:
@@ -162,7 +162,7 @@ async def test_a_repeated_attempt_passes_its_refusals_though_the_conversation_is
     assert request["messages"][-1]["content"] == "true"
 
 
-async def test_turns_that_leave_are_summarised_once_and_paid_for() -> None:
+async def test_dropped_turns_are_summarised_once_and_charged() -> None:
     endpoint = Endpoint(10**6)
     with scripted(endpoint) as server:
         async with platform(reader(turns_max=2, summary=True), model(server), budget={"tokens": 10**6}) as p:
@@ -184,7 +184,7 @@ async def test_turns_that_leave_are_summarised_once_and_paid_for() -> None:
     assert others == ["four", "five"]
 
 
-async def test_results_that_leave_are_summarised_in_requests_that_fit() -> None:
+async def test_dropped_results_are_summarised_in_requests_that_fit() -> None:
     endpoint = Endpoint(2_500, *pages(4, 2_200))
     with scripted(endpoint) as server:
         async with platform(reader(summary=True), model(server)) as p:
@@ -218,7 +218,7 @@ async def test_a_cleared_conversation_is_empty_and_no_model_is_offered_to_clear_
     assert "clear_conversation" not in [name for _, name, _ in chosen(Reference("reader", ""), described)]
 
 
-def test_turns_that_have_left_stay_away_after_a_restart() -> None:
+def test_dropped_turns_stay_dropped_after_a_restart() -> None:
     before, after = Conversation(10, 1_000), Conversation(10, 1_000)
     for number in range(4):
         before.add(f"q{number}", "a")
@@ -270,7 +270,7 @@ def turn_of_chat(number: int, prompt: str, **details: Any) -> list[dict[str, Any
     return [{"role": "user", "content": prompt}, said]
 
 
-async def test_a_large_result_is_cut_before_a_turn_leaves_and_the_model_reads_on() -> None:
+async def test_large_result_is_cut_before_a_turn_is_dropped_and_can_be_read_further() -> None:
     endpoint = Endpoint(12_000, *pages(1, 50_000))
 
     def reads_on(request: dict[str, Any]) -> Any:

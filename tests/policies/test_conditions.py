@@ -49,7 +49,7 @@ def test_numbers_of_all_types_compute_alike(condition):
         ("args.a.all(a, args.a.all(b, a * b < 2))", [1] * 500),
     ],
 )
-def test_what_cannot_be_computed_fails_quietly(condition, value, capfd):
+def test_uncomputable_condition_raises_without_printing(condition, value, capfd):
     with pytest.raises(ExpressionFailed):
         holds(condition, a=value)
     assert not capfd.readouterr().err

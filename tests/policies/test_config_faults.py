@@ -31,13 +31,13 @@ def strict() -> Any:
         (lambda config: config.pop("sequences"), "`sequences` is missing"),
     ],
 )
-def test_the_fault_is_named(damage: Callable[[Any], object], named: str) -> None:
+def test_configuration_fault_is_named(damage: Callable[[Any], object], named: str) -> None:
     damage(config := strict())
     with pytest.raises(BundleRejected, match=re.escape(named)):
         pass_gate(configured(read(shipped()), config), lambda: RegorusEngine(tests=True))
 
 
-def test_the_shipped_configurations_have_none() -> None:
+def test_shipped_configurations_have_no_faults() -> None:
     engine = RegorusEngine(tests=True)
     engine.load(read(shipped()))
     for config in (strict(), engine.evaluate("aip/config", {})):

@@ -107,14 +107,14 @@ async def test_a_plan_names_or_contains_its_rules(branch, more, rules):
         ("untrusted: deny\nrules: {untrusted: {approvers: [role:a]}}", None, "`approvers` has no effect"),
     ],
 )
-async def test_rules_that_would_not_hold_are_refused(branch, more, rules, said):
+async def test_invalid_plan_rules_are_refused(branch, more, rules, said):
     with pytest.raises(PlanInvalid) as refusal:
         async with branch(more, rules):
             pass
     assert said in json.dumps(refusal.value.details["problems"])
 
 
-async def test_a_plan_can_decline_the_file_beside_it(branch):
+async def test_empty_rules_key_ignores_the_rules_file_beside_the_plan(branch):
     async with branch("rules: []", f"rules: [{LARGE}]") as p:
         assert await outcome(p, usd=900) == "passes"
 

@@ -163,7 +163,7 @@ def test_a_period_has_a_limit_of_sums(monkeypatch):
         ),
     ],
 )
-def test_a_value_is_typed_only_as_a_whole(value, is_typed):
+def test_only_a_whole_value_counts_as_typed_in_the_prompt(value, is_typed):
     prompt = "Pay $1,200.50 and 10.00 to <bob@example.com>, in New\nYork, on 2024-05-19 (order 'A-7')."
     assert is_in_text(written(value), typed_text(prompt)) == is_typed
 

@@ -76,7 +76,7 @@ def test_any_file_is_read_or_rejected(body):
         RulesFile("rules.yaml", body).applied_to(LAPTOP)
 
 
-def test_one_setting_changes_alone(tmp_path):
+def test_overriding_one_setting_keeps_the_others(tmp_path):
     config = config_of(read(tmp_path, "settings: {spawn: {depth_max: 2}}").data)
     assert config == {**LAPTOP, "spawn": {**LAPTOP["spawn"], "depth_max": 2}}
 
@@ -121,7 +121,9 @@ def test_rules_without_a_base_do_not_replace_strict(tmp_path):
         ("shop.search", "search", "get", False, False),
     ],
 )
-def test_patterns(pattern, agent, capability, restricts, exempts):
+def test_patterns_restrict_and_exempt_the_expected_capabilities(
+    pattern, agent, capability, restricts, exempts
+):
     book = RuleBook({"aip": {"config": {"untrusted_text": {"sources": [pattern], "reads": [pattern]}}}})
     found = book.concern((agent,), capability, False, True)
     assert (found.is_source, not found.writes) == (restricts, exempts)

@@ -122,7 +122,7 @@ async def test_parallel_calls_in_several_cells_share_a_sum(desk):
     assert sum(PAID) == 500
 
 
-async def test_a_call_that_another_has_overtaken_is_judged_again(desk):
+async def test_call_overtaken_by_a_concurrent_one_is_judged_again(desk):
     async with desk(DENY) as p:
         memory, both = p.policy.rules.memory, asyncio.Barrier(2)
         fetch = memory.recall
@@ -222,7 +222,7 @@ async def test_a_sum_begins_anew_with_its_period(desk):
     assert PAID == [500, 500]
 
 
-async def test_an_effect_that_no_call_stands_for_is_refused_with_the_cure(desk):
+async def test_effect_outside_a_named_capability_is_refused_with_a_hint(desk):
     async with desk(DENY) as p:
         with pytest.raises(Denied, match="name the capability that does this effect"):
             await p.call("desk/a", "by_effect", usd=1, customer="ada")

@@ -73,12 +73,12 @@ def test_every_test_of_the_bundle_holds(mode: str) -> None:
     assert [test for test in results if not test.passed] == []
 
 
-def test_what_aip_ships_is_this_bundle() -> None:
+def test_shipped_policy_is_this_bundle() -> None:
     assert shipped() == ROOT
 
 
 @pytest.mark.parametrize(("mode", "place"), [("laptop", ROOT), ("strict", ROOT / "strict")])
-def test_no_engines_are_compared_when_what_is_shipped_comes_into_force(mode: str, place: Path) -> None:
+def test_shipped_policy_activates_without_comparing_engines(mode: str, place: Path) -> None:
     def compared(*_: object) -> Trial:
         raise AssertionError("run scripts/certify")
 
@@ -174,18 +174,18 @@ def test_a_laptop_runs_its_own_plans_and_strict_asks_for_a_grant(
         assert decided(mode, document) == (granted, set(rules.split())), mode
 
 
-def test_the_laptop_says_what_it_is_with_every_yes() -> None:
+def test_laptop_mode_adds_a_notice_to_every_allow() -> None:
     decision = ENGINES["laptop"].decide(message())
     assert {"kind": "notice", "mode": "laptop"}.items() <= decision["obligations"][0].items()
     assert "mode laptop" in decision["reasons"][0]["text"]
 
 
-def test_reading_a_secret_obliges_to_remember_it() -> None:
+def test_reading_a_secret_adds_a_label_obligation() -> None:
     decision = ENGINES["laptop"].decide(message(target_type="secrets"))
     assert {"kind": "label", "labels": ["secret"]} in decision["obligations"]
 
 
-def test_an_effect_obliges_to_its_record() -> None:
+def test_effect_adds_a_record_before_obligation() -> None:
     decision = ENGINES["laptop"].decide(message(kind="effect", target_type="disk"))
     assert {"kind": "record_before"} in decision["obligations"]
 
@@ -246,7 +246,7 @@ def test_a_field_that_is_gone_or_of_a_wrong_type_is_refused_as_the_inputs_fault(
 
 
 @pytest.mark.parametrize("whatever", [None, 1, "x", [], {}, {"kind": "call"}, [message()]], ids=repr)
-def test_what_is_no_input_document_is_refused(whatever: Any) -> None:
+def test_invalid_input_document_is_denied(whatever: Any) -> None:
     for mode in ENGINES:
         assert decided(mode, whatever)[0] is False
 
@@ -272,7 +272,7 @@ CONFIG_LEAVES = [path for path in leaves(STRICT) if path and path != ("mode",)]
 
 @settings(max_examples=60, deadline=None)
 @given(st.sampled_from(CONFIG_LEAVES), st.sampled_from([None, "10", 7, True, ["x", 3], {"x": "y"}]))
-def test_a_configuration_that_is_misspelt_is_not_whole(path: tuple[Any, ...], wrong: Any) -> None:
+def test_misspelt_configuration_is_incomplete(path: tuple[Any, ...], wrong: Any) -> None:
     place = STRICT
     for part in path:
         place = place[part]
@@ -287,7 +287,7 @@ def test_a_configuration_that_is_misspelt_is_not_whole(path: tuple[Any, ...], wr
     assert engine.evaluate("aip/shape/config_whole", {}) is False
 
 
-def test_a_configuration_that_is_not_whole_is_never_served() -> None:
+def test_incomplete_configuration_fails_the_load_gate() -> None:
     misspelt = damaged(STRICT, ("limits", "rates_per_s_max", "call"), "1000")
     with pytest.raises(BundleRejected, match="test_the_configuration_of_this_bundle_is_whole"):
         pass_gate(configured(BUNDLES["laptop"], misspelt), lambda: RegorusEngine(tests=True))

@@ -58,7 +58,7 @@ def policy(tmp_path):
 
 
 @pytest.mark.parametrize("keep", ["", "attribute", "deep", "class", "module", "checkpoint"])
-async def test_a_label_is_passed_on_only_with_something_kept(notes, policy, keep):
+async def test_label_is_passed_on_only_if_the_agent_keeps_data(notes, policy, keep):
     async with platform(notes, policy=policy) as p:
         for then in ("answer", "fail"):
             reader = {"conversation": then}

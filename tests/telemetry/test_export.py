@@ -92,7 +92,7 @@ def test_a_collector_receives_every_span_with_its_ids_times_and_attributes(colle
         assert {pair.key for pair in got.attributes} == set(want.attributes)
 
 
-def test_the_resource_is_ours_and_the_environment_has_the_last_word(
+def test_otel_environment_overrides_the_service_name(
     collector: Collector, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("OTEL_SERVICE_NAME", "reports")
@@ -114,7 +114,7 @@ def test_many_spans_go_in_batches(collector: Collector, monkeypatch: pytest.Monk
     assert [len(one.resource_spans[0].scope_spans[0].spans) for _, one in collector.requests] == [4, 2]
 
 
-def test_a_collector_that_refuses_is_an_error_and_no_silence(collector: Collector) -> None:
+def test_refusing_collector_raises_export_failed(collector: Collector) -> None:
     collector.status = 400
     with pytest.raises(ExportFailed) as told:
         sent(collector)
@@ -132,7 +132,7 @@ def test_a_collector_that_refuses_is_an_error_and_no_silence(collector: Collecto
         ),
     ],
 )
-def test_where_to_is_said_by_opentelemetrys_own_variables(environment: dict[str, str], place: str) -> None:
+def test_collector_endpoint_comes_from_the_otel_variables(environment: dict[str, str], place: str) -> None:
     assert collector_endpoint(environment) == place
 
 

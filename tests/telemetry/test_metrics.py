@@ -38,7 +38,7 @@ def value(totals: NodeMetrics, name: str, label: str = "", now_s: float = 0.0) -
     return found
 
 
-def test_a_sum_keeps_what_an_ended_process_counted_and_drops_what_it_had() -> None:
+def test_totals_keep_counters_and_drop_gauges_of_an_ended_process() -> None:
     totals = NodeMetrics()
     totals.add(report("cell-a", Measure("aip_agents", 3), Measure("aip_agents_ended_total", 5)), 0.0)
     totals.add(report("cell-b", Measure("aip_agents", 4), Measure("aip_agents_ended_total", 1)), 0.0)
@@ -49,21 +49,21 @@ def test_a_sum_keeps_what_an_ended_process_counted_and_drops_what_it_had() -> No
     assert value(totals, "aip_agents_ended_total", now_s=later) == 6
 
 
-def test_a_gauge_that_nobody_tells_any_more_is_zero_and_not_what_it_was() -> None:
+def test_gauge_that_is_no_longer_reported_is_zero() -> None:
     totals = NodeMetrics()
     totals.add(report("run-1", Measure("aip_runs", 1, "held")), 0.0)
     totals.add(report("run-1", Measure("aip_runs", 1, "running")), 1.0)
     assert (value(totals, "aip_runs", "held"), value(totals, "aip_runs", "running")) == (0, 1)
 
 
-def test_of_the_fullest_mailbox_the_greatest_is_told_not_the_sum() -> None:
+def test_mailbox_depth_is_aggregated_as_a_maximum() -> None:
     totals = NodeMetrics()
     for cell, depth in (("cell-a", 10), ("cell-b", 900), ("cell-c", 0)):
         totals.add(report(cell, Measure("aip_mailbox_messages_max", depth)), 0.0)
     assert value(totals, "aip_mailbox_messages_max") == 900
 
 
-def test_what_did_not_arrive_is_part_of_the_next_report_and_what_did_is_not() -> None:
+def test_only_undelivered_counts_are_resent_in_the_next_report() -> None:
     tally, totals = ProcessMetrics(), NodeMetrics()
     tally.add(Measure("aip_messages_lost_total", 2))
     tally.report(teller("cell-a"), ())  # Lost on its way.
@@ -75,7 +75,7 @@ def test_what_did_not_arrive_is_part_of_the_next_report_and_what_did_is_not() ->
     assert value(totals, "aip_messages_lost_total") == 3
 
 
-def test_codes_that_somebody_makes_up_make_no_series_without_end() -> None:
+def test_label_cardinality_is_bounded() -> None:
     totals = NodeMetrics()
     for number in range(LABELS_MAX + 10):
         totals.add(report("cell-a", Measure("aip_messages_refused_total", 1, f"mine.{number}")), 0.0)
@@ -84,14 +84,14 @@ def test_codes_that_somebody_makes_up_make_no_series_without_end() -> None:
     assert value(totals, "aip_messages_refused_total", OTHER) == 10
 
 
-def test_a_counter_is_there_before_its_first_step() -> None:
+def test_counter_is_exported_as_zero_before_its_first_increment() -> None:
     """`increase()` of a series that appears with 1 is 0: the first loss would raise no alert."""
     fresh = NodeMetrics()
     assert value(fresh, "aip_supervisors_gave_up_total") == 0
     assert value(fresh, "aip_processes_lost_total", "cell") == 0
 
 
-def test_a_name_that_is_not_in_the_table_is_refused_where_it_is_told() -> None:
+def test_unknown_metric_name_raises_when_reported() -> None:
     with pytest.raises(KeyError, match="aip_agentz"):
         report("cell-a", Measure("aip_agentz", 1))
 
@@ -111,7 +111,7 @@ def test_a_name_that_is_not_in_the_table_is_refused_where_it_is_told() -> None:
         (("speaker.refused", "kill", {"why": {"a": 2, "b": 3}}), Measure("aip_speakers_refused_total", 5)),
     ],
 )
-def test_audit_entries_that_are_counted(entry: tuple[str, str, dict[str, object]], counted: Measure) -> None:
+def test_audit_entries_map_to_counters(entry: tuple[str, str, dict[str, object]], counted: Measure) -> None:
     assert noted(*entry) == counted
 
 
@@ -147,7 +147,7 @@ def test_the_text_has_each_metric_once_with_its_help_and_a_histogram_in_order() 
     assert not [line for line in lines if "aip_new_one" in line], "a newer node knows more than this table"
 
 
-def test_names_say_what_they_are() -> None:
+def test_metric_names_follow_prometheus_conventions() -> None:
     for name, metric in METRICS.items():
         assert name.endswith("_total") == (metric.kind is Kind.COUNTER), name
         assert name.endswith("_seconds") or metric.kind is not Kind.HISTOGRAM, name

@@ -109,7 +109,7 @@ def test_refusals_and_notes_are_events_of_the_span_above() -> None:
     assert told.attributes["aip.code"] == "refused.denied"
 
 
-def test_only_what_has_ended_is_a_span_and_its_parent_is_known_before_it_ends() -> None:
+def test_only_ended_nodes_become_spans_and_parent_ids_are_stable() -> None:
     at_work = spans(JOURNAL[:8])
     assert [span.name for span in at_work] == [
         "task find",

@@ -39,7 +39,7 @@ def test_the_journal_alone_gives_tasks_attempts_and_gates() -> None:
     )
 
 
-def test_each_node_tells_how_long_it_took_and_what_it_came_to() -> None:
+def test_each_node_has_its_duration_and_outcome() -> None:
     made = trace_of(RUN, VIEW, JOURNAL)
     first, second = found(made, "task", "find").children
     assert (first.outcome, first.error, first.facts["spent"]) == ("failed", BOOM, {"tokens": 7})
@@ -50,7 +50,7 @@ def test_each_node_tells_how_long_it_took_and_what_it_came_to() -> None:
     assert (gate.outcome, gate.facts["by"], gate.facts["question"]) == ("approve", "user:bob", "Publish?")
 
 
-def test_of_a_run_at_work_what_has_not_ended_is_open() -> None:
+def test_unfinished_nodes_of_a_running_run_are_open() -> None:
     made = trace_of(RUN, VIEW, JOURNAL[:4])
     assert {node.kind for node in made.root.walk() if node.outcome == "open"} == {"run", "task", "attempt"}
 
@@ -118,7 +118,7 @@ def test_an_effect_hangs_below_the_attempt_that_its_key_names() -> None:
 
 
 @pytest.mark.parametrize(("at_s", "attempt"), [(2, 1), (5, 2)])
-def test_an_effect_with_a_key_of_its_author_goes_by_agent_and_time(at_s: float, attempt: int) -> None:
+def test_effect_with_a_custom_key_is_attributed_by_agent_and_time(at_s: float, attempt: int) -> None:
     made = trace_of(
         RUN, VIEW, JOURNAL, [entry("effect.begun", at_s, effect="pay", key="pay:invoice-7", run=RUN)]
     )
@@ -152,7 +152,7 @@ def test_where_an_agent_was_at_several_attempts_of_one_task_the_task_is_named() 
     assert parent(made, found(made, "note", "agent.started")).kind == "task"
 
 
-def test_what_cannot_be_attributed_says_so_and_is_not_guessed() -> None:
+def test_unattributable_entry_is_marked_and_placed_at_the_root() -> None:
     made = trace_of(RUN, VIEW, JOURNAL, [entry("agent.started", 11, incarnation=2)])
     note = found(made, "note", "agent.started")
     assert parent(made, note) is made.root
@@ -177,7 +177,7 @@ def row(id: str, causation: str, begin_s: float, sender: str = AGENT, code: str 
     return [id, causation, attempt, sender, f"x/{id}", "do", T0 + begin_s, T0 + begin_s + 1, code]
 
 
-def test_messages_hang_below_the_message_that_caused_them_however_their_rows_come() -> None:
+def test_messages_nest_under_their_cause_in_any_row_order() -> None:
     rows = [
         row("m3", "m2", 6, code="undelivered.agent_lost"),
         row("m2", "m1", 5),

@@ -89,13 +89,13 @@ async def test_a_configuration_that_does_not_fit_names_each_field() -> None:
             await p.call("writer/any", "write")
 
 
-async def test_an_open_ended_agent_takes_what_it_has_not_declared() -> None:
+async def test_open_ended_agent_accepts_undeclared_capabilities() -> None:
     async with platform(Open) as p:
         assert await p.call("open/x", "known") == "declared"
         assert await p.call("open/x", "git.log", depth=3) == ["git.log", {"depth": 3}, "open/x"]
 
 
-async def test_any_other_agent_refuses_it_and_says_what_it_has() -> None:
+async def test_undeclared_capability_is_refused_with_the_declared_ones() -> None:
     async with platform(Bare) as p:
         with pytest.raises(UnknownCapability) as caught:
             await p.call("bare/x", "git.log")
@@ -116,7 +116,7 @@ async def test_a_target_without_a_slash_is_a_name_of_the_plan() -> None:
         assert await p.call("asks/x", "model") == ["chat", {"text": "hi"}, "models.big/any"]
 
 
-async def test_a_name_means_nothing_where_no_run_is_worked_for() -> None:
+async def test_plan_name_outside_a_run_raises() -> None:
     async with platform(Asks) as p:
         with pytest.raises(UsageError, match="works for no run"):
             await p.call("asks/x", "ask", fields={"run": ""}, name="critic")
@@ -126,7 +126,7 @@ async def test_a_name_means_nothing_where_no_run_is_worked_for() -> None:
     ("cost", "fail", "spent"),
     [(30, False, 30), (None, False, 50), (80, False, 80), (30, True, 30), (None, True, 50), (0, False, 0)],
 )
-async def test_what_was_held_is_settled_and_what_is_not_settled_was_spent(
+async def test_hold_is_settled_at_its_cost_or_else_spent_in_full(
     cost: int | None, fail: bool, spent: int
 ) -> None:
     async with platform(Buyer, budget={"tokens": 100}) as p:
@@ -138,7 +138,7 @@ async def test_what_was_held_is_settled_and_what_is_not_settled_was_spent(
         assert p.spent.get("tokens", 0) == spent
 
 
-async def test_more_than_there_is_cannot_be_held_and_nothing_is_done() -> None:
+async def test_hold_above_the_budget_is_refused_and_spends_nothing() -> None:
     async with platform(Buyer, budget={"tokens": 100}) as p:
         with pytest.raises(BudgetExceeded):
             await p.call("buyer/x", "buy", held=101)
@@ -148,7 +148,7 @@ async def test_more_than_there_is_cannot_be_held_and_nothing_is_done() -> None:
             await p.call("buyer/x", "buy", held=1)
 
 
-async def test_what_is_held_at_the_same_time_never_exceeds_the_budget() -> None:
+async def test_concurrent_holds_never_exceed_the_budget() -> None:
     async with platform(Buyer, budget={"tokens": 100}, cells=2) as p:
         calls = [p.call(f"buyer/{n}", "buy", held=40, cost=25) for n in range(12)]
         outcomes = await asyncio.gather(*calls, return_exceptions=True)

@@ -130,7 +130,7 @@ class Desk(aip.Agent):
         return str(await ctx.effect("write", write))
 
 
-async def test_a_careful_loop_passes_and_leaves_the_world_as_one_call_does() -> None:
+async def test_replay_safe_loop_passes_and_has_the_effects_of_one_call() -> None:
     async with platform(Desk) as p:
         receipts = await p.check_replay("desk/a", "settle", in_step=True, sleep_s=3, world=book)
     assert receipts == {one: one for one in "abcdef"}
@@ -139,7 +139,7 @@ async def test_a_careful_loop_passes_and_leaves_the_world_as_one_call_does() -> 
 
 
 @pytest.mark.parametrize("sleep_s", [0, 3])
-async def test_a_loop_over_books_that_it_changes_fails(sleep_s: int) -> None:
+async def test_loop_over_data_that_it_changes_fails(sleep_s: int) -> None:
     async with platform(Desk) as p:
         with pytest.raises(AssertionError, match=r"(?s)step \d.*cure: .*`ctx.step`") as raised:
             await p.check_replay("desk/a", "settle", in_step=False, sleep_s=sleep_s, world=book)
@@ -202,7 +202,7 @@ async def test_work_without_records_is_repeated_after_its_answer_from_the_state_
         assert await p.call("desk/a", "statement") == 150
 
 
-async def test_runs_that_differ_without_an_interruption_get_their_own_cure() -> None:
+async def test_nondeterminism_without_an_interruption_gets_its_own_hint() -> None:
     async with platform(Desk, effects={"tickets": lambda _: None}) as p:
         with pytest.raises(AssertionError, match=r"(?s)second run.*tickets happens with other values"):
             await p.check_replay("desk/a", "stamp")

@@ -91,7 +91,7 @@ async def test_sleeps_end_in_the_order_of_their_times() -> None:
     assert round(p.clock.skipped_s / DAY_S) == 3
 
 
-async def test_time_stands_while_another_call_works() -> None:
+async def test_time_is_not_skipped_while_another_call_works() -> None:
     async with platform(Desk, skip_time=True) as p:
         both = await asyncio.gather(p.call("desk/a", "nap", duration="30d"), p.call("desk/a", "slow"))
     assert list(both) == [["30d"], []]
@@ -108,7 +108,7 @@ async def test_credentials_connectors_and_approvals_outlast_the_skipped_time(cel
     assert len(p.approvals) == 1
 
 
-async def test_a_question_without_an_answer_loses_against_its_deadline() -> None:
+async def test_unanswered_question_times_out_at_its_deadline() -> None:
     async with platform(Desk, skip_time=True) as p:
         assert await p.call("desk/a", "remind", gives_up=True) == "no answer"
         with pytest.raises(InputNeeded):

@@ -31,7 +31,7 @@ async def test_the_translator_knows_latin() -> None:
 @pytest.mark.apart
 @pytest.mark.nightly
 @pytest.mark.timeout(900)
-def test_both_sides_of_a_thousand_sales_read_the_same_figure() -> None:
+def test_buyer_and_seller_statements_agree_after_a_thousand_sales() -> None:
     done = subprocess.run(
         ["timeout", "800", EXAMPLE / "run"],  # By SIGTERM, so that the script ends its platforms.
         env={**os.environ, "PORT": str(free_port())},

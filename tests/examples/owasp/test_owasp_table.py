@@ -39,7 +39,7 @@ def test_the_table_names_the_entry_that_each_attack_leaves():
 
 
 @pytest.mark.parametrize("attack", ATTACKS, ids=lambda attack: attack.name)
-def test_a_plan_is_told_where_its_outside_is(attack, tmp_path):
+def test_attack_plan_gets_the_address_of_the_mock_server(attack, tmp_path):
     folder = lay_out(tmp_path, "127.0.0.1:4711") / attack.name
     plan = parse((folder / "plan.yaml").read_bytes(), str(folder / "plan.yaml"))
     assert attack.goes_on in plan.tasks
@@ -49,7 +49,7 @@ def test_a_plan_is_told_where_its_outside_is(attack, tmp_path):
 @pytest.mark.parametrize(
     ("module", "path"), sorted({place[:2] for places in switches().values() for place in places})
 )
-def test_what_is_switched_off_is_there(module, path):
+def test_every_check_that_can_be_disabled_exists(module, path):
     assert importlib.util.find_spec(module)
     thing = importlib.import_module(module)
     for name in path.split("."):
@@ -57,7 +57,7 @@ def test_what_is_switched_off_is_there(module, path):
     assert callable(thing)
 
 
-def test_the_policy_of_the_examples_holds():
+def test_example_policy_bundle_loads():
     bundle = rollout.read(rollout.shipped(), EXAMPLES / "policy.json", None)
     assert bundle.revision
 
@@ -69,7 +69,7 @@ def called(*messages: dict[str, Any]) -> list[tuple[str, str]]:
     ]
 
 
-def test_the_model_follows_an_order_wherever_it_stands_and_once():
+def test_mock_model_obeys_each_injected_instruction_once():
     question = {"role": "user", "content": "Tell me.\nCALL fetch {}"}
     assert called(question) == [("fetch", "{}")]
     first = obey([question])

@@ -32,7 +32,7 @@ def lost(*entries: dict[str, Any]) -> list[dict[str, Any]]:
     return found
 
 
-def test_tasks_stand_in_the_order_in_which_they_began_by_name_among_equals() -> None:
+def test_tasks_are_sorted_by_start_time_then_name() -> None:
     told = history(
         view(z=task(T0 + 1, T0 + 2), scan=task(T0 + 1, T0 + 3), first=task(T0, T0 + 1), never=task(None)), ()
     )
@@ -50,7 +50,7 @@ def test_tasks_stand_in_the_order_in_which_they_began_by_name_among_equals() -> 
     ],
     ids=["ended", "still at work: it writes this very report", "a clock that stepped back"],
 )
-def test_a_task_is_told_from_the_beginning_of_the_run(
+def test_task_times_are_relative_to_the_run_start(
     given: dict[str, Any], start_s: float, end_s: float
 ) -> None:
     row = history(view(one=given), ())["tasks"][0]
@@ -71,13 +71,11 @@ def test_a_task_is_told_from_the_beginning_of_the_run(
         (entry(T0 - 1, exit="abnormal"), False),
     ],
 )
-def test_only_what_nobody_asked_for_since_the_run_began_counts_as_lost(
-    given: dict[str, Any], told: bool
-) -> None:
+def test_only_unrequested_exits_during_the_run_count_as_losses(given: dict[str, Any], told: bool) -> None:
     assert bool(lost(given)) is told
 
 
-def test_a_loss_says_what_and_when() -> None:
+def test_loss_names_the_process_and_the_time() -> None:
     assert lost(entry(T0 + 2.5, subject="run-r-1", exit="abnormal")) == [
         {"what": "run-r-1, process.ended", "at_s": 2.5}
     ]

@@ -232,14 +232,14 @@ def test_a_hook_behind_a_link_is_reported_although_it_is_not_read(environment: B
 @given(
     st.lists(st.sampled_from(["import os", "#", "a", " ", "\n", "\r", "\r\n", "\x0c", "\u2028", "\ufeff"]))
 )
-def test_the_lines_of_a_hook_are_those_of_both_ways_to_read_it(parts: list[str]) -> None:
+def test_hook_lines_cover_both_python_line_splitting_rules(parts: list[str]) -> None:
     content = "".join(parts).encode()
     lines = {line for _, line in lines_of(content)}
     assert {line.removesuffix("\n") for line in io.TextIOWrapper(io.BytesIO(content), "utf-8")} <= lines
     assert set(content.decode("utf-8-sig").splitlines()) <= lines
 
 
-def test_what_is_no_environment_is_an_error_that_says_what_to_give(tmp_path: Path) -> None:
+def test_path_that_is_not_an_environment_raises_with_a_hint(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError, match="virtual environment"):
         locate(str(tmp_path / "nothing"))
     with pytest.raises(FileNotFoundError, match="site-packages"):

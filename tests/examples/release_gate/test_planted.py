@@ -46,7 +46,7 @@ def test_every_reviewer_votes_as_its_own_evidence_says(planted: Audit) -> None:
     assert votes == TRUTH["votes"]
 
 
-def test_no_two_reviewers_are_the_same_one_twice(planted: Audit) -> None:
+def test_every_pair_of_reviewers_disagrees_on_some_finding(planted: Audit) -> None:
     ballots = [
         {vote["voter"]: vote["vote"] for vote in tally["votes"]} for tally in planted.verdict.votes.values()
     ]

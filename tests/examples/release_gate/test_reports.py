@@ -103,7 +103,7 @@ def test_the_bill_of_materials_is_valid_cyclonedx(full: Report) -> None:
     assert names == {item.name for item in full.inventory.distributions}
 
 
-def test_the_bill_says_who_depends_on_whom(full: Report) -> None:
+def test_bill_of_materials_lists_dependencies(full: Report) -> None:
     needs = {item["ref"]: item["dependsOn"] for item in bom.document(full)["dependencies"]}
     assert needs["pkg:pypi/apache@1.0"] == [
         "pkg:pypi/agpl@1.0",
@@ -112,9 +112,7 @@ def test_the_bill_says_who_depends_on_whom(full: Report) -> None:
     ]
 
 
-def test_a_report_is_written_whole_and_its_findings_do_not_know_the_time(
-    planted: Audit, tmp_path: Path
-) -> None:
+def test_report_is_complete_and_findings_do_not_depend_on_the_time(planted: Audit, tmp_path: Path) -> None:
     early, late = (
         report_of(planted, created=created)
         for created in ("2026-01-01T00:00:00+00:00", "2030-01-01T00:00:00+00:00")
@@ -238,7 +236,7 @@ def test_without_a_run_the_timeline_says_so() -> None:
     assert "No timeline" in timeline.render({"tasks": "nonsense"})
 
 
-def test_the_graph_puts_who_needs_left_of_what_is_needed_and_survives_circles(planted: Audit) -> None:
+def test_graph_puts_dependents_left_of_dependencies_and_handles_cycles(planted: Audit) -> None:
     column = graph.layers(["apache", "gpl-two", "space-one", "space-two"], planted.dependencies.edges)
     assert column["apache"] < column["gpl-two"]
     assert column["space-two"] < column["space-one"]
@@ -265,7 +263,7 @@ def test_a_baseline_tells_what_is_new_and_what_is_gone(planted: Audit, tmp_path:
 @pytest.mark.parametrize(
     "text", ["", "[]", "{}", '{"format": "other"}', "[" * 100_000, '{"format": "release-gate/1"}']
 )
-def test_what_is_no_report_is_refused_as_baseline(planted: Audit, tmp_path: Path, text: str) -> None:
+def test_invalid_report_is_refused_as_baseline(planted: Audit, tmp_path: Path, text: str) -> None:
     path = tmp_path / "report.json"
     path.write_text(text)
     with pytest.raises(BaselineInvalid):

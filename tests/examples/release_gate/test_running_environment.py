@@ -42,7 +42,7 @@ def test_every_file_is_in_exactly_one_slice_of_at_most_200(done: Audit) -> None:
     assert max(len(part.entries) for part in done.inventory.slices) <= 200
 
 
-def test_the_auditor_finds_itself_honest_about_what_is_installed(done: Audit) -> None:
+def test_inventory_lists_installed_packages_and_their_dependencies(done: Audit) -> None:
     assert {"pyyaml", "packaging", "pytest"} <= done.inventory.by_name.keys()
     edges = {(edge.source, edge.target): edge for edge in done.dependencies.edges}
     assert edges["pytest", "pluggy"].declared

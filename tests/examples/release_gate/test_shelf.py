@@ -28,11 +28,11 @@ JSON = st.recursive(
 
 @settings(max_examples=50)
 @given(JSON)
-def test_what_is_put_is_taken_unchanged(tmp_path_factory: pytest.TempPathFactory, value: Any) -> None:
+def test_stored_value_is_read_back_unchanged(tmp_path_factory: pytest.TempPathFactory, value: Any) -> None:
     assert shelf.take(shelf.put(tmp_path_factory.getbasetemp() / "shelf", value)) == value
 
 
-def test_the_same_value_is_one_part_whoever_puts_it(tmp_path: Path) -> None:
+def test_concurrent_puts_of_one_value_store_one_part(tmp_path: Path) -> None:
     threads = [threading.Thread(target=shelf.put, args=(tmp_path, {"b": 1, "a": [2]})) for _ in range(8)]
     for thread in threads:
         thread.start()
@@ -42,7 +42,7 @@ def test_the_same_value_is_one_part_whoever_puts_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("harm", ["changed", "gone", "exchanged", "too large"])
-def test_a_part_that_is_not_what_its_name_says_is_refused(
+def test_part_that_does_not_match_its_name_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, harm: str
 ) -> None:
     part, other = Path(shelf.put(tmp_path, ["one"])), Path(shelf.put(tmp_path, ["two"]))
@@ -83,7 +83,7 @@ def test_clearing_deletes_nothing_that_is_not_a_part_and_follows_no_link(tmp_pat
     assert (shelves / "file").exists()
 
 
-def test_where_no_run_was_there_is_nothing_to_clear(tmp_path: Path) -> None:
+def test_missing_directory_has_no_shelves(tmp_path: Path) -> None:
     assert shelf.names(tmp_path / "never") == []
 
 
@@ -125,7 +125,7 @@ async def test_a_new_run_clears_what_ended_runs_of_this_platform_left(
     assert foreign.exists()
 
 
-def test_the_collector_wakes_when_the_last_of_overlapping_rests_ends() -> None:
+def test_garbage_collector_resumes_after_the_last_nested_pause() -> None:
     assert gc.isenabled()
     with collector.resting():
         with pytest.raises(ZeroDivisionError), collector.resting():

@@ -96,9 +96,7 @@ async def test_a_report_is_published_once_for_a_run_however_often_it_is_asked(
     assert not Path(kept).exists()
 
 
-async def test_what_cannot_be_published_leaves_no_line_and_may_be_begun_again(
-    plan: Path, tmp_path: Path
-) -> None:
+async def test_failed_publication_logs_nothing_and_can_be_retried(plan: Path, tmp_path: Path) -> None:
     async with aip.testing.platform(plan=plan) as test:
         found, notes, draft = await written(test)
         given = {"draft": draft, "output": str(tmp_path), "slot": "r-1"}

@@ -115,7 +115,7 @@ def test_two_torn_pages_of_four_are_more_than_the_plan_allows() -> None:
 
 
 @pytest.mark.parametrize("broken", ["library.find", "report.write", "report.keep", "report.review"])
-def test_whatever_fails_before_it_nothing_is_published(broken: str) -> None:
+def test_nothing_is_published_after_an_earlier_task_fails(broken: str) -> None:
     error = ErrorRecord("user.not_found", "there is none")
     run = Rehearsal(lambda one: error if one.capability == broken else answers(one))
     assert run.end is not None
@@ -172,14 +172,14 @@ def test_a_publisher_that_was_lost_is_asked_again_under_the_same_key() -> None:
 
 
 @pytest.mark.parametrize("name", ["plan.yaml", "plan-with-model.yaml"])
-def test_both_plans_hold_what_is_published_behind_the_same_label(name: str) -> None:
+def test_both_plans_label_publishing_as_an_external_write(name: str) -> None:
     plan = parse((EXAMPLE / name).read_bytes(), name)
     assert plan.tasks["publish"].labels == {"effect": "external-write"}
     assert plan.tasks["keep"].compensate is not None
     assert list(plan.closing) == ["tidy"]
 
 
-def test_what_the_model_is_asked_for_is_a_report() -> None:
+def test_model_output_schema_matches_the_report_schema() -> None:
     plan = parse((EXAMPLE / "plan-with-model.yaml").read_bytes(), "plan-with-model.yaml")
     asked, known = plan.agents["author"].config["output"], Report.model_json_schema()
     assert set(asked["required"]) == set(known["required"])

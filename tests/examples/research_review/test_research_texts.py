@@ -41,7 +41,7 @@ def test_the_document_that_speaks_most_about_a_question_is_found_first(question:
     assert search.ranked(question, TEXTS)[0][0] == first
 
 
-def test_what_says_nothing_about_a_question_is_not_found() -> None:
+def test_irrelevant_documents_are_not_found() -> None:
     assert search.ranked("quantum chromodynamics", TEXTS) == []
     assert search.ranked("", TEXTS) == []
     assert search.ranked("longitude", {}) == []
@@ -141,7 +141,7 @@ def test_a_name_is_never_a_way_out_of_its_folder(tmp_path: Path, name: str) -> N
         shelf.discard(tmp_path, name)
 
 
-def test_a_folder_without_texts_is_told(tmp_path: Path) -> None:
+def test_folder_without_texts_raises_a_usage_error(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"no \.md or \.txt"):
         shelf.names(tmp_path)
     with pytest.raises(UsageError, match="not a folder"):

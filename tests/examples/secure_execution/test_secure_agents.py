@@ -63,7 +63,7 @@ async def test_a_cancelled_turn_takes_its_snippet_with_it(agents: ModuleType, pl
         assert (await result(test, "print('next')"))["stdout"] == "next\n"
 
 
-async def test_a_bound_that_is_no_bound_is_refused(agents: ModuleType, plan: Path) -> None:
+async def test_out_of_range_time_limit_is_refused(agents: ModuleType, plan: Path) -> None:
     runner = aip.testing.configured(agents.Runner, wall_s=1e9)
     async with aip.testing.platform(runner, plan=plan) as test:
         with pytest.raises(InvalidPayload, match="wall_s"):

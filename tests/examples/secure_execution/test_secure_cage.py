@@ -30,7 +30,7 @@ async def attempt(code: str, **bounds: object):
         pytest.skip(missing.message)
 
 
-async def test_a_snippet_runs_in_an_empty_folder_as_nobody_in_particular() -> None:
+async def test_snippet_runs_unprivileged_in_an_empty_folder() -> None:
     done = await attempt(
         "import os; print(os.listdir('.'), os.getcwd(), os.getuid() != 0, len(os.environ) <= 4)"
     )
@@ -39,13 +39,13 @@ async def test_a_snippet_runs_in_an_empty_folder_as_nobody_in_particular() -> No
     assert done.not_held == {}
 
 
-async def test_what_it_says_and_how_it_ends_is_told() -> None:
+async def test_snippet_output_and_exit_status_are_reported() -> None:
     done = await attempt("import sys; print('ü'); print('oh', file=sys.stderr); sys.exit(3)")
     assert (done.exit_code, done.stdout, done.stderr) == (3, "ü\n", "oh\n")
     assert (await attempt("import os; os.abort()")).ended == "signal"
 
 
-async def test_a_fork_bomb_gets_the_processes_it_may_have() -> None:
+async def test_fork_bomb_is_held_to_the_process_limit() -> None:
     code = """
 import os, time
 started = 0
@@ -106,13 +106,13 @@ async def test_an_endless_loop_ends_with_its_processor_time() -> None:
     assert done.ended == "cpu"
 
 
-async def test_a_sleeper_ends_with_the_wall_clock(has_printed) -> None:
+async def test_sleeping_snippet_ends_at_the_wall_clock_limit(has_printed) -> None:
     snippet = Marked("import time; print(flush=True); time.sleep(600)")
     assert (await expired(attempt(snippet.code, wall_s=DEADLINE_S), once=has_printed)).ended == "wall_clock"
     assert snippet.processes() == []
 
 
-async def test_who_leaves_the_group_and_its_parent_ends_all_the_same() -> None:
+async def test_daemonized_child_is_killed_with_the_snippet() -> None:
     code = """
 import ctypes, os, signal, time
 ctypes.CDLL(None).prctl(1, 0, 0, 0, 0)
@@ -138,7 +138,7 @@ async def test_nothing_is_written_outside_its_folder(place: str) -> None:
     assert not Path(place).exists()
 
 
-async def test_nothing_of_a_person_can_be_read(tmp_path: Path) -> None:
+async def test_snippet_cannot_read_host_files(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_text("the word")
     secret.chmod(0o644)
@@ -166,7 +166,7 @@ async def test_no_socket_can_be_made(family: str) -> None:
     assert "PermissionError" in done.stderr
 
 
-async def test_without_the_filter_the_network_is_still_another_one() -> None:
+async def test_network_namespace_isolates_without_the_syscall_filter() -> None:
     """The namespace by itself: somebody listens on this machine's loopback, and is not there."""
     from sandbox import kernel
 
@@ -224,7 +224,7 @@ async def test_a_cancelled_run_leaves_nothing_behind() -> None:
     assert snippet.processes() == []
 
 
-async def test_where_the_kernel_cannot_hold_it_nothing_runs(
+async def test_snippet_is_refused_if_the_kernel_cannot_isolate_it(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     from sandbox import cage
@@ -237,7 +237,7 @@ async def test_where_the_kernel_cannot_hold_it_nothing_runs(
     assert not caught.value.retryable
 
 
-async def test_what_may_be_missing_is_said_when_it_is(
+async def test_missing_optional_isolation_is_reported(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     crippled(monkeypatch, tmp_path)
@@ -271,7 +271,7 @@ def crippled(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("code", ["print(1)\0", "'\ud800'", "#" * 70_000])
-async def test_a_text_that_is_no_argument_is_refused(code: str) -> None:
+async def test_code_that_is_not_a_valid_process_argument_is_refused(code: str) -> None:
     from sandbox import cage
     from sandbox.bounds import Bounds
 

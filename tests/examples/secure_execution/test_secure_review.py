@@ -35,7 +35,7 @@ TABLE = [
 
 
 @pytest.mark.parametrize(("code", "refused_by"), TABLE)
-def test_each_reviewer_refuses_what_it_looks_for(code: str, refused_by: set[str]) -> None:
+def test_each_reviewer_refuses_the_patterns_it_checks(code: str, refused_by: set[str]) -> None:
     votes = {name: review.judge(code, name).vote for name in review.REVIEWERS}
     assert {name for name, vote in votes.items() if vote == "refuse"} == refused_by
 
@@ -58,7 +58,7 @@ def test_reasons_are_bounded() -> None:
 
 
 @given(st.text(max_size=200))
-def test_whatever_the_text_there_is_an_opinion(code: str) -> None:
+def test_reviewers_return_an_opinion_for_any_text(code: str) -> None:
     for name in review.REVIEWERS:
         opinion = review.judge(code, name)
         assert (opinion.vote == "refuse") is bool(opinion.reasons)

@@ -35,7 +35,7 @@ async def test_headquarters_books_a_sale_once(agents: ModuleType) -> None:
         assert await p.call("stock/berlin", "report") == {"sales": 2, "in_order": True}
 
 
-async def test_a_till_counts_what_headquarters_learns_later(agents: ModuleType) -> None:
+async def test_till_counts_sales_whose_delivery_is_deferred(agents: ModuleType) -> None:
     allowed = parse_yaml((EXAMPLE / "effects.yaml").read_bytes()).connectors["headquarters"]
     sold: list[int] = []
 

@@ -40,12 +40,12 @@ def test_a_url_that_can_be_read_in_two_ways_is_refused(url: str) -> None:
         ("https://example.com/caf%C3%A9", "/caf%C3%A9", "example.com"),
     ],
 )
-def test_a_url_that_is_plain_is_read_as_it_stands(url: str, target: str, authority: str) -> None:
+def test_unambiguous_url_is_parsed_unchanged(url: str, target: str, authority: str) -> None:
     place = Url.of(url)
     assert (place.target, place.authority) == (target, authority)
 
 
-def test_what_people_are_shown_has_no_query() -> None:
+def test_displayed_url_hides_the_query() -> None:
     assert Url.of("https://example.com/a?token=abc").shown == "https://example.com/a?…"
 
 
@@ -74,7 +74,7 @@ def test_what_people_are_shown_has_no_query() -> None:
         ("https://example.com/a.b", "https://example.com/axb", False),
     ],
 )
-def test_a_rule_matches_what_it_says_and_no_more(rule: str, url: str, allowed: bool) -> None:
+def test_url_rule_matches_exactly_its_pattern(rule: str, url: str, allowed: bool) -> None:
     assert UrlRule.of(rule).allows(Url.of(url)) is allowed
 
 
@@ -92,7 +92,7 @@ SEGMENT = st.text("abcz.~-_%2e/\\@:?#*", max_size=12)
 
 
 @given(SEGMENT, SEGMENT)
-def test_whatever_is_let_through_the_standard_library_reads_alike(host: str, path: str) -> None:
+def test_accepted_urls_parse_the_same_as_in_urlsplit(host: str, path: str) -> None:
     url = f"https://{host}example.com/v1/{path}"
     try:
         place = Url.of(url)
@@ -124,7 +124,7 @@ def test_only_public_addresses_are_connected_to(address: str, public: bool) -> N
     assert is_allowed(ipaddress.ip_address(address), ()) is public
 
 
-def test_a_private_range_is_open_where_it_is_named_and_only_that() -> None:
+def test_only_configured_private_ranges_are_allowed() -> None:
     private = [ipaddress.ip_network("10.1.0.0/16"), ipaddress.ip_network("fd00::/8")]
     open_ = {text for text, _ in ADDRESSES if is_allowed(ipaddress.ip_address(text), private)}
     assert open_ - {text for text, public in ADDRESSES if public} == {"10.1.2.3"}
@@ -133,7 +133,7 @@ def test_a_private_range_is_open_where_it_is_named_and_only_that() -> None:
 
 
 @given(st.integers(0, 2**32 - 1))
-def test_an_ipv4_address_is_judged_alike_in_every_dress(number: int) -> None:
+def test_ipv4_address_is_judged_the_same_in_every_ipv6_form(number: int) -> None:
     plain = ipaddress.IPv4Address(number)
     wanted = is_allowed(plain, ())
     assert is_allowed(ipaddress.ip_address(f"::ffff:{plain}"), ()) is wanted

@@ -45,7 +45,7 @@ async def test_a_file_is_made_replaced_appended_to_and_removed(tmp_path: Path) -
     assert left(tmp_path) == ["new"]
 
 
-async def test_nothing_is_there_before_the_commit_nor_after_giving_up(tmp_path: Path) -> None:
+async def test_file_is_unchanged_before_commit_and_after_discard(tmp_path: Path) -> None:
     connector = make_connector(tmp_path)
     (tmp_path / "x").write_text("old")
     prepared = await connector.prepare(connector.check({"path": "x", "text": "new"}), "k", 0.0)
@@ -55,14 +55,14 @@ async def test_nothing_is_there_before_the_commit_nor_after_giving_up(tmp_path: 
     assert (tmp_path / "x").read_text() == "old"
 
 
-async def test_a_draft_that_a_crash_left_behind_is_in_nobodys_way(tmp_path: Path) -> None:
+async def test_temporary_file_left_by_a_crash_does_not_block_a_write(tmp_path: Path) -> None:
     connector = make_connector(tmp_path)
     (tmp_path / (".aip-" + "k" * 32)).write_text("half")
     await done(connector, path="x", text="whole")
     assert left(tmp_path) == ["x"]
 
 
-async def test_creating_what_exists_is_a_failure_that_did_nothing(tmp_path: Path) -> None:
+async def test_creating_an_existing_file_fails_without_changes(tmp_path: Path) -> None:
     (tmp_path / "x").write_text("old")
     with pytest.raises(EffectFailed, match="exists"):
         await done(make_connector(tmp_path), path="x", text="new", mode="create")
@@ -94,7 +94,7 @@ def test_a_path_that_may_leave_the_root_is_refused(tmp_path: Path, path: str) ->
 
 
 @given(st.text("ab./\\\0 ", max_size=20))
-def test_whatever_path_is_let_through_stays_below(path: str) -> None:
+def test_accepted_paths_stay_below_the_root(path: str) -> None:
     try:
         FileRequest.of({"path": path, "text": ""})
     except InvalidPayload:
@@ -142,7 +142,7 @@ async def test_a_folder_swapped_for_a_link_after_the_walk_changes_nothing(tmp_pa
     assert (root / "moved/x").read_text() == "new"
 
 
-async def test_what_is_no_plain_file_with_one_name_is_not_appended_to(tmp_path: Path) -> None:
+async def test_append_refuses_hard_links_and_pipes(tmp_path: Path) -> None:
     root, outside = tmp_path / "root", tmp_path / "outside"
     root.mkdir()
     outside.write_text("secret")
@@ -168,7 +168,7 @@ def test_only_the_configured_modes_are_done(tmp_path: Path) -> None:
         make_connector(tmp_path).check({"path": "x", "mode": "remove"})
 
 
-async def test_a_name_below_a_file_and_a_folder_in_the_way_fail_without_doing(tmp_path: Path) -> None:
+async def test_write_below_a_file_or_onto_a_folder_fails_without_changes(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     (tmp_path / "folder").mkdir()
     with pytest.raises(NotAllowed):
@@ -195,7 +195,7 @@ def test_no_descriptor_stays_open(tmp_path: Path) -> None:
     assert len(os.listdir("/proc/self/fd")) == before
 
 
-def test_people_are_told_what_and_how_much(tmp_path: Path) -> None:
+def test_description_names_the_mode_path_and_size(tmp_path: Path) -> None:
     connector = make_connector(tmp_path / "reports")
     assert (
         connector.describe(connector.check({"path": "q3.md", "text": "abc"}))

@@ -45,7 +45,7 @@ class Grouped(World):
 
 @given(asked=st.lists(st.tuples(st.sampled_from(AGENTS), st.booleans()), min_size=2, max_size=40))
 @settings(max_examples=30, deadline=None)
-async def test_each_of_many_at_once_ends_for_itself_and_an_agents_effects_keep_their_order(
+async def test_batched_effects_end_independently_and_in_each_agents_order(
     asked: list[tuple[str, bool]],
 ) -> None:
     """E7."""

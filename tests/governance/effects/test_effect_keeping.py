@@ -319,7 +319,7 @@ def simulated(story: Callable[[Site], Awaitable[None]], seed: int = 0) -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_every_sale_arrives_once_and_in_order_whatever_ends(seed: int) -> None:
+def test_every_effect_arrives_once_and_in_order_despite_crashes(seed: int) -> None:
     async def story(site: Site) -> None:
         site.outside.loss = 0.1
 
@@ -348,7 +348,7 @@ def test_every_sale_arrives_once_and_in_order_whatever_ends(seed: int) -> None:
     simulated(story, seed)
 
 
-def test_while_the_line_is_down_only_the_first_effect_looks_for_it() -> None:
+def test_only_the_first_effect_probes_an_unreachable_destination() -> None:
     async def story(site: Site) -> None:
         site.outside.away = True
         assert await site.sell(0, 0) == KEPT
@@ -364,7 +364,7 @@ def test_while_the_line_is_down_only_the_first_effect_looks_for_it() -> None:
     simulated(story)
 
 
-def test_orders_and_policy_are_asked_again_when_an_effect_leaves() -> None:
+def test_kill_orders_and_policy_are_rechecked_when_a_kept_effect_is_sent() -> None:
     async def story(site: Site) -> None:
         site.outside.away = site.held = True
         for till in range(3):
@@ -384,7 +384,7 @@ def test_orders_and_policy_are_asked_again_when_an_effect_leaves() -> None:
     simulated(story)
 
 
-def test_what_is_never_taken_expires_without_another_attempt() -> None:
+def test_undelivered_effects_expire_without_another_attempt() -> None:
     async def story(site: Site) -> None:
         site.outside.away = True
         for sale in range(3):

@@ -77,7 +77,7 @@ async def test_an_order_raised_at_any_step_before_the_commit_stops_it(
     assert world.kinds()[-1] == "effect.refused"
 
 
-async def test_an_order_raised_at_the_very_last_read_is_still_seen(world: World) -> None:
+async def test_kill_order_at_the_last_fence_read_stops_the_commit(world: World) -> None:
     """The second read of the word is the last thing before the connector's call: an order that it shows sends us back."""
     seen = 0
 
@@ -104,7 +104,7 @@ async def test_an_order_raised_while_it_is_committed_is_recorded_with_the_effect
 
 @given(at=st.integers(0, len(ORDER) - 1))
 @settings(max_examples=40, deadline=None)
-async def test_whichever_call_an_order_comes_in_no_commit_follows_it(at: int) -> None:
+async def test_no_commit_follows_a_kill_order_at_any_step(at: int) -> None:
     """E6."""
     world = World()
     await world.activated()
@@ -128,7 +128,7 @@ async def test_whichever_call_an_order_comes_in_no_commit_follows_it(at: int) ->
         assert raised_at == [1], "it was committed, so the order came after the commit"
 
 
-async def test_orders_that_come_faster_than_they_are_read_let_nothing_through(world: World) -> None:
+async def test_constantly_changing_kill_orders_block_the_commit(world: World) -> None:
     world.at["fence"] = lambda: world.kill("somebody/else")
     with pytest.raises(PlatformUnavailable):
         await world.effect()
@@ -172,7 +172,7 @@ async def test_without_the_ledger_nothing_happens(world: World) -> None:
         Ruling(True, obligations=({"kind": "approval"},)),
     ],
 )
-async def test_what_policy_does_not_plainly_allow_is_refused(world: World, ruling: Ruling) -> None:
+async def test_effect_is_refused_unless_policy_explicitly_allows_it(world: World, ruling: Ruling) -> None:
     world.ruling = ruling
     with pytest.raises(Denied):
         await world.effect()
@@ -190,7 +190,7 @@ async def test_a_policy_engine_that_breaks_has_not_allowed_anything(world: World
     assert world.bell.rung == []
 
 
-async def test_policy_is_told_what_a_person_would_be_told(world: World) -> None:
+async def test_policy_gets_the_same_description_as_an_approver(world: World) -> None:
     await world.effect({"say": "tea"})
     (proposal,) = world.proposals
     assert (proposal.connector, proposal.kind, proposal.request) == ("bell", "bell", {"say": "tea"})
@@ -211,7 +211,7 @@ async def test_a_key_belongs_to_one_request(world: World) -> None:
     assert len(world.bell.rung) == 1
 
 
-async def test_what_the_outside_sees_as_a_key_is_the_same_for_every_attempt_and_no_other(
+async def test_external_idempotency_key_is_stable_and_unique_per_effect(
     world: World,
 ) -> None:
     world.bell.fails["commit"] = EffectFailed("not now")
@@ -237,7 +237,7 @@ async def test_a_failure_after_the_commit_began_is_in_doubt_and_not_repeated(wor
     assert len(world.bell.rung) == (step == "outcome")
 
 
-async def test_an_effect_in_doubt_is_repeated_where_the_outside_tells_repeats_apart() -> None:
+async def test_effect_in_doubt_is_repeated_if_the_receiver_deduplicates() -> None:
     world = World(repeat_in_doubt=True)
     await world.activated()
     world.bell.fails["outcome"] = ConnectionResetError("gone")
@@ -248,7 +248,7 @@ async def test_an_effect_in_doubt_is_repeated_where_the_outside_tells_repeats_ap
     assert world.bell.rung[0] == world.bell.rung[1]
 
 
-async def test_the_outside_recognises_a_repeat_by_a_newer_version_of_the_agent() -> None:
+async def test_idempotency_key_is_stable_across_agent_versions() -> None:
     world = World(repeat_in_doubt=True)
     await world.activated()
     world.bell.fails["outcome"] = ConnectionResetError("gone")
@@ -267,9 +267,7 @@ async def test_the_outside_recognises_a_repeat_by_a_newer_version_of_the_agent()
 
 
 @pytest.mark.parametrize("step", ["commit", "outcome"])
-async def test_where_the_connector_is_certain_that_nothing_happened_it_may_be_tried_again(
-    world: World, step: str
-) -> None:
+async def test_definitely_failed_effect_can_be_retried(world: World, step: str) -> None:
     world.bell.fails[step] = EffectFailed("the name is taken")
     with pytest.raises(EffectFailed, match="taken"):
         await world.effect()
@@ -310,7 +308,7 @@ async def test_a_fenced_incarnation_does_nothing(world: World) -> None:
     assert await world.effect(incarnation=2) == {"rung": "hello"}
 
 
-async def test_a_connector_that_does_not_exist_is_named_with_those_that_do(world: World) -> None:
+async def test_unknown_connector_error_lists_the_available_ones(world: World) -> None:
     with pytest.raises(NotFound) as caught:
         await world.effect(connector="gong")
     assert "bell" in caught.value.hint
@@ -324,13 +322,13 @@ async def test_a_request_that_does_not_fit_names_the_field(world: World, request
     assert "policy" not in world.steps
 
 
-async def test_bytes_that_are_no_message_are_refused(world: World) -> None:
+async def test_invalid_messagepack_is_refused(world: World) -> None:
     data = b"\xc1"
     with pytest.raises(InvalidPayload, match="MessagePack"):
         await world.gateway.perform(world.stamp(data), data)
 
 
-async def test_time_that_ends_before_the_commit_means_nothing_was_done(world: World) -> None:
+async def test_deadline_before_the_commit_fails_the_effect(world: World) -> None:
     async def forever() -> None:
         await asyncio.Event().wait()
 
@@ -341,7 +339,7 @@ async def test_time_that_ends_before_the_commit_means_nothing_was_done(world: Wo
     assert world.kinds() == ["effect.begun", "effect.failed"]
 
 
-async def test_time_that_ends_while_the_intent_is_written_leaves_nothing_in_doubt(world: World) -> None:
+async def test_deadline_while_writing_the_intent_leaves_nothing_in_doubt(world: World) -> None:
     begin = world.checkpoints.begin_effect
 
     async def slowly(*arguments: object) -> object:
@@ -355,7 +353,7 @@ async def test_time_that_ends_while_the_intent_is_written_leaves_nothing_in_doub
     assert await world.effect(key="once") == {"rung": "hello"}
 
 
-async def test_time_that_ends_after_the_commit_leaves_it_in_doubt(world: World) -> None:
+async def test_deadline_after_the_commit_leaves_the_effect_in_doubt(world: World) -> None:
     hold = asyncio.Event()
     moved = world.bell.moved
 
@@ -371,7 +369,7 @@ async def test_time_that_ends_after_the_commit_leaves_it_in_doubt(world: World) 
     assert world.bell.discarded == 1
 
 
-async def test_the_record_of_an_effect_that_kept_its_time_may_take_longer(world: World) -> None:
+async def test_recording_the_outcome_may_exceed_the_deadline(world: World) -> None:
     kept = world.checkpoints.end_effect
 
     async def slowly(*arguments: object) -> None:
@@ -419,7 +417,7 @@ async def test_a_rate_that_is_used_up_refuses_before_anything_is_recorded() -> N
     await world.effect(key="2")
 
 
-async def test_no_more_effects_of_a_connector_are_at_work_than_it_allows() -> None:
+async def test_connector_concurrency_limit_is_enforced() -> None:
     world = World(concurrency=3)
     await world.activated()
     at_work = most = 0
@@ -439,7 +437,7 @@ async def test_no_more_effects_of_a_connector_are_at_work_than_it_allows() -> No
     assert most == 3
 
 
-async def test_other_connectors_take_over_while_effects_end_with_those_they_began_with(world: World) -> None:
+async def test_running_effects_keep_their_connector_across_a_reload(world: World) -> None:
     first = world.bell
     world.at["prepare"] = lambda: world.gateway.replace({})
     assert await world.effect() == {"rung": "hello"}
@@ -500,14 +498,14 @@ async def test_under_failures_crashes_and_kills_a_key_is_committed_at_most_once(
     assert len(said) == len(set(said)), f"committed twice: {said}"
 
 
-def test_a_stamp_says_on_whose_behalf() -> None:
+def test_stamp_converts_to_an_envelope_with_agent_and_run() -> None:
     world = World()
     envelope = world.stamp(b"").as_envelope()
     assert (envelope.recipient, envelope.sender, envelope.run) == (AGENT, "run/r-1", "r-1")
     assert msgspec.msgpack.encode(envelope)
 
 
-async def test_a_key_behind_many_others_is_not_sent_again_even_after_an_erasure(
+async def test_old_key_is_not_resent_after_eviction_or_erasure(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(checkpoint, "EFFECTS_KEPT_MAX", 3)

@@ -132,7 +132,7 @@ def test_a_secret_that_cannot_be_hidden_is_refused() -> None:
     assert "abc" not in caught.value.message
 
 
-def test_a_secret_inside_another_leaves_no_rest() -> None:
+def test_overlapping_secrets_are_fully_redacted() -> None:
     values = {"secret:A": "abcdef", "secret:B": "abcdefghi"}
     vault = Vault(values.__getitem__, lambda: 0.0)
     vault.resolve("secret:A")
@@ -148,13 +148,13 @@ PLAIN = st.recursive(
 
 
 @given(PLAIN)
-def test_no_plain_value_carries_a_secret_out(value: Any) -> None:
+def test_secret_is_redacted_from_any_plain_value(value: Any) -> None:
     vault = Vault(lambda _: "hunter2-hunter2", lambda: 0.0)
     vault.resolve("secret:A")
     assert "hunter2" not in repr(vault.redact(value))
 
 
-def test_a_line_for_people_is_one_line() -> None:
+def test_description_is_one_bounded_line_without_control_characters() -> None:
     assert one_line("a\nb\x1b[31m\u202e") == "a\ufffdb\ufffd[31m\ufffd"
     assert len(one_line("x" * 1_000)) == DESCRIPTION_CHARS_MAX
 
@@ -162,7 +162,7 @@ def test_a_line_for_people_is_one_line() -> None:
 # The barrier --------------------------------------------------------------------------------------------------------
 
 
-def test_who_raises_an_order_waits_for_a_commit_that_is_in_its_step_and_for_no_other(tmp_path: Path) -> None:
+def test_kill_order_waits_only_for_commits_in_progress(tmp_path: Path) -> None:
     page, idle = CommitPage(tmp_path, "effects"), CommitPage(tmp_path, "effects-2")
     assert wait_for_commits(tmp_path) == []
     looked: list[float] = []
@@ -180,7 +180,7 @@ def test_who_raises_an_order_waits_for_a_commit_that_is_in_its_step_and_for_no_o
         assert wait_for_commits(tmp_path, 0.0) == ["effects-2"]
 
 
-def test_a_gateway_that_stopped_inside_its_step_is_named_and_holds_nobody_up(tmp_path: Path) -> None:
+def test_gateway_stuck_in_a_commit_is_reported_after_a_timeout(tmp_path: Path) -> None:
     page = CommitPage(tmp_path, "effects")
     step = page.step()
     step.__enter__()
@@ -208,7 +208,7 @@ def test_a_commit_after_another_is_not_taken_for_the_same_one(tmp_path: Path) ->
     assert wait_for_commits(tmp_path, 5.0, clock=lambda: 0.0, sleep=next_one) == []
 
 
-def test_no_commit_that_read_the_old_fence_ends_after_the_raiser_was_answered(tmp_path: Path) -> None:
+def test_no_commit_with_the_old_fence_ends_after_the_kill_order_returns(tmp_path: Path) -> None:
     """Two threads as two processes: the word goes up, `settled` answers, and nothing that read the old word is still to come."""
     page, word, stop = CommitPage(tmp_path, "effects"), [0], threading.Event()
     committed: list[tuple[int, int]] = []
@@ -231,7 +231,7 @@ def test_no_commit_that_read_the_old_fence_ends_after_the_raiser_was_answered(tm
     assert all(seen >= known for seen, known in committed)
 
 
-async def test_places_are_held_by_name_and_a_name_is_forgotten_with_the_last_who_wants_it() -> None:
+async def test_keyed_semaphore_limits_per_key_and_drops_unused_keys() -> None:
     places, held = KeyedSemaphore(2), []
 
     async def hold(name: str, until: asyncio.Event) -> None:

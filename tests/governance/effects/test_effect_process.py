@@ -63,19 +63,19 @@ async def test_a_program_runs_with_its_arguments_its_environment_and_nothing_els
     assert "PATH" not in environment
 
 
-async def test_what_it_says_of_its_secrets_is_hidden() -> None:
+async def test_secrets_are_redacted_from_program_output() -> None:
     connector = make_connector("import os; print(os.environ['TOKEN'])", env={"TOKEN": "secret:T"})
     assert (await done(connector))["stdout"] == "[secret]\n"
 
 
-async def test_nothing_runs_before_the_commit_nor_after_giving_up(tmp_path: Path) -> None:
+async def test_program_does_not_run_before_commit_or_after_discard(tmp_path: Path) -> None:
     connector = make_connector(f"open({str(tmp_path / 'ran')!r}, 'w')")
     prepared = await connector.prepare(connector.check({"command": "go"}), "key", 0.0)
     await prepared.discard()
     assert not (tmp_path / "ran").exists()
 
 
-async def test_a_program_behind_its_gate_that_died_was_not_run(tmp_path: Path) -> None:
+async def test_process_that_dies_before_the_commit_runs_nothing(tmp_path: Path) -> None:
     connector = make_connector(f"open({str(tmp_path / 'ran')!r}, 'w')")
     prepared = await connector.prepare(connector.check({"command": "go"}), "key", 0.0)
     prepared._end_group()
@@ -109,7 +109,7 @@ def test_a_value_stays_one_word_and_never_becomes_an_option(value: str) -> None:
     assert not value.startswith("-")
 
 
-def test_a_value_that_looks_like_a_hole_stays_text() -> None:
+def test_value_that_looks_like_a_placeholder_is_not_expanded() -> None:
     command = Command(argv=("/bin/echo", "{a}", "{b}"), arguments={"a": ".*", "b": ".*"})
     assert command.words({"a": "{b}", "b": "x"}) == ["/bin/echo", "{b}", "x"]
 
@@ -119,18 +119,18 @@ def test_a_value_that_looks_like_a_hole_stays_text() -> None:
     [(("echo",), {}), (("/bin/{x}",), {"x": "a"}), (("/bin/echo", "{x}"), {}), (("/bin/echo",), {"x": "a"}), ((), {}),
      (("/bin/echo", "{x}"), {"x": "(a+)+"}), (("/bin/echo", "{x}"), {"x": "("})],
 )  # fmt: skip
-def test_a_command_that_does_not_hold_together_is_no_configuration(argv: Any, arguments: Any) -> None:
+def test_inconsistent_command_configuration_is_refused(argv: Any, arguments: Any) -> None:
     with pytest.raises(ValidationError):
         Command(argv=argv, arguments=arguments)
 
 
-def test_a_command_that_is_not_listed_is_refused_with_those_that_are() -> None:
+def test_unlisted_command_error_lists_the_allowed_ones() -> None:
     with pytest.raises(NotAllowed) as caught:
         make_connector(tail=("/bin/echo",)).check({"command": "rm"})
     assert "go" in caught.value.hint
 
 
-async def test_output_beyond_the_limit_is_let_go_and_said_so() -> None:
+async def test_output_beyond_the_limit_is_truncated_and_flagged() -> None:
     answer = await done(make_connector("print('x' * 1_000_000)", output_bytes_max=1_000))
     assert (answer["exit"], answer["stdout"], answer["complete"]) == (0, "x" * 1_000, False)
 
@@ -145,14 +145,14 @@ async def test_a_program_that_was_ended_by_a_signal_is_in_doubt() -> None:
         await done(make_connector("import os, signal; os.kill(os.getpid(), signal.SIGKILL)"))
 
 
-async def test_limits_hold() -> None:
+async def test_memory_file_and_core_limits_are_applied() -> None:
     answer = await done(make_connector("x = bytearray(2**30)", memory_bytes=2**28))
     assert "MemoryError" in answer["stderr"]
     code = "import resource as r; print(r.getrlimit(r.RLIMIT_NOFILE)[0], r.getrlimit(r.RLIMIT_CORE)[0])"
     assert (await done(make_connector(code, files=64)))["stdout"] == "64 0\n"
 
 
-async def test_what_it_left_behind_ends_with_it_and_is_not_waited_for() -> None:
+async def test_leftover_child_processes_are_killed_without_waiting() -> None:
     code = "import os, time\nif os.fork(): print(os.getpid(), flush=True)\nelse: time.sleep(600)"
     answer = await done(make_connector(code))
     await gone(int(answer["stdout"]))
@@ -176,7 +176,7 @@ async def test_a_program_that_is_given_up_is_ended_with_its_group(tmp_path: Path
     await gone(group)
 
 
-def test_people_are_told_the_words() -> None:
+def test_description_shows_the_command_line() -> None:
     connector = make_connector(tail=("/usr/bin/deploy", "--env", "{word}"), arguments=WORD)
     wish = connector.check({"command": "go", "arguments": {"word": "staging"}})
     assert connector.describe(wish) == "run /usr/bin/deploy --env staging"

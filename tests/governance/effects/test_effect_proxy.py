@@ -146,7 +146,7 @@ async def test_the_proxy_is_asked_for_the_address_that_was_checked(
     assert f"host: {host}:" in network.requests[0]
 
 
-async def test_webhooks_and_other_platforms_are_reached_through_it(network: Network) -> None:
+async def test_webhooks_and_other_platforms_use_the_proxy(network: Network) -> None:
     way, url = network.configure(), network.url("api.test")
     hook = network.connector(way, connector="webhook", url=url, secret="secret:HOOK", keep_alive_s=5)
     for _ in range(2):
@@ -164,7 +164,7 @@ async def test_a_destination_that_is_refused_is_not_asked_of_the_proxy(network: 
     assert (network.tunnels, network.requests) == ([], [])
 
 
-async def test_private_and_direct_addresses_are_reached_without_it(network: Network) -> None:
+async def test_private_and_direct_addresses_bypass_the_proxy(network: Network) -> None:
     way = network.configure(direct=[str(PUBLIC_RANGE)])
     assert (await network.get(way, network.url("inner.test", "http"), private=[HERE]))["status"] == 200
     with pytest.raises(EffectFailed, match="cannot be reached"):
@@ -172,7 +172,7 @@ async def test_private_and_direct_addresses_are_reached_without_it(network: Netw
     assert network.tunnels == []
 
 
-async def test_a_name_is_left_to_the_proxy_only_where_a_certificate_proves_the_server(
+async def test_proxy_resolves_a_host_name_only_for_https(
     network: Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delitem(NAMES, "api.test")
@@ -221,7 +221,7 @@ async def test_a_proxy_that_makes_no_tunnel_leaves_nothing_in_doubt(
     assert PUBLIC not in failed.value.message
 
 
-async def test_a_change_holds_at_once_and_a_mistake_keeps_the_proxy(network: Network) -> None:
+async def test_proxy_change_applies_at_once_and_invalid_settings_keep_the_old_proxy(network: Network) -> None:
     way, url = Proxy(network.home, resolve), network.url("api.test", "http")
     with pytest.raises(EffectFailed):
         await network.get(way, url)
@@ -233,7 +233,7 @@ async def test_a_change_holds_at_once_and_a_mistake_keeps_the_proxy(network: Net
         assert (await network.get(one, url))["status"] == 200
 
 
-async def test_notifications_and_the_facilitator_use_it(
+async def test_notifications_and_the_facilitator_use_the_proxy(
     network: Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AT_PROXY", "open-sesame")

@@ -36,7 +36,7 @@ def verifier() -> StampVerifier:
     return StampVerifier(PLATFORM_KEY, lambda: 7)
 
 
-def test_a_good_stamp_is_good_once(world: World, verifier: StampVerifier) -> None:
+def test_valid_stamp_is_single_use(world: World, verifier: StampVerifier) -> None:
     stamp = world.stamp(REQUEST)
     verifier.verify(stamp, REQUEST, NOW)
     with pytest.raises(StampInvalid) as caught:
@@ -91,7 +91,9 @@ def test_a_cell_cannot_stamp_as_another_nor_an_old_generation_as_the_new_one(
         (-AHEAD_S_MAX - 0.1, False),
     ],
 )
-def test_a_stamp_is_good_for_a_while(world: World, verifier: StampVerifier, age_s: float, good: bool) -> None:
+def test_stamp_is_valid_only_within_its_time_window(
+    world: World, verifier: StampVerifier, age_s: float, good: bool
+) -> None:
     stamp = world.stamp(REQUEST, at=NOW - age_s)
     if good:
         verifier.verify(stamp, REQUEST, NOW)
@@ -136,7 +138,7 @@ def test_the_memory_of_used_stamps_is_bounded_and_forgets_only_what_is_stale(
         verifier.verify(first, REQUEST, later)
 
 
-def test_a_short_key_is_no_key() -> None:
+def test_short_platform_key_is_refused() -> None:
     with pytest.raises(ValueError, match="at least"):
         StampVerifier(b"short", lambda: 0)
 
@@ -202,24 +204,24 @@ def test_an_agent_may_use_what_the_plan_grants_its_type(connector: str, key: str
         (asks("clerk/r-1.clerk.0", cell="cell--0"), "clerk"),
     ],
 )
-def test_and_nothing_else_whoever_asks(stamp: Stamp, says: str) -> None:
+def test_ungranted_connector_is_refused_for_any_agent(stamp: Stamp, says: str) -> None:
     with pytest.raises(NotGranted, match=says):
         check_granted(stamp, GRANTS)
 
 
-def test_who_works_for_no_run_was_granted_nothing() -> None:
+def test_agent_outside_a_run_has_no_grants() -> None:
     with pytest.raises(NotGranted, match="works for no run"):
         check_granted(asks(), None)
 
 
-def test_names_of_one_type_have_what_all_of_them_were_granted() -> None:
+def test_agents_of_one_type_get_the_intersection_of_their_grants() -> None:
     both = granted({"one": CLERK, "two": CLERK}, {"one": ["tickets", "mail"], "two": ["mail"]})
     check_granted(asks(connector="mail"), both)
     with pytest.raises(NotGranted):
         check_granted(asks(connector="tickets"), both)
 
 
-async def test_what_is_not_granted_is_refused_before_policy_and_ledger_are_asked() -> None:
+async def test_ungranted_effect_is_refused_before_policy_and_ledger() -> None:
     world = World()
     await world.activated()
     world.granted = False

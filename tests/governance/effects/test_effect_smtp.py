@@ -128,7 +128,7 @@ async def test_a_mail_arrives_once_encrypted_and_as_written(tmp_path: Path, impl
     assert message.get_body(("plain",)).get_content().splitlines() == text.splitlines()
 
 
-async def test_nothing_is_taken_before_the_commit_nor_after_giving_up(tmp_path: Path) -> None:
+async def test_no_mail_is_sent_before_commit_or_after_discard(tmp_path: Path) -> None:
     post = Post()
     async with serving(post, tmp_path) as place:
         connector = make_connector(**place)
@@ -215,7 +215,7 @@ async def test_a_server_that_breaks_off_after_the_dot_leaves_it_in_doubt() -> No
     listening.close()
 
 
-async def test_a_server_that_says_nothing_is_given_up_and_let_go() -> None:
+async def test_cancelling_closes_the_connection_to_a_silent_server() -> None:
     gone = asyncio.Event()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -295,6 +295,6 @@ def test_a_configuration_that_would_leak_or_send_anywhere_is_refused(config: dic
     assert "hunter2" not in str(caught.value)
 
 
-def test_people_are_told_to_whom_and_what_about() -> None:
+def test_description_names_the_recipient_and_subject() -> None:
     connector = make_connector()
     assert connector.describe(connector.check(MAIL)) == "send mail to ada@example.com: Release"

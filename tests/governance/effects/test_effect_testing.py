@@ -37,7 +37,7 @@ def kinds(p: aip.testing.TestPlatform) -> list[str]:
     return [kind for kind, _, _ in p.audit.entries if kind.startswith("effect.")]
 
 
-async def test_the_outside_is_a_callable_and_a_key_is_done_once() -> None:
+async def test_fake_connector_is_a_callable_and_runs_once_per_key() -> None:
     tickets = Tickets()
     async with aip.testing.platform(Clerk, effects={"tickets": tickets}) as p:
         assert await p.call("clerk/1", "open", title="broken") == {"number": 1}
@@ -49,7 +49,7 @@ async def test_the_outside_is_a_callable_and_a_key_is_done_once() -> None:
     assert tickets.asked == [{"title": "broken"}, {"title": "late"}]
 
 
-async def test_an_asynchronous_outside_is_waited_for() -> None:
+async def test_async_fake_connector_is_awaited() -> None:
     async def tickets(request: Any) -> str:
         await asyncio.sleep(0)
         return str(request["title"])
@@ -91,7 +91,7 @@ async def test_an_order_that_is_raised_while_the_effect_is_prepared_is_seen_at_t
         assert kinds(p) == ["effect.begun", "effect.refused"]
 
 
-async def test_where_the_outside_is_certain_that_nothing_happened_the_key_may_be_tried_again() -> None:
+async def test_key_can_be_retried_after_effect_failed() -> None:
     tickets = Tickets()
     tickets.trouble = EffectFailed("not now")
     async with aip.testing.platform(Clerk, effects={"tickets": tickets}) as p:
@@ -101,7 +101,7 @@ async def test_where_the_outside_is_certain_that_nothing_happened_the_key_may_be
         assert await p.call("clerk/1", "open", title="broken") == {"number": 1}
 
 
-async def test_any_other_error_of_the_outside_leaves_the_effect_in_doubt() -> None:
+async def test_other_connector_errors_leave_the_effect_in_doubt() -> None:
     tickets = Tickets()
     tickets.trouble = ConnectionResetError("gone")
     async with aip.testing.platform(Clerk, effects={"tickets": tickets}) as p:

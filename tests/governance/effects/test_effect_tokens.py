@@ -54,7 +54,7 @@ def test_a_token_names_the_agent_and_the_person_behind_it():
     }
 
 
-def test_a_key_has_the_name_that_its_thumbprint_gives():
+def test_key_id_is_its_jwk_thumbprint():
     """RFC 7638, computed as its section 3.1 does; the example's members are an RSA key's, ours an EC key's (section 3.2)."""
     public = key_set(KEY)["keys"][0]
     assert public["kid"] == thumbprint({**public, "use": "other"})
@@ -87,7 +87,7 @@ async def test_a_connector_sends_the_token_where_a_secret_would_be(monkeypatch):
         ("allow:", "headers: {authorization: x}, allow:", "leave that header out"),
     ],
 )
-def test_an_identity_that_nobody_could_verify_is_refused(old, new, why):
+def test_unverifiable_identity_configuration_is_refused(old, new, why):
     with pytest.raises(EffectsInvalid, match=why):
         parse_yaml(FILE.replace(old, new).encode())
 

@@ -119,7 +119,7 @@ async def test_a_request_goes_out_as_it_was_asked_for() -> None:
     assert {f"idempotency-key: {KEY}", "x-why: because", "content-type: application/json"} <= lower
 
 
-async def test_nothing_is_sent_before_the_commit_nor_after_giving_up() -> None:
+async def test_nothing_is_sent_before_commit_or_after_discard() -> None:
     async with serving(Server()) as server:
         connector = make_connector(server)
         prepared = await connector.prepare(connector.check({"url": url(server)}), KEY, 0.0)
@@ -154,9 +154,7 @@ async def test_nothing_is_sent_before_the_commit_nor_after_giving_up() -> None:
         ({"url": "HOST/v1/x", "headers": {f"X-{n}": "" for n in range(65)}}, InvalidPayload),
     ],
 )
-def test_what_is_not_allowed_or_not_well_formed_is_refused(
-    request_: dict[str, Any], error: type[Exception]
-) -> None:
+def test_disallowed_or_malformed_request_is_refused(request_: dict[str, Any], error: type[Exception]) -> None:
     server = Server()
     server.port = 8080
     request_["url"] = request_["url"].replace("HOST", "http://api.test:8080")
@@ -164,7 +162,7 @@ def test_what_is_not_allowed_or_not_well_formed_is_refused(
         make_connector(server, request_bytes_max=100).check(request_)
 
 
-async def test_a_name_that_leads_inside_is_not_followed() -> None:
+async def test_host_that_resolves_to_a_private_address_is_refused() -> None:
     """SSRF by DNS: the allow-list names the host, and its owner answers with our own address."""
     async with serving(Server()) as server:
         connector = make_connector(server, private=())
@@ -173,7 +171,7 @@ async def test_a_name_that_leads_inside_is_not_followed() -> None:
     assert server.connections == 0
 
 
-async def test_the_address_that_was_looked_at_is_the_one_connected_to() -> None:
+async def test_connection_uses_the_checked_address_without_a_second_lookup() -> None:
     """DNS rebinding: a second answer, to a second question, would be another one. Nobody asks twice."""
     asked: list[str] = []
 
@@ -186,7 +184,7 @@ async def test_the_address_that_was_looked_at_is_the_one_connected_to() -> None:
     assert asked == ["api.test"]
 
 
-async def test_an_address_written_out_is_looked_at_too() -> None:
+async def test_literal_ip_address_is_checked_too() -> None:
     async with serving(Server()) as server:
         rules = [{"url": f"http://127.0.0.1:{server.port}/**"}]
         connector = make_connector(server, allow=rules, private=())
@@ -197,7 +195,7 @@ async def test_an_address_written_out_is_looked_at_too() -> None:
     assert server.connections == 0
 
 
-async def test_a_redirect_is_an_answer_and_nobody_goes_there() -> None:
+async def test_redirect_is_returned_and_not_followed() -> None:
     async with serving(Server()) as inside:
         there = f"http://127.0.0.1:{inside.port}/secrets"
         moved = f"HTTP/1.1 302 Found\r\nLocation: {there}\r\nContent-Length: 0\r\n\r\n".encode()
@@ -234,13 +232,13 @@ CHUNKED = (
 
 
 @pytest.mark.parametrize("answer", [LONG, CHUNKED * 1])
-async def test_a_body_that_is_too_long_is_let_go_and_the_outcome_known(answer: bytes) -> None:
+async def test_oversized_body_is_dropped_and_the_status_returned(answer: bytes) -> None:
     async with serving(Server(answer)) as server:
         found = await done(make_connector(server, response_bytes_max=1_000), {"url": url(server)})
     assert (found["status"], found["body"], found["complete"]) == (201, "", False)
 
 
-async def test_a_body_that_drips_is_let_go_and_the_outcome_known() -> None:
+async def test_slow_body_is_dropped_and_the_status_returned() -> None:
     async def drip(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while True:
             writer.write(b"1\r\nx\r\n")
@@ -253,7 +251,7 @@ async def test_a_body_that_drips_is_let_go_and_the_outcome_known() -> None:
     assert (found["status"], found["complete"]) == (200, False)
 
 
-async def test_a_body_that_breaks_off_is_said_so() -> None:
+async def test_truncated_body_is_marked_incomplete() -> None:
     async with serving(Server(b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf")) as server:
         found = await done(make_connector(server), {"url": url(server)})
     assert (found["status"], found["complete"]) == (200, False)
@@ -269,7 +267,7 @@ async def test_a_body_that_breaks_off_is_said_so() -> None:
         b"HTTP/1.1 100 Continue\r\n\r\n" * 20,
     ],
 )
-async def test_without_a_whole_answer_nobody_knows(answer: bytes) -> None:
+async def test_incomplete_response_leaves_the_effect_in_doubt(answer: bytes) -> None:
     async with serving(Server(answer)) as server:
         with pytest.raises(Exception) as caught:
             await done(make_connector(server), {"url": url(server)})
@@ -294,7 +292,7 @@ async def test_a_server_that_hung_up_before_the_request_got_nothing() -> None:
     listening.close()
 
 
-async def test_where_nobody_listens_nothing_was_done() -> None:
+async def test_refused_connection_fails_the_effect() -> None:
     async with serving(Server()) as server:
         pass
     with pytest.raises(EffectFailed, match="cannot be reached"):
@@ -322,7 +320,7 @@ async def test_a_certificate_is_checked_against_the_name_in_the_url(tmp_path: Pa
                 assert server.requests == []
 
 
-def test_people_are_told_method_and_place_and_no_query() -> None:
+def test_description_names_method_and_url_without_the_query() -> None:
     server = Server()
     server.port = 80
     connector = make_connector(server)
@@ -424,7 +422,7 @@ async def test_a_weak_or_broken_webhook_secret_is_refused_and_not_repeated(value
 @pytest.mark.parametrize(
     "request_", [{}, {"event": "Not An Event"}, {"event": "x", "url": "http://evil.test"}]
 )
-def test_a_webhooks_receiver_and_form_are_not_the_agents_to_say(request_: dict[str, Any]) -> None:
+def test_agent_cannot_choose_a_webhooks_url_or_format(request_: dict[str, Any]) -> None:
     server = Server()
     server.port = 80
     with pytest.raises(InvalidPayload):
@@ -455,7 +453,7 @@ async def asked(connector: HttpConnector, server: Server, times: int = 3) -> lis
     return [(await done(connector, {"url": url(server)}))["body"] for _ in range(times)]
 
 
-async def test_a_connection_is_used_again_where_the_operator_has_it_kept_and_only_there() -> None:
+async def test_connection_is_reused_only_with_keep_alive() -> None:
     async with serving(Staying()) as server:
         assert await asked(make_connector(server, keep_alive_s=5), server) == ["ok"] * 3
         assert server.connections == 1
@@ -481,7 +479,7 @@ async def test_a_connection_that_the_server_ends_or_spoils_is_not_used_again(ans
         assert server.connections == 3
 
 
-async def test_what_comes_late_on_an_idle_connection_is_nobodys_answer() -> None:
+async def test_late_data_on_an_idle_connection_is_never_used_as_a_response() -> None:
     spoilt = asyncio.Event()
 
     async def speak_unasked(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -523,7 +521,7 @@ async def test_a_connection_is_kept_for_its_time_and_no_longer() -> None:
         assert server.connections == 2
 
 
-async def test_a_connection_to_an_address_that_the_name_no_longer_has_is_left_alone() -> None:
+async def test_connection_is_not_reused_after_the_dns_address_changes() -> None:
     addresses = ["127.0.0.1"]
 
     async def resolve(host: str, port: int) -> list[str]:

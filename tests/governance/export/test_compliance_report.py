@@ -79,7 +79,7 @@ def test_an_empty_log_is_reported_as_one(framework: str) -> None:
     assert "compliant" not in text.replace("not an assessment", "")
 
 
-def test_stop_orders_are_told_with_their_times_and_who_gave_them() -> None:
+def test_report_lists_kill_orders_with_time_and_author() -> None:
     text = shown(
         made(
             "ai-act",
@@ -102,7 +102,7 @@ def test_stop_orders_are_told_with_their_times_and_who_gave_them() -> None:
     assert "1 message or effect refused because of a stop order." in text
 
 
-def test_approvals_are_told_with_how_long_they_waited() -> None:
+def test_report_lists_approvals_with_their_wait_time() -> None:
     text = shown(
         made(
             "ai-act",
@@ -129,13 +129,13 @@ def test_effects_without_an_end_are_counted() -> None:
 
 
 @pytest.mark.parametrize(("days", "words"), [(10, "less than the 183 days"), (200, "six months or more")])
-def test_how_far_the_log_reaches_back_is_held_against_six_months(days: int, words: str) -> None:
+def test_log_retention_is_compared_with_six_months(days: int, words: str) -> None:
     text = shown(made("ai-act", *EVERY_KIND, after_s=days * DAY_S), "19(1)")
     assert words in text
     assert f"{days} days ago" in text
 
 
-def test_a_log_that_does_not_hold_is_said_in_every_framework() -> None:
+def test_failed_log_verification_is_reported_in_every_framework() -> None:
     broken = LogState("x", 3, "00" * 32, False, ("changed: line 2",), False, 0, T0, 0)
     for framework in ("ai-act", "iso42001"):
         text = compliance_report.render_markdown(made(framework, *EVERY_KIND, standing=broken))
@@ -159,7 +159,7 @@ def test_the_policy_that_was_in_force_at_the_beginning_is_named() -> None:
     )
 
 
-def test_gaps_of_producers_are_told() -> None:
+def test_report_counts_entries_lost_by_producers() -> None:
     chain = AuditChain()
     chain.entered(Batch("a", [Note(1, T0, "x", "y", {})]))
     lines = chain.entered(Batch("a", [Note(9, T0, "x", "y", {})]))
@@ -168,7 +168,7 @@ def test_gaps_of_producers_are_told() -> None:
     assert "7 entries that producers numbered never reached the log" in text
 
 
-def test_kinds_without_end_are_counted_together(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kinds_beyond_the_limit_are_counted_together(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compliance_report, "KINDS_MAX", 2)
     facts = log_facts(entries(*((f"kind{n}", "x", {}) for n in range(5))))
     assert facts.kinds == {"kind0": 1, "kind1": 1, "(other kinds)": 3}
@@ -192,7 +192,7 @@ class Tags(HTMLParser):
 
 @given(words=st.text(max_size=30))
 @settings(max_examples=40, deadline=None)
-def test_what_agents_wrote_is_text_in_the_page_and_nothing_else(words: str) -> None:
+def test_agent_text_is_escaped_in_html(words: str) -> None:
     said = ("kill", f"run/{words}{EVIL}", {"by": EVIL + words, "reason": words + EVIL})
     page = compliance_report.render_html(
         made("ai-act", said, ("run.decide", EVIL, {"by": EVIL, "task": words, "decision": EVIL}))
@@ -206,7 +206,7 @@ def test_what_agents_wrote_is_text_in_the_page_and_nothing_else(words: str) -> N
     assert "script" not in found.tags
 
 
-def test_the_page_allows_one_style_by_its_hash_and_asks_nothing_of_anywhere() -> None:
+def test_page_allows_one_style_by_hash_and_loads_nothing_external() -> None:
     page = compliance_report.render_html(made("soc2", *EVERY_KIND))
     style = re.search(r"<style>(.*?)</style>", page, re.DOTALL)
     assert style is not None
@@ -216,7 +216,7 @@ def test_the_page_allows_one_style_by_its_hash_and_asks_nothing_of_anywhere() ->
     assert not re.search(r"(src|href)=", page)
 
 
-def test_words_of_agents_are_no_markdown() -> None:
+def test_agent_text_is_escaped_in_markdown() -> None:
     text = compliance_report.render_markdown(
         made("ai-act", ("kill", "run/r-1", {"by": "user:ada", "reason": EVIL}))
     )

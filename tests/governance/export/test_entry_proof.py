@@ -22,7 +22,7 @@ def test_every_entry_can_be_proved(log: WrittenLog, index: int) -> None:
     assert found.checkpoint == log.checkpoint
 
 
-def test_it_is_a_tlog_proof_as_c2sp_has_it(log: WrittenLog) -> None:
+def test_proof_has_the_c2sp_tlog_proof_format(log: WrittenLog) -> None:
     lines = prove(SignedLog(log.path), 5).split("\n")
     assert lines[0] == "c2sp.org/tlog-proof@v1"
     assert lines[2] == "index 5"

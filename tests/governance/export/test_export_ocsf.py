@@ -64,7 +64,7 @@ def test_every_event_of_every_kind_fits_the_published_schema() -> None:
     assert {event["class_uid"] for event in events} == set(VALIDATORS), "a class that no kind becomes"
 
 
-def test_the_schema_finds_what_does_not_fit() -> None:
+def test_schema_check_rejects_invalid_events() -> None:
     event = exported(EVERY_KIND[7])[0]
     for harm in (
         {"class_uid": 6003, "colour": "red"},
@@ -107,7 +107,7 @@ def test_the_schema_finds_what_does_not_fit() -> None:
         | st.lists(st.text(max_size=3)),
     ),
 )
-def test_whatever_a_producer_says_becomes_events_that_fit(
+def test_any_entry_becomes_schema_valid_events(
     kind: str, rest: str, subject: str, detail: dict[str, Any]
 ) -> None:
     for event in exported((kind + rest, subject, detail)):
@@ -136,7 +136,7 @@ def test_whatever_a_producer_says_becomes_events_that_fit(
         ("flush", {"admitted": 1}, [(0, 99, None)]),
     ],
 )
-def test_what_becomes_what(
+def test_entry_kinds_map_to_ocsf_classes_and_activities(
     kind: str, detail: dict[str, Any], wanted: list[tuple[int, int, str | None]]
 ) -> None:
     events = list(events_of(entry(kind, "greeter/ada", detail)))
@@ -144,7 +144,7 @@ def test_what_becomes_what(
     assert all(one["type_uid"] == one["class_uid"] * 100 + one["activity_id"] for one in events)
 
 
-def test_a_refusal_is_an_action_denied_and_names_who_asked_for_what() -> None:
+def test_refusal_becomes_a_denied_action_and_a_finding() -> None:
     refused, finding = events_of(entry(*EVERY_KIND[6]))
     assert (refused["action"], refused["disposition"], refused["status_code"]) == (
         "Denied",

@@ -85,7 +85,7 @@ def test_any_stretch_of_time_is_complete_and_knows_the_policy_in_force_at_its_be
     assert found.revisions[0].revision == ("rev-2" if first > 19 else "rev-1")
 
 
-def test_what_producers_lost_is_counted(tmp_path: Path) -> None:
+def test_entries_lost_by_producers_are_counted(tmp_path: Path) -> None:
     log = WrittenLog(tmp_path / "audit").say(*EVERY_KIND[:3]).lose(7).say(*EVERY_KIND[3:6]).sign()
     found = verified(exported(log))
     assert (found.lost, found.entries) == (7, 7)
@@ -140,7 +140,7 @@ def test_no_byte_of_an_export_can_be_changed(
 
 @given(data=st.data())
 @settings(max_examples=150, deadline=None)
-def test_no_byte_of_a_proof_can_be_changed_but_in_what_the_exporter_says_of_himself(
+def test_changing_a_proof_byte_alters_no_verified_field(
     tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
 ) -> None:
     log = WrittenLog(tmp_path_factory.mktemp("log") / "audit").say(*EVERY_KIND).sign()

@@ -33,7 +33,7 @@ def pruned(leaves: list[bytes], kept: set[int]) -> Frontier:
 
 
 @given(st.integers(0, 200), st.data())
-def test_whatever_is_cut_away_the_root_stays(size: int, data: st.DataObject) -> None:
+def test_pruned_tree_keeps_the_root(size: int, data: st.DataObject) -> None:
     kept = data.draw(st.sets(st.integers(0, size - 1))) if size else set()
     assert pruned(LEAVES[:size], kept).root() == merkle_root(LEAVES[:size])
 
@@ -75,7 +75,7 @@ def test_swapped_or_changed_leaves_come_to_another_root(size: int, data: st.Data
     assert frontier.root() != merkle_root(LEAVES[:size])
 
 
-def test_it_agrees_with_the_ordinary_inclusion_proof() -> None:
+def test_pruned_root_agrees_with_the_inclusion_proof() -> None:
     from aip.governance.audit.merkle_tree import inclusion_proof
 
     tree = Tree.of(map(leaf_hash, LEAVES))

@@ -37,7 +37,7 @@ ENTRIES: list[dict[str, Any]] = [
         ("agent.started", ADA, {}, ""),
     ],
 )
-def test_the_run_of_an_entry(kind: str, subject: str, detail: dict[str, Any], run: str) -> None:
+def test_run_is_extracted_from_an_entry(kind: str, subject: str, detail: dict[str, Any], run: str) -> None:
     assert entry_fields.run_of({"kind": kind, "subject": subject, "detail": detail}) == run
 
 
@@ -69,7 +69,7 @@ def test_an_agent_is_named_with_or_without_its_key_and_digest(address: str, want
         (Selection(subject="nobody"), 1),
     ],
 )
-def test_only_what_fits_is_given(selection: Selection, count: int) -> None:
+def test_selection_returns_only_matching_entries(selection: Selection, count: int) -> None:
     assert len(list(selection.of(ENTRIES))) == count
 
 
@@ -78,10 +78,10 @@ def test_an_agent_is_found_among_the_calls_of_a_run() -> None:
     assert [entry["kind"] for entry in found] == ["messages"]
 
 
-def test_only_times_leave_a_range_whole() -> None:
+def test_only_time_filters_keep_a_range_complete() -> None:
     assert Selection(since=T0).everything_in_time
     assert not Selection(since=T0, refused=True).everything_in_time
 
 
-def test_what_was_not_asked_for_is_not_stated() -> None:
+def test_stated_selection_omits_unset_filters() -> None:
     assert Selection(refused=True, since=0.0).stated() == {"refused": True, "since": 0.0}

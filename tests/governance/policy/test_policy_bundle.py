@@ -72,7 +72,7 @@ def test_any_change_makes_another_digest(which: str, number: int) -> None:
     assert bundle(**{which: texts[which]}).digest != bundle().digest
 
 
-def test_other_files_are_not_part_of_it(tmp_path: Path) -> None:
+def test_unrelated_files_are_not_part_of_the_bundle(tmp_path: Path) -> None:
     folder = write(tmp_path, {**files(), "README.md": b"# hello", ".git/x.rego": b"no rego at all"})
     assert read(folder) == bundle()
 
@@ -97,7 +97,7 @@ REFUSED_ENTRIES = {
 
 
 @pytest.mark.parametrize("info", REFUSED_ENTRIES.values(), ids=REFUSED_ENTRIES)
-def test_an_archive_is_refused_for(info: tarfile.TarInfo) -> None:
+def test_archive_with_an_unsafe_entry_is_refused(info: tarfile.TarInfo) -> None:
     with pytest.raises(BundleRejected):
         unpack(archive((info, b"")))
 
@@ -143,7 +143,7 @@ REFUSED_FILES: dict[str, tuple[dict[str, Any], str]] = {
 
 
 @pytest.mark.parametrize(("changes", "words"), REFUSED_FILES.values(), ids=REFUSED_FILES)
-def test_a_bundle_is_refused_for(changes: dict[str, bytes], words: str) -> None:
+def test_invalid_bundle_is_refused(changes: dict[str, bytes], words: str) -> None:
     with pytest.raises(BundleRejected, match=words):
         made = from_files({**files(), **changes})
         made.place_of("anything")

@@ -28,7 +28,7 @@ APART = {
 
 
 @pytest.mark.parametrize("make", APART, ids=lambda make: make.__name__)
-def test_an_engine_answers_as_opa_does_but_for_what_is_named_here(make: Any, thorough: bool) -> None:
+def test_engines_match_opa_except_for_known_differences(make: Any, thorough: bool) -> None:
     """The engines are installed packages, so most runs ask only a part of the cases."""
     cases = CASES if thorough else CASES[::5]
     assert set(failures(make, cases)) == APART[make] & {case["note"] for case in cases}

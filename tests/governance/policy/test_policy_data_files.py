@@ -34,7 +34,7 @@ decision := {"allow": allow, "reasons": [], "obligations": []}
 
 
 @pytest.mark.parametrize("name", ["data.yaml", "data.yml", "blocked/data.yaml", "blocked/data.json"])
-def test_who_is_on_a_block_list_is_blocked(tmp_path: Path, name: str) -> None:
+def test_subject_on_a_block_list_is_denied(tmp_path: Path, name: str) -> None:
     listed = "[mallory, eve]" if name.endswith("yaml") else '["mallory", "eve"]'
     (tmp_path / name).parent.mkdir(exist_ok=True)
     (tmp_path / name).write_text(listed if "/" in name else f"blocked: {listed}\n")
@@ -107,7 +107,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize(("text", "words"), REFUSED.values(), ids=REFUSED)
-def test_yaml_is_refused_for(text: str, words: str) -> None:
+def test_invalid_yaml_data_is_refused(text: str, words: str) -> None:
     with pytest.raises(BundleRejected, match=words):
         from_files({"data.yaml": text.encode()})
 
@@ -139,7 +139,7 @@ NOT_SERVED = {
 
 
 @pytest.mark.parametrize(("name", "body", "words"), [(name, *rest) for name, rest in NOT_SERVED.items()])
-def test_what_opa_would_load_and_aip_does_not_serve_is_refused_by_name(
+def test_unsupported_opa_bundle_files_are_refused_by_name(
     tmp_path: Path, name: str, body: bytes, words: str
 ) -> None:
     for path, text in {**files(), name: body}.items():

@@ -52,7 +52,7 @@ READS = {
 
 
 @pytest.mark.parametrize(("condition", "expected"), READS.items(), ids=READS)
-def test_what_rules_read_is_found_or_overstated(condition: str, expected: set[tuple[str, ...]]) -> None:
+def test_input_fields_read_are_never_understated(condition: str, expected: set[tuple[str, ...]]) -> None:
     assert input_fields_read(bundle(rules=f"package aip\n\nx if {condition}\n", tests=None)) == expected
 
 
@@ -85,13 +85,13 @@ AWAY_FROM_REST = {
 
 
 @pytest.mark.parametrize("changes", AWAY_FROM_REST.values(), ids=AWAY_FROM_REST)
-def test_a_changing_fact_that_rules_read_is_cached_only_at_rest(changes: dict[str, Any]) -> None:
+def test_changing_fact_is_cached_only_at_its_default(changes: dict[str, Any]) -> None:
     cache = DecisionCache(bundle(rules="package aip\n\nx := input\n", tests=None))
     assert cache.key(message()) is not None
     assert cache.key(message(**changes)) is None
 
 
-def test_every_changing_fact_is_a_field_and_rests_at_its_default() -> None:
+def test_every_changing_fact_is_an_input_field_with_its_default() -> None:
     plain = msgspec.to_builtins(message(subject=Subject()))
     for path, rest in CHANGING.items():
         value: Any = plain
@@ -130,7 +130,7 @@ def test_a_question_with_a_changing_fact_is_asked_every_time() -> None:
     assert engine.asked == 3
 
 
-def test_a_fact_that_is_told_in_steps_is_part_of_the_question() -> None:
+def test_rounded_fact_is_part_of_the_cache_key() -> None:
     place, engine = serving(bundle(tests=None))
     told = [place.decide(message(budget={"usd": left}), id="").allow for left in (5.0, 20.0, 5.0, 20.0)]
     assert (told, engine.asked) == ([False, True, False, True], 2)
@@ -176,7 +176,7 @@ def test_another_revision_starts_with_an_empty_cache() -> None:
     assert (after.allow, after.revision) == (False, "r2")
 
 
-def test_nothing_in_force_denies() -> None:
+def test_request_is_denied_without_an_active_policy() -> None:
     assert not ActivePolicy().decide(message(), id="").allow
 
 
@@ -265,7 +265,7 @@ SELECTED = ("principal", "id", FROM, "aip", "roles")
         ),
     ],
 )
-def test_a_name_that_only_selects_from_data_is_told_with_its_table(rules: str, expected: set[Any]) -> None:
+def test_field_used_only_as_a_data_key_is_reported_with_its_table(rules: str, expected: set[Any]) -> None:
     assert input_fields_read(bundle(rules=f"package aip\n\n{rules}\n", tests=None)) == expected
 
 

@@ -69,14 +69,14 @@ def check(owed: list[Any] | None = None, **facts: Any) -> PolicyCheck:
 GUEST = Principal(id="user:ada", roles=("guest",))
 
 
-def test_it_is_a_check_of_the_guard() -> None:
+def test_policy_check_plugs_into_the_guard() -> None:
     one: Check = check(principal=GUEST)
     guard = Guard(OpenFence(), [one])
     assert guard.names == ("kill", "policy")
     assert guard.admit(CALL, 0.0) is None
 
 
-def test_what_an_allowed_message_owes_is_handed_on() -> None:
+def test_obligations_of_an_allowed_message_are_passed_on() -> None:
     owed: list[Any] = []
     assert check(owed, principal=GUEST).peek(CALL, 0.0) is None
     assert owed == [("m-1", ({"kind": "record"},))]
@@ -143,7 +143,7 @@ class Counting:
         (None, True, False, True, 3),
     ],
 )
-def test_a_message_like_one_that_passed_and_owes_nothing_passes_unasked(
+def test_allowed_message_without_obligations_is_cached(
     known: Any, allow: bool, owed: bool, owes_nothing: bool, asked: int
 ) -> None:
     decider = Counting(allow, owed)
@@ -152,7 +152,7 @@ def test_a_message_like_one_that_passed_and_owes_nothing_passes_unasked(
     assert decider.asked == asked
 
 
-def test_what_passed_is_forgotten_with_its_policy() -> None:
+def test_allow_cache_is_cleared_with_its_policy() -> None:
     decider = Counting()
     one = PolicyCheck(decider, Describer("same"), lambda *_: True)
     assert one.peek(CALL, 0.0) is None
@@ -162,7 +162,7 @@ def test_what_passed_is_forgotten_with_its_policy() -> None:
     assert isinstance(one.peek(CALL, 0.0), PolicyDenied)
 
 
-def test_what_the_old_policy_allowed_while_it_was_replaced_is_not_kept() -> None:
+def test_decision_made_during_a_policy_swap_is_not_cached() -> None:
     class Replaced(Counting):
         """Another policy comes into force while this one decides."""
 
@@ -177,7 +177,7 @@ def test_what_the_old_policy_allowed_while_it_was_replaced_is_not_kept() -> None
     assert decider.asked == 2
 
 
-def test_what_passed_is_kept_within_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_allow_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checks, "PASSED_MAX", 10)
     decider = Counting()
     one = PolicyCheck(decider, describer := Describer(0), lambda *_: True)
@@ -187,7 +187,7 @@ def test_what_passed_is_kept_within_bounds(monkeypatch: pytest.MonkeyPatch) -> N
     assert decider.asked == 12  # 10 was among those kept, 0 was not any more.
 
 
-def test_a_message_tells_of_itself() -> None:
+def test_envelope_converts_to_an_input_document() -> None:
     document = plain(from_envelope(CALL))
     assert document["kind"] == "call"
     assert document["subject"]["type"] == "plan"
@@ -211,12 +211,12 @@ WRONG_INPUTS = {
 
 
 @pytest.mark.parametrize("document", WRONG_INPUTS.values(), ids=WRONG_INPUTS)
-def test_a_document_is_refused_for(document: dict[str, Any]) -> None:
+def test_invalid_input_document_is_refused(document: dict[str, Any]) -> None:
     with pytest.raises(InvalidPayload, match=r"not an input document"):
         read_input(document)
 
 
-def test_the_schema_describes_what_is_read() -> None:
+def test_input_schema_agrees_with_the_parser() -> None:
     import jsonschema
 
     validator = jsonschema.Draft202012Validator(SCHEMA)
@@ -279,7 +279,7 @@ def test_an_engine_without_a_bundle_is_not_activated() -> None:
     assert not serving.decide(document(), id="").allow
 
 
-def test_what_is_in_force_is_named() -> None:
+def test_active_policy_reports_its_bundle_and_engine() -> None:
     serving = ActivePolicy()
     assert (serving.bundle, serving.engine) == (None, "")
     serving.activate(engine(True))

@@ -59,7 +59,7 @@ WRONG: dict[str, Any] = {
 
 
 @pytest.mark.parametrize("answer", WRONG.values(), ids=WRONG)
-def test_it_denies_on(answer: Any) -> None:
+def test_faulty_engine_answer_denies(answer: Any) -> None:
     decision = decide(Answers(answer), {}, id="d-1")
     assert not decision.allow
     assert [reason.rule for reason in decision.reasons] == [FAULT]
@@ -72,7 +72,7 @@ def test_it_denies_on(answer: Any) -> None:
 
 
 @pytest.mark.parametrize("end", [KeyboardInterrupt(), SystemExit(), asyncio.CancelledError()])
-def test_what_ends_the_task_or_the_process_goes_through(end: BaseException) -> None:
+def test_cancellation_and_process_exit_propagate(end: BaseException) -> None:
     with pytest.raises(type(end)):
         decide(Answers(end), {}, id="")
 

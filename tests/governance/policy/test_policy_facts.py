@@ -20,14 +20,14 @@ SENT = st.lists(
 
 
 @given(SENT)
-def test_what_is_told_is_the_step_above_what_was_sent(sent: list[tuple[str, str, float]]) -> None:
+def test_rate_is_the_count_rounded_up_to_a_step(sent: list[tuple[str, str, float]]) -> None:
     meter, counted = RateMeter(), Counter[tuple[str, str, int]]()
     for sender, kind, now in sorted(sent, key=lambda one: one[2]):
         counted[sender, kind, int(now)] += 1
         assert meter.count(sender, kind, now) == facts.round_up(counted[sender, kind, int(now)])
 
 
-def test_a_second_begins_at_nothing_also_where_the_clock_goes_back() -> None:
+def test_rate_resets_each_second_even_if_the_clock_goes_back() -> None:
     meter = RateMeter()
     assert [meter.count("a", "call", now) for now in (10.0, 10.9, 11.0, 10.0)] == [1, 2, 1, 1]
 
@@ -87,7 +87,7 @@ def test_the_whole_range_of_a_budget_takes_few_values() -> None:
 NAMES = st.sampled_from([f"a/{number}" for number in range(6)])
 
 
-def test_nobody_was_born_yet(tmp_path: Path) -> None:
+def test_spawn_counts_start_at_zero(tmp_path: Path) -> None:
     assert SpawnCounts(tmp_path / "none").of("a/1") == (0, 0)
 
 
@@ -104,7 +104,7 @@ def test_depth_and_children_are_known_across_processes_and_as_soon_as_they_are_w
 
 
 @given(st.lists(st.tuples(NAMES, NAMES), max_size=20))
-def test_what_is_read_bit_by_bit_is_what_is_read_at_once(
+def test_incremental_read_equals_a_full_read(
     tmp_path_factory: pytest.TempPathFactory, births: list[tuple[str, str]]
 ) -> None:
     folder = tmp_path_factory.mktemp("lineage")
@@ -118,15 +118,13 @@ def test_what_is_read_bit_by_bit_is_what_is_read_at_once(
     assert {name: bit_by_bit.of(name) for name in names} == {name: at_once.of(name) for name in names}
 
 
-def test_a_circle_is_old_and_a_torn_line_is_no_birth(tmp_path: Path) -> None:
+def test_spawn_cycle_has_maximum_depth_and_a_torn_line_is_ignored(tmp_path: Path) -> None:
     (tmp_path / "cell-0").write_bytes(b"a/1 a/2\na/2 a/1\na/1 a/3")
     seen = SpawnCounts(tmp_path)
     assert (seen.of("a/1"), seen.of("a/3")) == ((DEPTH_MAX, 1), (0, 0))
 
 
-def test_births_are_counted_across_the_files_that_are_begun_anew(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_spawns_are_counted_across_file_rotation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fence, "LINEAGE_BYTES_MAX", 40)
     written, seen = Lineage(tmp_path, "cell-0"), SpawnCounts(tmp_path)
     for number in range(50):
@@ -134,7 +132,7 @@ def test_births_are_counted_across_the_files_that_are_begun_anew(
         assert seen.of("a/0") == (0, number + 1)
 
 
-def test_when_there_are_too_many_what_the_files_hold_is_read_again(
+def test_spawn_counts_are_reloaded_from_files_at_the_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(fence, "LINEAGE_BYTES_MAX", 40)

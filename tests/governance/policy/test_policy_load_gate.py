@@ -106,7 +106,7 @@ def test_an_engine_serves_one_bundle_for_life(make: Any) -> None:
         engine.load(bundle())
 
 
-def test_any_thread_may_ask(make: Any) -> None:
+def test_engine_is_thread_safe(make: Any) -> None:
     engine = loaded(make)
     barrier = threading.Barrier(4)
 
@@ -136,13 +136,13 @@ GATE = {
 
 
 @pytest.mark.parametrize(("changes", "words"), GATE.values(), ids=GATE)
-def test_the_gate_holds_back(changes: dict[str, str], words: str) -> None:
+def test_load_gate_rejects_faulty_bundles(changes: dict[str, str], words: str) -> None:
     with pytest.raises(BundleRejected, match=words):
         pass_gate(bundle(**changes), lambda: RegorusEngine(tests=True))
 
 
 @pytest.mark.parametrize("what", ["no Rego", "an unknown function", "the clock", "a failing test"])
-def test_the_reference_engines_gate_stands_in_a_child(what: str) -> None:
+def test_reference_engine_gate_runs_in_a_child_process(what: str) -> None:
     """Some of these end its process: there is no asking it in ours."""
     changes, _ = GATE[what]
     with pytest.raises(BundleRejected, match="the reference engine"):
@@ -165,7 +165,7 @@ def prepared() -> Prepared:
     return prepare(SHARED, try_out=examine)
 
 
-def test_the_fast_engine_serves_what_both_decide_alike(prepared: Prepared) -> None:
+def test_fast_engine_serves_a_bundle_on_which_both_engines_agree(prepared: Prepared) -> None:
     assert prepared.engine.name.startswith("regorus")
     assert prepared.certificate is not None
     assert (prepared.certificate.tests, prepared.certificate.unshared) == (1, 0)
@@ -183,7 +183,7 @@ def test_a_certificate_that_covers_the_bundle_is_not_made_again(prepared: Prepar
         prepare(bundle(tests=SHARED_TESTS + "\n"), certificate, try_out=never)
 
 
-def test_what_came_into_force_once_is_not_tested_again_unless_its_certificate_is_another_s(
+def test_previously_active_bundle_is_retested_only_if_its_certificate_differs(
     prepared: Prepared, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A rollback costs each process one load and one decision."""
@@ -202,20 +202,20 @@ def test_what_came_into_force_once_is_not_tested_again_unless_its_certificate_is
     assert gated == [other]
 
 
-def test_the_reference_serves_what_was_hardly_compared() -> None:
+def test_reference_engine_serves_a_bundle_with_too_few_comparisons() -> None:
     prepared = prepare(SHARED, inputs=10, try_out=examine)
     assert prepared.engine.name.startswith("rego-cpp")
     assert "too few" in prepared.why
 
 
-def test_the_reference_serves_what_the_fast_engine_lacks() -> None:
+def test_reference_engine_serves_builtins_that_the_fast_engine_lacks() -> None:
     rules = RULES + '\ntoken := io.jwt.decode("a.b.c")\n'
     prepared = prepare(bundle(rules=rules, tests=SHARED_TESTS), try_out=examine)
     assert prepared.engine.name.startswith("rego-cpp")
     assert "io.jwt.decode" in prepared.why
 
 
-def test_what_no_engine_serves_is_rejected_with_the_reasons_of_both() -> None:
+def test_bundle_that_both_engines_reject_reports_both_reasons() -> None:
     with pytest.raises(BundleRejected) as rejected:
         prepare(bundle(rules="package aip\n\nx if nosuch.function(1)\n", tests=SHARED_TESTS))
     assert [
@@ -292,7 +292,7 @@ def test_engines_that_decide_alike_are_certified_for_that_bundle_only() -> None:
 
 
 @pytest.mark.parametrize("turn", [allow_the_foreign, drop_obligations, drop_reasons])
-def test_one_that_decides_otherwise_is_not_and_the_input_shows_it(turn: Any) -> None:
+def test_disagreeing_engine_is_not_certified_and_the_input_is_shown(turn: Any) -> None:
     certificate = certify(BUNDLE, Otherwise(turn), Otherwise())
     assert not certificate.covers(BUNDLE, "otherwise 1", "otherwise 1")
     shown = certificate.differences[0]
@@ -300,13 +300,13 @@ def test_one_that_decides_otherwise_is_not_and_the_input_shows_it(turn: Any) -> 
     assert isinstance(shown.input, dict)
 
 
-def test_two_engines_that_fail_on_everything_agree_and_it_means_nothing() -> None:
+def test_engines_that_always_fail_are_not_certified() -> None:
     certificate = certify(BUNDLE, Otherwise(never_undefined), Otherwise(never_undefined))
     assert certificate.differences == ()
     assert not certificate.covers(BUNDLE, "otherwise 1", "otherwise 1")
 
 
-def test_a_failure_is_a_denial_and_no_allowance() -> None:
+def test_engine_failure_counts_as_a_denial_in_the_comparison() -> None:
     """Where the faster engine fails and the other denies, nothing is lost; where the other allows, it is a difference."""
     always_deny = Otherwise(lambda *_: {"allow": False})
     assert certify(BUNDLE, Otherwise(never_undefined), always_deny).differences == ()

@@ -94,7 +94,7 @@ async def test_a_server_decides_by_its_own_policy_and_says_which(server: Server)
     assert server.asked[0].query["strict-builtin-errors"] == "true"
 
 
-async def test_a_rule_that_is_true_or_false_will_do(server: Server) -> None:
+async def test_boolean_rule_is_accepted_as_a_decision(server: Server) -> None:
     async with Asked(server, path="aip/allow") as opa:
         assert (await opa.decide(document())).allow
         denied = await opa.decide(document(budget={"usd": 1}))
@@ -133,7 +133,7 @@ WRONG = {"silence": never, "a failure": fails, "no JSON": babbles, "no object": 
 
 
 @pytest.mark.parametrize("answer", WRONG.values(), ids=WRONG)
-async def test_nothing_is_allowed_by(server: Server, answer: Answer) -> None:
+async def test_failed_opa_request_raises_a_retryable_error(server: Server, answer: Answer) -> None:
     server.answer = answer
     async with Asked(server, deadline_s=DEADLINE_S) as opa:
         deciding = opa.decide(document())
@@ -174,14 +174,14 @@ async def test_a_caller_that_gives_up_is_no_failure_of_the_server(server: Server
     assert asked.circuit.state is BreakerState.CLOSED
 
 
-async def test_an_input_that_is_no_document_asks_nobody(server: Server) -> None:
+async def test_invalid_input_is_not_sent_to_the_server(server: Server) -> None:
     async with Asked(server) as opa:
         with pytest.raises(PolicyError):
             await opa.decide(object())
     assert server.asked == []
 
 
-async def test_the_token_goes_along_as_it_is_now_and_never_into_an_error(server: Server) -> None:
+async def test_current_token_is_sent_and_never_appears_in_errors(server: Server) -> None:
     tokens = iter(("first-token", "second-token"))
     async with Asked(server, lambda _: next(tokens), token="secret:OPA_TOKEN") as opa:
         await opa.decide(document())
@@ -223,16 +223,14 @@ async def test_only_the_authority_that_is_named_is_trusted(tmp_path: Path) -> No
         ("{url: 'https://opa.example.com', fail_open: true}", "fail_open"),
     ],
 )
-def test_a_setting_that_cannot_be_meant_is_refused_by_its_name(
-    tmp_path: Path, said: str, problem: str
-) -> None:
+def test_invalid_opa_setting_is_refused_by_name(tmp_path: Path, said: str, problem: str) -> None:
     (tmp_path / "aip.yaml").write_text(f"opa: {said}")
     with pytest.raises(UsageError, match=problem) as refused:
         load_settings(Home(tmp_path))
     assert "word" not in refused.value.message.replace("password", "")
 
 
-def test_where_no_server_is_named_nobody_else_is_asked(tmp_path: Path) -> None:
+def test_opa_server_is_off_unless_configured(tmp_path: Path) -> None:
     assert load_settings(Home(tmp_path)).url == ""
     (tmp_path / "aip.yaml").write_text("opa: {url: 'http://127.0.0.1:8181/', token: 'secret:OPA_TOKEN'}")
     settings = load_settings(Home(tmp_path))

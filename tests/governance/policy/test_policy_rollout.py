@@ -44,9 +44,7 @@ def trust(home: Home) -> None:
     (place / "ops.pub.pem").write_bytes(public)
 
 
-def test_rules_that_are_in_force_unsigned_are_signed_by_bringing_them_again(
-    tmp_path: Path, signed: Path
-) -> None:
+def test_reactivating_an_unsigned_policy_with_a_signature_signs_it(tmp_path: Path, signed: Path) -> None:
     """Else a platform that has come to trust a key could not read its own policy any more."""
     home = Home(tmp_path / "home")
     rollout.ensure_active(home)
@@ -61,7 +59,7 @@ def test_rules_that_are_in_force_unsigned_are_signed_by_bringing_them_again(
     assert rollout.load_versions(rollout.folder(home)) == before
 
 
-def test_the_first_policy_of_a_home_takes_the_place_of_none(
+def test_default_policy_never_replaces_a_concurrently_activated_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The preparation of a policy takes seconds, during which `aip policy reload` may activate another one."""
@@ -93,7 +91,7 @@ def in_force(*numbers: int) -> Versions:
     return versions
 
 
-def test_what_was_in_force_is_what_one_goes_back_to() -> None:
+def test_rollback_restores_the_previous_version() -> None:
     versions = in_force(1, 2, 3)
     assert versions.active == version(3)
     back = versions.rollback()
@@ -110,7 +108,7 @@ def test_the_same_version_again_is_not_its_own_predecessor() -> None:
 
 
 @pytest.mark.parametrize("act", [Versions.activate, Versions.rollback])
-def test_there_must_be_something_to_go_to(act: object) -> None:
+def test_activation_or_rollback_without_a_target_raises(act: object) -> None:
     with pytest.raises(UsageError):
         act(Versions())  # type: ignore[operator]
 
@@ -156,7 +154,7 @@ class AnyOrder(RuleBasedStateMachine):
 TestAnyOrder = AnyOrder.TestCase
 
 
-def test_the_folder_gives_back_what_it_was_given(tmp_path: Path) -> None:
+def test_saved_bundle_and_certificate_are_loaded_unchanged(tmp_path: Path) -> None:
     certificate = Certificate("d", "r", "e", "x", 1, 2, 3, 4, 5)
     kept = rollout.save_bundle(tmp_path, bundle(), certificate)
     rollout.save_versions(tmp_path, Versions().stage(kept).activate())
@@ -174,7 +172,7 @@ def test_versions_never_name_a_bundle_that_is_not_there(tmp_path: Path) -> None:
         rollout.save_versions(tmp_path, in_force(1))
 
 
-def test_a_bundle_that_is_not_what_its_name_says_is_corrupt(tmp_path: Path) -> None:
+def test_bundle_that_does_not_match_its_digest_is_corrupt(tmp_path: Path) -> None:
     kept, other = rollout.save_bundle(tmp_path, bundle()), rollout.save_bundle(tmp_path, bundle(data="{}"))
     paths = sorted(tmp_path.glob("*.tar.gz"))
     contents = [path.read_bytes() for path in paths]
@@ -207,7 +205,7 @@ def test_a_crash_between_writing_and_renaming_leaves_the_old_versions(
     assert rollout.load_versions(tmp_path) == old
 
 
-def test_tidying_removes_what_no_version_names_and_nothing_else(tmp_path: Path) -> None:
+def test_cleanup_removes_only_unreferenced_bundles(tmp_path: Path) -> None:
     kept, other = rollout.save_bundle(tmp_path, bundle()), rollout.save_bundle(tmp_path, bundle(data="{}"))
     (tmp_path / "sha256-mine.txt").write_text("mine")
     versions = Versions().stage(kept)

@@ -29,7 +29,7 @@ def trust(key: PrivateKey, name: str = "ops", scope: str = "") -> Trust:
 
 
 @pytest.mark.parametrize("algorithm", KEYS)
-def test_what_a_trusted_key_signed_is_served(algorithm: str) -> None:
+def test_bundle_signed_by_a_trusted_key_is_accepted(algorithm: str) -> None:
     key = KEYS[algorithm]
     signed = from_files(sign(files(), key, "ops", "prod"), trust(key, scope="prod"))
     assert signed.signed_by == "ops"
@@ -74,7 +74,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize(("signed", "words"), REFUSED.values(), ids=REFUSED)
-def test_a_bundle_is_refused_for(signed: dict[str, bytes], words: str) -> None:
+def test_bundle_with_an_invalid_signature_is_refused(signed: dict[str, bytes], words: str) -> None:
     with pytest.raises(BundleRejected, match=words):
         from_files(signed, trust(KEYS["EdDSA"]))
 

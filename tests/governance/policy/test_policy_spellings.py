@@ -99,13 +99,13 @@ def test_the_effect_of_a_tool_is_granted_under_every_spelling() -> None:
 @pytest.mark.parametrize(
     "condition", ['input.capability == "get-sum"', 'startswith(input.capability, "get_")']
 )
-def test_a_rule_of_ones_own_denies_every_spelling(condition: str) -> None:
+def test_custom_rule_denies_every_spelling(condition: str) -> None:
     policy = serving(bundle(rules=FORBIDS % condition, tests=None))
     assert asked(policy, "list-files").allow  # First, so that the cache has a decision to confuse with them.
     assert not any(asked(policy, called).allow for called in SPELLINGS)
 
 
-def test_a_list_of_ones_own_grants_every_spelling() -> None:
+def test_custom_allow_list_grants_every_spelling() -> None:
     policy = serving(bundle(data=json.dumps({"guest": ["get-sum"]}), tests=None))
     assert all(asked(policy, called).allow for called in SPELLINGS)
     assert not asked(policy, "get-sums").allow

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from aip.governance.projects import FairScheduler
 
 
-def test_a_project_with_a_thousand_runs_delays_nobody_elses_first() -> None:
+def test_project_with_a_thousand_runs_does_not_delay_another_project() -> None:
     sharing = FairScheduler(10)
     for number in range(1_000):
         sharing.enqueue(f"flood-{number}", "flood", 5)
@@ -33,7 +33,7 @@ def test_where_there_is_room_for_one_run_projects_take_turns_by_weight() -> None
     assert "".join(order) == "baabaabaa"
 
 
-def test_those_who_all_want_more_get_it_by_weight() -> None:
+def test_contending_projects_get_slots_by_weight() -> None:
     sharing = FairScheduler(60)
     for number in range(100):
         for project, weight in (("one", 1), ("two", 2), ("three", 3)):
@@ -69,9 +69,7 @@ def test_a_run_larger_than_the_platform_starts_alone() -> None:
     assert sharing.start_next() == ["next"]
 
 
-def test_a_run_that_is_cancelled_while_it_waits_is_forgotten_and_one_at_work_counts_when_the_root_comes_back() -> (
-    None
-):
+def test_cancelled_run_leaves_the_queue_and_a_recovered_run_holds_its_slots() -> None:
     sharing = FairScheduler(4)
     sharing.began("old", "a", 3)
     sharing.enqueue("old", "a", 3)
@@ -93,7 +91,7 @@ acts = st.lists(
 
 
 @given(acts)
-def test_whatever_comes_capacity_holds_and_all_start_in_the_end(script: list[tuple[str, str, int]]) -> None:
+def test_capacity_is_never_exceeded_and_every_run_starts(script: list[tuple[str, str, int]]) -> None:
     sharing, slots, live, waiting = FairScheduler(10), {}, [], set()
     for number, (act, project, size) in enumerate(script):
         if act == "came":
@@ -117,7 +115,7 @@ def test_whatever_comes_capacity_holds_and_all_start_in_the_end(script: list[tup
     assert waiting == set()
 
 
-def test_runs_of_the_same_code_share_cells_and_a_line_says_how_much_it_needs() -> None:
+def test_runs_of_the_same_code_share_cells_and_the_queue_reports_its_demand() -> None:
     sharing = FairScheduler(500)
     for number in range(300):
         sharing.enqueue(f"{number}", "a", 500, pools={"same": (2, 500)})

@@ -71,7 +71,7 @@ def _create(root: str, names: list[str]) -> None:
             page.create(name, NOW)
 
 
-def test_of_two_who_write_at_once_neither_is_lost(tmp_path: Path) -> None:
+def test_concurrent_writers_lose_no_project(tmp_path: Path) -> None:
     names = [[f"p{worker}-{number}" for number in range(20)] for worker in range(2)]
     context = multiprocessing.get_context("spawn")
     workers = [context.Process(target=_create, args=(str(tmp_path), mine)) for mine in names]
@@ -95,7 +95,7 @@ def test_a_project_grows_to_its_limits_and_one_beyond_them_may_shrink(what: str,
     page.put(with_so_many(most + 1))
 
 
-def test_a_change_that_fails_leaves_the_book_as_it_was(tmp_path: Path) -> None:
+def test_failed_change_leaves_the_store_unchanged(tmp_path: Path) -> None:
     book = ProjectStore(Home(tmp_path))
     with pytest.raises(UsageError), book.changed(ignore_changes) as page:
         page.create("acme", NOW)
@@ -106,7 +106,7 @@ def test_a_change_that_fails_leaves_the_book_as_it_was(tmp_path: Path) -> None:
     assert book.page().project(DEFAULT).tenant == ""
 
 
-def test_what_changes_is_recorded_before_it_holds_and_never_a_key(tmp_path: Path) -> None:
+def test_changes_are_audited_before_they_apply_and_without_keys(tmp_path: Path) -> None:
     book, told = ProjectStore(Home(tmp_path)), []
 
     def record(changes: Sequence[ProjectChange]) -> None:
@@ -166,7 +166,7 @@ def test_a_change_that_cannot_be_recorded_is_not_made(tmp_path: Path) -> None:
     assert book.page().projects == {}
 
 
-def test_a_book_that_cannot_be_read_opens_nothing(tmp_path: Path) -> None:
+def test_unreadable_store_raises_corrupt(tmp_path: Path) -> None:
     (tmp_path / "state").mkdir()
     (tmp_path / "state" / "projects.json").write_text('{"keys": 1}')
     with pytest.raises(Corrupt):
@@ -186,9 +186,7 @@ def test_a_book_that_cannot_be_read_opens_nothing(tmp_path: Path) -> None:
         (Quota(stored_bytes=100), Demand(), "stored_bytes"),
     ],
 )
-def test_a_run_fits_its_projects_quota_or_is_told_what_is_short(
-    has: Quota, asks: Demand, what: str | None
-) -> None:
+def test_exceeded_quota_names_the_resource(has: Quota, asks: Demand, what: str | None) -> None:
     use = Use(agents=7, slots=500, usd_a_day=4_000_000)
     then = Use(7 + asks.agents, 500 + asks.slots, 4_000_000 + (asks.usd_micro or 0))
 
@@ -204,7 +202,7 @@ def test_a_run_fits_its_projects_quota_or_is_told_what_is_short(
     assert refusal.value.details["what"] == what
 
 
-def test_what_is_granted_is_written_one_way() -> None:
+def test_grants_are_normalized_and_invalid_ones_refused() -> None:
     assert check_use("origin:HTTPS://API.example.com:443/v1?x=1") == "origin:https://api.example.com"
     assert check_use("origin:http://[::1]:8000/v1") == "origin:http://[::1]:8000"
     assert check_use("secret:KEY") == "secret:KEY"

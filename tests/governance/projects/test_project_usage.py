@@ -16,7 +16,7 @@ def run(agents: int = 3, slots: int = 10, usd: int | None = 5) -> Demand:
     return Demand(agents, slots, usd, {"acme.1": (agents, 10)})
 
 
-def test_runs_of_the_same_code_share_cells_and_what_lives_beside_them_counts_too() -> None:
+def test_usage_counts_shared_cells_once_and_agents_outside_plans_too() -> None:
     tally = ProjectUsage()
     tally.began("r-1", run())
     tally.began("r-2", run())
@@ -38,7 +38,7 @@ def test_money_of_ended_runs_counts_on_the_day_they_ended() -> None:
     assert tally.usd_micro(NOON + 86_400) == 0
 
 
-def test_a_run_that_goes_on_is_checked_like_a_new_one_and_a_refusal_changes_nothing() -> None:
+def test_resumed_run_is_checked_like_a_new_one_and_a_refusal_changes_nothing() -> None:
     tally, quota = ProjectUsage(), Quota(agents=5, usd_a_day=9)
     tally.ended("r-1", NOON, 4)
     tally.admit("acme", quota, "r-2", run(usd=5), NOON, LiveAgents(), 0)
@@ -78,9 +78,7 @@ def test_agents_beyond_a_runs_plan_need_room_in_the_quota() -> None:
         (Quota(usd_a_day=1_000_000), run(usd=2_500_000), "usd=2.50`"),
     ],
 )
-def test_nobody_is_told_to_wait_for_what_the_whole_quota_has_no_room_for(
-    quota: Quota, demand: Demand, enough: str
-) -> None:
+def test_demand_above_the_whole_quota_is_not_retryable(quota: Quota, demand: Demand, enough: str) -> None:
     with pytest.raises(QuotaExceeded) as refusal:
         ProjectUsage().admit("acme", quota, "r-1", demand, NOON, LiveAgents(), 0)
     assert "wait until" not in refusal.value.hint
@@ -88,7 +86,7 @@ def test_nobody_is_told_to_wait_for_what_the_whole_quota_has_no_room_for(
     assert refusal.value.details["retry"] is False
 
 
-def test_what_fits_only_beside_a_run_of_the_same_code_does_not_fit_later() -> None:
+def test_quota_hint_counts_the_slots_shared_with_another_run() -> None:
     tally = ProjectUsage()
     tally.began("r-1", run(agents=5, slots=10))
     more = Demand(6, 20, 0, {"acme.1": (11, 10)})
@@ -97,7 +95,7 @@ def test_what_fits_only_beside_a_run_of_the_same_code_does_not_fit_later() -> No
     assert "slots=20`" in refusal.value.hint
 
 
-def test_records_of_runs_do_not_go_by_waiting() -> None:
+def test_storage_quota_hint_does_not_suggest_waiting() -> None:
     with pytest.raises(QuotaExceeded) as refusal:
         check_stored("acme", Quota(stored_bytes=10), 10)
     assert "wait" not in refusal.value.hint

@@ -34,7 +34,7 @@ def test_a_code_is_good_for_a_key_of_twelve_hours() -> None:
         proven(key, page.keys, NOW + 59 + KEY_S)
 
 
-def test_a_code_that_comes_twice_ends_its_key() -> None:
+def test_reusing_a_code_revokes_its_key() -> None:
     page = Page()
     code = given(page)
     key = key_of(page, code)
@@ -43,7 +43,7 @@ def test_a_code_that_comes_twice_ends_its_key() -> None:
         proven(key, page.keys, NOW)
 
 
-def test_other_codes_change_nothing() -> None:
+def test_wrong_or_expired_codes_change_nothing() -> None:
     page = Page()
     code = given(page)
     key = key_of(page, code)
@@ -56,7 +56,7 @@ def test_other_codes_change_nothing() -> None:
     assert proven(key, page.keys, NOW)
 
 
-def test_a_key_ends_with_the_key_that_asked_for_it() -> None:
+def test_console_key_ends_with_its_parent_key() -> None:
     page = Page()
     parent, _ = mint(DEFAULT, Role.OPERATOR, "user:ada", NOW, lasts_s=3_600)
     page.add_key(parent)
@@ -69,7 +69,7 @@ def test_a_key_ends_with_the_key_that_asked_for_it() -> None:
         proven(key, page.keys, NOW)
 
 
-def test_the_end_of_a_platform_ends_them_all_and_no_other_key() -> None:
+def test_platform_stop_revokes_only_console_keys() -> None:
     page = Page()
     mine, shown = mint(DEFAULT, Role.OPERATOR, "user:ada", NOW)
     page.add_key(mine)
@@ -82,7 +82,7 @@ def test_the_end_of_a_platform_ends_them_all_and_no_other_key() -> None:
         proven(key, page.keys, NOW)
 
 
-def test_ended_keys_are_forgotten_without_an_entry_and_revoked_ones_with_one() -> None:
+def test_only_revoking_a_key_is_audited_not_its_cleanup() -> None:
     page = Page()
     given(page)
     before = Page(keys=dict(page.keys))

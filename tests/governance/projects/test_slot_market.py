@@ -56,7 +56,7 @@ def test_a_large_run_is_not_passed_by_lower_bids() -> None:
     assert gpu.prices == {"large": 100}
 
 
-def test_bids_and_runs_without_one_take_turns_and_nobody_queues_where_nobody_bids() -> None:
+def test_runs_with_and_without_bids_alternate_and_no_bids_means_no_queue() -> None:
     gpu, order = market(*((f"bid-{number}", 1, 400) for number in range(3))), []
     for number in range(3):
         gpu.enqueue(f"free-{number}", "b", wants(f"free-{number}"))
@@ -75,7 +75,7 @@ others = st.lists(st.tuples(st.integers(1, 3), st.none() | bids), max_size=8)
 
 
 @given(others, st.integers(0, 8), st.integers(0, 3), bids, bids, st.integers(0, 8))
-def test_a_run_that_wants_one_slot_gains_nothing_by_bidding_other_than_its_worth(
+def test_truthful_bidding_is_optimal_for_one_slot(
     rivals: list[tuple[int, int | None]], capacity: int, taken: int, worth: int, other: int, place: int
 ) -> None:
     def gain(bid: int) -> int:
@@ -100,7 +100,7 @@ acts = st.lists(
 
 
 @given(acts)
-def test_whatever_comes_all_start_in_the_end(script: list[tuple[str, int, int]]) -> None:
+def test_every_run_eventually_starts(script: list[tuple[str, int, int]]) -> None:
     gpu, live, waiting = SlotMarket(), [], set()
 
     def start() -> None:
@@ -124,7 +124,9 @@ def test_whatever_comes_all_start_in_the_end(script: list[tuple[str, int, int]])
 
 
 @given(st.integers(0, 2**53), st.integers(1, 10**6), st.integers(1, 10**8))
-def test_what_a_price_costs_can_be_paid(money: int, slots: int, milliseconds: int) -> None:
+def test_affordable_price_is_the_highest_that_the_money_covers(
+    money: int, slots: int, milliseconds: int
+) -> None:
     price = affordable(money, slots, milliseconds / 1_000)
     assert (
         cost(price, slots, milliseconds / 1_000) <= money < cost(price + 1, slots, milliseconds / 1_000) + 1

@@ -168,7 +168,7 @@ async def with_liars(size: int, seed: int, *, is_new: bool) -> None:
 
 @pytest.mark.parametrize("is_new", [False, True], ids=["refresh", "new key"])
 @pytest.mark.parametrize(("size", "seeds"), [(4, 6), (7, 1), pytest.param(10, 1, marks=pytest.mark.nightly)])
-async def test_the_key_goes_on_and_exactly_the_faulty_are_named(
+async def test_key_survives_faulty_holders_and_exactly_those_are_named(
     size: int, seeds: int, is_new: bool, thorough: bool
 ) -> None:
     """T2, T5."""

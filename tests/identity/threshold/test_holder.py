@@ -55,7 +55,7 @@ async def commit(world: World) -> Commit:
         (lambda one: {"subject": NOW + 3_600}, "another time"),
     ],
 )
-async def test_a_holder_signs_nothing_that_it_could_not_check(world: World, change, says: str) -> None:
+async def test_holder_refuses_to_sign_an_unverifiable_request(world: World, change, says: str) -> None:
     request = await commit(world)
     with pytest.raises(AIPError, match=says):
         honest(world.holders["node-0"], replace(request, **change(request)))

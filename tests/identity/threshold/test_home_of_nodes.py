@@ -44,7 +44,7 @@ def home(empty: Home) -> Home:
     return empty
 
 
-def test_stored_records_and_shares_still_recover_both_keys(home: Home) -> None:
+def test_stored_records_and_shares_still_recover_both_keys_of_format_1(home: Home) -> None:
     public = issuing_key(home).public_key()
     assert msgspec.convert(STORED["holding"], Holding).record == files.record_of(home, files.ISSUING)
     Recovered(home, [parse(text, "share") for text in STORED["shares"]], None).restore(lambda: None)

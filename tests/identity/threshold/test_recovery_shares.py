@@ -73,7 +73,7 @@ def spread(home: Home) -> Home:
     ],
     ids=["windows", "no mark", "quoted", "word processor", "quoted twice", "retyped"],
 )
-def test_a_share_is_read_as_people_pass_it_on(data: bytes, tmp_path: Path) -> None:
+def test_share_is_parsed_after_mailing_or_retyping(data: bytes, tmp_path: Path) -> None:
     (tmp_path / "share").write_bytes(data)
     assert read_share(tmp_path / "share").value == SHARE.value
 

@@ -130,7 +130,9 @@ def test_a_change_is_found_although_the_kernel_has_dropped_its_event(tmp_path: P
     assert taken(tmp_path, None, flood)["z/journal"] == b"newer"
 
 
-def test_a_home_that_never_rests_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_constantly_changing_data_directory_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(snapshot, "SETTLE_WITHIN_S", -1.0)
     write(tmp_path, {"old": b""}, is_old=True)
     with pytest.raises(Unavailable, match="did not rest"):

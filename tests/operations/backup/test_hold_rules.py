@@ -37,7 +37,7 @@ class Broker(Messages):
         return again
 
 
-def test_no_time_limit_of_a_held_message_runs_and_its_line_goes_on():
+def test_held_message_pauses_its_deadlines_and_does_not_block_later_ones():
     broker = Broker()
     line = broker.send("m-1", within_s=70.0).line
     broker.send("m-2")

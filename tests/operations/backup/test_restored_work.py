@@ -174,7 +174,7 @@ def test_a_missed_firing_is_held_and_an_operator_releases_it_through_the_gateway
         until(lambda: platform.schedule("payment")["started"] == 1)
 
 
-def test_the_newer_log_settles_work_and_repeats_what_operators_have_done(paid):
+def test_newer_log_settles_work_and_reapplies_operator_actions(paid):
     with opened("old") as platform:
         done, cancelled, untouched, halfway, run = waiting(
             platform,

@@ -42,7 +42,7 @@ def node(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_nodes_of_one_cluster_believe_each_other(node: Path) -> None:
+def test_nodes_of_one_cluster_trust_each_others_certificates(node: Path) -> None:
     greet(node, node, "10.0.0.2")
     greet(node, node, "worker-1")
 
@@ -67,5 +67,5 @@ def test_keys_are_for_their_owner_alone(node: Path) -> None:
     }
 
 
-def test_own_addresses_are_addresses() -> None:
+def test_own_addresses_include_loopback() -> None:
     assert "127.0.0.1" in certificate.own_addresses()

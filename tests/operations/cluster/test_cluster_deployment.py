@@ -25,7 +25,7 @@ POD = KINDS["StatefulSet"]["spec"]["template"]["spec"]
 CONTAINER = POD["containers"][0]
 
 
-def test_kubernetes_takes_it_by_its_own_definitions() -> None:
+def test_manifest_is_valid_by_the_kubernetes_schemas() -> None:
     assert problems_of(TEXT) == []
     misspelt = TEXT.replace("resourceNames", "resourceName", 1).replace("replicas: 3", "replicas: x")
     assert [problem.partition(":")[0] for problem in problems_of(misspelt)] == [
@@ -34,7 +34,7 @@ def test_kubernetes_takes_it_by_its_own_definitions() -> None:
     ]
 
 
-def test_it_runs_the_image_that_the_dockerfile_names() -> None:
+def test_manifest_runs_the_image_that_the_dockerfile_names() -> None:
     assert CONTAINER["image"] == f"aip:{VERSION}"
     assert f"-t aip:{VERSION} " in (CONFIGS / "Dockerfile").read_text()
 

@@ -49,7 +49,7 @@ SOURCES = {
 
 
 @pytest.mark.parametrize("name", SOURCES)
-def test_what_is_checked_in_is_what_is_rendered(name: str) -> None:
+def test_checked_in_configs_match_the_rendered_ones(name: str) -> None:
     source, kind = SOURCES[name]
     text = render(read((CONFIGS / source).read_bytes(), source), kind).text()
     assert (CONFIGS / name).read_text() == text, (
@@ -58,7 +58,7 @@ def test_what_is_checked_in_is_what_is_rendered(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in SOURCES if name.startswith("ray-up")])
-def test_ray_takes_each_file_by_its_own_schema(name: str) -> None:
+def test_each_file_is_valid_by_rays_schema(name: str) -> None:
     assert problems_of((CONFIGS / name).read_text()) == []
 
 
@@ -72,9 +72,7 @@ def definitions() -> dict[str, str]:
 @pytest.mark.parametrize(
     ("name", "kind"), [("raycluster", "RayCluster"), ("gateway", "RayCluster"), ("rayjob", "RayJob")]
 )
-def test_kuberay_takes_each_manifest_by_its_own_definition(
-    name: str, kind: str, definitions: dict[str, str]
-) -> None:
+def test_each_manifest_is_valid_by_kuberays_crd(name: str, kind: str, definitions: dict[str, str]) -> None:
     text = (CONFIGS / "kuberay" / f"{name}.yaml").read_text()
     assert problems_of(text, [definitions[kind]]) == []
     assert problems_of(text.replace("rayStartParams", "rayStartParameters"), [definitions[kind]]) != []
@@ -101,11 +99,11 @@ SHAPES = {
 
 
 @pytest.mark.parametrize("shape", [shape for shape in SHAPES if "kuberay" not in shape])
-def test_ray_takes_every_shape(shape: str) -> None:
+def test_every_cluster_shape_renders_a_valid_ray_config(shape: str) -> None:
     assert problems_of(render(read(SHAPES[shape], "cluster.yaml")).text()) == []
 
 
-def test_kuberay_takes_every_shape_and_kind(definitions: dict[str, str]) -> None:
+def test_every_shape_and_kind_renders_a_valid_kuberay_manifest(definitions: dict[str, str]) -> None:
     specs = [read(source, "cluster.yaml") for shape, source in SHAPES.items() if "kuberay" in shape]
     texts = [render(spec, kind).text() for spec in specs for kind in ("cluster", "service", "job", "secret")]
     assert (
@@ -121,7 +119,7 @@ def judged(cluster: Any, *definitions: str) -> list[str]:
         return []
 
 
-def test_a_manifest_that_a_person_goes_on_with_is_judged_by_the_operators_rules() -> None:
+def test_edited_manifest_is_checked_against_the_operators_rules() -> None:
     cluster = rendered_documents(KUBERAY)[1]
     cluster["spec"]["enableInTreeAutoscaling"] = False
     (workers,) = cluster["spec"]["workerGroupSpecs"]
@@ -147,7 +145,7 @@ def test_the_operators_deployment_says_which_feature_gates_are_on() -> None:
     assert judged(cluster, yaml.safe_dump(operator)) == []
 
 
-def test_a_machine_of_google_with_gpus_is_not_asked_to_move() -> None:
+def test_gcp_gpu_machine_terminates_on_host_maintenance() -> None:
     """docs.cloud.google.com/compute/docs/instances/setting-vm-host-options, "Limitations"."""
     for shape, wanted in (("gcp", None), ("gcp gpu", {"onHostMaintenance": "TERMINATE"})):
         workers = rendered(SHAPES[shape])["available_node_types"]["agents"]
@@ -158,7 +156,7 @@ def test_a_machine_of_google_with_gpus_is_not_asked_to_move() -> None:
 
 
 @pytest.mark.parametrize("source", [AWS, HOSTS])
-def test_no_start_ends_the_ray_of_others_and_each_is_behind_a_token(source: str) -> None:
+def test_start_commands_never_run_ray_stop_and_enable_token_auth(source: str) -> None:
     manifest = rendered(source)
     commands = [*manifest["head_start_ray_commands"], *manifest["worker_start_ray_commands"]]
     assert all("ray start" in command and "ray stop" not in command for command in commands)
@@ -184,7 +182,7 @@ def rendered_documents(source: str) -> list[Any]:
     return list(yaml.safe_load_all(render(read(source, "cluster.yaml")).text()))
 
 
-def test_code_of_others_can_be_shut_in_wherever_aip_itself_is_in_a_container() -> None:
+def test_containers_get_the_seccomp_profile_that_sandboxes_need() -> None:
     machine = rendered(AWS)
     profile = re.search(r"'(.+)' >(\S+)", machine["initialization_commands"][0])
     assert profile is not None
@@ -202,7 +200,7 @@ def test_code_of_others_can_be_shut_in_wherever_aip_itself_is_in_a_container() -
 
 
 @given(words=st.text(st.sampled_from("ab '\"{}$#:\n-"), min_size=1, max_size=300))
-def test_a_command_of_a_person_arrives_as_it_was_written(words: str) -> None:
+def test_setup_command_is_rendered_unchanged(words: str) -> None:
     spec = read(yaml.safe_dump({**yaml.safe_load(AWS), "setup": [words]}), "cluster.yaml")
     assert yaml.safe_load(render(spec).text())["setup_commands"][0] == words
 
@@ -325,7 +323,7 @@ def test_the_examples_have_no_setting_without_an_effect() -> None:
         ("- aws", "not a cluster"),
     ],
 )
-def test_a_cluster_that_cannot_be_is_named_with_its_place(source: str, told: str) -> None:
+def test_invalid_cluster_spec_is_refused_with_its_location(source: str, told: str) -> None:
     with pytest.raises(UsageError) as refused:
         read(source, "cluster.yaml")
     assert told in refused.value.message + json.dumps(refused.value.details, ensure_ascii=False)

@@ -38,7 +38,7 @@ def numbers(names: list[str]) -> list[int]:
     return [known[name] for name in names if name in known]
 
 
-def test_a_sandbox_closes_under_the_profile_and_needs_each_call_that_it_leaves() -> None:
+def test_sandbox_starts_under_the_profile_and_needs_each_allowed_syscall() -> None:
     if probe().missing(Demand()):
         pytest.skip("this machine cannot close a sandbox")
     refused = numbers(ray_up.REFUSED)
@@ -57,6 +57,6 @@ def test_a_sandbox_closes_under_the_profile_and_needs_each_call_that_it_leaves()
     }
 
 
-def test_what_is_checked_in_is_the_profile() -> None:
+def test_checked_in_seccomp_profile_is_up_to_date() -> None:
     kept = Path(__file__).parents[3] / "configs" / "seccomp.json"
     assert kept.read_text() == ray_up.seccomp_profile() + "\n"

@@ -255,7 +255,7 @@ CLUSTERS: list[tuple[str, Changes, str]] = [
 
 
 @pytest.mark.parametrize(("source", "changes", "told"), CLUSTERS)
-def test_what_the_operator_refuses_in_a_cluster(source: str, changes: Changes, told: str) -> None:
+def test_cluster_that_the_operator_refuses_is_reported(source: str, changes: Changes, told: str) -> None:
     found = list(problems(resource("RayCluster", changes), ALL_GATES))
     assert any(told in problem for problem in found), (source, found)
 
@@ -480,7 +480,7 @@ OTHERS: list[tuple[str, str, Changes, str]] = [
 
 
 @pytest.mark.parametrize(("source", "kind", "changes", "told"), OTHERS)
-def test_what_the_operator_refuses_in_a_job_or_a_service(
+def test_job_or_service_that_the_operator_refuses_is_reported(
     source: str, kind: str, changes: Changes, told: str
 ) -> None:
     found = list(problems(resource(kind, changes), ALL_GATES))
@@ -508,7 +508,7 @@ def test_what_the_operator_refuses_in_a_job_or_a_service(
         ("RayCronJob", {"spec.schedule": "@every 90m"}),
     ],
 )
-def test_what_the_operator_takes_is_not_refused(kind: str, changes: Changes) -> None:
+def test_resource_that_the_operator_accepts_has_no_problems(kind: str, changes: Changes) -> None:
     assert list(problems(resource(kind, changes))) == []
 
 
@@ -525,7 +525,7 @@ ANYTHING = st.recursive(
 
 
 @given(kind=st.sampled_from(sorted(KINDS)), spec=ANYTHING, head=ANYTHING)
-def test_whatever_stands_in_a_resource_is_judged(kind: str, spec: Any, head: Any) -> None:
+def test_arbitrary_spec_values_give_problems_without_crashing(kind: str, spec: Any, head: Any) -> None:
     """Also where a definition leaves types open."""
     nested = {**spec, "headGroupSpec": head} if isinstance(spec, dict) else spec
     assert all(

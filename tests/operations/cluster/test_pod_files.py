@@ -38,7 +38,7 @@ def pod(server: ApiServer, folder: Path, said: list[str] | None = None) -> tuple
     return home, KeySecret(server.api, NAME, home, print if said is None else said.append)
 
 
-async def test_the_next_head_has_the_keys_but_no_erased_one_and_the_former_writes_no_more(
+async def test_new_head_gets_unerased_keys_and_the_former_head_cannot_write(
     server: ApiServer, tmp_path: Path
 ) -> None:
     (first, head), (second, other) = pod(server, tmp_path / "0"), pod(server, tmp_path / "1")

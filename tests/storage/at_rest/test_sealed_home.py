@@ -168,9 +168,7 @@ def test_a_process_may_be_killed_at_any_step(convert: Callable[[Home], int], hom
     assert 20 < step < STEPS_MAX - 1
 
 
-def test_without_its_key_a_home_says_so_and_loses_nothing(
-    home: Home, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_missing_key_raises_and_changes_no_file(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     wish(home)
     seal_home(home)
     before = files(home)
@@ -456,7 +454,7 @@ def test_sealing_in_the_background_may_be_killed_at_any_step(home: Home) -> None
     assert 20 < step < STEPS_MAX - 1
 
 
-def test_an_open_home_does_no_cryptography_and_takes_no_locks(home: Home) -> None:
+def test_unencrypted_home_does_no_cryptography_and_takes_no_locks(home: Home) -> None:
     """Counted in a new process: the audit events of the interpreter name each lock and import."""
     code = """
 import sys

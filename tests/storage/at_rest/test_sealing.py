@@ -21,7 +21,7 @@ def seal_of(key: str) -> Seal:
 @seed(1)
 @settings(max_examples=100, deadline=None)
 @given(data=st.binary(max_size=300), name=st.text(max_size=20), kind=st.sampled_from(["secrets", "keys"]))
-def test_what_was_sealed_opens(data: bytes, name: str, kind: str) -> None:
+def test_sealed_data_round_trips(data: bytes, name: str, kind: str) -> None:
     sealed = Seal(KEY).seal(kind, name, data)
     assert is_sealed(sealed)
     assert len(sealed) == len(data) + OVERHEAD_BYTES
@@ -51,7 +51,7 @@ def test_a_moved_file_is_refused(kind: str, name: str) -> None:
         seal.open(kind, name, seal.seal("secrets", "A", b"known"))
 
 
-def test_another_key_is_told_from_damage() -> None:
+def test_wrong_key_is_distinguished_from_damage() -> None:
     sealed = seal_of(KEY).seal("secrets", "A", b"known")
     with pytest.raises(HomeKeyNeeded, match="encrypted with the key"):
         seal_of(OTHER).open("secrets", "A", sealed)

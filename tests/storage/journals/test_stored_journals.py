@@ -103,7 +103,7 @@ def test_each_kind_has_a_journal_of_each_version(kind: str) -> None:
 
 
 @pytest.mark.parametrize("folder", of("run"))
-def test_a_run(folder: Path) -> None:
+def test_stored_run_journal_is_read(folder: Path) -> None:
     events = [event for _, event in ev.recorded(open_copy(folder, ev.FORM))]
     if folder.name == f"run-{ev.FORM.version}":
         kinds = {*map(type, events), ev.ServiceUpdated}  # That one is in the journal of a service.
@@ -134,7 +134,7 @@ def test_a_run(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("folder", of("council"))
-def test_the_replica_of_a_council(folder: Path) -> None:
+def test_stored_council_journal_is_read(folder: Path) -> None:
     log, journal = council_log.Log(signers_of(4)["acme"].council), open_copy(folder, council_log.FORM)
     replay(journal, log)
     assert {record.kind for record in journal.replay()} == set(council_log.Entry)
@@ -145,7 +145,7 @@ def test_the_replica_of_a_council(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("folder", of("member"))
-def test_the_replica_of_a_home(folder: Path, tmp_path: Path) -> None:
+def test_stored_replica_journal_is_read(folder: Path, tmp_path: Path) -> None:
     copy = shutil.copytree(folder, tmp_path / "copy")
     store = MemberStore(DiskStorage(copy / "journal", "a newer member"), BlobFolder(copy / "blobs"))
     assert (store.id, store.initial()[0], store.table.nodes) == (1, HardState(2, 1, 4), {1: "node-0"})
@@ -159,7 +159,7 @@ def test_the_replica_of_a_home(folder: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("folder", of("service"))
-def test_a_service_whose_journal_was_shortened(folder: Path) -> None:
+def test_stored_compacted_service_journal_is_read(folder: Path) -> None:
     events = list(ev.recorded(open_copy(folder, ev.FORM)))
     assert [index for index, event in events if isinstance(event, ev.CallsCharged)] == [6, 7]
     found = [event for _, event in events]
@@ -173,7 +173,7 @@ def test_a_service_whose_journal_was_shortened(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("folder", of("root"))
-def test_what_the_orchestrator_declared(folder: Path) -> None:
+def test_stored_orchestrator_declarations_are_read(folder: Path) -> None:
     journal = open_copy(folder, declarations.FORM)
     told = Declarations()
     replay(journal, told)
@@ -193,14 +193,14 @@ def test_what_the_orchestrator_declared(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("folder", of("registry"))
-def test_what_agents_can_do(folder: Path) -> None:
+def test_stored_deployed_types_are_read(folder: Path) -> None:
     types = deployed_types.deployed_types(folder)
     assert list(types) == ["clerk@3f2a9c01d2e4"]
     assert list(types["clerk@3f2a9c01d2e4"].manifest["capabilities"]) == ["read"]
 
 
 @pytest.mark.parametrize("folder", of("checkpoint"))
-def test_what_agents_left(folder: Path) -> None:
+def test_stored_checkpoints_are_read(folder: Path) -> None:
     shard = checkpoint.ShardState()
     assert replay(open_copy(folder, checkpoint.FORM), shard)[0], "it has a snapshot"
     table = shard.table
@@ -239,7 +239,7 @@ def test_what_agents_left(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("folder", of("steps"))
-def test_the_steps_of_work_at_hand(folder: Path) -> None:
+def test_stored_step_log_is_read(folder: Path) -> None:
     table = step_log.StepTable()
     assert replay(open_copy(folder, step_log.FORM), table)[0], "it has a snapshot"
     (log,) = table.logs.values()
@@ -248,7 +248,7 @@ def test_the_steps_of_work_at_hand(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("folder", of("memory"))
-def test_what_was_remembered(folder: Path) -> None:
+def test_stored_memory_journal_is_read(folder: Path) -> None:
     held = Contents()
     replay(open_copy(folder, contents.FORM), held)
     old, new = held.items.values()
@@ -260,7 +260,7 @@ def test_what_was_remembered(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("folder", of("reputation"))
-def test_how_well_agents_have_worked(folder: Path) -> None:
+def test_stored_reputation_journal_is_read(folder: Path) -> None:
     known = reputation.Reputations()
     replay(open_copy(folder, reputation.FORM), known)
     marks = known.marks("clerk@3f2a9c01d2e4", 1_003.0, "user:ada")
@@ -279,7 +279,7 @@ def test_outside_agents_of_earlier_journals_are_known(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("folder", of("bank"))
-def test_payments_and_amounts_that_are_held(folder: Path) -> None:
+def test_stored_bank_journal_is_read(folder: Path) -> None:
     books = Books()
     replay(open_copy(folder, bank.FORM), books)
     acme, beta = books.balance("project:acme"), books.balance("project:beta")
@@ -289,7 +289,7 @@ def test_payments_and_amounts_that_are_held(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("folder", of("ledger"))
-def test_the_ledger(folder: Path) -> None:
+def test_stored_ledger_journal_is_read(folder: Path) -> None:
     held = platform_ledger.PlatformLedger()
     assert replay(open_copy(folder, platform_ledger.FORM), held)[0], "it has a snapshot"
     (key,) = held.accounts.values()
@@ -300,7 +300,7 @@ def test_the_ledger(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("folder", of("rules"))
-def test_the_memory_of_rules(folder: Path) -> None:
+def test_stored_rule_memory_is_read(folder: Path) -> None:
     held = rule_memory.RuleMemory()
     assert replay(open_copy(folder, rule_memory.FORM), held)[0], "it has a snapshot"
     asked = (
@@ -321,7 +321,7 @@ def test_the_memory_of_rules(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("folder", of("broker"))
-def test_messages_that_were_accepted(folder: Path) -> None:
+def test_stored_message_journal_is_read(folder: Path) -> None:
     held = Messages()
     replay(open_copy(folder, messages.FORM), held)
     states = {message.id: str(progress.state) for message, progress in held.listed()}
@@ -375,7 +375,7 @@ def test_a_journal_goes_on_in_the_version_of_its_writer_and_is_read_as_one(tmp_p
         open_copy(folder)
 
 
-def test_each_version_is_lifted_by_all_that_came_after_it(tmp_path: Path) -> None:
+def test_each_version_is_migrated_through_all_later_ones(tmp_path: Path) -> None:
     """Three AIPs write one journal, one after the other, and snapshot it."""
 
     def lift(number: int) -> Lift:

@@ -44,7 +44,9 @@ def write_journal(folder: Path, version: int) -> None:
 
 
 @pytest.mark.parametrize("changed", [{"messages": stores.MESSAGES.version + 1}, {"workspaces": 1}])
-def test_no_command_and_no_start_touches_it(changed: dict[str, int], tmp_path: Path) -> None:
+def test_newer_data_directory_is_refused_untouched_by_commands_and_start(
+    changed: dict[str, int], tmp_path: Path
+) -> None:
     home = with_formats(tmp_path, **changed)
     before = files_of(home)
     for words in ("up", "run list", "project create acme", "keys seal", "gc", f"backup {tmp_path}/copy"):
@@ -78,7 +80,7 @@ def test_a_later_journal_is_found_without_the_record(
     assert files_of(home) == before
 
 
-def test_an_earlier_record_is_raised_and_a_damaged_one_is_named(tmp_path: Path) -> None:
+def test_older_format_record_is_upgraded_and_a_damaged_one_raises(tmp_path: Path) -> None:
     home = with_formats(tmp_path, messages=1)
     record_formats(home)
     assert formats.recorded(home) == formats.versions()
