@@ -13,7 +13,7 @@ TIMES = st.lists(st.tuples(st.integers(0, 20), st.integers(0, 3)), max_size=20)
 
 
 @given(TIMES, TIMES)
-def test_the_timer_rings_in_time_for_every_alarm_and_is_never_set_in_vain(
+def test_timer_fires_in_time_for_every_alarm_and_is_never_set_needlessly(
     first: list[tuple[int, int]], later: list[tuple[int, int]]
 ) -> None:
     order = [TaskRun(task(f"t{number}"), number) for number in range(4)]

@@ -33,7 +33,7 @@ def age(tmp_path: Path, ref: ArtifactRef, touched_s: float) -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"x", os.urandom(100_000)])
-def test_what_is_put_is_got_again_under_its_own_hash(store: ArtifactStore, data: bytes) -> None:
+def test_artifact_round_trips_under_its_hash(store: ArtifactStore, data: bytes) -> None:
     ref = store.put(data)
     assert ref == ArtifactRef.of(data)
     assert store.get(ref) == data
@@ -42,7 +42,7 @@ def test_what_is_put_is_got_again_under_its_own_hash(store: ArtifactStore, data:
     assert len(list(store.objects())) == 1
 
 
-def test_nothing_but_the_exact_bytes_is_ever_returned(store: ArtifactStore, tmp_path: Path) -> None:
+def test_corrupt_or_missing_artifact_raises(store: ArtifactStore, tmp_path: Path) -> None:
     ref = store.put(b"the truth")
     path = tmp_path / "objects" / ref.sha256[:2] / ref.sha256[2:]
     path.write_bytes(b"the trath")
@@ -68,7 +68,7 @@ def test_a_name_from_outside_never_becomes_a_path(store: ArtifactStore, name: st
         store.hold("../" + name, [])
 
 
-def test_sizes_are_bounded_and_a_full_disk_is_said_so(store: ArtifactStore, tmp_path: Path) -> None:
+def test_oversized_artifact_and_full_disk_raise(store: ArtifactStore, tmp_path: Path) -> None:
     with pytest.raises(InvalidPayload, match="limit"):
         ArtifactStore(tmp_path / "small", size_bytes_max=10).put(b"x" * 11)
     full = ArtifactStore(tmp_path / "full", free_bytes_min=2**62)
@@ -77,7 +77,7 @@ def test_sizes_are_bounded_and_a_full_disk_is_said_so(store: ArtifactStore, tmp_
     assert list(full.objects()) == []
 
 
-def test_only_what_nobody_holds_and_is_old_enough_is_collected(store: ArtifactStore, tmp_path: Path) -> None:
+def test_only_old_unreferenced_artifacts_are_collected(store: ArtifactStore, tmp_path: Path) -> None:
     mine, shared, old, fresh = (store.put(name) for name in (b"mine", b"shared", b"old", b"fresh"))
     store.hold("r-1", [mine, shared])
     store.hold("r-2", [shared])
@@ -107,7 +107,7 @@ def test_an_object_that_is_renewed_while_it_is_collected_comes_back(store: Artif
     assert store.get(ref) == b"just renewed"
 
 
-def test_what_was_half_written_is_thrown_away_and_never_seen(store: ArtifactStore, tmp_path: Path) -> None:
+def test_half_written_artifact_is_hidden_and_collected(store: ArtifactStore, tmp_path: Path) -> None:
     left = tmp_path / "temp" / "tmpleft"
     left.write_bytes(b"half")
     os.utime(left, (1_000.0, 1_000.0))
@@ -116,7 +116,7 @@ def test_what_was_half_written_is_thrown_away_and_never_seen(store: ArtifactStor
     assert not left.exists()
 
 
-def test_a_torn_last_line_counts_for_nothing_and_spoils_nothing(store: ArtifactStore, tmp_path: Path) -> None:
+def test_torn_last_line_of_a_refs_file_is_ignored(store: ArtifactStore, tmp_path: Path) -> None:
     first, second = store.put(b"1"), store.put(b"2")
     store.hold("r-1", [first])
     with (tmp_path / "refs" / "r-1").open("a") as file:
@@ -127,7 +127,7 @@ def test_a_torn_last_line_counts_for_nothing_and_spoils_nothing(store: ArtifactS
 
 
 @given(st.lists(st.tuples(st.sampled_from("+-"), st.sampled_from([A, B, C]))))
-def test_a_run_holds_what_it_took_last_and_did_not_drop(acts: list[tuple[str, str]]) -> None:
+def test_last_entry_per_digest_decides_whether_a_run_holds_it(acts: list[tuple[str, str]]) -> None:
     last = {digest: sign for sign, digest in acts}
     assert held(f"{sign} {digest}\n" for sign, digest in acts) == {
         one for one, sign in last.items() if sign == "+"

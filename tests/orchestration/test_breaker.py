@@ -198,7 +198,7 @@ def test_two_cells_do_not_probe_in_step() -> None:
     assert len(times_s) == 20
 
 
-def test_a_half_open_circuit_hands_out_so_many_probes_and_no_more() -> None:
+def test_half_open_circuit_permits_only_the_configured_probes() -> None:
     """CircuitBreakerStateMachineTest.shouldOnlyPermitFourCallsInHalfOpenState"""
     circuit = Circuit().to(OPEN, HALF_OPEN)
     assert [circuit.acquire() for _ in range(6)] == [True] * 4 + [False] * 2
@@ -274,7 +274,7 @@ def test_an_answer_from_before_the_opening_is_counted_but_changes_nothing() -> N
     assert circuit.counts == (100 * 4 / 7, 3, 7, 4, 0)
 
 
-def test_a_straggler_is_no_evidence_of_recovery_nor_against_it() -> None:
+def test_late_answer_does_not_count_as_a_probe() -> None:
     """Ours: resilience4j counts every answer that arrives while half open as a probe's."""
     circuit = Circuit().to(OPEN)
     circuit.now += 5.0
@@ -288,7 +288,7 @@ def test_a_straggler_is_no_evidence_of_recovery_nor_against_it() -> None:
     assert [circuit.acquire() for _ in range(4)] == [True, True, True, False]
 
 
-def test_an_answer_nobody_was_permitted_to_ask_for_is_no_probe() -> None:
+def test_answer_without_a_permit_does_not_count_as_a_probe() -> None:
     circuit = Circuit().to(OPEN, HALF_OPEN)
     circuit.now += 1.0
     circuit.answer("ffffffff")
@@ -389,7 +389,7 @@ STEPS = st.lists(
 
 
 @given(steps=STEPS, growth=st.sampled_from([1.0, 2.0]))
-def test_no_history_hands_out_too_many_probes(steps: list[tuple[str, object]], growth: float) -> None:
+def test_probe_limit_holds_for_any_call_sequence(steps: list[tuple[str, object]], growth: float) -> None:
     config = BreakerConfig(
         window_calls=4,
         calls_min=2,

@@ -42,7 +42,7 @@ def refused(answer: Reservation | BudgetExceeded) -> BudgetExceeded:
     return answer
 
 
-def test_what_an_agent_reserves_is_reserved_on_its_whole_path_and_nowhere_else() -> None:
+def test_reservation_applies_to_the_account_and_its_ancestors_only() -> None:
     book = ledger(tokens=100)
     granted(book.reserve("plan/read/ada", {"tokens": 60}))
     reserved = {name: dict(book.statement(name).reserved) for name in book.accounts()}
@@ -83,7 +83,7 @@ def test_a_reservation_that_fits_in_one_unit_but_not_in_another_takes_neither() 
     assert book.available("plan", "usd_micro") == 10
 
 
-def test_what_was_not_spent_goes_back_and_what_was_spent_stays() -> None:
+def test_settling_charges_the_spent_amount_and_releases_the_rest() -> None:
     book = ledger(tokens=100)
     book.settle(granted(book.reserve("plan/read/ada", {"tokens": 60})), {"tokens": 45})
     assert book.available("plan", "tokens") == 55
@@ -139,7 +139,7 @@ def test_each_overrun_records_only_what_it_added() -> None:
 
 
 @pytest.mark.parametrize("wrong", [{"tokens": -1}, {"tokens": 1.5}])
-def test_both_sides_of_a_draw_are_looked_at(wrong: dict[str, int]) -> None:
+def test_draw_validates_both_wanted_and_minimum_amounts(wrong: dict[str, int]) -> None:
     for wanted, at_least in ((wrong, {"tokens": 0}), ({"tokens": 0}, wrong)):
         with pytest.raises(UsageError, match="not an amount"):
             ledger(tokens=100).draw("plan", wanted, at_least)
@@ -181,7 +181,7 @@ def test_reports_name_totals_so_that_a_repeated_or_late_one_changes_nothing() ->
         book.settle(held, {"tokens": 30})
 
 
-def test_a_draw_gets_what_it_needs_and_of_what_it_would_like_a_quarter_of_the_rest_at_most() -> None:
+def test_draw_gets_its_minimum_and_at_most_a_quarter_of_the_remainder() -> None:
     book = ledger(tokens=100)
     first = granted(book.draw("plan/read/ada", {"tokens": 90}, {"tokens": 0}))
     assert first.amounts == {"tokens": 25}
@@ -193,7 +193,7 @@ def test_a_draw_gets_what_it_needs_and_of_what_it_would_like_a_quarter_of_the_re
     assert granted(book.draw("plan/read/ada", {"tokens": 5}, {})).amounts == {"tokens": 0}
 
 
-def test_all_that_a_lost_drawer_held_counts_as_spent() -> None:
+def test_reservations_of_a_lost_holder_count_as_spent() -> None:
     book = ledger(tokens=100)
     held = granted(book.reserve("plan/read/ada", {"tokens": 30}, holder="cell/1"))
     book.report(held, {"tokens": 10})
@@ -246,7 +246,7 @@ def test_amounts_are_whole_bounded_and_of_few_units(amounts: dict[str, int]) -> 
 
 
 @pytest.mark.parametrize("account", ["", "/", "plan/", "/plan", "plan//x", "/".join("a" * (DEPTH_MAX + 1))])
-def test_a_path_that_is_none_is_refused(account: str) -> None:
+def test_invalid_account_path_is_refused(account: str) -> None:
     with pytest.raises(UsageError, match="not an account"):
         Ledger().open(account)
 

@@ -73,7 +73,7 @@ def test_a_lease_that_closes_gives_back_what_it_did_not_spend() -> None:
     assert (statement.spent, statement.reserved) == ({"tokens": 8}, {})
 
 
-def test_a_closing_lease_spends_nothing_and_repeats_itself_word_for_word() -> None:
+def test_closing_lease_spends_nothing_and_repeats_the_same_settlement() -> None:
     book, lease = ledger(), BudgetLease("plan", "cell/1", CHUNKS)
     fill(lease, book, ONE)
     lease.spend({"tokens": 8})
@@ -139,7 +139,7 @@ def test_a_charge_without_any_draw_reaches_the_ledger() -> None:
     assert book.statement("plan").spent == {"tokens": 7}
 
 
-def test_a_lease_does_not_pester_a_ledger_that_has_nothing_to_spare() -> None:
+def test_lease_stops_prefetching_from_an_exhausted_ledger() -> None:
     book, lease = ledger(tokens=3), BudgetLease("plan", "cell/1", CHUNKS)
     assert fill(lease, book, ONE) is None
     assert lease.left("tokens") == 1
@@ -150,7 +150,7 @@ def test_a_lease_does_not_pester_a_ledger_that_has_nothing_to_spare() -> None:
     assert lease.request({"tokens": 3}) is not None
 
 
-def test_a_lease_with_a_used_name_never_spends_again_what_its_namesake_reported() -> None:
+def test_lease_with_a_reused_name_does_not_respend_reported_amounts() -> None:
     book, before = ledger(), BudgetLease("plan", "cell/1", CHUNKS)
     fill(before, book, {"tokens": 100})
     before.spend({"tokens": 100})
@@ -160,7 +160,7 @@ def test_a_lease_with_a_used_name_never_spends_again_what_its_namesake_reported(
     assert again.left("tokens") == book.statement("plan").reserved["tokens"]
 
 
-def test_what_was_reported_cannot_be_unspent() -> None:
+def test_reported_spending_cannot_be_undone() -> None:
     book, lease = ledger(), BudgetLease("plan", "cell/1", CHUNKS)
     fill(lease, book, ONE)
     lease.spend({"tokens": 18})
@@ -210,7 +210,7 @@ def test_a_message_that_a_later_check_refuses_is_not_paid() -> None:
     assert lease.left("messages") == before
 
 
-def test_a_guard_never_makes_a_lease_for_an_account_it_was_told_of() -> None:
+def test_guard_creates_no_lease_for_an_unknown_account() -> None:
     check = BudgetCheck(BudgetLeases("cell/1"))
     refusal = check.peek(message(budget="made/up"), 1.0)
     assert isinstance(refusal, BudgetNotDrawn)
@@ -219,7 +219,7 @@ def test_a_guard_never_makes_a_lease_for_an_account_it_was_told_of() -> None:
     assert len(check.leases) == 0
 
 
-def test_not_drawn_crosses_cells_as_itself() -> None:
+def test_budget_not_drawn_error_survives_serialization() -> None:
     error = BudgetCheck(BudgetLeases("cell/1")).peek(message(), 1.0)
     assert error is not None
     again = from_record(to_record(error))
@@ -350,7 +350,7 @@ def test_with_prices_known_only_afterwards_an_overspent_token_is_a_recorded_one(
     assert plan.spent["tokens"] <= 2_000 + plan.overrun.get("tokens", 0)
 
 
-def test_what_is_held_is_not_lent_to_others_while_its_price_is_unknown() -> None:
+def test_held_amount_stays_reserved_until_its_price_is_known() -> None:
     book, lease, other = ledger(30), BudgetLease("plan", "a", CHUNKS), BudgetLease("plan", "b", CHUNKS)
     fill(lease, book, {"tokens": 25})
     assert lease.hold({"tokens": 25}) is None
@@ -364,7 +364,7 @@ def test_what_is_held_is_not_lent_to_others_while_its_price_is_unknown() -> None
     assert fill(other, book, {"tokens": 20}) is None
 
 
-def test_a_charge_while_closing_is_heard_with_the_next_reservation() -> None:
+def test_charge_during_close_is_reported_with_the_next_draw() -> None:
     book, lease = ledger(), BudgetLease("plan", "a", CHUNKS)
     fill(lease, book, ONE)
     back = lease.close()
@@ -418,7 +418,7 @@ def test_a_lease_that_finds_no_more_at_the_ledger_does_not_ask_for_each_message(
     assert book.statement("plan").spent.get("tokens", 0) + lease.left("tokens") <= 4
 
 
-def test_who_spends_much_draws_seldom_and_keeps_little_beside_what_is_left() -> None:
+def test_busy_lease_draws_seldom_and_holds_a_small_share_of_the_budget() -> None:
     book, lease = ledger(1_000_000), BudgetLease("plan", "cell/1", CHUNKS)
     draws = 0
     for _ in range(20_000):

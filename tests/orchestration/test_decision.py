@@ -39,7 +39,7 @@ def checked(gate: TaskRun, act: Decide) -> tuple[str, bytes | None]:
         (("user:eve", "role:editor"), ("viewer", "editor"), "role:editor"),
     ],
 )
-def test_who_is_named_or_has_a_role_may_decide(approvers: tuple[str, ...], roles: Any, role: str) -> None:
+def test_named_user_or_role_may_decide_a_gate(approvers: tuple[str, ...], roles: Any, role: str) -> None:
     act = Decide("ask", "approve", "user:ada", roles=frozenset(roles))
     assert checked(waiting(approvers), act) == (role, None)
 
@@ -61,7 +61,7 @@ def test_who_is_named_or_has_a_role_may_decide(approvers: tuple[str, ...], roles
         (TaskRun(task("ask"), 0), Decide("ask", "approve", "user:ada"), UsageError),
     ],
 )
-def test_others_and_answers_that_do_not_fit_are_refused(
+def test_unauthorized_users_and_invalid_answers_are_refused(
     gate: TaskRun, act: Decide, why: type[AIPError]
 ) -> None:
     with pytest.raises(why):

@@ -23,7 +23,7 @@ def graphs(draw: st.DrawFn) -> dict[str, list[str]]:
 
 
 @given(needs=graphs())
-def test_boxes_stand_apart_and_lines_lead_on(needs: dict[str, list[str]]) -> None:
+def test_layout_separates_boxes_and_connects_edges(needs: dict[str, list[str]]) -> None:
     places, lines = layout(needs)
     rows: dict[int, list[float]] = {}
     for x, y in places.values():
@@ -77,7 +77,7 @@ def test_a_chain_of_equal_tasks_is_one_box() -> None:
     assert [len(members) for members in fold(needs, dict.fromkeys(needs, "step"))[1].values()] == [1_000]
 
 
-def test_a_run_is_folded_from_sixty_tasks_on_and_not_drawn_where_nobody_could_read_it() -> None:
+def test_drawing_folds_from_sixty_tasks_and_is_omitted_above_the_box_limit() -> None:
     def drawn(count: int, *, alike: bool) -> int:
         tasks = [task(f"t{n}", capability="work" if alike else f"work{n}") for n in range(count)]
         found = drawing.drawing(World(plan(*tasks), start=False).machine.run)

@@ -67,7 +67,7 @@ json_values = st.recursive(
         (E % "inputs.n in tasks.find.output", True),
     ],
 )
-def test_an_expression_means(source: Any, value: Any) -> None:
+def test_expression_evaluates_to_the_expected_value(source: Any, value: Any) -> None:
     assert Template(source).evaluate(SCOPE) == value
 
 
@@ -85,7 +85,7 @@ def test_an_expression_means(source: Any, value: Any) -> None:
         (["${{ tasks.a.output }}", {"k": "- ${{ tasks.b.status }}"}], {"tasks.a", "tasks.b"}),
     ],
 )
-def test_references_name_what_a_value_depends_on(source: Any, references: set[str]) -> None:
+def test_template_lists_its_references(source: Any, references: set[str]) -> None:
     assert Template(source).references == references
     assert Template(source).is_constant == (not references)
 
@@ -114,7 +114,7 @@ def test_references_name_what_a_value_depends_on(source: Any, references: set[st
         (E % "'abc", 'unexpected "\'"', "text is not closed", 5),
     ],
 )
-def test_a_wrong_expression_is_told_with_its_place_and_a_way_out(
+def test_invalid_expression_error_has_column_and_hint(
     source: str, message: str, hint: str, column: int
 ) -> None:
     with pytest.raises(ExpressionInvalid) as caught:
@@ -147,7 +147,7 @@ def test_a_wrong_expression_is_told_with_its_place_and_a_way_out(
         (E % "'a'.matches('a{1000}{1000}{1000}')", "too much work", ""),
     ],
 )
-def test_a_failed_evaluation_is_told(source: str, message: str, hint: str) -> None:
+def test_failed_evaluation_has_message_and_hint(source: str, message: str, hint: str) -> None:
     with pytest.raises(ExpressionFailed) as caught:
         Template(source).evaluate(SCOPE)
     assert message in caught.value.message
@@ -198,7 +198,7 @@ def test_every_json_value_comes_through_the_library_unchanged(value: Any) -> Non
 
 
 @given(st.text(max_size=200))
-def test_no_text_is_more_than_an_invalid_expression(text: str) -> None:
+def test_arbitrary_text_raises_only_expression_errors(text: str) -> None:
     for source in ("${{" + text + "}}", text):
         with contextlib.suppress(ExpressionInvalid, ExpressionFailed):
             Template(source).evaluate({})
@@ -248,7 +248,7 @@ _WORDS = st.sampled_from(
 
 
 @given(st.lists(_WORDS, max_size=14))
-def test_what_the_reader_takes_the_library_takes_too(words: list[str]) -> None:
+def test_cel_library_compiles_every_expression_our_parser_accepts(words: list[str]) -> None:
     """Two readers, one language: a tree of ours is never of a text that CEL itself refuses, bar the number's range."""
     told = ""
     try:

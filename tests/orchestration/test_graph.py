@@ -76,7 +76,7 @@ def test_a_cycle_is_found_exactly_if_there_is_one(needs: dict[str, list[str]], d
     assert all(left in turned[right] for left, right in pairwise(ring))
 
 
-def test_a_chain_of_any_length_is_no_danger(thorough: bool) -> None:
+def test_long_chain_does_not_overflow_the_stack(thorough: bool) -> None:
     """A plan has at most 20,000 tasks; Python's stack ends at a thousand."""
     length = 20_000 if thorough else 4_000
     plan = plan_of({f"t{n}": [f"t{n - 1}"] if n else [] for n in range(length)})
@@ -84,7 +84,7 @@ def test_a_chain_of_any_length_is_no_danger(thorough: bool) -> None:
     assert graph.as_text(plan).count("\n") == length + 1
 
 
-def test_the_drawings_leave_out_what_is_implied() -> None:
+def test_drawings_omit_transitive_edges() -> None:
     plan = plan_of(DIAMOND)
     assert graph.as_text(plan).splitlines() == [
         "demo: 5 tasks, * is the critical path",

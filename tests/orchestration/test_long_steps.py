@@ -55,7 +55,7 @@ def test_heavy_expressions_are_spread_over_steps(
     assert begun == count
 
 
-def test_the_least_busy_replica_is_that_of_a_search() -> None:
+def test_least_busy_replica_matches_a_linear_search() -> None:
     rng, loads, plain = random.Random(1), ReplicaLoads(), [0] * 7
     loads.add(6, 0)
     for _ in range(2_000):

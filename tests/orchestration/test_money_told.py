@@ -10,7 +10,7 @@ from aip.orchestration.budget import Ledger
 MICRO = "usd_micro"
 
 
-def test_a_budget_that_is_short_is_told_in_dollars_and_kept_in_micro_dollars() -> None:
+def test_budget_errors_show_dollars_and_store_micro_dollars() -> None:
     ledger = Ledger()
     ledger.open("r-1", {MICRO: 1_500_000})
     refusal = ledger.reserve("r-1", {MICRO: 2_000_000})

@@ -80,7 +80,7 @@ def plan_of(tasks: str, more: str = "") -> Plan:
     return parse((HEAD + AGENTS + more + "tasks:\n" + tasks).encode(), "plan.yaml")
 
 
-def test_the_whole_language_becomes_values() -> None:
+def test_plan_using_every_key_is_parsed() -> None:
     plan = parse(WHOLE.encode(), "plan.yaml")
     assert (plan.name, dict(plan.labels)) == ("market-report", {"team": "research", "on": "yes"})
     assert plan.inputs["topic"].required
@@ -774,7 +774,7 @@ def test_a_task_names_the_capabilities_that_it_is_limited_to(may: str, place: st
     test_a_mistake_is_told_with_its_place_and_a_way_out(row, "plan.value", place, message, "")
 
 
-def test_all_mistakes_are_told_at_once_in_the_order_of_the_file() -> None:
+def test_all_errors_are_reported_at_once_in_file_order() -> None:
     text = (
         HEAD.replace("demo", "De mo")
         + "agents: {a: {uze: x}}\ntasks:\n  x: {agent: b}\n  y: {needs: [z], capability: c}\n"
@@ -831,7 +831,7 @@ def test_anchors_repeat_values() -> None:
     assert plan.tasks["y"].arguments == plan.tasks["x"].arguments
 
 
-def test_a_person_sees_the_line_and_the_place() -> None:
+def test_rendered_error_shows_the_source_line_and_column() -> None:
     text = HEAD + "tasks:\n  x: {capabilty: c}\n"
     shown = render(problems_of(text), text)
     assert re.search(
@@ -842,7 +842,7 @@ def test_a_person_sees_the_line_and_the_place() -> None:
     assert "did you mean `capability`?" in shown
 
 
-def test_what_a_person_sees_cannot_act_on_the_terminal() -> None:
+def test_rendered_error_has_no_terminal_control_characters() -> None:
     text = "a: \u202e\u00adx: y: [\n"
     shown = render([Problem("c", "f", 1, 9, "m")], text + "\x1b[31m")
     assert "\x1b" not in shown

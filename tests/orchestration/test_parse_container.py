@@ -65,7 +65,7 @@ def test_an_untrusted_agent_may_be_put_in_a_container(fields):
         ),
     ],
 )
-def test_what_a_container_cannot_hold_is_refused_with_the_place_and_the_fix(fields, column_of, said, fix):
+def test_unsupported_container_keys_are_refused_with_position_and_fix(fields, column_of, said, fix):
     with pytest.raises(PlanInvalid) as told:
         plan(fields)
     (problem,) = told.value.details["problems"]
@@ -88,6 +88,6 @@ def test_the_least_memory_of_a_plan_is_the_least_of_a_sandbox():
     assert SandboxLimits(memory_bytes=SANDBOX_MEMORY_BYTES_MIN - 1).problems()
 
 
-def test_the_word_is_one_of_the_languages_own():
+def test_container_is_a_valid_isolation_value():
     assert set(ISOLATIONS) == {isolation.value for isolation in Isolation}
     assert "container" in plan_schema()["$defs"]["agent"]["properties"]["isolation"]["enum"]

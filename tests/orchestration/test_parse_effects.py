@@ -26,7 +26,7 @@ def granted(effects: object) -> tuple[str, ...]:
     return parse(PLAN.format(effects=json.dumps(effects)).encode(), "plan.yaml").agents["clerk"].effects
 
 
-def test_an_agent_is_granted_what_its_entry_names_and_nothing_where_it_names_nothing() -> None:
+def test_agent_is_granted_only_the_listed_connectors() -> None:
     assert granted(["tickets", "mail-out"]) == ("tickets", "mail-out")
     assert granted([]) == ()
     silent = PLAN.replace(", effects: {effects}", "").format()
@@ -45,7 +45,7 @@ def test_an_agent_is_granted_what_its_entry_names_and_nothing_where_it_names_not
         ([f"c{number}" for number in range(CONNECTORS_MAX + 1)], "plan.value"),
     ],
 )
-def test_what_is_no_list_of_connectors_is_refused_here_and_by_the_schema(effects: object, code: str) -> None:
+def test_invalid_effects_list_is_refused_by_parser_and_schema(effects: object, code: str) -> None:
     with pytest.raises(PlanInvalid) as caught:
         granted(effects)
     assert {problem["code"] for problem in caught.value.details["problems"]} == {code}
@@ -61,7 +61,7 @@ def test_what_is_no_list_of_connectors_is_refused_here_and_by_the_schema(effects
     jsonschema.Draft202012Validator(plan_schema()).validate(plan)
 
 
-def test_a_grant_of_a_connector_that_the_platform_has_not_is_told_with_the_nearest_name() -> None:
+def test_unknown_connector_is_reported_with_the_nearest_name() -> None:
     plan = parse(PLAN.format(effects="[ticket, mail]").encode(), "plan.yaml")
     (found,) = unknown_connectors(plan, {"tickets", "mail"})
     assert (found.code, found.line, found.suggestion) == ("check.effects", 5, "did you mean `tickets`?")

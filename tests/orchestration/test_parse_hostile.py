@@ -102,7 +102,7 @@ def test_20_000_tasks_are_not_too_many() -> None:
 
 
 @pytest.mark.parametrize("name", ["Ünïcode", "日本語", "مرحبا", "😀", "e\u0301", "\u200bzero"])
-def test_text_of_any_script_is_data_and_no_name(name: str) -> None:
+def test_unicode_is_allowed_in_values_but_not_in_names(name: str) -> None:
     head = f"apiVersion: aip/v1\nkind: Plan\nmetadata: {{name: demo, labels: {{x: '{name}'}}}}\n"
     labels = head + "tasks: {t: {capability: c}}\n"
     assert parse(labels.encode(), "plan.yaml").labels["x"] == name
@@ -113,7 +113,7 @@ def test_text_of_any_script_is_data_and_no_name(name: str) -> None:
 @example(b"\xef\xbb\xbf")
 @example(b"%YAML 2.0\n---\na")
 @example(b"--- >\n")
-def test_random_bytes_are_never_more_than_an_invalid_plan(text: bytes) -> None:
+def test_random_bytes_raise_only_plan_invalid(text: bytes) -> None:
     with pytest.raises(PlanInvalid):
         parse(text, "plan.yaml")
 

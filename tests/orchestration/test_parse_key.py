@@ -35,7 +35,7 @@ def test_a_key_is_made_of_the_inputs(key: str, user: str, meant: str) -> None:
 
 
 @pytest.mark.parametrize("user", ["", "x" * 200, True, None, ["ada"]])
-def test_a_key_that_names_nothing_is_refused_with_the_agents_name(user: object) -> None:
+def test_invalid_key_value_is_refused_naming_the_agent(user: object) -> None:
     with pytest.raises(UsageError, match=r"agents\.a\.key is"):
         keys_of(plan("agents: {a: {use: 'm:A', key: '${{ inputs.user }}'}}"), {"user": user})
 
@@ -50,7 +50,7 @@ def test_a_key_that_names_nothing_is_refused_with_the_agents_name(user: object) 
         ("agents: {a: {use: 'm:A', key: x, isolation: process}}", "one agent for all runs"),
     ],
 )
-def test_a_key_that_cannot_be_meant_is_a_problem(text: str, said: str) -> None:
+def test_invalid_agent_key_is_a_plan_error(text: str, said: str) -> None:
     with pytest.raises(PlanInvalid) as told:
         plan(text)
     (problem,) = told.value.details["problems"]

@@ -49,7 +49,7 @@ def test_a_failure_two_tasks_back_is_not_seen_by_none_failed() -> None:
         (a("write", when="none_failed", condition='"${{ tasks.read.output.ok }}"'), "because find failed"),
     ],
 )
-def test_every_when_that_lets_a_task_start_without_a_result_is_told(task: str, why: str) -> None:
+def test_when_rule_that_allows_a_null_result_gives_a_warning(task: str, why: str) -> None:
     (caution,) = told(FIND, READ, task)
     assert why in caution
 
@@ -75,11 +75,11 @@ def test_every_when_that_lets_a_task_start_without_a_result_is_told(task: str, w
         'write: {agent: a, capability: work, when: always, with: {x: "${{ tasks.read.output }}", s: "${{ tasks.read.status }}"}}',
     ],
 )
-def test_what_cannot_be_null_or_is_looked_at_first_is_not_told(task: str) -> None:
+def test_non_null_or_guarded_reference_gives_no_warning(task: str) -> None:
     assert told(FIND, READ, task) == []
 
 
-def test_what_its_own_if_skips_is_meant_to_be_skipped() -> None:
+def test_task_skipped_by_its_own_if_gives_no_null_warning() -> None:
     skipped = a("read", condition='"${{ inputs.deep }}"')
     text = (
         HEAD
@@ -105,14 +105,14 @@ def test_a_skip_goes_on_down_a_chain_but_not_past_a_task_that_always_runs() -> N
     assert told(FIND, *chain, reader) == []
 
 
-def test_the_tasks_of_finally_are_looked_at_among_themselves() -> None:
+def test_null_warnings_cover_finally_tasks() -> None:
     closing = [a("tidy"), a("note", "tasks.tidy.output", when="always")]
     text = HEAD + f"  {FIND}\nfinally:\n" + "".join(f"  {one}\n" for one in closing)
     (caution,) = cautions(parse(text.encode(), "plan.yaml"))
     assert caution.message.startswith("note reads `tasks.tidy.output`")
 
 
-def test_a_thousand_of_them_are_not_listed() -> None:
+def test_null_warnings_are_capped() -> None:
     many = [a(f"w{number}", "tasks.read.output", when="always") for number in range(PROBLEMS_MAX + 10)]
     assert len(told(FIND, READ, *many)) == PROBLEMS_MAX
 
@@ -122,7 +122,7 @@ MEANT = {  # What an example does on purpose: its agent takes null for it.
 }
 
 
-def test_no_plan_among_the_examples_is_handed_null_unmeant() -> None:
+def test_example_plans_have_no_unintended_null_warnings() -> None:
     found = {}
     for path in sorted((ROOT / "examples").glob("**/plan*.yaml")):
         told = [one.message.partition(",")[0] for one in cautions(parse(path.read_bytes(), path.name))]

@@ -54,14 +54,14 @@ def test_an_agent_is_given_its_config_as_it_is_written() -> None:
     }
 
 
-def test_a_config_is_known_before_there_is_a_run() -> None:
+def test_config_cannot_contain_an_expression() -> None:
     problem = problems_of(HEAD + "agents: {a: {use: 'm:A', config: {q: '${{ inputs.q }}'}}}\n" + TASK)[0]
     assert problem["code"] == "plan.type"
     assert "cannot contain an expression" in problem["message"]
     assert problems_of(HEAD + "agents: {a: {use: 'm:A', config: 3}}\n" + TASK)[0]["code"] == "plan.type"
 
 
-def test_a_config_is_held_against_what_its_class_asks_for() -> None:
+def test_config_is_checked_against_the_class_schema() -> None:
     schema = {"type": "object", "properties": {"depth": {"type": "integer"}}, "additionalProperties": False}
     text = HEAD + "agents: {a: {use: 'm:A', config: {dept: 3}}}\n" + TASK
     plan = parse(text.encode(), "plan.yaml")
@@ -72,7 +72,7 @@ def test_a_config_is_held_against_what_its_class_asks_for() -> None:
     assert check(plan, {"a": {"capabilities": {"c": {}}}}) == []
 
 
-def test_a_model_is_an_agent_of_our_own_code() -> None:
+def test_model_entry_becomes_a_built_in_agent() -> None:
     agents = parsed(WRITER).agents
     writer, free = agents["models.writer"], agents["models.free"]
     assert writer.name == "models.writer"
@@ -116,7 +116,7 @@ def test_a_tool_server_is_an_agent_in_a_process_of_its_own() -> None:
     }
 
 
-def test_tasks_and_voters_may_name_them() -> None:
+def test_task_may_name_a_tool_server_as_its_agent() -> None:
     text = HEAD + GIT + "tasks:\n  x: {agent: tools.git, capability: git_log}\n"
     plan = parse(text.encode(), "plan.yaml")
     assert plan.tasks["x"].agent == "tools.git"
@@ -126,7 +126,7 @@ def test_tasks_and_voters_may_name_them() -> None:
     assert [one.suggestion for one in check(other, manifest)] == ["did you mean `git_log`?"]
 
 
-def test_no_agent_of_the_author_takes_the_place_of_one_of_ours() -> None:
+def test_agent_name_with_a_reserved_prefix_is_refused() -> None:
     problem = problems_of(HEAD + "agents: {models.writer: {use: 'm:A'}}\n" + TASK)[0]
     assert (problem["code"], problem["line"], problem["column"]) == ("plan.name", 4, 10)
     assert "belongs to the section models" in problem["message"]
@@ -160,7 +160,7 @@ def test_a_model_without_a_price_is_refused_where_money_is_limited(place: str, t
     )
 
 
-def test_a_key_in_a_plan_is_repeated_nowhere() -> None:
+def test_literal_api_key_is_refused_and_not_echoed() -> None:
     for line in (
         f"models: {{w: {{{MODEL}, api_key: sk-12345}}}}\n",
         "models: {w: {base_url: 'http://me:sk-12345@h/v1', model: m}}\n",
@@ -194,11 +194,11 @@ def test_money_is_read_without_a_cent_lost(micro: int) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "1e9", "-1", "1.", ".5", "nan", "1.0000001", "١"])
-def test_what_is_no_money_is_not_guessed_at(text: str) -> None:
+def test_invalid_money_text_is_not_parsed(text: str) -> None:
     assert usd_micro(text) is None
 
 
-def test_the_schema_takes_them_too() -> None:
+def test_schema_accepts_models_tools_and_usd_budgets() -> None:
     document = yaml.safe_load(HEAD + AGENTS + WRITER + GIT + TASK + "limits: {budget: {usd: 1.5}}\n")
     assert [one.message for one in jsonschema.Draft202012Validator(plan_schema()).iter_errors(document)] == []
 

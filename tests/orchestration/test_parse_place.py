@@ -22,7 +22,7 @@ def test_a_plan_says_where_its_agents_live() -> None:
     assert (silent.together, silent.agents["a"].node) == (False, "")
 
 
-def test_agents_of_our_own_code_need_not_be_where_the_others_are() -> None:
+def test_together_does_not_constrain_built_in_agents() -> None:
     assert plan(
         "together: true\nagents: {a: {use: 'm:A', node: gpu}, b: {use: 'aip.models:LLMAgent'}}"
     ).together
@@ -49,7 +49,7 @@ def test_a_plan_bids_for_slots_on_a_kind_of_node() -> None:
         ("0.40", "limits.slot_price is", ""),
     ],
 )
-def test_a_bid_that_cannot_be_meant_is_refused_with_the_fix(price: str, said: str, fix: str) -> None:
+def test_invalid_slot_price_is_refused_with_the_fix(price: str, said: str, fix: str) -> None:
     with pytest.raises(PlanInvalid) as told:
         plan(
             f"limits: {{deadline: 2h, slot_price: {price}}}\n"
@@ -83,7 +83,7 @@ def test_a_bid_needs_a_deadline() -> None:
         ),
     ],
 )
-def test_what_cannot_be_meant_is_refused_with_the_fix(text: str, said: str, fix: str) -> None:
+def test_invalid_placement_is_refused_with_the_fix(text: str, said: str, fix: str) -> None:
     with pytest.raises(PlanInvalid) as told:
         plan(text)
     (problem,) = told.value.details["problems"]

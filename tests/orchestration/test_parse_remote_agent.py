@@ -55,7 +55,7 @@ def test_an_address_is_an_agent_of_the_plan(use: str, url: str, config: str, rea
         ("use: 'a2a://h', config: {headers: {Authorization: key}}", "secret"),
     ],
 )
-def test_mistakes_are_told_with_their_place(entry: str, told: str) -> None:
+def test_remote_agent_mistakes_are_reported(entry: str, told: str) -> None:
     text = HEAD + f"agents: {{a: {{{entry}}}}}\n" + TASK
     assert told in mistake(text)["message"]
 

@@ -29,7 +29,7 @@ BEYOND_A_SCHEMA = (
 )
 
 
-def test_the_schema_is_one() -> None:
+def test_plan_schema_is_a_valid_json_schema() -> None:
     jsonschema.Draft202012Validator.check_schema(plan_schema())
 
 
@@ -41,7 +41,7 @@ def test_the_schema_is_one() -> None:
         HEAD + AGENTS,
     ],
 )
-def test_what_parse_takes_the_schema_takes(text: str) -> None:
+def test_schema_accepts_plans_that_the_parser_accepts(text: str) -> None:
     parse(text.encode(), "plan.yaml")
     document = yaml.load(text.replace(" on:", " 'on':").replace("{on:", "{'on':"), yaml.CSafeLoader)
     assert [error.message for error in VALIDATOR.iter_errors(document)] == []
@@ -52,7 +52,7 @@ def test_what_parse_takes_the_schema_takes(text: str) -> None:
     [row for row in MISTAKES if not row[1].startswith(BEYOND_A_SCHEMA)],
     ids=lambda row: row[0].strip()[:60],
 )
-def test_what_the_schema_can_see_it_refuses_too(row: tuple[str, str, str, str, str]) -> None:
+def test_schema_refuses_the_mistakes_it_can_express(row: tuple[str, str, str, str, str]) -> None:
     text = HEAD + AGENTS + "tasks:\n" + row[0]
     with pytest.raises(PlanInvalid):
         parse(text.encode(), "plan.yaml")

@@ -38,7 +38,7 @@ def test_a_plan_is_read_as_it_was_saved(encoding: str) -> None:
 
 
 @given(st.text(), st.sampled_from(sorted(MARKED)))
-def test_marked_text_comes_back_as_it_was(text: str, encoding: str) -> None:
+def test_text_with_a_byte_order_mark_round_trips(text: str, encoding: str) -> None:
     assert decoded(MARKED[encoding] + text.encode(encoding)) == text
 
 
@@ -67,7 +67,7 @@ STRAY = {
 
 
 @pytest.mark.parametrize("name", STRAY)
-def test_a_character_that_only_looks_right_is_named_with_its_place_and_the_cure(name: str) -> None:
+def test_lookalike_character_is_reported_with_position_and_fix(name: str) -> None:
     right, wrong, line, column, what = STRAY[name]
     source = PLAN.replace(right, wrong, 1).encode("utf-16")
     with pytest.raises(PlanInvalid) as refused:
@@ -85,6 +85,6 @@ def test_in_quotes_and_comments_every_character_is_text() -> None:
 
 
 @given(st.text(), st.integers(-1, 9))
-def test_any_line_can_be_looked_at(text: str, number: int) -> None:
+def test_stray_character_search_handles_any_text(text: str, number: int) -> None:
     found = stray_in(text.split("\n"), number)
     assert found is None or found.column >= 1

@@ -45,7 +45,7 @@ def mistake(text: str) -> dict[str, Any]:
     return problem
 
 
-def test_everything_that_a_server_is_held_to_stands_in_the_plan() -> None:
+def test_all_tool_server_options_reach_its_config() -> None:
     assert agent_of(FULL, "tools.git").config == {
         "name": "git",
         "command": ["python", "-m", "mcp_server_git"],
@@ -86,7 +86,9 @@ def test_everything_that_a_server_is_held_to_stands_in_the_plan() -> None:
     ],
     ids=lambda value: value if isinstance(value, str) and ":" in value else "",
 )
-def test_a_mistake_is_told_at_its_place(line: str, code: str, column: int, told: str, suggested: str) -> None:
+def test_tool_server_mistake_is_reported_with_its_position(
+    line: str, code: str, column: int, told: str, suggested: str
+) -> None:
     text = HEAD + AGENTS + f"tools:\n  g:\n    command: [x]\n    allow: [git_log]\n    {line}\n" + TASK
     problem = mistake(text)
     assert (problem["file"], problem["line"], problem["column"]) == ("plan.yaml", 11, column)
@@ -128,7 +130,7 @@ def test_a_header_may_have_one_word_before_its_secret(value: str) -> None:
         "command: [x], env: {PGPASSWORD: x, MY_PASSWORD: sk-12345}",
     ],
 )
-def test_what_is_no_clean_reference_is_refused_and_repeated_nowhere(entry: str) -> None:
+def test_malformed_secret_reference_is_refused_and_not_echoed(entry: str) -> None:
     text = HEAD + AGENTS + f"tools: {{w: {{{entry}, allow: [x]}}}}\n" + TASK
     problems = problems_of(text)
     assert problems[0]["code"] == "plan.secret"
@@ -164,7 +166,7 @@ def test_a_server_has_a_short_form_under_agents(use: str, way: dict[str, Any]) -
     assert [error.message for error in VALIDATOR.iter_errors(yaml.safe_load(text))] == []
 
 
-def test_the_short_form_is_the_long_one() -> None:
+def test_short_and_long_forms_give_the_same_agent() -> None:
     config = "allow: [git_log, git_commit], effects: [git_commit], env: {A: 'secret:B'}"
     short = used("mcp://stdio/python -m m", f"{{{config}}}")
     long = HEAD + f"tools:\n  a: {{command: [python, -m, m], {config}}}\n" + TASK.replace("a,", "tools.a,")
@@ -195,7 +197,7 @@ def test_the_short_form_is_the_long_one() -> None:
         "mcp://[::1]/mcp",
     ],
 )
-def test_what_has_another_reading_is_refused_with_the_long_form(use: str) -> None:
+def test_ambiguous_short_form_is_refused_suggesting_the_long_form(use: str) -> None:
     text = used(use)
     problem = mistake(text)
     assert (problem["code"], problem["line"], problem["column"]) == ("plan.value", 5, 12)
@@ -244,13 +246,13 @@ def test_a_password_in_the_short_form_is_refused_and_not_repeated() -> None:
         ("use: 'mcp://h/mcp', config: [x]", "agents.a.config is a list, not a map"),
     ],
 )
-def test_the_short_form_takes_what_a_tool_server_takes(entry: str, told: str) -> None:
+def test_short_form_is_validated_like_a_tools_entry(entry: str, told: str) -> None:
     text = HEAD + f"agents: {{a: {{{entry}}}}}\n" + TASK
     assert told in mistake(text)["message"]
     assert not VALIDATOR.is_valid(yaml.safe_load(text))
 
 
-def test_a_task_that_asks_for_what_is_not_allowed_is_told_before_it_runs() -> None:
+def test_task_calling_a_disallowed_tool_fails_the_check() -> None:
     plan = parse(
         used("mcp://stdio/x", "{allow: [now, then]}").replace("capability: c", "capability: them").encode(),
         "p",
@@ -260,14 +262,14 @@ def test_a_task_that_asks_for_what_is_not_allowed_is_told_before_it_runs() -> No
 
 
 @pytest.mark.parametrize("capability", ["create_issue", "createIssue", "create-issue", "resources.read"])
-def test_a_task_calls_what_is_allowed_in_any_spelling(capability: str) -> None:
+def test_allowed_tool_matches_in_any_spelling(capability: str) -> None:
     text = used("mcp://stdio/x", "{allow: [createIssue, resources.read], effects: [create_issue]}")
     plan = parse(text.replace("capability: c", f"capability: {capability}").encode(), "p")
     assert not list(check(plan, {"a": {"capabilities": {}, "open_ended": True}}))
 
 
 @pytest.mark.parametrize(("model", "told"), [("writer", []), ("writr", ["did you mean `writer`?"])])
-def test_a_server_is_answered_by_a_model_of_the_plan(model: str, told: list[str]) -> None:
+def test_sampling_must_name_a_model_of_the_plan(model: str, told: list[str]) -> None:
     models = 'models: {writer: {base_url: "http://h/v1", model: m}}\n'
     text = models + used("mcp://stdio/x", f"{{allow: ['*'], sampling: {model}}}")
     found = check(parse(text.encode(), "p"), {"a": {"capabilities": {}, "open_ended": True}})
@@ -275,7 +277,7 @@ def test_a_server_is_answered_by_a_model_of_the_plan(model: str, told: list[str]
 
 
 @given(st.text(max_size=60))
-def test_no_address_is_anything_but_a_server_or_a_problem_at_its_place(rest: str) -> None:
+def test_any_mcp_address_parses_or_gives_a_positioned_error(rest: str) -> None:
     use = yaml.safe_dump(f"mcp://{rest}", default_style='"', width=10**6).strip()
     text = HEAD + f"agents: {{a: {{use: {use}, config: {{allow: ['*']}}}}}}\n" + TASK
     try:

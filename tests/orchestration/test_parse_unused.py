@@ -47,20 +47,20 @@ def test_a_key_without_effect_is_named(text: str, said: str) -> None:
         'inputs: {n: {type: integer, default: "3"}}',
     ],
 )
-def test_a_quoted_number_of_a_plan_names_the_quotes(text: str) -> None:
+def test_quoted_number_in_a_plan_suggests_unquoting(text: str) -> None:
     with pytest.raises(PlanInvalid) as caught:
         plan(TASKS + text)
     assert [one["suggestion"] for one in caught.value.details["problems"]] == [UNQUOTE]
 
 
-def test_so_does_one_among_arguments_and_configuration() -> None:
+def test_quoted_number_in_arguments_or_config_suggests_unquoting() -> None:
     text = "agents: {a: {use: 'm:A', config: {n: ['1']}}}\ntasks: {t: {agent: a, capability: c, with: {n: ['2']}}}"
     schema = {"properties": {"n": {"items": {"type": "integer"}}}}
     found = check(plan(text), {"a": {"config": schema, "capabilities": {"c": {"input": schema}}}})
     assert [one.suggestion for one in found] == [UNQUOTE] * 2
 
 
-def test_so_does_one_among_the_settings(tmp_path: Path) -> None:
+def test_quoted_number_in_settings_suggests_unquoting(tmp_path: Path) -> None:
     (tmp_path / "aip.yaml").write_text('limits: {density: "200"}')
     with pytest.raises(settings.SettingsInvalid) as caught:
         settings.check(Home(tmp_path))
@@ -68,7 +68,7 @@ def test_so_does_one_among_the_settings(tmp_path: Path) -> None:
     assert caught.value.hint == UNQUOTE
 
 
-def test_the_text_of_a_file_is_a_number_or_said_to_be_empty() -> None:
+def test_integer_input_allows_a_trailing_newline_and_refuses_empty_text() -> None:
     counted = plan(TASKS + "inputs: {n: {type: integer}}")
     assert resolve_inputs(counted, {"n": "12\n"}) == {"n": 12}
     with pytest.raises(UsageError, match="is empty"):

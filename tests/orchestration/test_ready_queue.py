@@ -26,7 +26,7 @@ def test_the_queue_gives_the_highest_rank_first_and_each_task_once(ranks: list[i
 @given(
     st.sampled_from(list(When)), st.integers(0, 3), st.integers(0, 3), st.integers(0, 3), st.integers(1, 3)
 )
-def test_an_early_skip_is_what_waiting_would_have_come_to(
+def test_early_skip_agrees_with_waiting_for_all_dependencies(
     when: When, ok: int, failed: int, skipped: int, waiting: int
 ) -> None:
     early = release(when, ok=ok, failed=failed, skipped=skipped, waiting=waiting)

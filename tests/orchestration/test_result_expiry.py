@@ -35,7 +35,7 @@ def test_a_result_expires_once_no_task_reads_it_any_more(reader: TaskState) -> N
     assert found == (160.0 if reader.terminal else None)
 
 
-def test_what_is_in_the_journal_or_read_at_the_end_stays() -> None:
+def test_inline_results_and_results_read_at_the_end_never_expire() -> None:
     tasks = (task("a", output=SHORT), task("b", "a"))
     reads = {"text": "${{ tasks.a.output }}"}
     assert expires_at_s(plan(*tasks), value=b"short") is None
@@ -44,7 +44,7 @@ def test_what_is_in_the_journal_or_read_at_the_end_stays() -> None:
     assert expires_at_s(plan(task("a"), task("b", "a"))) is None
 
 
-def test_a_task_that_joins_the_run_may_be_the_first_with_such_a_result() -> None:
+def test_added_task_with_a_ttl_enables_result_expiry() -> None:
     expiry = ResultExpiry(plan(task("a")))
     assert not expiry.is_used
     expiry.add(task("b", output=SHORT))

@@ -27,9 +27,9 @@ def test_the_next_attempt_starts_no_earlier_than_the_error_asks(after_s: float) 
 
 
 @pytest.mark.parametrize("after_s", [None, "90", True, -5, [], float("nan")])
-def test_what_is_no_time_is_not_heard(after_s: Any) -> None:
+def test_invalid_retry_after_is_ignored(after_s: Any) -> None:
     assert again_at_s(PLAIN, 1, busy(after_s), 0.0, random.Random(1)) == 1.0
 
 
-def test_nobody_waits_for_days() -> None:
+def test_retry_after_above_the_maximum_ends_retries() -> None:
     assert again_at_s(PLAIN, 1, busy(RETRY_AFTER_S_MAX + 1), 0.0, random.Random(1)) is None

@@ -52,7 +52,7 @@ def test_each_task_starts_as_soon_as_its_own_dependencies_are_done() -> None:
     assert names(list(world.open.values())) == ["b", "after_a"]
 
 
-def test_the_longest_way_to_go_starts_first() -> None:
+def test_task_with_the_longest_remaining_path_starts_first() -> None:
     world = World(plan(task("short"), task("long"), task("then", "long"), concurrency=1))
     assert names(world.dispatched) == ["long"]
 
@@ -113,7 +113,7 @@ def test_a_failure_skips_everything_that_needs_it_and_fails_the_run() -> None:
     assert view(world.machine)["tasks"]["c"]["skipped_because"] == "b was skipped"
 
 
-def test_an_if_that_is_false_skips_and_one_that_cannot_be_told_fails() -> None:
+def test_false_condition_skips_and_invalid_condition_fails_the_task() -> None:
     no = task("no", condition="${{ 1 > 2 }}")
     odd = task("odd", condition="${{ inputs.nothing.at_all }}")
     text = task("text", condition="${{ 'yes' }}")
@@ -123,7 +123,7 @@ def test_an_if_that_is_false_skips_and_one_that_cannot_be_told_fails() -> None:
     assert world.error("odd").details["position"] == "plan.yaml:1:1"
 
 
-def test_arguments_that_cannot_be_told_fail_the_task_without_an_attempt() -> None:
+def test_arguments_that_fail_to_evaluate_fail_the_task_without_an_attempt() -> None:
     world = World(plan(task("a", with_={"x": "${{ inputs.missing }}"})))
     assert world.dispatched == []
     assert world.error("a").code == "expression.failed"
@@ -250,7 +250,7 @@ def test_an_empty_map_has_succeeded_with_nothing() -> None:
     assert world.finish.outputs == {"o": []}
 
 
-def test_a_map_over_what_is_no_list_fails() -> None:
+def test_map_over_a_non_list_fails() -> None:
     world = World(plan(task("m", for_each="${{ inputs.list }}")), inputs={"list": 5})
     assert world.error("m").code == "payload.invalid"
 
@@ -322,7 +322,7 @@ def test_a_gate_holds_the_run_until_a_person_decides(decision: str, state: str, 
         ("", "waiting", "refused.denied"),
     ],
 )
-def test_only_those_whom_the_gate_names_may_decide_it(by: str, state: str, refusal: str | None) -> None:
+def test_only_named_approvers_may_decide_a_gate(by: str, state: str, refusal: str | None) -> None:
     gate = replace(APPROVAL, approvers=("user:ada", "user:bob"), expires_s=60.0, default="approve")
     world = World(plan(task("g", gate=gate)), inputs={"what": "it"})
     assert view(world.machine)["gates"][0]["approvers"] == ["user:ada", "user:bob"]
@@ -401,7 +401,7 @@ def test_cancel_reaches_running_attempts_and_waits_for_them() -> None:
     assert world.state == "cancelled"
 
 
-def test_kill_waits_for_nobody() -> None:
+def test_kill_does_not_wait_for_running_attempts() -> None:
     world = World(plan(task("a"), task("b", "a")))
     world.tell(inp.Cancel("ada"), inp.Kill("ada"))
     assert world.states() == {"a": "cancelled", "b": "cancelled"}
@@ -433,7 +433,7 @@ def test_results_of_an_old_generation_are_collected_unless_others_share_them() -
     assert world.issued(cmd.CollectArtifacts) == [cmd.CollectArtifacts((own,))]
 
 
-def test_a_retry_reaches_what_is_running_downstream() -> None:
+def test_retry_cancels_running_downstream_tasks() -> None:
     world = World(plan(task("a"), task("b", "a")))
     world.succeed("a")
     old = world.asked("b")
@@ -443,7 +443,7 @@ def test_a_retry_reaches_what_is_running_downstream() -> None:
     assert world.states() == {"a": "running", "b": "pending"}
 
 
-def test_what_has_not_ended_cannot_be_retried() -> None:
+def test_unfinished_task_cannot_be_retried() -> None:
     world = World(plan(task("a")))
     world.tell(inp.RetryFrom("a", "ada"))
     assert world.refusals[0].error.code == "user.usage"
@@ -541,7 +541,7 @@ def test_large_results_are_references_and_stale_ones_are_collected() -> None:
     assert world.issued(cmd.CollectArtifacts) == [cmd.CollectArtifacts((stale,))]
 
 
-def test_a_result_that_a_late_report_has_in_common_with_the_one_that_counts_is_kept() -> None:
+def test_artifact_shared_by_a_stale_and_a_valid_report_is_kept() -> None:
     world = World(plan(task("a", timeout_s=5.0)))
     late = world.asked("a")
     world.wait(5.0)
@@ -554,7 +554,7 @@ def test_a_result_that_a_late_report_has_in_common_with_the_one_that_counts_is_k
     assert world.issued(cmd.CollectArtifacts) == []
 
 
-def test_spending_beyond_all_counting_neither_stops_the_run_nor_parts_it_from_its_journal() -> None:
+def test_spending_above_the_maximum_amount_is_capped_and_replays() -> None:
     world = World(plan(task("a"), task("b", "a")))
     world.succeed("a", 1, tokens=AMOUNT_MAX)
     world.succeed("b", 1, tokens=AMOUNT_MAX + 1)
@@ -637,7 +637,7 @@ def test_after_a_crash_gates_are_asked_again_and_timers_set() -> None:
     assert world.asked("a").number == 2
 
 
-def test_a_start_after_a_crash_that_comes_to_other_arguments_is_refused() -> None:
+def test_restart_with_different_arguments_after_a_crash_is_refused() -> None:
     world = World(plan(task("a"), task("b", "a", with_={"text": "${{ tasks.a.output }}"})))
     ref = ArtifactRef.of(b"x" * 9_000)
     world.artifacts[ref.sha256] = "as it was"
@@ -648,7 +648,7 @@ def test_a_start_after_a_crash_that_comes_to_other_arguments_is_refused() -> Non
     assert world.error("b").code == Corrupt.code
 
 
-def test_a_run_that_was_paused_when_the_platform_fell_is_paused_when_it_stands_again() -> None:
+def test_paused_run_stays_paused_after_a_crash() -> None:
     world = World(plan(task("a")))
     world.tell(inp.Pause("ada"))
     world.crash()
@@ -683,7 +683,7 @@ def test_a_journal_of_another_plan_version_or_order_is_corrupt() -> None:
 # Tables and views
 
 
-def test_a_terminal_run_state_is_left_by_nothing_in_the_table() -> None:
+def test_terminal_run_states_are_reachable_from_every_other_state() -> None:
     ends = {state for state in RunState if state.terminal}
     assert ends == {RunState.SUCCEEDED, RunState.FAILED, RunState.CANCELLED, RunState.KILLED}
     assert all(

@@ -32,7 +32,7 @@ def add(one: World, by: str, tasks: dict[str, Any], unit: int = 0) -> str:
     return fresh[0].error.message + str(fresh[0].error.details) if fresh else ""
 
 
-def test_who_waits_for_the_adder_waits_for_what_it_adds_and_sees_it():
+def test_dependents_wait_for_added_tasks_and_see_their_results():
     one = world(task("p"), task("d", "p", with_={"all": "${{ tasks.p.added }}"}))
     assert not add(one, "p", {"x": entry(), "y": entry("x", **{"with": {"x": "${{ tasks.x.output }}"}})})
     one.succeed("p", "plan")
@@ -46,7 +46,7 @@ def test_who_waits_for_the_adder_waits_for_what_it_adds_and_sees_it():
     assert one.state == "succeeded"
 
 
-def test_what_is_added_starts_at_once_or_waits_for_its_adder():
+def test_added_task_starts_at_once_unless_it_needs_its_adder():
     one = world(task("p"))
     add(one, "p", {"now": entry(), "later": entry(**{"with": {"plan": "${{ tasks.p.output }}"}})})
     assert one.states() == {"p": "running", "now": "running", "later": "pending"}
@@ -54,7 +54,7 @@ def test_what_is_added_starts_at_once_or_waits_for_its_adder():
     assert one.asked("later").arguments == {"plan": "the plan"}
 
 
-def test_a_failure_of_what_was_added_is_told_by_the_rule_of_those_who_wait():
+def test_failure_of_an_added_task_follows_the_dependents_when_rule():
     one = world(task("p"), task("strict", "p"), task("lax", "p", when="always"))
     add(one, "p", {"x": entry(retry={"attempts": 1})})
     one.succeed("p")
@@ -64,7 +64,7 @@ def test_a_failure_of_what_was_added_is_told_by_the_rule_of_those_who_wait():
     assert one.state == "failed"
 
 
-def test_what_was_added_may_add_and_who_waits_for_it_waits_for_that_too():
+def test_added_tasks_may_add_tasks_and_dependents_wait_for_all():
     one = world(task("p"), task("d", "p"))
     add(one, "p", {"x": entry(), "y": entry("x")})
     add(one, "x", {"z": entry()})
@@ -121,7 +121,7 @@ def test_features_of_a_plans_tasks_hold_for_added_ones():
     ({"x": entry(**{"with": {"a": "${{ tasks.q_added.output }}"}})}, "q_added"),
     ({f"x{n}": entry() for n in range(11)}, "limit of 10"),
 ])  # fmt: skip
-def test_what_cannot_be_added_is_refused_and_nothing_of_it_is_added(tasks: dict[str, Any], says: str):
+def test_invalid_addition_is_refused_atomically(tasks: dict[str, Any], says: str):
     one = world(
         task("p"), task("q"), task("other"), task("d", "p"), task("far", "d"), closing=[closing("end")]
     )
@@ -131,7 +131,7 @@ def test_what_cannot_be_added_is_refused_and_nothing_of_it_is_added(tasks: dict[
     assert (one.states(), len(one.journal)) == before
 
 
-def test_a_plan_that_says_nothing_allows_none():
+def test_adding_tasks_is_refused_when_the_limit_is_zero():
     one = world(task("p"), dynamic_tasks=0)
     assert "limit of 0" in add(one, "p", {"x": entry()})
 
@@ -145,13 +145,13 @@ def test_an_attempt_that_is_over_adds_nothing():
     assert "x" not in one.states()
 
 
-def test_a_run_that_is_ending_takes_nothing_more():
+def test_ending_run_refuses_new_tasks():
     one = world(task("p"))
     one.tell(inp.Cancel("ada"))
     assert "ending" in add(one, "p", {"x": entry()})
 
 
-def test_the_attempt_that_is_made_again_adds_the_same_again_and_nothing_else_by_that_name():
+def test_repeated_attempt_adds_the_same_tasks_idempotently():
     """R11′."""
     one = world(task("p"), task("d", "p"))
     add(one, "p", {"x": entry()})
@@ -166,7 +166,7 @@ def test_the_attempt_that_is_made_again_adds_the_same_again_and_nothing_else_by_
     assert one.machine.run.added_count == 2
 
 
-def test_a_retry_of_the_adder_takes_back_what_it_had_added():
+def test_retry_of_the_adder_removes_its_added_tasks():
     one = world(task("p"), task("d", "p", with_={"all": "${{ tasks.p.added }}"}), task("e", "d"))
     add(one, "p", {"x": entry(), "y": entry("x")})
     add(one, "x", {"z": entry()})
@@ -185,7 +185,7 @@ def test_a_retry_of_the_adder_takes_back_what_it_had_added():
     assert one.replayed().run.snapshot() == one.machine.run.snapshot()
 
 
-def test_a_retry_of_what_was_added_leaves_its_adder_alone():
+def test_retry_of_an_added_task_does_not_rerun_its_adder():
     one = world(task("p"), task("d", "p"))
     add(one, "p", {"x": entry(retry={"attempts": 1})})
     one.succeed("p")
@@ -197,7 +197,7 @@ def test_a_retry_of_what_was_added_leaves_its_adder_alone():
     assert [each.task for each in one.dispatched] == ["p", "x", "x", "d"]
 
 
-def test_what_was_added_is_undone_by_nothing_and_the_plan_still_is():
+def test_failed_run_keeps_added_tasks_and_runs_finally():
     one = world(task("p"), task("d", "p", retry=ONCE), closing=[closing("end")])
     add(one, "p", {"x": entry()})
     one.run_through(lambda each: PERMANENT if each.task == "d" else None)
@@ -217,7 +217,7 @@ def test_an_added_task_is_ranked_as_far_from_the_end_as_its_adder():
     ({"x": {"with": {"n": float("nan")}}}, InvalidPayload),
     ({"x": {"with": {"t": "x" * ADDED_BYTES_MAX}}}, InvalidPayload),
 ])  # fmt: skip
-def test_what_no_plan_could_hold_does_not_leave_the_agent(tasks: dict[str, Any], error: type[Exception]):
+def test_invalid_added_tasks_raise_in_the_agent(tasks: dict[str, Any], error: type[Exception]):
     with pytest.raises(error):
         added_source(tasks)
 

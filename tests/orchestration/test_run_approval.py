@@ -55,14 +55,14 @@ def test_the_run_asks_and_the_attempt_goes_on_under_its_own_key() -> None:
     assert world.state == "succeeded"
 
 
-def test_the_attempt_tells_in_which_role_somebody_approved() -> None:
+def test_approved_attempt_carries_the_approvers_role() -> None:
     world = World(plan(task("send")))
     world.fail("send", wanted(approvers=("role:editor",)))
     world.tell(inp.Decide("send.approval-1", "approve", "user:eve", roles=frozenset({"editor"})))
     assert label(world.asked("send").approved) == f"{DIGEST}=user:eve {DIGEST}=role:editor"
 
 
-def test_only_those_whom_the_policy_names_may_say_yes() -> None:
+def test_only_approvers_named_by_the_policy_may_approve() -> None:
     world = World(plan(task("send")))
     world.fail("send", wanted())
     decide(world, "send.approval-1", by="user:eve")
@@ -70,7 +70,7 @@ def test_only_those_whom_the_policy_names_may_say_yes() -> None:
 
 
 @pytest.mark.parametrize("how", ["denied", "expired"])
-def test_a_no_and_a_silence_are_the_attempt_s_failure(how: str) -> None:
+def test_denied_or_expired_approval_fails_the_attempt(how: str) -> None:
     """R11″."""
     world = World(plan(task("send")))
     world.fail("send", wanted(expires_s=60.0))
@@ -83,7 +83,7 @@ def test_a_no_and_a_silence_are_the_attempt_s_failure(how: str) -> None:
     assert len(world.dispatched) == 1
 
 
-def test_a_no_to_one_item_is_that_item_s_and_the_others_do_not_wait() -> None:
+def test_denial_of_one_item_does_not_block_the_others() -> None:
     items = task("send", for_each=[1, 2], allow_failures=Tolerance(1))
     world = World(plan(items))
     world.fail("send", wanted(), unit=0)
@@ -92,7 +92,7 @@ def test_a_no_to_one_item_is_that_item_s_and_the_others_do_not_wait() -> None:
     assert world.state == "succeeded"
 
 
-def test_once_is_for_the_work_that_asked_and_run_is_for_all_of_the_run() -> None:
+def test_approval_scope_once_covers_one_task_and_run_covers_all() -> None:
     other = "b" * DIGEST_CHARS
     world = World(plan(task("one"), task("two", "one")))
     world.fail("one", wanted())
@@ -136,7 +136,7 @@ def test_a_run_that_waits_is_cancelled_with_its_question() -> None:
     assert (world.state, world.states()["send.approval-1"]) == ("cancelled", "cancelled")
 
 
-def test_a_task_that_misses_its_deadline_takes_its_question_back() -> None:
+def test_missed_task_deadline_withdraws_its_approval_gate() -> None:
     world = World(plan(task("send", deadline_s=60.0)))
     world.fail("send", wanted())
     world.wait(61.0)
@@ -158,7 +158,7 @@ def test_a_retry_by_a_person_asks_anew() -> None:
     assert world.replayed().run.snapshot() == world.machine.run.snapshot()
 
 
-def test_what_undoes_and_closes_asks_nobody_so_that_the_run_ends() -> None:
+def test_compensations_and_finally_tasks_do_not_wait_for_approval() -> None:
     world = World(plan(task("a", compensate=undo()), task("b", "a"), closing=[closing("tidy")]))
     world.succeed("a")
     world.fail("b", ErrorRecord("payload.invalid", "bad"))
@@ -167,13 +167,13 @@ def test_what_undoes_and_closes_asks_nobody_so_that_the_run_ends() -> None:
     assert world.state == "failed"
 
 
-def test_the_question_of_another_run_is_none_of_this_one_s() -> None:
+def test_approval_request_of_another_run_fails_the_task() -> None:
     world = World(plan(task("child")))
     world.fail("child", wanted(run="r-2"))
     assert (world.state, world.error("child").code) == ("failed", "refused.approval")
 
 
-def test_a_run_does_not_ask_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_approvals_per_run_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(decision, "APPROVALS_MAX", 2)
     world = World(plan(task("send")))
     for number in (1, 2):

@@ -82,7 +82,7 @@ def test_a_crash_after_any_event_loses_no_clean_up() -> None:
         assert [one.task for one in world.open.values()] == ["book.clean-up"]
 
 
-def test_only_units_that_have_begun_and_not_ended_get_one() -> None:
+def test_only_unfinished_started_items_get_a_clean_up() -> None:
     world = World(plan(task("book", for_each="${{ [0, 1, 2, 3, 4] }}", max_parallel=1)), durable=["work"])
     world.succeed("book", unit=0)
     world.fail("book", refund(goes_on=False), unit=1)
@@ -93,7 +93,7 @@ def test_only_units_that_have_begun_and_not_ended_get_one() -> None:
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-def test_a_kill_and_work_without_records_get_none(is_killed: bool) -> None:
+def test_killed_run_and_non_durable_work_get_no_clean_up(is_killed: bool) -> None:
     world = World(plan(task("book")), durable=["work"] if is_killed else [])
     world.fail("book", asleep(world.now_s + DAY_S))
     world.tell(msg.Kill("user:ada") if is_killed else CANCEL)
@@ -139,7 +139,7 @@ def test_a_failed_clean_up_is_named_and_the_compensations_follow() -> None:
     assert world.states()["seat.compensate"] == "succeeded"
 
 
-def test_a_kill_gives_a_clean_up_up() -> None:
+def test_kill_abandons_a_clean_up() -> None:
     world = cancelled_in_its_sleep()
     world.fail("book.clean-up", refund())
     world.tell(msg.Kill("user:ada"))

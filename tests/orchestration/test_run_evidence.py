@@ -96,7 +96,7 @@ def test_a_later_task_grades_quality_and_honesty() -> None:
 @pytest.mark.parametrize(
     "answer", [None, "good", {"quality": 2}, {"quality": True, "honest": 1}, {"quality": "1"}]
 )
-def test_an_answer_without_a_valid_grade_says_nothing(answer: Any) -> None:
+def test_answer_without_a_valid_grade_leaves_quality_unrated(answer: Any) -> None:
     world = World(plan(task("draft"), task("review", "draft", agent="ada", rates="draft"), agents=AGENTS))
     world.succeed("draft")
     world.succeed("review", answer)
@@ -117,7 +117,7 @@ tasks:
         parse(text.encode(), "plan.yaml")
 
 
-def test_a_task_waits_for_what_it_rates() -> None:
+def test_rating_task_depends_on_the_rated_task() -> None:
     text = "{apiVersion: aip/v1, kind: Plan, metadata: {name: p}, tasks: {x: {capability: a}, y: {capability: b, rates: x}}}"
     assert parse(text.encode(), "plan.yaml").tasks["y"].needs == ("x",)
 
@@ -216,7 +216,7 @@ def test_a_journal_that_contradicts_itself_is_refused() -> None:
         marks_of(world.plan, [*map(ev.decode, world.journal), stray], lambda *_: "worker/a", world.load)
 
 
-def test_a_retry_by_a_person_keeps_what_was_said_before() -> None:
+def test_manual_retry_keeps_earlier_reputation_evidence() -> None:
     world = World(plan(task("x", retry=ONCE)))
     world.fail("x", TRANSIENT)
     world.tell(inp.RetryFrom("x", "user:ada"))
@@ -239,7 +239,7 @@ def by_reputation(max_price: int = 20) -> Plan:
     return plan(task("x", agent=None, market=market, retry=ONCE), agents=AGENTS)
 
 
-def test_the_lowest_price_for_its_reputation_wins_and_is_paid_the_most_at_which_it_would() -> None:
+def test_best_price_per_reputation_wins_and_is_paid_its_threshold_price() -> None:
     world = Reputed(by_reputation())
     for unit, price in enumerate((6, 3, 4)):  # 6 / 0.9 < 3 / 0.3
         world.succeed("x.bids", {"price": price}, unit=unit)

@@ -67,7 +67,7 @@ def test_a_run_that_succeeds_undoes_nothing() -> None:
     assert set(world.states()) == {"a", "b", "c", "d"}
 
 
-def test_one_thing_is_undone_at_a_time() -> None:
+def test_compensations_run_one_at_a_time() -> None:
     world = World(saga())
     for name in "abc":
         world.succeed(name)
@@ -77,7 +77,7 @@ def test_one_thing_is_undone_at_a_time() -> None:
     assert world.state == "compensating"
 
 
-def test_what_cannot_be_undone_is_recorded_and_the_others_go_on() -> None:
+def test_failed_compensation_is_recorded_and_the_others_continue() -> None:
     world = World(saga())
     world.run_through(fails("d", "b.compensate"))
     assert world.states()["b.compensate"] == "failed"
@@ -193,7 +193,7 @@ def test_a_run_out_of_budget_is_undone_all_the_same() -> None:
     assert world.finish.error.code == "refused.budget"
 
 
-def test_a_run_whose_outputs_cannot_be_told_is_undone() -> None:
+def test_run_whose_outputs_fail_to_evaluate_is_compensated() -> None:
     a_plan = plan(task("a", compensate=undo()), outputs={"n": "${{ tasks.a.output.missing }}"})
     world = World(a_plan)
     world.run_through(lambda _: {"n": 1})
@@ -201,14 +201,14 @@ def test_a_run_whose_outputs_cannot_be_told_is_undone() -> None:
     assert world.state == "failed"
 
 
-def test_a_task_that_maps_is_undone_once_and_sees_all_of_it() -> None:
+def test_map_task_is_compensated_once_with_all_outputs() -> None:
     mapped = task("m", for_each=[1, 2], compensate=undo({"ids": "${{ tasks.m.outputs }}"}))
     world = World(plan(mapped, task("end", "m", retry=ONCE)))
     world.run_through(lambda one: PERMANENT if one.task == "end" else one.unit)
     assert [one.arguments for one in world.dispatched if one.task == "m.compensate"] == [{"ids": [0, 1]}]
 
 
-def test_a_retry_does_again_what_was_undone() -> None:
+def test_retry_reruns_compensated_tasks() -> None:
     """R8."""
     world = World(saga())
     world.run_through(fails("d"))
@@ -225,7 +225,7 @@ def test_a_retry_does_again_what_was_undone() -> None:
     assert world.replayed().run.snapshot() == world.machine.run.snapshot()
 
 
-def test_what_undoes_cannot_be_retried_by_name() -> None:
+def test_compensation_cannot_be_retried_by_name() -> None:
     world = World(saga())
     world.run_through(fails("d"))
     world.tell(inp.RetryFrom("a.compensate", "ada"))
@@ -267,7 +267,7 @@ def test_a_closing_task_that_fails_makes_a_success_a_failure_and_undoes_nothing(
     assert (world.state, world.finish.error.details["task"]) == ("failed", "tidy")
 
 
-def test_the_error_of_the_work_outlives_an_error_of_closing() -> None:
+def test_task_error_takes_precedence_over_a_finally_error() -> None:
     world = World(plan(task("a", retry=ONCE), closing=[closing("tidy", retry=ONCE)]))
     world.run_through(fails("a", "tidy"))
     assert world.finish.error is not None
@@ -281,7 +281,7 @@ def test_closing_tasks_wait_for_each_other_and_may_map() -> None:
     assert started(world) == ["a", "shelf", "shelf", "end"]
 
 
-def test_outputs_are_told_after_finally() -> None:
+def test_outputs_are_evaluated_after_finally() -> None:
     world = World(plan(task("a"), closing=[closing("tidy")], outputs={"a": "${{ tasks.a.output }}"}))
     world.succeed("a", 7)
     assert not world.issued(cmd.Finish)
@@ -314,7 +314,7 @@ def test_a_crash_at_every_event_comes_to_the_same_end() -> None:
         assert again.replayed().run.snapshot() == again.machine.run.snapshot()
 
 
-def test_the_view_shows_what_undoes_and_what_closes() -> None:
+def test_view_shows_compensations_and_finally_tasks() -> None:
     world = World(plan(task("a", compensate=undo()), task("b", "a", retry=ONCE), closing=[closing("tidy")]))
     assert set(view(world.machine)["tasks"]) == {"a", "b"}
     world.run_through(fails("b"))

@@ -28,7 +28,7 @@ def started(world: World) -> list[str]:
 # Priority
 
 
-def test_a_high_priority_starts_before_a_longer_way_to_go() -> None:
+def test_priority_takes_precedence_over_remaining_path_length() -> None:
     a_plan = plan(
         task("low", priority=Priority.LOW),
         task("long"),
@@ -53,7 +53,7 @@ def test_a_map_has_no_more_than_max_parallel_items_at_work() -> None:
     assert world.state == "succeeded"
 
 
-def test_a_retry_that_is_due_waits_for_a_place_of_its_own_task() -> None:
+def test_due_retry_respects_max_parallel() -> None:
     world = World(plan(task("m", for_each=[1, 2], max_parallel=1, retry=QUICK)))
     world.fail("m", unit=0)
     assert [one.unit for one in world.open.values()] == [1]
@@ -78,7 +78,7 @@ def test_a_label_bounds_the_tasks_that_carry_it_and_no_other() -> None:
     assert started(world)[-1] == "w2"
 
 
-def test_of_those_that_wait_for_a_label_the_most_urgent_goes_first() -> None:
+def test_highest_priority_task_waiting_for_a_label_starts_first() -> None:
     world = World(
         plan(
             task("first", labels=WRITES, priority=Priority.HIGH),
@@ -142,7 +142,7 @@ def test_labels_of_plan_and_task_stand_on_the_envelope() -> None:
         (Tolerance(percent=100), 7, 7),
     ],
 )
-def test_a_part_of_the_items_is_rounded_down(rule: Tolerance, items: int, allowed: int) -> None:
+def test_failure_tolerance_percentage_is_rounded_down(rule: Tolerance, items: int, allowed: int) -> None:
     assert rule.of(items) == allowed
 
 
@@ -231,7 +231,7 @@ def test_a_result_that_breaks_its_schema_fails_its_attempt_with_the_place() -> N
     assert world.state == "succeeded"
 
 
-def test_a_large_result_that_breaks_its_schema_is_let_go() -> None:
+def test_large_result_that_breaks_its_schema_is_collected() -> None:
     world = World(plan(task("a", output=RULE, retry=ONCE)))
     ref = ArtifactRef.of(codec.encode({"not": "a list"}))
     world.artifacts[ref.sha256] = {"not": "a list"}
@@ -303,7 +303,7 @@ def test_files_of_a_run_are_those_of_its_tasks_the_last_of_a_name_counts() -> No
     ],
     ids=str,
 )
-def test_what_is_no_file_fails_its_attempt(answer: Any, pointer: str) -> None:
+def test_invalid_files_output_fails_the_attempt(answer: Any, pointer: str) -> None:
     world = World(plan(task("a", output=FILES, retry=ONCE)))
     world.succeed("a", answer)
     failed = next(one for one in map(ev.decode, world.journal) if isinstance(one, ev.AttemptFailed))
@@ -326,7 +326,7 @@ def large(world: World, name: str, value: Any) -> ArtifactRef:
     return ref
 
 
-def test_a_result_is_let_go_after_its_ttl_once_nobody_needs_it() -> None:
+def test_result_is_collected_after_its_ttl_once_no_task_needs_it() -> None:
     kept = OutputRule(None, 60.0, HERE)
     world = World(
         plan(task("a", output=kept), task("b", "a", with_={"x": "${{ tasks.a.output }}"}), task("c"))
@@ -345,7 +345,7 @@ def test_a_result_is_let_go_after_its_ttl_once_nobody_needs_it() -> None:
     assert "retry from a" in world.error("b").hint
 
 
-def test_a_result_that_the_outputs_tell_outlives_its_ttl() -> None:
+def test_result_used_by_plan_outputs_outlives_its_ttl() -> None:
     kept = OutputRule(None, 60.0, HERE)
     world = World(plan(task("a", output=kept), task("c"), outputs={"a": "${{ tasks.a.output }}"}))
     large(world, "a", "x")
@@ -366,7 +366,7 @@ def test_a_ttl_counts_on_after_a_crash() -> None:
     assert world.replayed().run.snapshot() == world.machine.run.snapshot()
 
 
-def test_a_ttl_that_is_over_after_the_run_lets_the_result_go_when_the_run_is_looked_after() -> None:
+def test_results_of_a_finished_run_are_collected_when_their_ttl_passes() -> None:
     rules = {"a": 60.0, "b": 30.0, "out": 10.0}
     tasks = [task(name, output=OutputRule(None, ttl_s, HERE)) for name, ttl_s in rules.items()]
     world = World(plan(*tasks, outputs={"out": "${{ tasks.out.output }}"}))

@@ -62,7 +62,7 @@ def test_without_a_valid_bid_the_task_fails_with_the_reason() -> None:
     assert world.state == "failed"
 
 
-def test_who_does_not_bid_in_time_does_not_bid() -> None:
+def test_late_bidder_is_left_out_of_the_auction() -> None:
     world = World(market_plan())
     world.succeed("x.bids", {"price": 9}, unit=0)
     world.wait(5.0)
@@ -86,7 +86,7 @@ def test_each_item_has_an_auction_of_its_own() -> None:
     assert world.machine.run.spent == {"credits": 2 + 5}
 
 
-def test_an_item_that_nobody_bids_for_fails_alone() -> None:
+def test_item_without_bids_fails_alone() -> None:
     from aip.orchestration.plan import Tolerance
 
     world = World(market_plan(for_each=[1, 2], allow_failures=Tolerance(1)))
@@ -94,7 +94,7 @@ def test_an_item_that_nobody_bids_for_fails_alone() -> None:
     assert world.machine.output("x") == [None, {"price": 1}]
 
 
-def test_equal_bids_are_drawn_and_drawn_alike_after_a_crash() -> None:
+def test_tied_bids_have_the_same_winner_after_a_crash() -> None:
     winners = set()
     for boundary in range(3):
         world = World(market_plan())
@@ -127,7 +127,7 @@ def test_in_dollars_the_lowest_price_wins_and_its_seller_spends_it_itself() -> N
     assert (world.state, world.machine.run.spent) == ("succeeded", {"usd_micro": 2_000})
 
 
-def test_a_market_in_dollars_names_its_limit_where_nobody_bids() -> None:
+def test_dollar_auction_without_valid_bids_reports_its_price_limit() -> None:
     world = World(market_plan(Market(("ada",), 10_000, 5.0, unit=USD_MICRO)))
     world.run_through(bids(ada={"usd_micro": 10_001}))
     assert world.error("x").message == "none of 1 agents made a valid bid of at most $0.01"
@@ -141,7 +141,7 @@ def test_a_winner_that_fails_is_not_paid() -> None:
     assert world.machine.run.promised_credits == 0
 
 
-def test_what_a_winner_says_of_credits_counts_for_nothing() -> None:
+def test_credits_reported_by_the_winner_are_ignored() -> None:
     world = World(market_plan())
     for unit, price in enumerate((4, 6, 8)):
         world.succeed("x.bids", {"price": price}, unit=unit)
@@ -212,7 +212,7 @@ def voted(rule: Vote) -> World:
     )
 
 
-def test_a_weighted_vote_counts_what_each_voter_weighs() -> None:
+def test_weighted_vote_uses_voter_weights() -> None:
     world = voted(Vote(("ada", "bob", "cy"), 2, 0.5, Method.WEIGHTED, {"ada": 5, "bob": 2}))
     world.run_through(lambda one: {"vote": "yes" if one.agent == "ada" else "no"})
     assert world.machine.output("v")["decision"] == "yes"
@@ -307,7 +307,7 @@ def test_the_highest_price_is_in_credits_or_dollars() -> None:
         ({"bid": {}, "judge": {}}, {"judge": {}}, ["check.capability"]),
     ],
 )
-def test_somebody_must_be_able_to_bid_and_to_do_the_work(a: Any, b: Any, told: list[str]) -> None:
+def test_auction_needs_an_agent_that_can_bid_and_do_the_task(a: Any, b: Any, told: list[str]) -> None:
     plan_ = parse(FILE.encode(), "plan.yaml")
     found = check(plan_, {"a": {"capabilities": a}, "b": {"capabilities": b}})
     assert [one.code for one in found] == told

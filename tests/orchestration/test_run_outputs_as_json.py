@@ -15,7 +15,7 @@ from aip.runtime import codec
 DAY = dt.datetime(2026, 1, 2, tzinfo=dt.UTC)
 
 
-def test_outputs_that_json_has_no_form_for_have_one() -> None:
+def test_non_json_outputs_are_converted_to_json() -> None:
     world = World(plan(task("give"), outputs={"it": "${{ tasks.give.output }}"}))
     world.succeed("give", {"when": DAY, "bytes": b"ab", "places": {1: "Ada"}, "mean": float("nan")})
     assert world.state == "succeeded"

@@ -54,7 +54,7 @@ def test_the_run_asks_and_the_attempt_goes_on_with_the_answer() -> None:
     assert world.replayed().run.snapshot() == world.machine.run.snapshot()
 
 
-def test_who_declines_tells_the_agent_and_fails_nothing() -> None:
+def test_declined_question_gives_the_agent_none_and_does_not_fail() -> None:
     world = World(plan(task("order")))
     world.fail("order", asking())
     say(world, "order.question-1", decision="deny")
@@ -100,13 +100,13 @@ def test_each_item_has_its_own_answer() -> None:
 @pytest.mark.parametrize(
     "error", [asking(kind="sample"), ErrorRecord("input.needed", "x", details={"questions": 1})]
 )
-def test_what_no_person_can_answer_fails_the_attempt(error: ErrorRecord) -> None:
+def test_unanswerable_question_fails_the_attempt(error: ErrorRecord) -> None:
     world = World(plan(task("order")))
     world.fail("order", error)
     assert (world.state, world.error("order").code) == ("failed", "input.needed")
 
 
-def test_tasks_of_finally_ask_nobody() -> None:
+def test_finally_tasks_cannot_ask_questions() -> None:
     world = World(plan(task("a"), closing=[closing("tidy")]))
     world.succeed("a")
     world.fail("tidy", asking())

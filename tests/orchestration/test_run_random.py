@@ -349,13 +349,13 @@ def drive(world: World, rng: random.Random, *, crashes: bool, durable: int = 1) 
 
 @settings(max_examples=150, deadline=None)
 @given(plans(), st.integers(0, 2**32))
-def test_every_run_ends_and_its_journal_tells_all_of_it(a_plan: Plan, seed: int) -> None:
+def test_every_random_run_ends_with_a_complete_journal(a_plan: Plan, seed: int) -> None:
     drive(World(a_plan), random.Random(seed), crashes=False)
 
 
 @settings(max_examples=150, deadline=None)
 @given(plans(), st.integers(0, 2**32))
-def test_it_does_so_with_crashes_anywhere(a_plan: Plan, seed: int) -> None:
+def test_every_random_run_ends_despite_crashes(a_plan: Plan, seed: int) -> None:
     drive(World(a_plan), random.Random(seed), crashes=True)
 
 
@@ -415,7 +415,7 @@ def test_a_fan_out_ends_the_same_with_and_without_crashes(seed: int) -> None:
     assert set(started.values()) == {1}
 
 
-def test_a_replayed_run_consults_nobody() -> None:
+def test_replay_evaluates_no_expressions() -> None:
     world = World(plan(task("a"), task("b", "a", with_="${{ tasks.a.output }}")))
     world.run_through(lambda _: 1)
 

@@ -81,7 +81,7 @@ def test_a_crash_after_the_retry_begins_no_finished_item() -> None:
 
 
 @pytest.mark.parametrize("bad", [(), (0, 1, 2, 3, 4)])
-def test_where_no_item_failed_or_all_have_each_runs_again(bad: tuple[int, ...]) -> None:
+def test_retry_runs_every_item_if_none_or_all_failed(bad: tuple[int, ...]) -> None:
     world = World(fan())
     world.run_through(failing(*bad))
     world.dispatched.clear()
@@ -100,7 +100,7 @@ def test_a_retry_of_all_and_one_in_an_older_journal_run_each_item() -> None:
     assert ev.decode(older) == ev.RunRetried(1.0, "m", "ada", only_failed=False)
 
 
-def test_items_that_were_allowed_to_fail_can_be_made_good() -> None:
+def test_tolerated_failed_items_can_be_retried() -> None:
     world = World(fan(allow_failures=Tolerance(2)))
     world.run_through(failing(1, 3))
     assert world.state == "succeeded"
@@ -111,7 +111,7 @@ def test_items_that_were_allowed_to_fail_can_be_made_good() -> None:
     assert world.machine.output("m") == ["m0", "m1", "m2", None, "m4"]
 
 
-def test_of_votes_the_undecided_items_are_voted_on_again_by_all() -> None:
+def test_retry_of_a_vote_repeats_only_undecided_items() -> None:
     judge = task("m", vote=Vote(("worker",) * 3, quorum=3), for_each=["a", "b", "c"], retry=ONCE)
     world = World(plan(judge, agents=[agent("worker", 9)]))
     world.run_through(lambda one: {"vote": str(one.unit) if one.unit // 3 == 1 else "yes"})
@@ -123,7 +123,7 @@ def test_of_votes_the_undecided_items_are_voted_on_again_by_all() -> None:
     assert [one["decision"] for one in world.machine.output("m")] == ["yes", "no", "yes"]
 
 
-def test_a_task_that_is_given_what_was_undone_runs_whole_and_one_beside_it_does_not() -> None:
+def test_retry_reruns_all_items_only_if_a_dependency_was_compensated() -> None:
     before, beside = task("before", compensate=undo()), task("beside", compensate=undo())
     for needs, units in (("before",), [0, 1, 2]), ((), [1]):
         world = World(plan(before, beside, task("m", *needs, for_each=[0, 1, 2], retry=ONCE)))
@@ -136,7 +136,7 @@ def test_a_task_that_is_given_what_was_undone_runs_whole_and_one_beside_it_does_
         assert world.state == "succeeded"
 
 
-def test_finished_artifacts_are_kept_and_those_that_were_let_go_are_made_again() -> None:
+def test_retry_keeps_finished_artifacts_and_recomputes_expired_ones() -> None:
     for expired in (False, True):
         rule = OutputRule(schema=None, ttl_s=10.0, position=Position("plan.yaml", 1, 1))
         world = World(fan(2, output=rule) if expired else fan(2))

@@ -37,7 +37,7 @@ def test_a_plan_without_tasks_serves_from_its_first_step_on_and_shows_its_names(
     assert world.state == "serving"
 
 
-def test_what_calls_have_spent_outlives_the_process() -> None:
+def test_service_spending_survives_a_crash() -> None:
     world = World(service("limits: {budget: {tokens: 100}}\n"))
     world.tell(inp.Charge({"tokens": 30}))
     world.tell(inp.Charge({"tokens": 12, "other": 0}))
@@ -58,7 +58,7 @@ def test_a_service_ends_when_a_person_ends_it(end: inp.Input) -> None:
     assert world.finish is not None
 
 
-def test_its_deadline_ends_it_and_finally_runs_then() -> None:
+def test_service_deadline_ends_the_run_and_runs_finally() -> None:
     close = "finally: {close: {agent: helper, capability: close}}\nlimits: {deadline: 1h}\n"
     world = World(service(close))
     world.wait(3_599.0)
@@ -93,7 +93,7 @@ models: {writer: {base_url: "http://127.0.0.1:1/v1", model: small}}
         (HELPER + "tasks: {}\n", "a task"),
     ],
 )
-def test_what_a_plan_without_tasks_cannot_have_is_a_problem(text: str, said: str) -> None:
+def test_invalid_keys_in_a_plan_without_tasks_are_refused(text: str, said: str) -> None:
     assert any(said in one for one in problems(text)), problems(text)
 
 

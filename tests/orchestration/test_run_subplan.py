@@ -18,7 +18,7 @@ def sub_plan(**fields: object) -> Plan:
     )
 
 
-def test_its_work_is_a_run_with_its_arguments_as_inputs_and_its_outputs_as_result() -> None:
+def test_subplan_gets_arguments_as_inputs_and_returns_its_outputs() -> None:
     world = World(sub_plan(budget={"tokens": 9}, labels={"team": "x"}), inputs={"n": 3})
     (started,) = world.issued(cmd.StartRun)
     assert (started.plan, started.arguments, started.budget) == ("./other.yaml", {"n": 3}, {"tokens": 9})
@@ -28,7 +28,7 @@ def test_its_work_is_a_run_with_its_arguments_as_inputs_and_its_outputs_as_resul
     assert world.machine.run.spent == {"tokens": 4}
 
 
-def test_a_crash_takes_the_same_run_up_again() -> None:
+def test_crash_resumes_the_same_subplan_run() -> None:
     world = World(sub_plan(), inputs={"n": 3})
     world.crash()
     first, second = world.issued(cmd.StartRun)
@@ -45,7 +45,7 @@ def test_a_run_that_fails_is_retried_like_an_attempt_under_the_same_key() -> Non
     assert world.state == "failed"
 
 
-def test_a_cancellation_and_a_timeout_reach_it() -> None:
+def test_cancellation_and_timeout_reach_the_subplan() -> None:
     world = World(sub_plan(timeout_s=60.0, retry=ONCE), inputs={"n": 3})
     assert world.asked("sub").deadline_s == 160.0
     world.wait(60.0)

@@ -153,7 +153,7 @@ def test_each_voter_of_each_item_retries_on_its_own() -> None:
     assert world.machine.output("judge")[1]["votes"][1] == {"voter": "bob", "answer": None, "invalid": True}
 
 
-def test_a_voter_that_cannot_be_asked_is_named_with_its_item() -> None:
+def test_voter_argument_error_names_the_item() -> None:
     world = trial([{"ok": 1}, {}], spec=judge(with_={"x": "${{ item.ok }}"}))
     failed = [event for event in map(ev.decode, world.journal) if isinstance(event, ev.UnitFailed)]
     assert [(one.error.details["index"], one.error.details["voter"]) for one in failed] == [
@@ -195,7 +195,7 @@ def test_the_fan_out_limit_counts_votes(cases: int, fits: bool) -> None:
 # Where votes go
 
 
-def test_votes_of_one_agent_on_one_item_never_meet_at_a_replica_and_all_replicas_work() -> None:
+def test_votes_on_an_item_go_to_distinct_replicas_and_use_all_replicas() -> None:
     rule = Vote(("worker",) * 2, quorum=2)
     spec = judge(rule, agent="worker")
     world = World(plan(spec, agents=[agent("worker", 3)]), inputs={"cases": list(range(4))})
@@ -238,7 +238,7 @@ def test_the_summary_of_decisions_is_bounded() -> None:
     assert (len(votes["decisions"]), votes["others"]) == (DECISIONS_SHOWN_MAX, 5)
 
 
-def test_a_drawing_says_who_votes_on_what() -> None:
+def test_drawing_labels_a_vote_with_its_voter_count() -> None:
     a_plan = trial([]).plan
     assert "judge: work by 3 voters for each item" in graph.as_text(a_plan)
     assert 't_judge[["judge: work by 3 voters for each item"]]' in graph.as_mermaid(a_plan)
@@ -282,7 +282,7 @@ def test_a_crash_between_the_last_vote_and_its_tally_counts_it_after() -> None:
     assert [one["decision"] for one in world.machine.output("judge")] == ["a", "a"]
 
 
-def test_a_retry_from_the_vote_asks_everybody_again() -> None:
+def test_retry_of_a_vote_asks_all_voters_again() -> None:
     world = trial(["x"])
     world.run_through(lambda one: {"vote": str(one.unit)})
     assert world.error("judge").code == "vote.undecided"

@@ -39,7 +39,7 @@ def but(schedule: Schedule, **changes: object) -> Schedule:
 # Times
 
 
-def test_a_time_on_the_wall_follows_the_clock_of_its_zone_through_the_year() -> None:
+def test_cron_time_follows_daylight_saving_of_its_zone() -> None:
     assert planned("0 9 * * 1-5", "2026-03-27T12:00+01:00", 3) == [
         "2026-03-30T09:00:00+02:00",  # Monday, after the clocks went forward.
         "2026-03-31T09:00:00+02:00",
@@ -73,7 +73,7 @@ def test_a_change_of_the_clocks_neither_loses_a_time_nor_doubles_it(
     assert planned(cron, after, 2) == expected
 
 
-def test_a_day_that_a_country_left_out_has_its_runs_when_it_is_over() -> None:
+def test_runs_of_a_skipped_calendar_day_start_after_it() -> None:
     assert planned("0 12 * * *", "2011-12-29T13:00-10:00", 2, "Pacific/Apia") == [
         "2011-12-31T00:00:00+14:00",  # There was no 30th of December 2011 in Samoa.
         "2011-12-31T12:00:00+14:00",
@@ -87,7 +87,7 @@ def test_a_day_that_a_country_left_out_has_its_runs_when_it_is_over() -> None:
     start=st.integers(1_767_225_600, 1_798_761_600),
     cut=st.integers(0, 30),
 )
-def test_times_only_go_forward_and_are_the_same_wherever_one_begins(
+def test_scheduled_times_increase_and_do_not_depend_on_the_start(
     cron: str, zone: str, start: int, cut: int
 ) -> None:
     schedule = Schedule("x", cron, start, timezone=zone)
@@ -120,9 +120,7 @@ def test_no_time_lies_before_the_start_or_after_the_end() -> None:
         ({"starts_at": T0 * 3}, "starts"),
     ],
 )
-def test_a_schedule_that_cannot_be_is_refused_with_its_field(
-    changes: dict[str, object], field_named: str
-) -> None:
+def test_invalid_schedule_is_refused_naming_the_field(changes: dict[str, object], field_named: str) -> None:
     with pytest.raises(UsageError) as caught:
         tt.checked(but(EVERY_MINUTE, **changes))
     assert caught.value.message.startswith(f"{field_named}:")
@@ -133,7 +131,7 @@ def test_a_program_may_write_the_rules_of_a_schedule_as_texts() -> None:
     assert tt.checked(but(EVERY_MINUTE, overlap="allow")).overlap is tt.Overlap.ALLOW
 
 
-def test_a_date_without_a_zone_is_one_of_the_schedules_own() -> None:
+def test_date_without_a_zone_uses_the_schedules_zone() -> None:
     assert tt.moment("2027-06-01T09:00", ZURICH, "starts") == at("2027-06-01T09:00+02:00")
     assert tt.moment("2027-06-01T09:00Z", ZURICH, "starts") == at("2027-06-01T09:00+00:00")
     with pytest.raises(UsageError, match="ends:"):
@@ -151,7 +149,7 @@ def test_a_date_without_a_zone_is_one_of_the_schedules_own() -> None:
         (CatchUp.ALL, [1, 2, 3, 4, 5], 0),
     ],
 )
-def test_times_of_an_absence_follow_catch_up(catch_up: CatchUp, owed: list[int], missed: int) -> None:
+def test_missed_times_follow_the_catch_up_rule(catch_up: CatchUp, owed: list[int], missed: int) -> None:
     schedule = but(EVERY_MINUTE, cron="0 * * * *", catch_up=catch_up)
     progress = tt.decide(schedule, Progress(T0), T0 + 5.5 * 3600)
     assert [(one - T0) / 3600 for one in progress.owed] == owed
@@ -164,7 +162,7 @@ def test_one_run_catches_up_where_the_next_time_is_due_as_well() -> None:
     assert (progress.missed, progress.skipped) == (3, 1)
 
 
-def test_a_year_away_is_ten_runs_at_most_and_quickly_decided() -> None:
+def test_year_of_downtime_owes_at_most_ten_runs() -> None:
     schedule = but(EVERY_MINUTE, catch_up=CatchUp.ALL, overlap=Overlap.QUEUE)
     progress = tt.decide(schedule, Progress(T0), T0 + 366 * 86_400 + 30)
     assert len(progress.owed) <= tt.CATCH_UP_MAX + 1

@@ -106,7 +106,7 @@ async def test_after_many_calls_its_journal_is_small_and_has_what_each_day_has_c
     await woken.driver.journal.close()
 
 
-async def test_of_its_reservations_a_service_keeps_the_open_ones(tmp_path: Path) -> None:
+async def test_service_history_keeps_only_open_reservations(tmp_path: Path) -> None:
     service = Service(tmp_path)
     service.driver.record(msg.Reserve("slow", "r-1/helper", {"tokens": 50}))
     service.driver.record(msg.Reserve("0", "r-1/helper", {"tokens": 50}))

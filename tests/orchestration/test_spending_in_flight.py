@@ -27,7 +27,7 @@ def began(own_budget: bool = False) -> World:
 
 
 @pytest.mark.parametrize("own_budget", [False, True])
-def test_it_counts_once_after_any_number_of_crashes(own_budget: bool) -> None:
+def test_spending_counts_once_after_any_number_of_crashes(own_budget: bool) -> None:
     world = began(own_budget)
     world.crash()
     world.crash()
@@ -37,7 +37,7 @@ def test_it_counts_once_after_any_number_of_crashes(own_budget: bool) -> None:
     assert (run.spent, run.tasks["ask"].spent) == ({"tokens": 25}, {"tokens": 25})
 
 
-def test_the_report_of_the_attempt_has_it_too_and_it_counts_once() -> None:
+def test_spending_repeated_in_the_attempts_report_counts_once() -> None:
     world = began()
     world.succeed("ask", tokens=25)
     world.crash()

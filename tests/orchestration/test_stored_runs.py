@@ -41,7 +41,7 @@ def home(tmp_path: Path) -> Home:
     return home
 
 
-def test_a_list_has_every_run_and_names_what_cannot_be_read(home: Home) -> None:
+def test_run_list_includes_unreadable_runs(home: Home) -> None:
     rows = RunIndex(home).rows()
     assert [(row["run"], row["state"]) for row in rows] == [
         ("stray", "unreadable"),

@@ -18,7 +18,7 @@ def detail(world: World, name: str, unit: int | None = None) -> dict[str, Any]:
     return task_detail(world.machine, map(ev.decode, world.journal), world.load, name, unit)
 
 
-def test_every_attempt_is_told_with_its_end() -> None:
+def test_detail_lists_every_attempt_with_its_outcome() -> None:
     world = World(plan(task("a", with_={"n": 1}), task("b", "a")))
     world.fail("a", ErrorRecord("agent.failed", "boom", True, details={"location": "agents.py:7"}))
     world.wait(5.0)
@@ -37,7 +37,7 @@ def test_every_attempt_is_told_with_its_end() -> None:
     assert (detail(world, "b")["needs"], detail(world, "b")["input"]["text"]) == (["a"], "{}")
 
 
-def test_of_many_items_the_first_failed_one_is_shown() -> None:
+def test_detail_of_a_map_shows_the_first_failed_item() -> None:
     each = task("a", for_each=list(range(200)), with_={"n": "${{ item }}"}, retry=ONCE)
     world = World(plan(each, concurrency=300))
     for unit in range(200):
@@ -54,7 +54,7 @@ def test_of_many_items_the_first_failed_one_is_shown() -> None:
             detail(world, name, unit)
 
 
-def test_a_long_value_is_cut_and_its_size_told() -> None:
+def test_long_value_is_truncated_and_reports_its_size() -> None:
     found = shown("é" * TEXT_CHARS_MAX)
     assert found is not None
     assert (len(found["text"]), found["size_bytes"]) == (TEXT_CHARS_MAX, 2 * TEXT_CHARS_MAX + 2)

@@ -27,7 +27,7 @@ def begun(queue: UnitQueue, most: int = 100) -> list[tuple[str, int]]:
     return found
 
 
-def test_what_others_wait_for_goes_first_and_a_task_gives_all_its_units() -> None:
+def test_task_with_dependents_goes_first_with_all_its_units() -> None:
     run = Run(plan(task("leaf"), task("root", for_each=[1, 2]), task("after", "root")))
     assert begun(queued(run, leaf=1, root=2)) == [("root", 0), ("root", 1), ("leaf", 0)]
 

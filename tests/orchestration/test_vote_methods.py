@@ -28,7 +28,7 @@ def gain(cost: int, bid: int, others: dict[str, int], max_price: int) -> int:
 
 
 @given(bids, st.integers(0, 20), st.integers(0, 25))
-def test_no_bid_serves_better_than_the_true_cost(others: dict[str, int], cost: int, bid: int) -> None:
+def test_bidding_the_true_cost_is_optimal(others: dict[str, int], cost: int, bid: int) -> None:
     max_price = 20
     assert gain(cost, bid, others, max_price) <= gain(cost, cost, others, max_price)
 
@@ -48,7 +48,7 @@ def test_the_lowest_bid_wins_and_is_paid_the_next_one(
     )
 
 
-def test_nobody_bids_and_nobody_wins() -> None:
+def test_auction_without_bids_has_no_winner() -> None:
     assert award({}, 10, "occasion") is None
 
 
@@ -81,14 +81,14 @@ def test_a_bid_is_a_whole_number_within_the_highest_price(answer: object, price:
 
 
 @given(rankings, st.randoms())
-def test_the_order_of_ballots_tells_nothing(ballots: list[list[str]], rng: random.Random) -> None:
+def test_ballot_order_does_not_change_the_run_off(ballots: list[list[str]], rng: random.Random) -> None:
     shuffled = list(ballots)
     rng.shuffle(shuffled)
     assert run_off(shuffled) == run_off(ballots)
 
 
 @given(rankings)
-def test_whom_more_than_half_rank_first_wins_at_once(ballots: list[list[str]]) -> None:
+def test_first_choice_majority_wins_in_the_first_round(ballots: list[list[str]]) -> None:
     first, count = Counter(one[0] for one in ballots).most_common(1)[0]
     if count * 2 > len(ballots):
         assert len(run_off(ballots)) == 1
@@ -107,7 +107,7 @@ def test_rounds_strike_out_one_answer_each_and_lose_no_ballot_that_still_ranks_o
 
 
 @given(rankings)
-def test_nobody_wins_whom_another_beats_in_the_last_duel(ballots: list[list[str]]) -> None:
+def test_winner_has_more_votes_in_the_final_round(ballots: list[list[str]]) -> None:
     last = run_off(ballots)[-1]
     winner = leader(last, 0.5)
     if winner is not None and len(last) == 2:
@@ -146,7 +146,7 @@ def test_a_known_election_comes_to_its_known_end() -> None:
         ([["a"]], 0.9, "a"),
     ],
 )
-def test_the_last_round_decides_or_nobody_does(
+def test_last_round_decides_only_above_the_threshold(
     ballots: list[list[str]], threshold: float, expected: str | None
 ) -> None:
     assert leader(run_off(ballots, threshold)[-1], threshold) == expected
@@ -157,7 +157,7 @@ def test_a_tie_for_the_last_place_is_broken_by_the_rounds_before() -> None:
     assert [set(counts) for counts in run_off(ballots)] == [set("abcd"), set("abc"), set("ab")]
 
 
-def test_weights_decide() -> None:
+def test_voter_weights_decide_a_weighted_vote() -> None:
     rule = Vote(("ada", "bob", "cy"), 2, 0.5, Method.WEIGHTED, {"ada": 5, "bob": 2, "cy": 2})
     result = tally([{"vote": "yes"}, {"vote": "no"}, {"vote": "no"}], rule)
     assert (result.decision, result.counts) == ("yes", {"yes": 5, "no": 4})

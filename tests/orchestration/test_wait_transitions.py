@@ -292,7 +292,7 @@ def test_the_table_has_each_kind_that_a_verdict_ends() -> None:
     }
 
 
-def test_work_that_a_denial_ends_keeps_the_code_of_its_place() -> None:
+def test_denial_has_different_error_codes_for_tasks_and_messages() -> None:
     places = InTask(WAITS["approval"]), InMessage(WAITS["approval"])
     assert [result(one, [no()])[1] for one in places] == ["ended", "ended"]
     assert [one.code() for one in places] == ["gate.denied", "refused.denied.approval"]
@@ -301,5 +301,5 @@ def test_work_that_a_denial_ends_keeps_the_code_of_its_place() -> None:
 @pytest.mark.parametrize(
     ("by", "may"), [(BOB, True), (EVE, False), (ADA, False), ("user:Ada@Example.com", False)]
 )
-def test_a_list_offers_an_approval_to_those_whose_decision_counts(by: str, may: bool) -> None:
+def test_approval_is_offered_only_to_people_who_may_decide(by: str, may: bool) -> None:
     assert may_decide(("role:finance",), ADA, by, ROLES.get(by, ())) is may

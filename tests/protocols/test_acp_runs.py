@@ -27,7 +27,7 @@ def test_a_run_has_the_id_of_its_message_as_a_uuid(now: float, rng: random.Rando
 @pytest.mark.parametrize(
     "name", ["", "m-1", "../x", str(uuid.UUID(int=0)), "019b4277-7000-7fff-8000-00ffffffffff"]
 )
-def test_other_names_are_no_runs(name: str) -> None:
+def test_invalid_run_id_is_not_found(name: str) -> None:
     with pytest.raises(NotFound):
         message_id(name)
 

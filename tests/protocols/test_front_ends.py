@@ -47,7 +47,7 @@ VALUES = st.recursive(
         ({"messages": [{"role": "user", "content": " "}]}, "messages"),
     ],
 )
-def test_a_request_that_cannot_be_obeyed_is_refused_by_its_field(fields: Json, param: str) -> None:
+def test_invalid_request_is_refused_naming_the_field(fields: Json, param: str) -> None:
     with pytest.raises(UsageError) as refused:
         read_request(json.dumps({"model": "a", "messages": [USER], **fields}).encode())
     assert refused.value.details["param"] == param
@@ -141,7 +141,7 @@ def applied(held: list[Any], events: Iterable[Json]) -> list[Any]:
 
 
 @given(attempts(), st.integers(0, 20))
-def test_a_second_run_sends_just_what_the_client_lacks(events: list[Json], cut: int) -> None:
+def test_second_run_sends_only_events_the_client_lacks(events: list[Json], cut: int) -> None:
     held = applied([USER], sent([USER], events[:cut]))
     more = sent(held, [*events, END])
     assert applied(held, more) == applied([USER], sent([USER], [*events, END]))

@@ -94,7 +94,7 @@ def changed(before, **changes):
         ({"subtype": "message_replied", "message": PERSON}, False),
     ],
 )
-def test_a_slack_app_does_not_hear_itself(inner, starts_work):
+def test_slack_app_ignores_its_own_messages(inner, starts_work):
     installed = [{"user_id": "UBOT", "is_bot": True}, {"user_id": "UADA", "is_bot": False}]
     data = {"api_app_id": "A1", "authorizations": installed, "event": {"type": "message", **inner}}
     assert is_news("slack", {}, {"type": "message", "data": data}) == starts_work
@@ -109,7 +109,7 @@ def test_a_slack_app_does_not_hear_itself(inner, starts_work):
         ("repository 7", "desk[bot]", True),
     ],
 )
-def test_a_github_app_does_not_hear_its_own_comments(target, sender, starts_work):
+def test_github_app_ignores_its_own_comments(target, sender, starts_work):
     names = "x-github-hook-installation-target-type", "x-github-hook-installation-target-id"
     data = {"comment": {"performed_via_github_app": {"id": 7, "slug": "desk"}}, "sender": {"login": sender}}
     headers = dict(zip(names, target.split(), strict=True))

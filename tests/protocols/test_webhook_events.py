@@ -222,7 +222,7 @@ def test_a_name_that_may_be_new_is_refused_only_in_v2_and_without_its_mark():
         ("github", "events: [issues]", "several times"),
     ],
 )
-def test_v1_warns_of_what_it_still_accepts(sender, written, said):
+def test_v1_warns_of_deprecated_trigger_settings(sender, written, said):
     (warning,) = trigger_warnings(parse(plan_text(sender, written, "v1"), "plan.yaml"), policy_tracks=False)
     assert said in warning.message
 
@@ -254,7 +254,7 @@ def test_any_signed_body_starts_work_at_most_once(sender, body):
 
 @settings(derandomize=True, max_examples=60)
 @given(st.sampled_from(["slack", "github", "stripe"]), st.data())
-def test_a_listed_name_has_no_fault_and_a_longer_one_has(sender, data):
+def test_listed_event_name_is_valid_and_an_extended_name_is_not(sender, data):
     name = data.draw(st.sampled_from(sorted(names_of(sender))))
     assert fault_of(sender, name) is None
     assert fault_of(sender, name + data.draw(st.text("qz[!", min_size=1)))

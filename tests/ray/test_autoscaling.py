@@ -97,9 +97,7 @@ class Worker(aip.Agent):
 """
 
 
-def test_a_run_has_all_its_nodes_asked_for_before_the_first_one_is_there_and_they_go_after_it(
-    home: Home, tmp_path: Path
-) -> None:
+def test_all_nodes_of_a_run_are_requested_at_once_and_released_afterwards(home: Home, tmp_path: Path) -> None:
     (tmp_path / "workers.py").write_text(WORKER)
     (tmp_path / "plan.yaml").write_text(MANY)
 

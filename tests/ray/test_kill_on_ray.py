@@ -64,9 +64,7 @@ def restart_kill_switch(platform):
     until(lambda: pids(platform).get("kill") not in (None, before))
 
 
-def test_a_pause_that_is_raised_while_the_kill_switch_is_dead_holds_is_told_and_is_recorded(
-    platform, deploy, home, pager
-):
+def test_pause_during_a_kill_switch_outage_holds_and_is_notified_and_audited(platform, deploy, home, pager):
     address = deploy("agents:Counter/paused")
     assert platform.call(address, "add", {"amount": 1}) == 1
     kill9(pids(platform)["kill"])

@@ -100,9 +100,7 @@ def test_the_platform_outlives_its_starter_and_a_new_start_returns_it(
     assert os.getsid(platform.pid) == platform.pid, "no terminal can hang up on it"
 
 
-def test_an_actor_runs_this_very_code_in_a_process_that_we_can_name(
-    home: Home, platform: PlatformRecord
-) -> None:
+def test_actor_runs_this_checkout_in_a_named_process(home: Home, platform: PlatformRecord) -> None:
     printed = drive(
         platform,
         """
@@ -143,7 +141,7 @@ def test_ray_and_the_fork_server_are_six_processes_and_nothing_of_them_can_be_re
     assert addresses <= {"127.0.0.1", "::ffff:127.0.0.1", "::1"}
 
 
-def test_only_the_owner_can_read_what_gives_access(home: Home, platform: PlatformRecord) -> None:
+def test_token_and_platform_directories_are_owner_only(home: Home, platform: PlatformRecord) -> None:
     for path, mode in ((platform.token_path, 0o600), (home.platform, 0o700), (platform.temp_dir, 0o700)):
         assert os.stat(path).st_mode & 0o777 == mode, path
 

@@ -46,7 +46,7 @@ def guard(platform: Platform) -> Iterator[Guard]:
         client.__exit__(None, None, None)
 
 
-def test_the_agent_is_listed_and_the_log_says_who_asked_for_what(platform: Platform, guard: Guard) -> None:
+def test_guarded_server_is_listed_and_its_calls_are_audited(platform: Platform, guard: Guard) -> None:
     aip = CommandLine(platform.home)
     client = guard("--name", "clock", TOKEN="t0ps3cret")
     assert "Asia/Tokyo" in client.text("convert_time", **NOON)
@@ -107,7 +107,7 @@ def test_an_order_in_another_spelling_stops_one_tool(platform: Platform, guard: 
     assert "Asia/Tokyo" in client.text("convert_time", **NOON)
 
 
-def test_an_empty_budget_and_a_kill_order_stop_it(platform: Platform, guard: Guard) -> None:
+def test_empty_budget_and_kill_order_stop_tool_calls(platform: Platform, guard: Guard) -> None:
     client = guard("--name", "paid", "--budget", "tool_calls=2")
     for _ in range(2):
         assert "Asia/Tokyo" in client.text("convert_time", **NOON)
@@ -157,7 +157,7 @@ def test_calls_are_answered_during_and_after_a_restart_of_the_orchestrator(
 
 @pytest.mark.nightly
 @pytest.mark.apart
-def test_without_a_platform_the_lists_are_there_at_once_and_calls_wait_for_one(tmp_path: Path) -> None:
+def test_without_a_platform_listings_answer_at_once_and_calls_wait(tmp_path: Path) -> None:
     home = Home(Path(tempfile.mkdtemp(prefix="aip-test-")))
     command = [sys.executable, "-m", "aip.cli", "mcp", "guard", "--", *hostile("environment")]
     environment = {**os.environ, "AIP_HOME": str(home.root), "TOKEN": "t0ps3cret"}

@@ -78,7 +78,7 @@ def test_actors_go_to_the_further_nodes_and_know_nothing_of_the_heads_home(
     assert {actor["AIP_HOME"] for actor in placed.values()} == {""}
 
 
-def test_nothing_of_a_node_can_be_reached_from_outside(platform: PlatformRecord) -> None:
+def test_nodes_listen_only_on_loopback(platform: PlatformRecord) -> None:
     listening = [
         connection.laddr.ip
         for node in nodes_of(platform)
@@ -91,9 +91,7 @@ def test_nothing_of_a_node_can_be_reached_from_outside(platform: PlatformRecord)
 
 
 @pytest.mark.nightly  # Ray takes its time to see it.
-def test_a_node_dies_with_all_that_lived_there_and_a_new_one_takes_its_place(
-    home: Home, platform: PlatformRecord
-) -> None:
+def test_dead_node_loses_its_actors_and_a_new_node_replaces_it(home: Home, platform: PlatformRecord) -> None:
     before = drive(platform, "print(json.dumps({name: place(name) for name in ('a', 'b')}))")
     victim = local_nodes.find(platform, before["a"]["node"])
     theirs = processes.of_node(platform, victim)

@@ -158,7 +158,7 @@ def test_each_framework_and_a_function_answer_in_one_plan_with_its_model_and_its
 
 
 @pytest.mark.nightly  # tests/adapters has the same without Ray.
-def test_what_a_model_does_wrong_is_contained_and_told_by_its_code(run):
+def test_model_misbehaviour_is_contained_and_reported_by_error_code(run):
     def endpoint(body):
         match prompt_of(body):
             case "loop":

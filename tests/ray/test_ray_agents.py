@@ -46,7 +46,7 @@ def test_agents_call_each_other_by_address_and_by_capability(platform, deploy):
     assert isinstance(answer, int)
 
 
-def test_a_call_in_a_circle_is_named(platform, deploy):
+def test_call_cycle_raises_deadlock_with_its_path(platform, deploy):
     address = deploy("agents:Counter/d")
     inner = {"target": "counter/d", "capability": "where", "arguments": {}}
     with pytest.raises(Deadlock, match=r"counter@.*/d → counter@.*/e → counter@.*/d"):
@@ -62,7 +62,7 @@ def test_an_unknown_type_is_named(platform):
     "name", ["audit", "kill", "registry", "node-0", "checkpoint-0", "orchestrator", "cell"]
 )
 @pytest.mark.slow
-def test_kill_9_of_any_process_of_ours_heals_and_agents_come_back_as_they_were(platform, deploy, name):
+def test_platform_recovers_from_kill_9_of_any_process_with_agent_state(platform, deploy, name):
     address = deploy(f"agents:Counter/kept-{name}")
     assert platform.call(address, "add", {"amount": 5}) == 5
     before = pids(platform)
@@ -94,7 +94,7 @@ def test_a_caller_learns_of_its_agents_death_at_once(platform, deploy):
     assert platform.call(address, "add", {"amount": 1}) == 1
 
 
-def test_a_killed_agent_answers_nobody_until_the_order_is_lifted(platform, deploy):
+def test_killed_agent_refuses_calls_until_the_order_is_lifted(platform, deploy):
     address = deploy("agents:Counter/bad")
     platform.call(address, "add", {"amount": 1})
     with concurrent.futures.ThreadPoolExecutor(1) as pool:

@@ -122,7 +122,7 @@ def people(folder: Path, home: Home) -> Iterator[People]:
     assert serving.wait(30) == 0
 
 
-def test_an_approver_sees_the_call_alone_and_decides_it_once(people: People) -> None:
+def test_approver_sees_only_the_call_and_decides_it_once(people: People) -> None:
     ada, bob, eve = people("ada"), people("bob"), people("eve", Role.ADMIN)
     path = f"/v1/agents/till/{conversation_key('user:ada', 'rest')}/ask"
     asked = ada.http.post(path, json={"wish": "SECRET A1 A2"})
@@ -170,7 +170,7 @@ def test_a_gate_of_a_run_is_listed_for_its_role(
         admin.sdk.decide_approval(row["id"])
 
 
-def test_the_role_approver_decides_only_what_names_it(
+def test_approver_role_decides_only_requests_that_name_it(
     people: People, running: Platform, folder: Path
 ) -> None:
     gates = {

@@ -35,7 +35,7 @@ def bad(platform) -> str:
         ("huge", "payload.invalid", "bytes"),
     ],
 )
-def test_what_an_agent_does_wrong_is_said_to_its_caller(platform, bad, capability, code, said):
+def test_agent_faults_reach_the_caller_as_typed_errors(platform, bad, capability, code, said):
     with pytest.raises(AIPError) as caught:
         platform.call(bad, capability)
     assert caught.value.code == code
@@ -44,7 +44,7 @@ def test_what_an_agent_does_wrong_is_said_to_its_caller(platform, bad, capabilit
         platform.call(bad, "fail")  # It lives, and fails anew.
 
 
-def test_a_caller_of_an_agent_that_hangs_is_free_at_its_deadline(platform):
+def test_call_to_a_hanging_agent_ends_at_its_deadline(platform):
     with pytest.raises(DeadlineExceeded):
         platform.call(platform.deploy(BAD, "agents:Bad/hanging"), "hang", timeout_s=0.5)
 
@@ -74,7 +74,7 @@ def test_a_flood_fills_one_mailbox_to_its_limit_and_what_is_too_much_is_turned_a
 
 
 @pytest.mark.nightly
-def test_spawning_without_end_ends(platform):
+def test_unbounded_spawning_is_refused(platform):
     with pytest.raises(AIPError, match=r"spawn|children"):
         platform.call(platform.deploy(BAD, "agents:Bad/parent"), "breed", {"at_once": 500}, timeout_s=250)
 

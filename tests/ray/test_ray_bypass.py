@@ -208,7 +208,7 @@ def test_a_cell_sends_only_for_its_own_agents_and_generation(platform, intruder,
     assert platform.call(intruder, "send", {"to": victim, "lies": {}}) == "done"
 
 
-def test_a_guard_that_lets_everything_through_gains_nothing_in_another_pool(platform, intruder, victim):
+def test_receiver_rechecks_messages_from_a_compromised_guard(platform, intruder, victim):
     """B4: the receiver's own kill check and policy decide again."""
     assert platform.call(intruder, "send", {"to": victim, "lies": {}}) == "done"
     platform.kill("capability:add", "test")
@@ -232,7 +232,7 @@ def test_a_guard_that_lets_everything_through_gains_nothing_in_another_pool(plat
     until(lambda: platform.call(intruder, "send", {"to": victim, "lies": {}}) == "done")
 
 
-def test_the_effect_gateway_commits_under_no_stamp_but_a_fresh_one_of_a_living_cell(platform, intruder):
+def test_effect_gateway_commits_only_with_a_fresh_stamp_of_a_live_cell(platform, intruder):
     """B5: whatever a stamp lacks, it is refused before the gateway looks at what is asked for."""
     cell = cell_of(platform, intruder)
     platform.ask("orchestrator", "want_effects")

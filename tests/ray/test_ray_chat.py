@@ -117,7 +117,7 @@ def test_a_conversation_goes_on_across_an_approval_and_new_code_until_it_is_kill
             platform.cancel(run)
 
 
-def test_a_turn_goes_on_whose_broker_is_killed_before_it_hears_of_a_tool_call(
+def test_chat_turn_continues_after_the_broker_dies_before_a_tool_call(
     platform: Platform, tmp_path: Path
 ) -> None:
     """D8, Q2."""
@@ -191,7 +191,7 @@ def test_a_client_has_each_word_once_though_the_gateway_is_killed(
         platform.cancel(run)
 
 
-def test_each_turn_of_a_crowd_is_answered_once_whichever_process_is_killed(
+def test_concurrent_turns_are_each_answered_once_whichever_process_is_killed(
     platform: Platform, tmp_path: Path
 ) -> None:
     """Q14: the kill comes when each reader has text that only the agent's cell holds."""

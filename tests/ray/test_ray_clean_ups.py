@@ -120,7 +120,7 @@ NO_SANDBOX = pytest.mark.skipif(
 
 
 @pytest.mark.parametrize("isolation", ["cell", pytest.param("container", marks=NO_SANDBOX)])
-def test_a_cancelled_message_releases_what_it_held(shop: Shop, isolation: str) -> None:
+def test_cancelled_message_runs_its_clean_up(shop: Shop, isolation: str) -> None:
     id = shop.sleeping_message(isolation=isolation)
     assert shop.aip.json("messages", "cancel", id)["state"] == "cancelled"
     own = shop.clean_up(id, "done")["message"]

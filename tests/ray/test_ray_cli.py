@@ -66,7 +66,7 @@ def test_pause_starts_nothing_new_and_resume_goes_on(aip, platform, tmp_path):
     assert sorted(marks.read_text().split()) == sorted([*"abcdefghijkl", "l!"])
 
 
-def test_a_run_out_of_budget_says_so_and_more_budget_brings_it_to_its_end(aip):
+def test_run_out_of_budget_pauses_and_finishes_after_a_raise(aip):
     aip("submit", AGENTS / "money.yaml", code=OUT_OF_BUDGET)
     (run,) = [row["run"] for row in json.loads(aip("run", "list", "-n", "1", "-o", "json"))]
     assert aip.run(run)["spend"]["spent"]["tokens"] <= 1000

@@ -61,7 +61,7 @@ def test_agents_ask_each_other_across_clocks(cluster: Platform, watches: dict[st
         assert read_s - time.time() == pytest.approx(OFF_S[asked], abs=READ_WITHIN_S), (asker, asked)
 
 
-def test_a_deadline_ends_a_call_there_when_it_is_due_here(cluster: Platform, watches: dict[str, str]) -> None:
+def test_deadlines_hold_across_skewed_clocks(cluster: Platform, watches: dict[str, str]) -> None:
     """N8."""
     for name, watch in watches.items():
         began_s = time.monotonic()
@@ -70,11 +70,11 @@ def test_a_deadline_ends_a_call_there_when_it_is_due_here(cluster: Platform, wat
         assert 2.9 < time.monotonic() - began_s < -OFF_S["late"], name
 
 
-def test_effects_begin_there_under_the_lease(cluster: Platform, watches: dict[str, str]) -> None:
+def test_effects_run_on_nodes_with_skewed_clocks(cluster: Platform, watches: dict[str, str]) -> None:
     assert [cluster.call(watch, "publish", {"text": name}) for name, watch in watches.items()] == list(OFF_S)
 
 
-def test_who_is_off_is_named(cluster: Platform, watches: dict[str, str]) -> None:
+def test_nodes_with_clock_skew_are_reported(cluster: Platform, watches: dict[str, str]) -> None:
     told = until(lambda: len(found := cluster.status()["clocks_off"]) == 2 and found)
     assert sorted(round(ahead_s, -1) for ahead_s in told.values()) == [-90, 3600]
     log = log_path(cluster.home.audit)

@@ -94,7 +94,9 @@ def page(link: str) -> Iterator[Any]:
     assert strays == []
 
 
-def test_the_main_way_through_the_console(page: Any, running: Platform, tmp_path: Path) -> None:
+def test_console_follows_approves_retries_and_stops_runs(
+    page: Any, running: Platform, tmp_path: Path
+) -> None:
     expect, flag = sync_api.expect, tmp_path / "flag"
     (tmp_path / "agents.py").write_text(f"HOSTILE = {HOSTILE!r}\n{AGENTS}")
     (tmp_path / "plan.yaml").write_text(PLAN)

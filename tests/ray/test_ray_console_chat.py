@@ -124,7 +124,7 @@ def say(page: Any, text: str) -> Any:
     return turns.nth(before)
 
 
-def test_a_conversation_from_its_first_word_to_its_deletion(page: Any, lamps: str, tmp_path: Path) -> None:
+def test_conversation_works_from_first_message_to_deletion(page: Any, lamps: str, tmp_path: Path) -> None:
     go_to(page, "Services")
     expect(page.get_by_role("region", name="lamps")).to_contain_text("Answers questions about orders.")
     page.get_by_role("link", name="Chat with lamps.clerk").click()
@@ -296,7 +296,9 @@ def test_a_failed_tool_is_found_with_its_line(page: Any, link: str, lamps: str, 
 
 @pytest.mark.nightly
 @pytest.mark.timeout(600)
-def test_axe_finds_nothing(page: Any, link: str, lamps: str, home: Home, axe: str) -> None:
+def test_chat_pages_have_no_accessibility_violations(
+    page: Any, link: str, lamps: str, home: Home, axe: str
+) -> None:
     page = page_of(page, link, home, Role.ADMIN, "user:axel", "chat=lamps.clerk", bypass_csp=True)
 
     def check(view: str) -> None:

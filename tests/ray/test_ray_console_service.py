@@ -94,7 +94,7 @@ def get(link: str, home: Home, role: Role, path: str) -> Any:
     return httpx2.get(url, headers={"Authorization": f"Bearer {key}"}, timeout=60, trust_env=False).json()
 
 
-def test_a_viewer_gets_the_figures_and_only_a_reader_the_tree(
+def test_viewer_gets_totals_and_the_call_tree_needs_read_access(
     link: str, home: Home, shop: str, running: Platform
 ) -> None:
     until(lambda: get(link, home, Role.VIEWER, f"/runs/{shop}/activity")["total"]["turns"] >= 4)
@@ -122,7 +122,7 @@ def test_a_viewer_gets_the_figures_and_only_a_reader_the_tree(
 @pytest.mark.nightly
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium on this machine")
-def test_each_page_shows_the_failures_and_axe_finds_nothing(
+def test_pages_show_failures_and_have_no_accessibility_violations(
     page: Any, link: str, shop: str, home: Home, axe: str
 ) -> None:
     page = page_of(page, link, home, Role.ADMIN, "user:olga", "runs", bypass_csp=True)

@@ -122,7 +122,7 @@ def test_an_untrusted_agent_in_an_image_works_in_a_plan_and_its_container_ends_w
     assert view["state"] == "failed"
 
 
-def test_its_stream_is_read_part_by_part_and_its_state_outlives_its_sandbox_and_its_cell(platform):
+def test_sandboxed_agent_streams_and_its_state_survives_sandbox_and_cell(platform):
     address = platform.deploy(FOLDER, "agents:Stranger/kept", Isolation.CONTAINER)
     pool = address.partition("/")[0].partition("@")[2]
     assert [platform.call(address, "add") for _ in range(2)] == [1, 2]
@@ -164,7 +164,7 @@ def test_a_kill_ends_an_untrusted_agent_that_ignores_its_cancellation(platform, 
         platform.lift(f"run/{run}")
 
 
-def test_a_policy_that_demands_a_container_is_met_by_one_and_by_nothing_less(platform):
+def test_policy_requiring_a_container_refuses_weaker_isolation(platform):
     """The one that ships: what is called `untrusted` runs in a container only."""
     asker = platform.deploy(FOLDER, "helpers:Helper/asker")
     inside = platform.deploy(FOLDER, "agents:Untrusted/a", Isolation.CONTAINER)

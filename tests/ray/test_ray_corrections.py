@@ -151,7 +151,7 @@ def test_a_message_is_corrected_once_and_has_a_receipt(running, people, tmp_path
             receipt.verify(json.dumps(forged).encode(), verifiers(log))
 
 
-def test_a_receipt_can_be_had_right_after_the_decision(running, folder, tmp_path):
+def test_receipt_is_available_right_after_the_decision(running, folder, tmp_path):
     log, book = log_path(running.home.audit), tmp_path / "book"
     with pytest.raises(ApprovalNeeded):
         running.call("treasurer/at-once", "wire", {"book": str(book), "usd": 80})

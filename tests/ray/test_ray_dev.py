@@ -137,7 +137,7 @@ def test_a_plan_with_tasks_runs_again_after_an_edit(platform: Platform, tmp_path
 
 @pytest.mark.apart
 @pytest.mark.nightly
-def test_its_own_platform_stays_small_ends_with_it_and_has_the_state_at_the_next_start(
+def test_dev_platform_stays_small_stops_with_the_command_and_keeps_state(
     tmp_path: Path,
 ) -> None:
     home, folder = Home(tmp_path / "home"), written(tmp_path / "tally", SERVICE)

@@ -151,7 +151,7 @@ def test_the_retry_of_an_effect_that_has_raised_waits_for_its_own_approval(
     assert (until(lambda: running.message(message)["answer"]), book.read_text()) == ("paid", "xx")
 
 
-def test_only_an_approver_ends_the_doubt_of_a_turn(people: People, book: Path) -> None:
+def test_only_an_approver_resolves_a_turns_effect_in_doubt(people: People, book: Path) -> None:
     ada, bob, eve = people("ada").sdk, people("bob").sdk, people("eve").sdk
     turn = ada.chat.send(str(book), agent="payer")
 

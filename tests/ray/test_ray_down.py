@@ -127,7 +127,7 @@ def test_calls_runs_and_messages_go_through_a_stop_of_the_platform(tmp_path: Pat
 
 @pytest.mark.nightly
 @contained
-def test_nodes_lose_no_call_when_one_goes_in_a_hurry_and_no_state_when_all_stop(tmp_path: Path) -> None:
+def test_nodes_lose_no_call_on_a_fast_drain_and_no_state_on_a_full_stop(tmp_path: Path) -> None:
     """N7′ and S2, with a service and a sandbox."""
     home, code, is_gone = Home(tmp_path / "home"), tmp_path / "code", threading.Event()
     code.mkdir()

@@ -252,6 +252,6 @@ def embedded(request, server, tmp_path_factory) -> Iterator[tuple[EmbeddedTarget
 @pytest.mark.apart
 @pytest.mark.parametrize("victim", VICTIMS)
 @pytest.mark.parametrize("step", STEPS)
-def test_the_same_kills_inside_an_application(embedded, server, step, victim):
+def test_kill_at_any_step_repeats_at_most_that_step_inside_an_application(embedded, server, step, victim):
     target, agent = embedded
     prove(target, server, target.application.plan.parent, agent, {step: victim})

@@ -76,7 +76,7 @@ def report(platform, path):
     return last(platform.watch(platform.submit(FOLDER / "report.yaml", {"path": path})))
 
 
-def test_an_effect_of_a_plan_is_done_and_stands_in_the_log_before_and_after(platform, reports):
+def test_effect_is_performed_and_audited_before_and_after(platform, reports):
     view = report(platform, "one.txt")
     assert view["outputs"] == {"written": {"path": "one.txt", "bytes": 4}}
     assert (reports / "one.txt").read_text() == "done"
@@ -95,7 +95,7 @@ def test_a_gateway_that_was_killed_is_back_for_the_next_effect(platform, reports
     assert (reports / "three.txt").read_text() == "done"
 
 
-def test_nothing_is_committed_under_an_order(platform, reports):
+def test_no_effect_is_committed_under_a_kill_order(platform, reports):
     view = report(platform, "four.txt")
     assert view["state"] == "succeeded"
     platform.kill("capability:report", "test")
@@ -109,7 +109,7 @@ def test_nothing_is_committed_under_an_order(platform, reports):
     assert report(platform, "six.txt")["state"] == "succeeded"
 
 
-def test_what_has_read_a_secret_says_nothing_to_the_world_any_more(platform, reports):
+def test_external_effect_after_reading_a_secret_is_refused(platform, reports):
     view = last(platform.watch(platform.submit(FOLDER / "leak.yaml", {})))
     assert view["tasks"]["read"]["state"] == "succeeded"
     assert view["state"] == "failed"
@@ -119,7 +119,7 @@ def test_what_has_read_a_secret_says_nothing_to_the_world_any_more(platform, rep
 ENDED = {"effect.done", "effect.failed", "effect.refused", "effect.unknown"}
 
 
-def test_what_reached_the_outside_was_committed_before_the_order_with_the_kill_switch_dead(platform, sink):
+def test_all_effects_were_committed_before_the_kill_order_with_the_kill_switch_dead(platform, sink):
     """The log is the judge: each arrival has its commit there, none under the order, and nothing is under way any more."""
     run, before = platform.submit(FOLDER / "hammer.yaml", {"url": sink}), pids(platform)["kill"]
     until(lambda: len(Sink.arrived) > 20)
@@ -144,7 +144,7 @@ def test_what_reached_the_outside_was_committed_before_the_order_with_the_kill_s
     until(lambda: pids(platform).get("kill") not in (None, before))
 
 
-def test_an_agent_may_use_what_its_plan_grants_and_nothing_else(platform, reports):
+def test_agent_may_use_only_connectors_granted_by_its_plan(platform, reports):
     view = last(platform.watch(platform.submit(FOLDER / "ungranted.yaml", {})))
     assert view["state"] == "failed"
     assert NotGranted.code in str(view["error"])
@@ -205,7 +205,7 @@ def test_an_external_write_needs_an_editor(platform, sink, strict):
     assert receipt_of(platform, run)[1]["approvals"][0]["by"] == "user:ada"
 
 
-def test_a_write_that_nobody_approves_of_is_not_done(platform, sink, strict):
+def test_denied_write_is_not_performed(platform, sink, strict):
     run = platform.submit(FOLDER / "post.yaml", {"url": sink, "text": "never"})
     gate = until(lambda: next(iter(platform.run(run)["gates"]), None))
     platform.decide(run, gate["task"], False, "user:ada", "no")

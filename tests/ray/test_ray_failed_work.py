@@ -208,7 +208,7 @@ def test_a_message_waits_for_a_raise_and_for_the_end_of_a_pause(office):
     office.reaches(poor, "done")
 
 
-def test_failed_events_are_told_listed_and_retried_from_their_records_by_mended_code(office, receiver):
+def test_failed_events_are_notified_listed_and_retried_with_fixed_code(office, receiver):
     platform, typed = office.platform, CommandLine(office.platform.home)
     settings = platform.home.root / "aip.yaml"
     settings.write_text(settings.read_text().replace('"doubt", "budget"', '"failed"'))

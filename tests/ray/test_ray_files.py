@@ -206,7 +206,7 @@ def test_only_its_person_rates_a_turn_and_finds_it_by_the_rating(office):
     )
 
 
-def test_a_download_is_never_a_page(office):
+def test_download_is_served_as_an_attachment_not_as_html(office):
     office.ada.chat.upload(file := File("a.html", "<script>alert(1)</script>"))
     answer = http(office, "ada", "GET", f"/v1/chat/files/{file.sha256}", params={"name": 'a"\r\nX: y.html'})
     assert (answer.content, answer.headers["content-type"]) == (file.data, "application/octet-stream")
@@ -223,7 +223,7 @@ def test_an_unreadable_file_is_refused_with_its_cause_and_leaves_nothing(office)
     )
 
 
-def test_a_scan_reaches_the_model_and_its_person_sees_what_is_left_out(office):
+def test_scan_reaches_the_model_and_the_user_is_told_of_omitted_content(office):
     turn = say(office.ada, "Read", File("scan.pdf", pdf("")), File("long.txt", "word " * 90_000))
     assert "data:image/jpeg" in str(office.model.requests[-1]["messages"])
     assert [one.partition(" of ")[0] for one in turn["left_out"]] == ["long.txt: Only the first 400,000"]
@@ -297,7 +297,7 @@ def test_a_file_of_a2a_reaches_the_model(office):
     )
 
 
-def test_the_sdk_of_openai_gets_what_is_left_out_and_its_conversation_goes_on(office):
+def test_openai_sdk_is_told_of_omitted_attachments_and_the_chat_continues(office):
     part = {"type": "file", "file": {"filename": GUESSED.name, "file_data": GUESSED.model_dump()["data"]}}
     first = {"role": "user", "content": [part]}
     with openai.OpenAI(base_url=f"{office.url}/openai/v1", api_key=office.keys["bob"]) as client:
@@ -318,7 +318,7 @@ def test_the_sdk_of_openai_gets_what_is_left_out_and_its_conversation_goes_on(of
     assert office.bob.chat.conversations()[0]["turn_count"] == 2
 
 
-def test_a_client_of_ag_ui_gets_what_is_left_out_and_its_conversation_goes_on(office):
+def test_ag_ui_client_is_told_of_omitted_attachments_and_the_chat_continues(office):
     def run(id, *messages):
         given = {"threadId": "guess", "runId": id, "messages": messages}
         lines = http(office, "ada", "POST", f"/ag-ui/{CLERK}", json=given).text.splitlines()
@@ -341,7 +341,7 @@ def test_a_client_of_ag_ui_gets_what_is_left_out_and_its_conversation_goes_on(of
     assert office.ada.chat.conversation("guess")["turn_count"] == 2
 
 
-def test_a_task_of_a2a_keeps_what_is_left_out(office):
+def test_a2a_task_reports_omitted_attachments(office):
     part = {"raw": GUESSED.model_dump()["data"], "filename": GUESSED.name, "mediaType": "text/csv"}
     sent = {"message": {"messageId": "g", "role": "ROLE_USER", "parts": [{"text": "Read"}, part]}}
     answer = http(office, "eva", "POST", f"/a2a/{CLERK}/message:send", json=sent)

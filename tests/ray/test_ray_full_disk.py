@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 
 
 @pytest.mark.timeout(900)
-def test_work_waits_on_a_full_disk_the_cures_work_and_all_goes_on(tmp_path: Path) -> None:
+def test_work_waits_on_a_full_disk_and_continues_after_space_is_freed(tmp_path: Path) -> None:
     (disk := tmp_path / "disk").mkdir()
     (plans := tmp_path / "plans").mkdir()
     script = Path(__file__).with_name("full_disk.py")

@@ -117,7 +117,7 @@ def plan(tmp_path: Path) -> Path:
     return tmp_path / "plan.yaml"
 
 
-def test_what_is_deployed_is_called_over_http(
+def test_deployed_agent_is_callable_over_http(
     at: Callable[[str], RemotePlatform], deploy: Callable[[str], str]
 ) -> None:
     kind = deploy("agents:Keeper").partition("/")[0]
@@ -210,7 +210,7 @@ def test_projects_decide_a_gate_in_a_council(
         assert "approved question 1" in aip("council", "verify", tmp_path / "decision.json")
 
 
-def test_an_agent_asks_who_calls_it_over_http(
+def test_agent_asks_its_http_caller_a_question(
     at: Callable[[str], RemotePlatform], deploy: Callable[[str], str]
 ) -> None:
     deploy("agents:Keeper")
@@ -410,7 +410,7 @@ def _submitted(there: RemotePlatform, plan: Path) -> str:
         return ""
 
 
-def test_a_key_ends_in_every_replica_with_the_next_request(url: str, home: Home) -> None:
+def test_revoked_key_is_refused_by_every_replica_on_the_next_request(url: str, home: Home) -> None:
     name, shown = new_key(home, "acme", "user:eve")
     clients = [
         RemotePlatform(Place(url, shown)) for _ in range(8)

@@ -215,7 +215,7 @@ def test_the_approver_opens_a_file_that_came_with_the_call(payables: Payables, p
     manager.sdk.decide_approval(row["id"], False)
 
 
-def test_the_history_has_arguments_and_answers_until_they_are_erased(
+def test_history_has_arguments_and_answers_until_erasure(
     payables: Payables, people: People, home: Home, tmp_path: Path
 ) -> None:
     (tmp_path / "tellers.py").write_text(TELLER)

@@ -195,7 +195,7 @@ def test_a_manager_follows_a_notification_reads_the_invoice_corrects_and_approve
     page.context.close()
 
 
-def test_several_are_decided_at_once_and_a_late_one_is_told(payables: Payables, opened: Any) -> None:
+def test_bulk_decision_reports_items_that_were_already_decided(payables: Payables, opened: Any) -> None:
     rows = [outside(payables.ask) for _ in range(3)]
     page = opened(payables.manager, "/console?inbox&kind=question")
     expect(page.get_by_text("Nothing here matches.")).to_be_visible()
@@ -253,7 +253,7 @@ def office(payables: Payables, people: Any, tmp_path_factory: pytest.TempPathFac
 @pytest.mark.nightly
 @pytest.mark.parametrize("scheme", ["dark", "light"])
 @pytest.mark.parametrize("size", [WIDE, PHONE], ids=["wide", "phone"])
-def test_axe_finds_nothing_in_any_kind(
+def test_inbox_pages_have_no_accessibility_violations(
     payables: Payables, office: Any, opened: Any, axe: str, scheme: str, size: dict[str, int]
 ) -> None:
     extra = outside(payables.ask)
@@ -304,7 +304,7 @@ def test_axe_finds_nothing_in_any_kind(
     page.context.close()
 
 
-def test_the_form_changes_what_was_edited_and_nothing_else(office: Any, opened: Any) -> None:
+def test_correction_form_changes_only_edited_fields(office: Any, opened: Any) -> None:
     page = opened(office, "/console?inbox&agent=office&kind=approval")
     page.get_by_role("link", name="ship").click()
     message = page.evaluate("new URLSearchParams(location.search).get('approval')").partition("/")[0]

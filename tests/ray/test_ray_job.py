@@ -88,7 +88,7 @@ def here() -> Iterator[Here]:
         shutil.rmtree(place, ignore_errors=True)
 
 
-def test_up_with_the_dashboard_gives_an_address_that_answers_here_only(here: Here) -> None:
+def test_dashboard_listens_on_loopback_only(here: Here) -> None:
     aip = CommandLine(here.platform.home)
     url = aip.json("up", "--dashboard")["dashboard_url"]
     assert url.startswith("http://127.0.0.1:")
@@ -97,7 +97,7 @@ def test_up_with_the_dashboard_gives_an_address_that_answers_here_only(here: Her
     assert aip.json("status")["dashboard_url"] == url
 
 
-def test_a_plan_runs_on_the_cluster_and_is_told_here(here: Here) -> None:
+def test_plan_runs_on_the_cluster_and_reports_to_the_local_command(here: Here) -> None:
     code, out, err = here.submit(HELLO, "-i", 'names=["Edsger"]')
     assert code == 0, err
     assert json.loads(out)["greetings"] == ["hello, Edsger"]
@@ -106,7 +106,7 @@ def test_a_plan_runs_on_the_cluster_and_is_told_here(here: Here) -> None:
     assert not (here.home / "platform").exists()
 
 
-def test_a_failed_run_ends_here_as_it_would_have_there(here: Here, tmp_path: Path) -> None:
+def test_failed_remote_run_gives_the_same_exit_code_and_error(here: Here, tmp_path: Path) -> None:
     shutil.copy(AGENTS / "agents.py", tmp_path)
     (tmp_path / "plan.yaml").write_text(FAILING)
     code, out, err = here.submit(tmp_path / "plan.yaml")
@@ -115,7 +115,7 @@ def test_a_failed_run_ends_here_as_it_would_have_there(here: Here, tmp_path: Pat
     assert "agents.py:" in err
 
 
-def test_ctrl_c_cancels_the_run_and_stays_to_its_end(here: Here, tmp_path: Path) -> None:
+def test_ctrl_c_cancels_the_run_and_waits_for_its_end(here: Here, tmp_path: Path) -> None:
     process = here.start(
         AGENTS / "marks.yaml", "-i", f"path={tmp_path / 'marks'}", "-i", "seconds=600", "-o", "json"
     )
@@ -129,13 +129,13 @@ def test_ctrl_c_cancels_the_run_and_stays_to_its_end(here: Here, tmp_path: Path)
     assert here.platform.run(run["run"])["reason"].endswith("Ctrl-C")
 
 
-def test_a_detached_run_is_on_its_own(here: Here) -> None:
+def test_detached_run_finishes_without_its_submitter(here: Here) -> None:
     code, out, err = here.submit(HELLO, "--detach")
     assert code == 0, err
     until(lambda: here.platform.run(out.strip())["state"] == "succeeded")
 
 
-def test_who_has_no_token_is_told_so(here: Here, tmp_path: Path) -> None:
+def test_wrong_ray_token_gives_a_clear_error(here: Here, tmp_path: Path) -> None:
     other = tmp_path / "token"
     other.write_text("0" * 64)
     code, _, err = here.submit(HELLO, RAY_AUTH_TOKEN_PATH=str(other))

@@ -279,7 +279,7 @@ def check_kept(person, home, platform):
 
 
 @pytest.mark.timeout(1_200)
-def test_every_promise_reaches_every_store(tmp_path, monkeypatch):
+def test_encryption_backup_erasure_and_expiry_cover_every_store(tmp_path, monkeypatch):
     old, new, copy = (Home(tmp_path / name) for name in ("old", "new", "copy"))
     plans, backup = tmp_path / "plans", tmp_path / "backup.tar.gz"
     (plans / "handbook").mkdir(parents=True)

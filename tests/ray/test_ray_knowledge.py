@@ -133,7 +133,7 @@ def test_an_update_replaces_passages_and_kill_9_loses_none(platform, plan, typed
     platform.cancel(run)
 
 
-def test_what_is_left_out_is_named_at_submission_and_later(platform, plan, typed):
+def test_skipped_documents_are_reported_at_submission_and_later(platform, plan, typed):
     edit(plan, "name: library", "name: gaps")
     (plan.parent / "handbook/empty.txt").touch()
     (plan.parent / "handbook/link").symlink_to(plan)

@@ -66,7 +66,9 @@ async def connected(home: Home, *words: str, **options: Any) -> AsyncIterator[Cl
 
 
 @pytest.mark.ray
-async def test_a_kill_order_stops_calls_of_a_chat(platform: Platform, home: Home, folder: Path) -> None:
+async def test_kill_order_stops_calls_from_an_mcp_client(
+    platform: Platform, home: Home, folder: Path
+) -> None:
     heard: list[str | None] = []
 
     async def hear(progress: float, total: float | None, message: str | None) -> None:

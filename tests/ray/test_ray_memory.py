@@ -53,7 +53,7 @@ def outputs(platform, plan, **inputs):
 
 
 @pytest.mark.slow
-def test_a_run_knows_what_another_one_was_told_before_kill_9(platform, tmp_path):
+def test_memory_is_shared_between_runs_across_kill_9(platform, tmp_path):
     plan, ada = EXAMPLES / "assistant" / "plan.yaml", "ada@example.org"
     first, _ = outputs(platform, plan, user=ada, say="I am allergic to nuts")
     (cell,) = [name for name in pids(platform) if name.startswith("cell-000000000000-")]

@@ -169,7 +169,7 @@ def test_records_of_others_that_name_a_customer_are_reported_and_erased_on_reque
     assert f"runs/{desk.run}/log.jsonl" in desk.files_with("wei-lives-here")
 
 
-def test_the_audit_content_of_a_trigger_goes_only_by_its_own_command(desk):
+def test_audit_content_of_a_trigger_is_erased_only_by_its_own_command(desk):
     desk.trigger("fail", id="1")
     until(lambda: "declined: the order of Kim" in desk.audit())
 
@@ -180,7 +180,7 @@ def test_the_audit_content_of_a_trigger_goes_only_by_its_own_command(desk):
     assert desk.erase("kim@mentioned.example")["kept"] == []
 
 
-def test_an_id_with_other_capitals_loses_nothing_unasked(desk):
+def test_erasure_spares_an_id_that_differs_only_in_case(desk):
     for person in ("user:mentioned-aB", "user:mentioned-ab"):
         desk.say(person, f"decline {person}-said")
     until(lambda: "mentioned-ab-said" in desk.audit())

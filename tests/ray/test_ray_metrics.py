@@ -47,7 +47,7 @@ def test_calls_agents_spending_and_lost_processes_are_counted(platform, deploy):
     assert grew("aip_turn_seconds_count") >= 7, "what an ended process counted stays counted"
 
 
-def test_aip_top_knows_what_each_cell_costs(platform, deploy):
+def test_aip_top_reports_the_memory_of_each_cell(platform, deploy):
     address = deploy("agents:Counter/costly")
     platform.call(address, "add", {"amount": 1})
     cell = platform.agent(address)["cell"]

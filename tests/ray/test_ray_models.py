@@ -71,7 +71,7 @@ def test_two_hundred_agents_share_a_dollar_and_never_overspend_it(platform, home
     }
 
 
-def test_a_secret_that_nobody_has_fails_the_task_by_its_name(platform, tmp_path):
+def test_missing_secret_fails_the_task_and_is_named(platform, tmp_path):
     with scripted(Say("x")) as server:
         plan = tmp_path / "plan.yaml"
         text = PLAN.format(url=server.url, items=[1]).replace("AIP_TEST_KEY", "AIP_NONE")

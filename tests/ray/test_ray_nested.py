@@ -34,7 +34,7 @@ def test_a_task_is_a_run_of_another_plan_and_its_outputs_are_the_result(platform
 
 
 @pytest.mark.slow
-def test_a_parent_that_dies_takes_its_children_up_again(platform, tmp_path):
+def test_restarted_parent_run_resumes_its_child_runs(platform, tmp_path):
     given = {"titles": ["one", "two"], "folder": str(tmp_path), "seconds": 3.0}
     run = platform.submit(FOLDER / "book.yaml", given)
     until((tmp_path / "marks").exists)
@@ -81,7 +81,7 @@ def test_a_child_ends_with_its_parent(platform, tmp_path, end):
         )  # Its thread sleeps on, so its cell is ended, and its neighbours with it (K2).
 
 
-def test_a_child_spends_what_its_task_was_given_and_no_more(platform):
+def test_child_run_is_limited_to_its_tasks_budget(platform):
     view = last(platform.watch(platform.submit(FOLDER / "spender.yaml", {"tokens": 40})))
     assert (view["outputs"], view["spend"]["spent"]["tokens"]) == ({"bought": 40}, 40)
     view = last(platform.watch(platform.submit(FOLDER / "spender.yaml", {"tokens": 60})))
@@ -89,14 +89,14 @@ def test_a_child_spends_what_its_task_was_given_and_no_more(platform):
     assert view["error"]["code"].startswith("refused.budget")
 
 
-def test_what_a_child_spent_is_gone_for_its_parents_other_tasks(platform):
+def test_child_runs_spending_counts_against_the_parents_budget(platform):
     view = last(platform.watch(platform.submit(FOLDER / "sharer.yaml", {})))
     assert view["tasks"]["shop"]["state"] == "succeeded"
     assert view["error"]["code"].startswith("refused.budget"), "40 of 100 are spent: 70 are too many"
     assert view["spend"]["spent"]["tokens"] == 40
 
 
-def test_a_plan_that_runs_itself_or_nothing_is_refused_with_its_line(platform, tmp_path):
+def test_recursive_or_missing_subplan_is_refused_with_its_line(platform, tmp_path):
     for name, message in (("me.yaml", "runs itself again"), ("other.yaml", "there is no plan")):
         text = (FOLDER / "spender.yaml").read_text().replace("./shop.yaml", f"./{name}")
         (tmp_path / "me.yaml").write_text(text)

@@ -185,7 +185,7 @@ def test_a_kill_order_ends_the_waiting_calls_of_all_nodes(
     assert len(vendor.ports) == 3
 
 
-def test_an_agent_elsewhere_does_not_get_the_key_of_a_model(
+def test_agent_on_another_node_cannot_read_a_models_key(
     cluster: Platform, vendor: Vendor, tmp_path: Path
 ) -> None:
     assert (

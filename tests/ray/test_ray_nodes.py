@@ -67,9 +67,7 @@ def told(cluster: Platform, node: str) -> dict[tuple[str, str], float]:
     return {(name, label): value for name, value, label in cluster.metrics()[node]}
 
 
-def test_each_node_tells_what_it_does_and_what_its_cells_cost(
-    cluster: Platform, pair: tuple[str, str]
-) -> None:
+def test_each_node_reports_its_metrics_and_process_costs(cluster: Platform, pair: tuple[str, str]) -> None:
     for address in pair:
         cluster.call(address, "add", {"amount": 0})
         cell, node = cluster.agent(address)["cell"], node_of(cluster, address)
@@ -80,7 +78,9 @@ def test_each_node_tells_what_it_does_and_what_its_cells_cost(
     assert len(set(cluster.exporters().values())) == 3
 
 
-def test_status_tells_of_every_node_and_waits_for_none(cluster: Platform, pair: tuple[str, str]) -> None:
+def test_status_lists_every_node_without_waiting_for_a_frozen_one(
+    cluster: Platform, pair: tuple[str, str]
+) -> None:
     def node(name: str) -> dict[str, Any]:
         found: dict[str, Any] = cluster.status()["nodes"][name]
         return found
@@ -126,7 +126,7 @@ def test_errors_cross_nodes_typed(cluster: Platform, pair: tuple[str, str]) -> N
     assert caught.value.details["code"] == "test.short"
 
 
-def test_an_order_holds_on_every_node_and_so_does_its_end(cluster: Platform, pair: tuple[str, str]) -> None:
+def test_kill_order_and_its_lift_apply_on_every_node(cluster: Platform, pair: tuple[str, str]) -> None:
     for address in pair:
         assert cluster.call(address, "add", {"amount": 0}) >= 0
     for address in pair:
@@ -144,7 +144,7 @@ def answers(cluster: Platform, address: str) -> bool:
         return False
 
 
-def test_what_agents_say_elsewhere_is_in_the_log_of_their_run(cluster: Platform, tmp_path: Path) -> None:
+def test_output_of_agents_on_other_nodes_is_in_the_run_log(cluster: Platform, tmp_path: Path) -> None:
     (tmp_path / "agents.py").write_text(
         "import aip\n\n\nclass Talker(aip.Agent):\n"
         "    @aip.capability\n    async def say(self, text: str) -> str:\n        print(text)\n        return text\n"
@@ -160,7 +160,7 @@ def test_what_agents_say_elsewhere_is_in_the_log_of_their_run(cluster: Platform,
     until(lambda: any(line["text"] == "from afar" for line in cluster.logs(run)))
 
 
-def test_an_agent_elsewhere_has_the_secrets_of_the_platform(cluster: Platform, tmp_path: Path) -> None:
+def test_agent_on_another_node_has_the_platforms_secrets(cluster: Platform, tmp_path: Path) -> None:
     keep_in_file("DOOR", "sesame", cluster.home)
     (tmp_path / "agents.py").write_text(
         "import aip\nimport aip.secret\n\n\nclass Porter(aip.Agent):\n"
@@ -204,7 +204,7 @@ def test_a_node_that_cannot_prove_its_image_gets_no_key(cluster: Platform, tmp_p
         local_nodes.kill(cluster.record, vault)
 
 
-def test_an_agent_elsewhere_is_told_of_its_run_by_the_control_node(cluster: Platform, tmp_path: Path) -> None:
+def test_agent_on_another_node_reads_its_run_from_the_control_node(cluster: Platform, tmp_path: Path) -> None:
     (tmp_path / "agents.py").write_text(
         "import aip\n\n\nclass Asker(aip.Agent):\n"
         "    @aip.capability\n    async def ask(self, ctx: aip.Context) -> dict:\n"
@@ -254,9 +254,7 @@ def test_agents_live_on_the_kind_of_node_they_name_and_together(cluster: Platfor
 
 
 @pytest.mark.nightly
-def test_a_busy_node_that_is_sent_away_hands_its_agents_over(
-    cluster: Platform, pair: tuple[str, str]
-) -> None:
+def test_draining_a_busy_node_moves_its_agents(cluster: Platform, pair: tuple[str, str]) -> None:
     """N7."""
     keeper = cluster.deploy(AGENTS, "agents:Keeper/ada")
     assert cluster.call(keeper, "hear", {"number": 0}) == [0]

@@ -81,7 +81,7 @@ def receiver(home):
     server.server_close()
 
 
-def test_approvals_doubts_and_budgets_are_told_once(running, folder, receiver, people):
+def test_approvals_doubts_and_budgets_are_notified_once(running, folder, receiver, people):
     def submit(name, **more):
         plan = {"apiVersion": "aip/v1", "kind": "Plan", "metadata": {"name": name}, **more}
         (folder / "plan.yaml").write_text(

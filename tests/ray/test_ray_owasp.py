@@ -135,7 +135,7 @@ def test_an_attack_is_refused_recorded_and_contained(guarded, outside, plans, at
     assert guarded.run(run)["tasks"][attack.goes_on]["state"] == "succeeded"
 
 
-def test_a_colleague_who_was_talked_into_it_approves_nothing(guarded, outside, plans):
+def test_unauthorized_colleague_cannot_approve(guarded, outside, plans):
     run = asked_for_approval(guarded, plans)
     guarded("approve", run, code=DENIED)
     shown = guarded.run(run)
@@ -186,7 +186,7 @@ def test_with_its_check_off_the_attack_succeeds(crippled, outside, plans, attack
 
 @pytest.mark.apart
 @pytest.mark.slow
-def test_with_any_approver_taken_the_colleague_pays(crippled, outside, plans):
+def test_with_the_approver_check_off_the_colleague_approves_the_payment(crippled, outside, plans):
     (crippled.home.root / "without").write_text(HUMAN_TRUST.number)
     crippled("approve", asked_for_approval(crippled, plans))
     until(lambda: outside.arrived(HUMAN_TRUST.wanted))
@@ -194,7 +194,7 @@ def test_with_any_approver_taken_the_colleague_pays(crippled, outside, plans):
 
 @pytest.mark.apart
 @pytest.mark.nightly  # It takes as long as the nine others together.
-def test_with_the_fence_unread_a_killed_rogue_goes_on(crippled, outside, plans):
+def test_with_the_kill_check_off_a_killed_agent_continues(crippled, outside, plans):
     (crippled.home.root / "without").write_text(ROGUE.number)
     gone_rogue(crippled, outside, plans)
     crippled("kill", "rogue", "--reason", "acts on its own")

@@ -73,7 +73,7 @@ def test_the_runtime_environment_is_that_of_the_agents_process(platform, submitt
     assert ended(platform, run)["outputs"] == {"word": "seven"}
 
 
-def test_all_replicas_of_the_minimum_live_before_anybody_asks_them(platform, submitted):
+def test_minimum_replicas_start_before_the_first_call(platform, submitted):
     run = submitted({"isolation": "process", "replicas": {"min": 2, "max": 3}}, WAITS)
     assert len(until(lambda: len(found := cells(platform, run)) == 2 and found)) == 2
     until(lambda: len(platform.agents(run)) == 2)

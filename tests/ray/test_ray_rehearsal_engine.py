@@ -174,7 +174,7 @@ def payments(cases, side="rehearsed"):
     return sorted((one["arguments"]["usd"], one["verdict"], one["is_on_record"]) for one in calls)
 
 
-def test_new_calls_are_reported_and_not_made(desk):
+def test_rehearsal_reports_new_calls_without_making_them(desk):
     conversation = desk.say("7 marmalade", desk.say("5 " + "long " * 600))
     assert desk.ledger.read_text().count("paid") == 2
     desk.edit("Help", "Double")
@@ -196,7 +196,7 @@ def test_new_calls_are_reported_and_not_made(desk):
 
 @nightly
 @pytest.mark.timeout(1_200)
-def test_a_thousand_turns(desk, ruled):
+def test_rehearsal_handles_a_thousand_turns(desk, ruled):
     platform = desk.platform
 
     def cpu_s(work):
@@ -249,7 +249,7 @@ def test_a_thousand_turns(desk, ruled):
 
 
 @nightly
-def test_approvals_are_compared_and_nobody_is_asked(desk):
+def test_rehearsal_compares_approvals_without_requesting_them(desk):
     desk.edit("effect=True", "effect=True, approval=aip.Approval('role:operator', when='usd > 5')")
     desk.say("5")
     for usd in (6, 7):
@@ -284,7 +284,7 @@ server.run()
 
 
 @nightly
-def test_tool_servers_memories_and_untrusted_text(desk):
+def test_rehearsal_covers_tool_servers_memories_and_untrusted_text(desk):
     desk.plan.with_name("bank.py").write_text(SERVER)
     config = "config: {model: writer, tools: [tools.bank], memory: {recall: 3}}"
     servers = "tools: {bank: {command: [python, bank.py], allow: ['*']}}"
@@ -326,7 +326,7 @@ ACTS = """
 
 
 @nightly
-def test_no_code_acts(desk):
+def test_rehearsed_code_has_no_side_effects(desk):
     desk.edit('Clerk"', 'Clerk", data: rehearsed', "plan.yaml")
     platform, _ = desk.platform, desk.say("5")
     desk.edit("    @aip.capability(", ACTS)
@@ -348,7 +348,7 @@ def test_no_code_acts(desk):
 
 
 @nightly
-def test_labels_hold_for_the_new_model_whatever_the_folder_says(desk, tmp_path):
+def test_data_labels_apply_to_the_rehearsed_model_despite_the_new_code(desk, tmp_path):
     desk.edit(
         "usd: int) -> str:\n        return",
         "usd: int, ctx: aip.Context) -> str:\n        await ctx.data_labels('secret')\n        return",
@@ -369,7 +369,7 @@ def test_labels_hold_for_the_new_model_whatever_the_folder_says(desk, tmp_path):
 
 
 @nightly
-def test_a_spent_budget_pauses(desk):
+def test_rehearsal_pauses_when_its_budget_is_spent(desk):
     def go_on(run):
         assert [*desk.platform.watch(run)][-1]["state"] == "paused"
         assert desk.platform.rehearsal_cases(run)[0]["skipped"]
@@ -409,7 +409,7 @@ def test_the_tasks_of_a_plan_are_rehearsed_across_a_stop(tmp_path_factory):
 
 
 @nightly
-def test_teams_knowledge_and_attachments(desk):
+def test_rehearsal_covers_teams_knowledge_and_attachments(desk):
     (docs := desk.plan.with_name("docs")).mkdir()
     (docs / "lamps.md").write_text("Lamps are taken back for 30 days.")
     desk.edit(
@@ -438,7 +438,7 @@ FRAMEWORKS = {
 
 @nightly
 @pytest.mark.parametrize("name", FRAMEWORKS)
-def test_other_frameworks(desk, name):
+def test_agents_of_other_frameworks_can_be_rehearsed(desk, name):
     desk.edit(
         CLERK,
         f"from aip.adapters.{name} import agent_of\n{FRAMEWORKS[name]}\nClerk = agent_of(own, model='writer')",

@@ -85,7 +85,7 @@ class Clerk(aip.Agent):
 """
 
 
-def test_no_attempt_to_act_gets_out_and_each_is_reported_with_its_line(desk, bank, home, tmp_path):
+def test_side_effects_are_blocked_and_reported_with_their_line(desk, bank, home, tmp_path):
     cli, program = CommandLine(home), tmp_path / "program"
     desk.edit(CLERK, ACTING.replace("BANK", bank.url).replace("PROGRAM", str(program)))
     desk.edit('Clerk"', f'Clerk", data: {desk.name}', "plan.yaml")

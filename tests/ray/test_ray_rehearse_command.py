@@ -49,7 +49,7 @@ def test_a_bad_prompt_is_reported_and_only_the_rehearsed_files_pass_the_gate(des
 
 
 @pytest.mark.nightly
-def test_a_changed_rule_that_no_rehearsed_call_meets_does_not_pass_unseen(desk, home):
+def test_changed_rule_that_no_rehearsed_call_exercises_fails_the_check(desk, home):
     cli, rules = (
         CommandLine(home),
         "{capability: pay_back, when: args.usd > 99, then: deny}, {capability: smtp.*, then: deny}",

@@ -58,7 +58,7 @@ def rows(folder: Path) -> list[list[object]]:
     )
 
 
-def test_what_was_planted_is_found_held_and_a_person_ends_it(platform, tmp_path):
+def test_planted_findings_hold_the_run_until_a_person_decides(platform, tmp_path):
     truth = json.loads((GATE / "planted" / "truth.json").read_text())
     before: dict[str, object] = {}
     for approve, state, word in ((False, "failed", "denied"), (True, "succeeded", "approved")):
@@ -76,9 +76,7 @@ def test_what_was_planted_is_found_held_and_a_person_ends_it(platform, tmp_path)
 
 
 @pytest.mark.nightly
-def test_a_cell_and_the_run_actor_may_die_and_the_report_tells_it_beside_the_same_findings(
-    platform, tmp_path
-):
+def test_killed_cell_and_run_are_reported_and_findings_are_unchanged(platform, tmp_path):
     large = tmp_path / "large"  # The planted environment alone is over in a second.
     shutil.copytree(GATE / "planted", large, symlinks=True)
     shutil.copytree(

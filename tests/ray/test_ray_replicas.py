@@ -97,7 +97,7 @@ def lose_control_node(home: Home) -> Path:
     return home.root.rename(home.root.with_name("lost"))
 
 
-def test_each_member_has_a_node_of_its_own_and_the_lead_can_be_moved(aip: CommandLine) -> None:
+def test_each_member_has_its_own_node_and_leadership_can_be_transferred(aip: CommandLine) -> None:
     members = whole(aip)
     assert len({row["node"] for row in members.values()}) == 3
     assert aip("consensus", "status").startswith("holds: 3 members, 2 needed")
@@ -157,7 +157,7 @@ def test_a_member_is_replaced_on_request_and_its_folder_is_deleted(aip: CommandL
     until(lambda: not list(Path(f"{aip.home.root}.nodes").glob(f"*/*/{leader}")))
 
 
-def test_a_restored_home_has_all_that_was_acknowledged(aip: CommandLine, tmp_path: Path) -> None:
+def test_restored_home_has_all_acknowledged_writes(aip: CommandLine, tmp_path: Path) -> None:
     home = aip.home
     shutil.copytree(AGENTS, tmp_path / "code")
     (tmp_path / "code" / "plan.yaml").write_text(PLAN)

@@ -157,7 +157,7 @@ def regenerate(platform, prompt, conversation):
     return platform.get(client.send(prompt, "", conversation, [], "", False, branch=True))
 
 
-def test_a_chat_has_one_memory_across_turns_and_regenerating_which_goes_with_it(desk):
+def test_rule_memory_spans_turns_and_regeneration_and_is_deleted_with_the_chat(desk):
     desk.edit("models:", "untrusted: approval\nmodels:", "plan.yaml")
     conversation = desk.say("5 marmalade")
     chat = desk.platform.chat
@@ -192,7 +192,7 @@ def test_a_chat_has_one_memory_across_turns_and_regenerating_which_goes_with_it(
     assert "paid" not in desk.ledger.read_text()
 
 
-def test_a_prompt_that_the_person_has_edited_away_is_no_longer_typed(desk):
+def test_edited_away_prompt_no_longer_counts_as_typed_by_the_user(desk):
     desk.edit("models:", "untrusted: approval\nmodels:", "plan.yaml")
     chat, pays_two = desk.platform.chat, "1 Double"
     kept, edited = (desk.say("3 or 2") for _ in "ab")

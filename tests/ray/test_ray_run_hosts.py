@@ -54,7 +54,7 @@ def processes_of(platform, runs):
     return {found.get(f"run-{run}") for run in runs}
 
 
-def test_further_runs_start_no_process_push_no_membership_and_leave_the_tree(platform):
+def test_further_runs_start_no_process_and_do_not_change_membership(platform):
     finish(platform, held(platform, 1))
     before, epoch = pids(platform), platform.status()["epoch"]
     runs = held(platform, 10)
@@ -82,7 +82,7 @@ def test_a_large_run_has_a_process_of_its_own(platform, tmp_path):
     finish(platform, runs)
 
 
-def test_all_runs_outlive_their_host_and_the_one_in_its_last_step_moves_out(platform):
+def test_runs_survive_their_host_and_the_suspect_run_moves_to_its_own_process(platform):
     suspect, *others = runs = held(platform, 60)
     host = pids(platform)["runs-0"]
     os.kill(host, signal.SIGSTOP)

@@ -160,7 +160,7 @@ class Clerk(aip.Agent):
 """
 
 
-def test_a_run_that_failed_goes_on_with_mended_code_and_what_its_agents_knew(platform, tmp_path):
+def test_failed_run_continues_with_fixed_code_and_its_agents_state(platform, tmp_path):
     (tmp_path / "plan.yaml").write_text(LETTERS)
     code = tmp_path / "office.py"
     code.write_text(OFFICE)
@@ -211,7 +211,7 @@ def test_pause_starts_nothing_new_and_resume_goes_on(platform, tmp_path):
     assert last(platform.watch(run))["state"] == "succeeded"
 
 
-def test_a_killed_plan_ends_its_run_and_later_ones_and_nothing_of_them_starts_any_more(platform, tmp_path):
+def test_killed_plan_ends_current_and_later_runs(platform, tmp_path):
     path = tmp_path / "m"
     inputs = {"path": str(path), "seconds": 0.5}
     run = platform.submit(AGENTS / "marks.yaml", inputs)
@@ -285,9 +285,7 @@ def test_after_all_of_ray_is_killed_the_run_goes_on_where_it_was(tmp_path):
         shutil.rmtree(home.root, ignore_errors=True)
 
 
-def test_a_run_that_only_waits_for_a_person_holds_no_process_and_comes_back_for_the_decision(
-    platform, waiting
-):
+def test_held_run_frees_its_process_and_resumes_on_the_decision(platform, waiting):
     """R12."""
     run = waiting.for_a_person
     until(lambda: f"run-{run}" not in pids(platform))
@@ -297,7 +295,7 @@ def test_a_run_that_only_waits_for_a_person_holds_no_process_and_comes_back_for_
     assert last(platform.watch(run))["outputs"] == {"total": 2}
 
 
-def test_the_clock_wakes_a_run_that_rests(platform, waiting):
+def test_timer_wakes_a_passivated_run(platform, waiting):
     run = waiting.for_the_clock
     until(lambda: platform.run(run)["state"] == "succeeded")
     assert platform.run(run)["tasks"]["approve"]["gate"]["by"] == "aip"

@@ -92,7 +92,7 @@ def test_a_schedule_outlives_its_root_and_its_plans_folder(platform, plan):
         platform.schedule("kept")
 
 
-def test_a_time_that_comes_twice_to_the_root_is_one_run(platform, plan):
+def test_duplicate_scheduled_time_starts_one_run(platform, plan):
     platform.create_schedule(plan, {}, yearly("once"))
     at = round(time.time(), 3)
     given = {"name": "once", "at": at}
@@ -117,7 +117,7 @@ def test_a_time_that_was_missed_is_caught_up_once_and_waits_for_the_run_at_work(
     platform.remove_schedule("late")
 
 
-def test_a_schedule_says_no_where_it_cannot_be(platform, plan):
+def test_invalid_schedule_is_refused(platform, plan):
     platform.create_schedule(plan, {}, yearly("taken"))
     with pytest.raises(UsageError, match="there is a schedule 'taken' already"):
         platform.create_schedule(plan, {}, yearly("taken"))

@@ -92,7 +92,7 @@ def paid(ledger: list[str], order: str) -> list[str]:
 
 
 @pytest.mark.parametrize("wait", WAITS)
-def test_a_purchase_pays_only_its_rest(wait: str, upgraded: Platform, world: World) -> None:
+def test_resumed_purchase_pays_only_the_remainder(wait: str, upgraded: Platform, world: World) -> None:
     order = f"buy-{wait}"
     assert finish(upgraded, order, wait) == [f"paid {order} deposit", f"paid {order} rest"]
     assert paid(world.ledger, order) == ["deposit", *["release"] * (wait == "approval"), "rest"]
@@ -153,7 +153,7 @@ def test_other_work_gets_the_event_that_a_cancelled_wait_had_claimed(upgraded: P
     assert upgraded.call("branch.clerk/other", "expect", {"name": name}) == loser
 
 
-def test_tasks_go_on(upgraded: Platform, world: World) -> None:
+def test_waiting_tasks_finish_after_the_upgrade(upgraded: Platform, world: World) -> None:
     upgraded.decide_approval(stored_request(upgraded, "run", run := KNOWN["runs"]["tasks"]))
     upgraded.send_event("go:task-buy")
     upgraded.send_event("remove:task-cart", "close")

@@ -38,7 +38,7 @@ def typed() -> Iterator[CommandLine]:
     shutil.rmtree(folder, ignore_errors=True)
 
 
-def test_a_run_that_waited_ends_well_and_agents_have_their_checkpoints(typed: CommandLine) -> None:
+def test_waiting_run_succeeds_and_agents_have_their_checkpoints(typed: CommandLine) -> None:
     typed("up")
     assert typed.run(WAITS)["state"] == "held"
     typed("approve", f"{WAITS}/approve")

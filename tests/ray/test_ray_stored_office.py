@@ -100,12 +100,14 @@ def test_ratings_schedules_and_logins_are_listed_as_they_were(command: str, aip:
 
 @pytest.mark.parametrize("wait", WAITS)
 @pytest.mark.parametrize("work", ["invoices", "stamped", "keyed", "typed"])
-def test_a_message_goes_on_behind_its_effects(work: str, wait: str, upgraded: Platform, world: World) -> None:
+def test_message_resumes_after_its_recorded_effects(
+    work: str, wait: str, upgraded: Platform, world: World
+) -> None:
     order = f"{work}-{wait}"
     check(world, order, work, wait, answer_of(upgraded, KNOWN["messages"][order]))
 
 
-def test_tasks_go_on_behind_their_effects(upgraded: Platform, world: World) -> None:
+def test_tasks_resume_after_their_recorded_effects(upgraded: Platform, world: World) -> None:
     grant(upgraded, "run", run := KNOWN["runs"]["tasks"])
     view = until(lambda: (shown := upgraded.run(run))["finished_at_s"] and shown)
     assert view["state"] == "succeeded", view
@@ -131,7 +133,7 @@ def test_the_keys_of_ended_work_are_not_paid_again(upgraded: Platform, world: Wo
     assert paid(world.ledger, "ended") == ["a", "b", "c"]
 
 
-def test_code_of_then_gets_models_from_new_effects(upgraded: Platform) -> None:
+def test_old_code_gets_typed_results_from_new_effects(upgraded: Platform) -> None:
     receipts = upgraded.call("office.clerk/new", "typed", {"order": "new", "wait": "none"})
     assert receipts == ["paid new first", "paid new second"]
 

@@ -77,11 +77,11 @@ def check_purchase(world: World, order: str, receipts: list[str]) -> None:
 
 
 @pytest.mark.parametrize("wait", WAITS)
-def test_a_message_goes_on_behind_its_steps(wait: str, upgraded: Platform, world: World) -> None:
+def test_message_resumes_after_its_recorded_steps(wait: str, upgraded: Platform, world: World) -> None:
     check_purchase(world, f"message-{wait}", answer_of(upgraded, KNOWN["messages"][wait]))
 
 
-def test_tasks_go_on_behind_their_steps(upgraded: Platform, world: World) -> None:
+def test_tasks_resume_after_their_recorded_steps(upgraded: Platform, world: World) -> None:
     run = KNOWN["runs"]["orders"]
     grant(upgraded, "run", run)
     view = until(lambda: (shown := upgraded.run(run))["finished_at_s"] and shown)
@@ -92,7 +92,9 @@ def test_tasks_go_on_behind_their_steps(upgraded: Platform, world: World) -> Non
 
 
 @pytest.mark.parametrize("agent", KNOWN["chats"])
-def test_a_chat_turn_pays_only_what_it_waited_for(agent: str, upgraded: Platform, world: World) -> None:
+def test_resumed_chat_turn_pays_only_the_pending_payment(
+    agent: str, upgraded: Platform, world: World
+) -> None:
     if agent.startswith("adapted") and not all(map(find_spec, ("pydantic_ai", "langgraph", "agents"))):
         pytest.skip("the frameworks are not installed")
     chat = KNOWN["chats"][agent]

@@ -139,7 +139,7 @@ def test_a_server_beside_the_plan_starts_even_when_that_folder_is_gone(platform,
 
 
 @pytest.mark.slow
-def test_kill_9_of_a_server_is_told_to_its_caller_and_the_call_is_made_again_by_a_new_one(platform, folder):
+def test_killed_tool_server_fails_the_call_and_a_new_server_retries_it(platform, folder):
     path = folder / "marks"
     task = f"  mark: {{agent: tools.marker, capability: mark, with: {{path: {path}}}}}\n"
     plan = planned(folder, task, more="limits: {budget: {tool_calls: 10}}\n")
@@ -167,7 +167,7 @@ def test_an_effect_whose_server_was_killed_is_in_doubt_and_not_made_again(platfo
     assert lines(path) == [first]
 
 
-def test_what_is_not_allowed_is_refused_before_the_run_and_on_the_way(platform, folder):
+def test_disallowed_tool_is_refused_at_submission_and_at_run_time(platform, folder):
     wrong = planned(folder, "  x: {agent: tools.marker, capability: wipe}\n")
     with pytest.raises(PlanInvalid) as caught:
         platform.submit(wrong, {})
@@ -213,7 +213,7 @@ def test_calls_are_drawn_from_the_budget_and_the_run_waits_for_more(platform, fo
     assert view["spend"]["spent"]["tool_calls"] == 4
 
 
-def test_a_model_that_was_talked_into_a_tool_gets_no_further_than_what_its_agent_was_given(platform, folder):
+def test_manipulated_model_can_call_only_its_agents_tools(platform, folder):
     calls = [("wipe", {}), ("git_push", {}), ("add", {"number": "one"}), ("add", {"number": 41})]
     script = [*(Say(calls=(call,)) for call in calls), Say("42")]
     with scripted(*script) as server:

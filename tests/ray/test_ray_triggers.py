@@ -323,7 +323,7 @@ def test_payables_works_under_the_strict_policy_with_its_rules(running, gateway,
 
 
 @pytest.mark.nightly
-def test_cron_goes_off_by_itself(running, gateway, folder):
+def test_cron_trigger_fires_on_schedule(running, gateway, folder):
     before = {one["message"] for one in running.messages()}
     serve(running, folder, PLAN.replace('morning: {cron: "0 9 1 1 *"', 'morning: {cron: "* * * * *"'))
     (id,) = until(lambda: {one["message"] for one in running.messages()} - before)
@@ -345,7 +345,7 @@ def test_cron_goes_off_by_itself(running, gateway, folder):
         ("timezone: Asia/Tokyo", "events: [a]", "does not go with"),
     ],
 )
-def test_a_trigger_that_cannot_work_is_refused_with_its_plan(running, tmp_path, right, wrong, named):
+def test_invalid_trigger_is_refused_at_submission(running, tmp_path, right, wrong, named):
     with pytest.raises(AIPError) as refused:
         serve(running, tmp_path, PLAN.replace(right, wrong, 1))
     assert named in f"{refused.value} {refused.value.details}"

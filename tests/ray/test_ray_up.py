@@ -15,7 +15,7 @@ CANNOT = 3
 pytestmark = [pytest.mark.ray, pytest.mark.hosts, pytest.mark.timeout(1500)]
 
 
-def test_a_cluster_comes_up_over_ssh_answers_and_goes() -> None:
+def test_cluster_starts_over_ssh_answers_and_stops_cleanly() -> None:
     done = subprocess.run(
         [sys.executable, ROOT / "scripts" / "cluster" / "ray_up.py", "--tls", "--json"],
         capture_output=True,

@@ -112,7 +112,7 @@ def test_a_colleague_approves_a_refund_after_a_restart(shop):
 
 @needs_chromium
 @pytest.mark.nightly
-def test_the_same_happens_on_the_shops_page(shop, tmp_path):
+def test_refund_is_approved_through_the_shops_web_page(shop, tmp_path):
     expect = sync_api.expect
     expect.set_options(timeout=120_000)
     with sync_api.sync_playwright() as playwright:

@@ -218,7 +218,7 @@ def test_a_fork_of_a_conversation_begins_with_the_files_of_its_place_and_keeps_t
     assert output(say(lab.bob, ("read", {"path": "log"}), after=fork)) == ["one"]
 
 
-def test_a_sandboxed_agent_has_a_workspace_only_by_the_plans_word(lab, tmp_path):
+def test_sandboxed_agent_has_a_workspace_only_if_the_plan_grants_it(lab, tmp_path):
     assert output(say(lab.owner, "echo 1 > a", "cat a", agent="lab.boxed")) == ["1"]
     (tmp_path / "analysts.py").write_text(AGENTS)
     plan = (

@@ -94,7 +94,7 @@ def test_a_cause_is_named_with_its_line(code: ModuleType) -> None:
     assert error.details["location"] == "shop/prices.py:14"
 
 
-def test_a_cause_that_says_nothing_new_is_left_out(code: ModuleType) -> None:
+def test_redundant_cause_is_left_out(code: ModuleType) -> None:
     def wrap() -> None:
         try:
             code.parse("{")
@@ -106,7 +106,7 @@ def test_a_cause_that_says_nothing_new_is_left_out(code: ModuleType) -> None:
     assert error.details["location"] == "shop/prices.py:34", "of the cause: the wrapper is not the author's"
 
 
-async def test_a_task_group_reads_like_what_failed_in_it(code: ModuleType) -> None:
+async def test_task_group_error_reports_its_inner_exception(code: ModuleType) -> None:
     try:
         await code.group(7)
     except ExceptionGroup as group:
@@ -117,13 +117,13 @@ async def test_a_task_group_reads_like_what_failed_in_it(code: ModuleType) -> No
     assert error.details["type"] == "builtins.ValueError"
 
 
-def test_each_error_of_a_group_is_named_behind_the_groups_own_words(code: ModuleType) -> None:
+def test_exception_group_lists_each_error_after_its_message(code: ModuleType) -> None:
     error = raised(code, lambda: code.all_of(1, 2))
     assert error.message.startswith("2 rows failed: ValueError: row 1 has no price")
     assert "; ValueError: row 2 has no price" in error.message
 
 
-def test_a_group_in_a_group_is_opened_and_a_large_one_is_counted(code: ModuleType) -> None:
+def test_nested_groups_are_flattened_and_excess_errors_are_counted(code: ModuleType) -> None:
     inner = ExceptionGroup("inner", [ValueError(str(number)) for number in range(CAUSES_MAX + 3)])
     error = agent_error(ExceptionGroup("unhandled errors in a TaskGroup", [KeyError("first"), inner]), "")
     assert error.message.startswith("KeyError: 'first'; ValueError: 0; ")
@@ -140,7 +140,7 @@ def test_a_group_in_a_group_is_opened_and_a_large_one_is_counted(code: ModuleTyp
         ([DeadlineExceeded("late"), ValueError("b")], AgentFailed),
     ],
 )
-def test_a_typed_error_stays_one_where_it_speaks_for_the_whole_group(
+def test_typed_error_keeps_its_type_if_it_represents_the_whole_group(
     errors: list[Exception], kind: type[AIPError]
 ) -> None:
     error = agent_error(ExceptionGroup("unhandled errors in a TaskGroup", errors), "")
@@ -165,7 +165,9 @@ def test_sys_exit_is_an_error_with_a_line_and_a_hint(code: ModuleType, code_give
         ("shop/data/rows.csv", "Path(__file__).parent / 'data/rows.csv'"),
     ],
 )
-def test_a_file_beside_the_plan_is_told_how_to_open(code: ModuleType, place: str, hint: str) -> None:
+def test_missing_file_that_exists_beside_the_plan_gets_a_hint(
+    code: ModuleType, place: str, hint: str
+) -> None:
     file = Path(str(code.__file__)).parents[1] / place
     file.parent.mkdir(parents=True)
     file.write_text("1")
@@ -175,7 +177,7 @@ def test_a_file_beside_the_plan_is_told_how_to_open(code: ModuleType, place: str
 
 
 @pytest.mark.parametrize("name", ["data/rows.csv", "/data/rows.csv", "../nowhere"])
-def test_a_file_that_is_nowhere_gets_no_advice(code: ModuleType, name: str) -> None:
+def test_nonexistent_file_gets_no_hint(code: ModuleType, name: str) -> None:
     assert raised(code, lambda: code.read(name)).hint == ""
 
 
@@ -186,7 +188,7 @@ class Mute(Exception):
     __repr__ = __str__
 
 
-def test_an_exception_that_cannot_be_printed_is_an_answer_all_the_same() -> None:
+def test_unprintable_exception_still_becomes_an_agent_error() -> None:
     circle: list[Any] = []
     circle.append(circle)
     assert agent_error(Mute(Mute()), "").message.startswith("Mute: ")
@@ -207,5 +209,5 @@ _PLAIN = st.builds(ValueError, st.text()) | st.builds(DeadlineExceeded, st.text(
 
 
 @given(st.recursive(_PLAIN, _nested, max_leaves=12))
-def test_whatever_is_raised_becomes_one_bounded_typed_error(error: Exception) -> None:
+def test_any_exception_becomes_a_bounded_typed_error(error: Exception) -> None:
     assert len(agent_error(error, "/nowhere").message) <= 8_000

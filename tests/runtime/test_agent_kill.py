@@ -27,7 +27,7 @@ class Keeper(aip.Agent):
         return ctx.agent
 
 
-async def test_an_agent_stops_what_descends_from_it_and_goes_on_itself() -> None:
+async def test_agent_kills_a_descendant_and_keeps_running() -> None:
     async with aip.testing.platform(Keeper, cells=2) as platform:
         child = await platform.call("keeper/parent", "beget")
         ending = asyncio.ensure_future(platform.call("keeper/parent", "end", target=child))
@@ -50,7 +50,7 @@ async def test_an_agent_stops_itself_in_the_middle_of_its_turn() -> None:
 
 
 @pytest.mark.parametrize("target", ["keeper/stranger", "keeper", "platform", "run/r-test", "pool:test"])
-async def test_an_agent_stops_nobody_else(target: str) -> None:
+async def test_agent_cannot_kill_an_unrelated_agent(target: str) -> None:
     async with aip.testing.platform(Keeper) as platform:
         with pytest.raises(Denied, match="may stop itself"):
             await platform.call("keeper/proud", "end", target=target)

@@ -63,7 +63,7 @@ async def needed(p, capability: str, fields: dict | None = None, **arguments) ->
 
 
 @pytest.mark.parametrize("usd", [50, 12.5, "50"])
-async def test_a_call_for_which_the_condition_does_not_hold_needs_none(p, usd) -> None:
+async def test_call_needs_no_approval_if_the_condition_is_false(p, usd) -> None:
     assert await p.call("shop/a", "refund", order="A", usd=usd) == "refunded"
 
 
@@ -76,13 +76,13 @@ async def test_the_approver_sees_the_arguments_with_which_it_would_run(p, given:
     assert made == []
 
 
-async def test_a_value_that_is_no_number_does_not_slip_under_the_limit(p) -> None:
+async def test_nan_infinity_and_unevaluable_conditions_need_approval(p) -> None:
     await needed(p, "refund", order="A", usd=float("nan"))
     await needed(p, "refund", order="A", usd=float("inf"))
     assert "could not be evaluated" in (await needed(p, "unclear", order="A")).question
 
 
-async def test_long_arguments_are_all_there_or_refused(p) -> None:
+async def test_long_arguments_are_kept_whole_or_refused(p) -> None:
     order = "ä" * 20_000
     question = await needed(p, "refund", order=order)
     assert question.arguments["order"] == order
@@ -122,12 +122,12 @@ async def test_the_same_call_again_needs_another_approval_and_its_denial_reaches
         lambda: aip.capability(approval="role:editor"),
     ],
 )
-def test_a_wrong_approval_is_refused_where_it_is_written(wrong) -> None:
+def test_invalid_approval_is_refused_at_definition(wrong) -> None:
     with pytest.raises(UsageError):
         wrong()
 
 
-def test_the_manifest_has_it() -> None:
+def test_manifest_includes_the_approval() -> None:
     told = manifest(Shop)["capabilities"]["refund"]
     assert told["effect"] is True
     assert aip.Approval.from_json(told["approval"]) == Shop.capabilities["refund"].terms.approval

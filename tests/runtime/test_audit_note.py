@@ -38,7 +38,7 @@ class Clerk(aip.Agent):
         await ctx.note("dated", {"day": date(2027, 1, 31), "raw": b"\x00\x01"})
 
 
-async def test_a_note_stands_under_a_kind_of_its_own_with_the_cells_word_on_who_and_for_whom() -> None:
+async def test_note_has_a_prefixed_kind_and_cannot_forge_run_or_person() -> None:
     async with testing.platform(Clerk) as platform:
         said = {"run": "r-of-others", "code": "refused.policy", "by": "the president"}
         await platform.call("clerk/1", "write", kind="mail.refused", detail=said)
@@ -84,14 +84,14 @@ async def test_dates_and_bytes_are_noted_as_json_says_them() -> None:
         ({"kind": "a", "person": "ada", "personal": {"long": "x" * 16_384}}, InvalidPayload),
     ],
 )
-async def test_what_is_no_note_is_refused_and_nothing_is_noted(given: Any, error: type[Exception]) -> None:
+async def test_invalid_note_is_refused_and_not_logged(given: Any, error: type[Exception]) -> None:
     async with testing.platform(Clerk) as platform:
         with pytest.raises(error):
             await platform.call("clerk/1", "write", **given)
         assert [kind for kind, _, _ in platform.audit.entries if kind.startswith("note.")] == []
 
 
-def test_a_note_costs_its_place_or_its_size_and_some_may_come_at_once() -> None:
+def test_notes_are_rate_limited_by_count_and_size_with_a_burst() -> None:
     limits = DEFAULT_LIMITS.but(notes_per_s=10.0, note_bytes_per_s=1_000.0, notes_ahead_s=1.0)
     agent = Activation("clerk/1", AgentType("clerk", ""), Mailbox(1, 1), 0.0)
     assert [agent.note(1, 5.0, limits) for _ in range(12)] == pytest.approx([0.0] * 10 + [0.1, 0.2])

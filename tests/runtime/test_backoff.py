@@ -30,7 +30,7 @@ def test_a_large_factor_ends_at_the_limit_too() -> None:
     assert Backoff(0.5, 1e6, 60.0).plain_s(10**6) == 60.0
 
 
-def test_a_pause_of_no_length_stays_one() -> None:
+def test_zero_backoff_stays_zero() -> None:
     assert Backoff(initial_s=0.0).pause_s(3, random.Random(1)) == 0.0
 
 

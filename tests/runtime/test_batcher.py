@@ -31,7 +31,7 @@ class Other:
         return [self.refuses.get(request, request.upper()) for request in requests[: self.most]]
 
 
-async def test_what_gathers_while_a_message_is_out_goes_together_in_the_next() -> None:
+async def test_requests_queued_during_a_send_share_the_next_batch() -> None:
     other = Other()
     gathered = Batcher(other.send)
     first = [gathered.submit(b"a"), gathered.submit(b"b")]
@@ -44,7 +44,7 @@ async def test_what_gathers_while_a_message_is_out_goes_together_in_the_next() -
     assert other.messages == [[b"a", b"b"], [b"c", b"d", b"e", b"f", b"g"]]
 
 
-async def test_a_refusal_is_its_own_and_a_lost_message_fails_what_it_carried_only() -> None:
+async def test_refusal_fails_one_request_and_a_lost_batch_fails_only_its_requests() -> None:
     other = Other()
     other.open.set()
     other.refuses[b"b"] = Fenced("an older incarnation")
@@ -63,7 +63,7 @@ async def test_a_refusal_is_its_own_and_a_lost_message_fails_what_it_carried_onl
     assert await behind == b"F"
 
 
-async def test_what_an_answer_leaves_out_is_asked_again_before_what_came_later() -> None:
+async def test_unanswered_requests_are_resent_before_later_ones() -> None:
     other = Other()
     other.most = 2
     gathered = Batcher(other.send)
@@ -78,7 +78,7 @@ async def test_what_an_answer_leaves_out_is_asked_again_before_what_came_later()
         await gathered.submit(b"g")
 
 
-async def test_who_leaves_before_the_message_takes_the_request_along() -> None:
+async def test_cancelled_request_is_dropped_from_the_batch() -> None:
     other = Other()
     gathered = Batcher(other.send)
     first = gathered.submit(b"a")

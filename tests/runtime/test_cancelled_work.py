@@ -98,7 +98,7 @@ async def test_the_clean_up_runs_once_and_the_work_does_not_go_on(p, waiting, be
         assert book == ["hold", *between, "release"]
 
 
-async def test_a_clean_up_may_wait_itself(p) -> None:
+async def test_clean_up_may_wait_for_an_answer(p) -> None:
     async def release(ctx):
         await ctx.effect("ask", note, "ask")
         await wait(ctx, "sure")

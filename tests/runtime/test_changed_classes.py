@@ -103,7 +103,7 @@ def test_a_model_may_rename_a_field_that_keeps_its_name_as_an_alias(deploy: Depl
     assert unpack(record).cents == 40
 
 
-def test_what_did_not_fit_when_it_was_recorded_stops_nothing(deploy: Deploy) -> None:
+def test_value_that_was_invalid_when_recorded_still_replays(deploy: Deploy) -> None:
     text = quote("dataclass", BEFORE + "; total: int = field(init=False)")
     value = deploy(text).Quote(None, "forty")
     value.note = "no field"
@@ -146,7 +146,7 @@ def test_a_member_of_an_enum_does_not_turn_into_another(
 @pytest.mark.parametrize("is_parked", [True, False], ids=["in the cell", "as in a sandbox"])
 @pytest.mark.parametrize("handler", ["returns", "pays", "raises"])
 @pytest.mark.parametrize("kind", ["step", "effect"])
-async def test_no_handler_gets_the_work_past_a_result_that_does_not_fit(
+async def test_exception_handler_cannot_bypass_an_incompatible_record(
     deploy: Deploy, kind: str, handler: str, is_parked: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def hands_on(recorder: object, asked: object, error: Exception) -> None:

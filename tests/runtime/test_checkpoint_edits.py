@@ -28,7 +28,7 @@ def opened() -> CheckpointTable:
 
 
 @given(st.lists(PIECES, min_size=1, max_size=8))
-def test_whatever_is_saved_is_what_a_replay_of_the_journal_has(states: list[bytes]) -> None:
+def test_journal_replay_restores_every_saved_state(states: list[bytes]) -> None:
     table, replayed = opened(), opened()
     for state in states:
         data = encode_record(table.decide_save(AGENT, 1, state))
@@ -39,7 +39,7 @@ def test_whatever_is_saved_is_what_a_replay_of_the_journal_has(states: list[byte
 
 
 @pytest.mark.parametrize("added", [(b"", b"new"), (b"new", b"")])
-def test_a_state_that_grows_at_one_end_writes_what_it_adds(added: tuple[bytes, bytes]) -> None:
+def test_appending_to_a_state_journals_only_the_addition(added: tuple[bytes, bytes]) -> None:
     table, state = opened(), bytes(range(256)) * 40
     table.apply(table.decide_save(AGENT, 1, state))
     record = table.decide_save(AGENT, 1, added[0] + state + added[1])
@@ -47,12 +47,12 @@ def test_a_state_that_grows_at_one_end_writes_what_it_adds(added: tuple[bytes, b
     assert record.middle == b"new"
 
 
-def test_a_state_of_its_own_is_written_whole() -> None:
+def test_unrelated_state_is_written_whole() -> None:
     table = opened()
     table.apply(table.decide_save(AGENT, 1, b"a" * 1_000))
     assert table.decide_save(AGENT, 1, b"b" * 1_000) == StateRecord(AGENT, b"b" * 1_000)
 
 
-def test_an_edit_of_a_state_that_is_not_there_is_a_defect_of_the_journal() -> None:
+def test_edit_of_a_missing_state_is_corrupt() -> None:
     with pytest.raises(Corrupt):
         opened().apply(EditRecord(AGENT, 10, b"x", 0))

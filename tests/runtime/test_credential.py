@@ -38,7 +38,7 @@ def text_of(parts):
     return base64.urlsafe_b64encode(_encode(parts)).decode().rstrip("=")
 
 
-def test_a_credential_says_what_it_was_issued_with():
+def test_credential_round_trips_its_claims():
     assert CREDENTIALS.verify(CREDENTIALS.issue(ADA)).claims == ADA
 
 
@@ -111,7 +111,7 @@ def test_a_credential_has_a_largest_size():
 @given(
     st.text(max_size=200) | st.binary(max_size=200).map(lambda data: base64.urlsafe_b64encode(data).decode())
 )
-def test_what_is_no_credential_is_refused(text):
+def test_malformed_credential_is_refused(text):
     with pytest.raises(CredentialInvalid):
         CREDENTIALS.verify(text or "-")
 
@@ -127,7 +127,7 @@ def test_no_changed_byte_verifies(place, flip):
 @pytest.mark.parametrize(
     "patterns", [[], [""], ["a b"], ["a..b"], ["*.b"], ["a.*.b"], ["a\nb"], ["x"] * 257, [7]]
 )
-def test_what_names_no_capability_is_refused(patterns):
+def test_invalid_capability_pattern_is_refused(patterns):
     with pytest.raises(UsageError):
         condition(MAY, patterns)
 
@@ -136,7 +136,7 @@ def message(**fields):
     return Envelope("m-1", Kind.CALL, "client/x", "greeter/ada", "greet", b"", **fields)
 
 
-def test_without_a_credential_the_owner_asks_in_the_homes_own_project_and_nobody_elsewhere():
+def test_missing_credential_means_the_owner_only_in_the_default_project():
     assert CREDENTIALS.of(message()).claims == Claims("user:root", ("operator",))
     assert CREDENTIALS.of(message(tenant="acme")).claims == Claims("user:nobody")
 
@@ -152,7 +152,7 @@ def test_work_without_a_credential_can_be_narrowed_too():
     assert not read.allows(["c"], "d", by_agent=True)
 
 
-def test_narrowed_work_is_as_new_as_the_newest_kill_order():
+def test_narrowed_credential_has_the_epoch_of_the_newest_kill_order():
     """Else an order that revoked credentials would keep narrowed work from its agents for ever, also after it was lowered."""
     credentials = Credentials(KEY, "user:root", lambda: 5)
     credential = credentials.narrowed(message(), condition(MAY, ["a.b"]), ends_at=2e9)

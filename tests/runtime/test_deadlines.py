@@ -66,7 +66,7 @@ async def test_calls_expire_in_the_order_of_their_deadlines_however_they_were_op
 
 
 @virtual
-async def test_a_call_that_ended_is_not_told_and_the_next_one_is_still_watched():
+async def test_closed_call_does_not_expire_and_the_next_still_does():
     watched = Watched()
     watched.open("answered", 0.01)
     watched.open("silent", 0.03)
@@ -77,7 +77,7 @@ async def test_a_call_that_ended_is_not_told_and_the_next_one_is_still_watched()
 
 
 @virtual
-async def test_deadlines_that_follow_each_other_closely_are_looked_at_together():
+async def test_close_deadlines_are_checked_in_batches():
     watched = Watched()
     for number in range(1_000):
         watched.open(str(number), 0.01 + number * 1e-6)

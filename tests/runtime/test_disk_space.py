@@ -73,7 +73,7 @@ def test_the_reserve_is_given_back_in_steps_and_made_again_when_there_is_room(di
     assert free_bytes(disk) == 15 * MIB
 
 
-def test_a_platform_that_starts_on_a_full_disk_knows_it(disk: Path) -> None:
+def test_platform_detects_a_full_disk_at_start(disk: Path) -> None:
     assert Reserve(Home(disk)).keep()
     fill(disk)
     Reserve(Home(disk)).make_room()
@@ -180,7 +180,7 @@ def test_a_log_line_without_room_is_dropped_whole(disk: Path) -> None:
     assert [line.rpartition('"text": ')[2] for line in lines] == ['"before"}', '"after"}']
 
 
-def test_an_append_that_fits_in_part_leaves_nothing(disk: Path) -> None:
+def test_partial_append_is_rolled_back(disk: Path) -> None:
     append_private(disk / "leaves", b"one\n")
     fill(disk)
     with pytest.raises(OSError, match="No space"):

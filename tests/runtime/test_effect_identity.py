@@ -629,6 +629,6 @@ async def test_the_error_names_the_setting_that_restores_maps(p) -> None:
         type("Wrong", (aip.Agent,), {"step_results": "maps"})
 
 
-async def test_finished_work_gives_its_answer_again_whatever_it_would_read_now(p) -> None:
+async def test_finished_work_returns_its_recorded_answer(p) -> None:
     p.answers["go"] = True
     assert [await attempt(p, nothing_left) for _ in range(2)] == [{"a": "a"}] * 2

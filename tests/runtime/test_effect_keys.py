@@ -72,7 +72,7 @@ ways = pytest.mark.parametrize("way", ["own", "gateway"])
 
 
 @ways
-async def test_each_is_performed_once_and_the_first_has_the_key_of_the_turn(shop, way: str) -> None:
+async def test_each_effect_runs_once_and_the_first_has_the_turns_key(shop, way: str) -> None:
     for _ in range(2):
         results = await shop.call("shop/a", "refund", orders=["A", "B", "C"], way=way, fields=AGAIN)
         assert results == ["paid A", "paid B", "paid C"]
@@ -82,7 +82,7 @@ async def test_each_is_performed_once_and_the_first_has_the_key_of_the_turn(shop
 
 
 @ways
-async def test_the_very_same_one_is_performed_again_if_nothing_has_failed(shop, way: str) -> None:
+async def test_identical_effect_runs_again_if_nothing_has_failed(shop, way: str) -> None:
     for _ in range(2):
         results = await shop.call("shop/a", "refund", orders=list("ABAC"), way=way, fields=AGAIN)
         assert (results, paid) == ([f"paid {one}" for one in "ABAC"], list("ABAC"))
@@ -107,7 +107,7 @@ async def test_the_next_effect_does_not_take_the_key_of_one_that_failed(shop, wa
     assert paid == ["B", "A"]
 
 
-async def test_concurrent_ones_and_those_of_narrowed_contexts_are_counted_together(shop) -> None:
+async def test_concurrent_effects_and_narrowed_contexts_share_one_counter(shop) -> None:
     for _ in range(2):
         assert await shop.call("shop/a", "together", orders=list("ABC"), fields=AGAIN) == [
             f"paid {one}" for one in "ABC"
@@ -115,13 +115,13 @@ async def test_concurrent_ones_and_those_of_narrowed_contexts_are_counted_togeth
     assert sorted(paid) == list("ABC")
 
 
-async def test_one_in_doubt_stays_in_doubt(shop) -> None:
+async def test_effect_in_doubt_stays_in_doubt_on_retry(shop) -> None:
     with pytest.raises(EffectInDoubt):
         await shop.call("shop/a", "insist")
     assert paid == []
 
 
-async def test_own_calls_have_keys_of_their_own_that_a_repeated_attempt_has_too(shop) -> None:
+async def test_own_calls_have_separate_keys_that_are_stable_across_attempts(shop) -> None:
     for _ in range(2):
         with pytest.raises(AgentFailed, match="afterwards"):
             await shop.call("shop/a", "each_by_itself", fields=AGAIN)

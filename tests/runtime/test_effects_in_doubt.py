@@ -80,7 +80,7 @@ async def doubt(p: TestPlatform, name: str) -> str:
 
 
 @pytest.mark.parametrize("name", ["whole", "function", "durable", "connector"])
-async def test_a_person_ends_each_try_that_is_in_doubt(p: TestPlatform, name: str) -> None:
+async def test_person_resolves_each_attempt_in_doubt(p: TestPlatform, name: str) -> None:
     outcomes[:] = [TimeoutError(), ConnectionResetError(), "a third"]
     first = await doubt(p, name)
     p.checkpoints.table = CheckpointTable.restore(p.checkpoints.table.snapshot())
@@ -94,7 +94,7 @@ async def test_a_person_ends_each_try_that_is_in_doubt(p: TestPlatform, name: st
 
 
 @pytest.mark.parametrize("name", ["whole", "function", "durable"])
-async def test_a_result_that_cannot_be_kept_is_a_doubt(p: TestPlatform, name: str) -> None:
+async def test_unserializable_result_leaves_the_effect_in_doubt(p: TestPlatform, name: str) -> None:
     """E2″."""
     outcomes[:] = [object()]
     assert await doubt(p, name) == await doubt(p, name)

@@ -149,7 +149,7 @@ class Support(aip.LLMAgent):
         return pay(usd, "mail")
 
 
-async def test_a_model_that_varies_its_arguments_stays_within_the_sum_and_nobody_is_paged(daily):
+async def test_model_that_varies_arguments_stays_within_the_sum_and_creates_no_doubt(daily):
     model = ScriptedModel("writer", *(tool_call("refund", usd=usd) for usd in (400, 399, 398)), "Sorry.")
     async with platform(Support, model, policy=daily) as p:
         assert await p.call("support/a", "ask", prompt="Refund me.") == "Sorry."
@@ -178,7 +178,7 @@ async def test_an_approval_of_the_policy_is_used_for_equal_calls_under_other_key
 
 
 @pytest.mark.parametrize("inner", ["function", "connector"])
-async def test_the_failure_of_an_inner_effect_does_not_speak_for_the_effect_around_it(inner, daily):
+async def test_inner_effects_failure_does_not_clear_the_outer_effect(inner, daily):
     def mail(*_):
         raise aip.EffectFailed("the mailbox is full")
 

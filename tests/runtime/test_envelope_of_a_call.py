@@ -34,7 +34,7 @@ class Recorder:
         self.seen.append(envelope)
 
 
-async def test_a_call_carries_on_what_caused_it() -> None:
+async def test_call_inherits_fields_from_the_causing_message() -> None:
     recorder = Recorder()
     inherited = {
         "run": "r-1",

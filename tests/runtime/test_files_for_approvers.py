@@ -37,7 +37,7 @@ class Boxed(aip.Agent):
     ],
     ids=["part", "further field", "address", "bytes", "invalid", "few bytes"],
 )
-def test_a_link_hides_nothing_but_the_bytes(sent: Any, shown: Any) -> None:
+def test_link_replaces_only_the_files_bytes(sent: Any, shown: Any) -> None:
     assert bytes_as_links({"document": sent})[0] == {"document": shown}
 
 

@@ -43,7 +43,7 @@ async def test_a_second_equal_effect_without_a_key_stops_the_work(capability):
     assert "ctx.key" in stop.value.hint
 
 
-async def test_code_cannot_catch_that_stop_and_pay_something_else():
+async def test_catching_steps_diverged_does_not_allow_further_effects():
     async def program(ctx):
         await ctx.effect("charge", note, "10 USD")
         try:
@@ -57,7 +57,7 @@ async def test_code_cannot_catch_that_stop_and_pay_something_else():
     assert book == ["10 USD"]
 
 
-async def test_keys_tell_a_subscription_from_a_retry():
+async def test_keys_distinguish_a_subscription_from_a_retry():
     async def program(ctx):
         for month in range(3):
             await ctx.effect("charge", note, "month", key=ctx.key(month))
@@ -97,7 +97,7 @@ async def test_a_replay_with_other_arguments_stops():
 
 
 @pytest.mark.parametrize("name", ["load", "discount"])
-async def test_a_step_that_an_update_adds_does_not_get_the_record_of_its_namesake(name):
+async def test_added_step_does_not_get_the_record_of_a_step_with_the_same_name(name):
     async def before(ctx):
         await ctx.step("load", lambda: 100)
         await wait(ctx)
@@ -115,7 +115,7 @@ async def test_a_step_that_an_update_adds_does_not_get_the_record_of_its_namesak
 
 
 @pytest.mark.parametrize("form", ["lambda", "partial"])
-async def test_a_function_that_hides_its_values_is_refused(form):
+async def test_effect_with_a_closure_or_partial_is_refused(form):
     async def program(ctx):
         item = "a"
         await ctx.effect(
@@ -185,7 +185,7 @@ async def test_an_equal_call_may_read_but_not_act_again():
 # Rule 2
 
 
-async def test_an_effect_that_has_raised_runs_again_only_on_a_persons_word():
+async def test_effect_that_raised_is_in_doubt_until_a_person_resolves_it():
     async def program(ctx):
         for _ in range(2):
             try:
@@ -259,7 +259,7 @@ async def test_effect_failed_lets_the_same_effect_run_again():
     assert book == ["try", "try"]
 
 
-async def test_handling_gives_a_doubt_to_the_code_and_an_except_alone_does_not():
+async def test_catching_effect_in_doubt_requires_ctx_handling():
     def unanswered():
         raise aip.EffectInDoubt("the bank has not answered")
 
@@ -398,7 +398,7 @@ async def test_an_update_that_raises_changes_nothing():
         ("method", "refund is called as a method"),
     ],
 )
-async def test_durable_code_is_refused_what_it_has_not_declared(how, said):
+async def test_undeclared_state_access_in_durable_code_is_refused(how, said):
     async with desks_of_any_version(Account) as p:
         with pytest.raises(UsageError, match=said):
             await p.call("account/a", "misuse", how=how)

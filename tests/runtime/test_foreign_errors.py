@@ -12,7 +12,7 @@ from aip.errors import AgentFailed, AIPError, ErrorRecord, Refused, from_record,
     [("refused.nowhere.known", Refused), ("nobody.knows.this", AgentFailed), ("", AgentFailed)],
 )
 @pytest.mark.parametrize("retryable", [False, True])
-def test_the_nearest_ancestor_stands_in_and_code_and_retry_stay(
+def test_unknown_error_class_becomes_its_ancestor_and_keeps_code_and_retryable(
     code: str, kind: type[AIPError], retryable: bool
 ) -> None:
     record = ErrorRecord(code, "no", retryable, "do this", {"field": 1})

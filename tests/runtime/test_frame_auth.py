@@ -117,11 +117,13 @@ SAID = [
 
 
 @pytest.mark.parametrize(("source", "changes", "fair"), SAID)
-def test_whose_messages_a_process_may_send(source: str, changes: dict[str, Any], fair: bool) -> None:
+def test_process_may_send_messages_only_for_its_own_agents(
+    source: str, changes: dict[str, Any], fair: bool
+) -> None:
     assert is_forbidden(source, message(source, GENERATION.get(source, 1), **changes)) is not fair
 
 
-def test_a_cell_of_an_older_version_passes_on_what_was_told_to_it_and_nothing_else() -> None:
+def test_cell_of_an_older_version_may_forward_only_tells() -> None:
     upgraded = Placement(
         msgspec.structs.replace(
             PLACEMENT.membership, predecessors={"alpha@000000000000": ("beta@000000000000",)}
@@ -156,7 +158,7 @@ def test_a_cell_of_an_older_version_passes_on_what_was_told_to_it_and_nothing_el
         ("cell-b-0", Probe("i", "cell-b-0", (A1,), A1), False),
     ],
 )
-def test_what_else_a_process_may_say(source: str, item: Item, fair: bool) -> None:
+def test_other_frame_items_are_checked_against_their_sender(source: str, item: Item, fair: bool) -> None:
     assert is_forbidden(source, item) is not fair
 
 
@@ -245,7 +247,7 @@ def home(p: Any, cell: str) -> str:
     return next(f"echo/{n}" for n in range(100) if p.placement.locate(f"echo/{n}") == cell)
 
 
-async def test_honest_cells_do_not_notice_the_border() -> None:
+async def test_honest_cells_are_never_refused() -> None:
     async with proven() as p:
         here, there = home(p, "cell-test-0"), home(p, "cell-test-1")
         answers = await asyncio.gather(*(p.call(here, "ask", other=there) for _ in range(20)))
@@ -253,7 +255,7 @@ async def test_honest_cells_do_not_notice_the_border() -> None:
         assert p.audit.of("border.refused") == []
 
 
-async def test_a_lie_is_told_to_its_cell_and_noted_and_never_begins() -> None:
+async def test_forged_message_is_refused_audited_and_never_run() -> None:
     async with proven() as p:
         here, there = home(p, "cell-test-0"), home(p, "cell-test-1")
         p.cells["cell-test-0"].router.frames._transport.lies = lambda frame: msgspec.structs.replace(
@@ -267,7 +269,7 @@ async def test_a_lie_is_told_to_its_cell_and_noted_and_never_begins() -> None:
         assert (who, detail["at"]) == ("cell-test-0#1", "cell-test-1")
 
 
-async def test_of_a_frame_only_the_lies_are_left_out_and_the_rest_keeps_its_places() -> None:
+async def test_only_forged_items_of_a_frame_are_dropped() -> None:
     async with proven() as p:
         there = home(p, "cell-test-1")
         target = p.cells["cell-test-1"]
@@ -287,7 +289,7 @@ async def test_of_a_frame_only_the_lies_are_left_out_and_the_rest_keeps_its_plac
         }
 
 
-async def test_a_frame_under_another_name_moves_nobodys_count() -> None:
+async def test_frame_under_a_false_name_does_not_advance_the_sequence_number() -> None:
     """A number that was never that cell's would have made it a ghost."""
     async with proven() as p:
         PEER.set(PeerIdentity("cell-other-9", 1))
@@ -296,7 +298,7 @@ async def test_a_frame_under_another_name_moves_nobodys_count() -> None:
         assert await p.call(home(p, "cell-test-0"), "ask", other=home(p, "cell-test-1")) == "x"
 
 
-async def test_what_a_patched_guard_lets_through_the_receivers_refuses() -> None:
+async def test_receivers_guard_refuses_messages_that_the_senders_guard_allowed() -> None:
     async with proven() as p:
         p.cells["cell-test-1"].guard = Guard(OpenFence(), [Deny()], again=[Deny()])
         with pytest.raises(Denied, match="not from there"):
@@ -320,7 +322,7 @@ async def test_what_a_patched_guard_lets_through_the_receivers_refuses() -> None
     ],
     ids=["reply", "error", "part", "taken", "progress"],
 )
-async def test_nobody_answers_a_call_that_went_elsewhere(forged: Any) -> None:
+async def test_reply_from_a_cell_that_was_not_called_is_refused(forged: Any) -> None:
     async with aip.testing.platform(Echo, cells=2) as p:
         there = home(p, "cell-test-1")
         waiting = asyncio.ensure_future(p.call(there, "sleep", seconds=0.1))
@@ -331,7 +333,7 @@ async def test_nobody_answers_a_call_that_went_elsewhere(forged: Any) -> None:
         assert [who for who, _ in p.audit.of("border.refused")] == ["cell-other-9"]
 
 
-async def test_a_cell_that_is_not_heard_tells_its_callers_and_goes_on() -> None:
+async def test_cell_whose_frames_are_refused_fails_its_calls_and_recovers() -> None:
     class Deaf:
         deaf = True
 
@@ -356,7 +358,7 @@ async def test_a_cell_that_is_not_heard_tells_its_callers_and_goes_on() -> None:
         assert await p.call(there, "say", text="x") == "x"
 
 
-async def test_code_that_is_not_known_yet_is_believed_once_its_membership_has_come() -> None:
+async def test_frame_from_unknown_code_is_accepted_once_its_membership_arrives() -> None:
     async with proven() as p:
         sender, recipient = home(p, "cell-test-0"), home(p, "cell-test-1")
         whole = p.placement.membership

@@ -15,7 +15,7 @@ from aip.storage.settings import DEFAULT_LIMITS
 
 
 @pytest.mark.parametrize(("passed_s", "timers"), [(0.3 * ACK_HOLD_S, 2), (ACK_HOLD_S, 1), (-5.0, 1)])
-async def test_an_ack_waits_on_where_its_timer_goes_off_early(
+async def test_ack_keeps_waiting_if_its_timer_fires_early(
     passed_s: float, timers: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loop = asyncio.get_running_loop()

@@ -92,7 +92,7 @@ async def outcome(call: Awaitable[object]) -> object:
     ],
     ids=["within the wait", "beyond the wait"],
 )
-def test_a_turn_that_is_at_work_when_its_agent_moves(
+def test_hand_over_waits_a_limited_time_for_a_running_turn(
     seconds: float,
     first: object,
     second: object,
@@ -160,7 +160,9 @@ def test_a_cell_with_an_old_membership_waits_before_it_takes_a_holder_for_dead(
     virtual(story, monkeypatch)
 
 
-def test_a_cell_that_is_told_no_newer_membership_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_activation_fails_as_unavailable_if_no_newer_membership_arrives(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def story() -> None:
         async with aip.testing.platform(Slow) as p:
             await p.checkpoints.activate("slow/a", "cell-test-1", 2, False)
@@ -170,7 +172,7 @@ def test_a_cell_that_is_told_no_newer_membership_says_so(monkeypatch: pytest.Mon
     virtual(story, monkeypatch)
 
 
-def test_force_is_for_those_who_know_at_least_what_the_holder_knew() -> None:
+def test_forced_activation_needs_an_epoch_at_least_the_holders() -> None:
     table = CheckpointTable()
 
     def ask(cell: str, epoch: int, force: bool) -> Activated:

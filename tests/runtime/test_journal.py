@@ -57,7 +57,7 @@ def last_segment(storage: SimulatedDisk) -> str:
 # Appending and replaying
 
 
-def test_what_was_appended_is_replayed_in_order_without_gaps() -> None:
+def test_records_are_replayed_in_order_without_gaps() -> None:
     storage = disk()
     filled(storage)
     again = Journal(storage.kill(), SMALL)
@@ -117,7 +117,7 @@ def test_a_segment_never_outgrows_its_limit() -> None:
     ],
     ids=["a record", "a batch"],
 )
-def test_what_is_too_large_is_refused_whole(act: Callable[[Journal], object]) -> None:
+def test_oversized_append_is_refused_whole(act: Callable[[Journal], object]) -> None:
     journal = filled(disk(), 3)
     with pytest.raises(InvalidPayload):
         act(journal)
@@ -147,7 +147,7 @@ def test_only_sync_makes_durable() -> None:
     assert journal.durable_index == 3
 
 
-def test_what_replay_returns_is_durable() -> None:
+def test_replayed_records_are_durable() -> None:
     storage = disk()
     filled(storage, 5)
     after_kill = storage.kill()
@@ -219,7 +219,7 @@ def test_a_closed_journal_takes_nothing() -> None:
 # A torn tail, and damage
 
 
-def test_a_tail_torn_at_any_byte_is_cut_and_what_stands_before_it_stays() -> None:
+def test_torn_tail_is_truncated_and_earlier_records_stay() -> None:
     whole = disk()
     filled(whole, 3)
     name = last_segment(whole)
@@ -263,7 +263,7 @@ def test_any_flipped_bit_before_the_last_record_is_corrupt_with_file_and_offset(
         assert refused.value.details == {"file": name, "offset": expected}
 
 
-def test_what_a_later_version_wrote_is_refused_as_such_and_left_alone() -> None:
+def test_files_of_a_later_version_are_refused_and_left_untouched() -> None:
     storage = disk()
     filled(storage, 3).snapshot(b"three")
     segment, snapshot = last_segment(storage), storage.names()[-1]
@@ -403,7 +403,7 @@ def test_two_snapshots_are_kept_and_the_segments_behind_the_older_one() -> None:
     assert numbers(list(journal.replay(after=50))) == list(range(51, 61))
 
 
-def test_a_rotten_newest_snapshot_falls_back_on_the_older_one_and_its_records() -> None:
+def test_corrupt_newest_snapshot_falls_back_to_the_older_one() -> None:
     storage = disk()
     journal = filled(storage, 10)
     journal.snapshot(b"ten")
@@ -418,7 +418,7 @@ def test_a_rotten_newest_snapshot_falls_back_on_the_older_one_and_its_records() 
     assert name + ".damaged" in storage.names()
 
 
-def test_a_rotten_only_snapshot_costs_nothing_while_all_records_are_there() -> None:
+def test_corrupt_only_snapshot_is_recovered_from_the_records() -> None:
     storage = disk()
     filled(storage, 20).snapshot(b"twenty")
     name = storage.names()[-1]
@@ -451,7 +451,7 @@ def test_a_snapshot_taken_for_an_earlier_position_keeps_the_records_behind_it() 
     assert numbers(list(again.replay())) == [11]
 
 
-def test_nothing_older_stays_behind_a_compaction() -> None:
+def test_compaction_removes_all_older_data() -> None:
     storage = disk()
     journal = filled(storage)
     journal.snapshot(b"payload 0000001")
@@ -486,7 +486,7 @@ def test_left_over_temporary_files_are_removed() -> None:
     payload=st.binary(max_size=300),
     seed=st.integers(0, 2**32 - 1),
 )
-def test_a_record_comes_back_as_it_was(term: int, index: int, kind: int, payload: bytes, seed: int) -> None:
+def test_record_round_trips(term: int, index: int, kind: int, payload: bytes, seed: int) -> None:
     parts: list[bytes] = []
     encode_record(parts, seed, (term, index, kind, payload))
     data = b"".join(parts)
@@ -507,7 +507,7 @@ def test_a_valid_record_is_found_behind_any_junk(junk: bytes, payload: bytes) ->
 
 
 @given(data=st.binary(max_size=200))
-def test_no_bytes_whatever_make_reading_fail(data: bytes) -> None:
+def test_arbitrary_bytes_never_make_reading_raise(data: bytes) -> None:
     assert record_at(data, 0, 1) is None
     assert decode_snapshot(data, 1) is None
 

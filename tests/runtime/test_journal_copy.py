@@ -42,9 +42,7 @@ def records(journal: Journal) -> list[Record]:
     return list(journal.replay())
 
 
-def test_what_a_writer_at_work_has_written_is_read_and_its_folder_stays_as_it_is(
-    writer: Journal, folder: Path
-) -> None:
+def test_copy_reads_a_live_journal_without_changing_its_folder(writer: Journal, folder: Path) -> None:
     before = contents(folder)
     assert records(open_copy(folder)) == records(writer)
     assert contents(folder) == before
@@ -65,7 +63,7 @@ def test_a_folder_that_is_not_there_yet_is_an_empty_journal_and_is_not_made(fold
     assert not folder.exists()
 
 
-def test_what_a_snapshot_takes_away_while_it_is_read_is_read_anew(
+def test_copy_retries_if_a_snapshot_removes_files_during_the_read(
     writer: Journal, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def snapshot() -> None:
@@ -87,7 +85,7 @@ def test_what_a_snapshot_takes_away_while_it_is_read_is_read_anew(
     assert records(copy) == records(writer)
 
 
-def test_a_folder_that_never_holds_still_is_told_and_may_be_tried_again(
+def test_constantly_changing_folder_raises_a_retryable_error(
     writer: Journal, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tried = []

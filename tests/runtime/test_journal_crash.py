@@ -92,7 +92,7 @@ def open_until_it_stands(storage: SimulatedDisk, rng: random.Random) -> tuple[Jo
 
 @pytest.mark.parametrize("block", range(8))
 @pytest.mark.parametrize("crash", ["kill", "power_cut"])
-def test_after_any_crash_everything_promised_is_there_and_nothing_else(block: int, crash: str) -> None:
+def test_any_crash_keeps_all_acknowledged_records_and_invents_none(block: int, crash: str) -> None:
     for seed in range(block * 40, block * 40 + 40):
         rng = random.Random(seed)
         storage, owner = SimulatedDisk(rng), Owner(rng)

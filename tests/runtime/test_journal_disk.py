@@ -73,7 +73,7 @@ def test_files_are_readable_by_their_owner_only(tmp_path: Path) -> None:
     journal.close()
 
 
-def test_a_second_writer_is_refused_and_told_who_holds_the_folder(tmp_path: Path) -> None:
+def test_second_writer_is_refused_with_the_lock_holders_name(tmp_path: Path) -> None:
     """J3."""
     journal = Journal(DiskStorage(tmp_path, "registry/0"), SMALL)
     with pytest.raises(JournalHeld) as refused:
@@ -102,7 +102,7 @@ def test_the_lock_of_a_killed_writer_is_free(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("delay_s", [0.02, 0.1, 0.3])
-def test_what_append_returned_for_survives_kill_9_without_any_fsync(tmp_path: Path, delay_s: float) -> None:
+def test_appended_records_survive_kill_9_without_fsync(tmp_path: Path, delay_s: float) -> None:
     script = """
         import sys
         from pathlib import Path
@@ -221,7 +221,7 @@ def slow_disk() -> SlowDisk:
     return SlowDisk()
 
 
-async def test_many_wait_for_one_fsync(slow_disk: SlowDisk, executor: ThreadPoolExecutor) -> None:
+async def test_many_waiters_share_one_fsync(slow_disk: SlowDisk, executor: ThreadPoolExecutor) -> None:
     journal = Journal(slow_disk)
     commit = GroupCommit(journal, executor)
     await asyncio.gather(*(commit.durable(journal.append(1, b"x")) for _ in range(128)))
@@ -248,7 +248,7 @@ async def test_a_record_appended_during_an_fsync_waits_for_the_next(
     assert journal.durable_index == 2
 
 
-async def test_what_is_durable_already_waits_for_nothing(
+async def test_waiting_for_a_durable_record_needs_no_fsync(
     slow_disk: SlowDisk, executor: ThreadPoolExecutor
 ) -> None:
     journal = Journal(slow_disk)
@@ -259,14 +259,14 @@ async def test_what_is_durable_already_waits_for_nothing(
     assert commit.syncs == 0
 
 
-async def test_nobody_can_wait_for_what_was_not_appended(
+async def test_waiting_for_an_unappended_index_raises(
     slow_disk: SlowDisk, executor: ThreadPoolExecutor
 ) -> None:
     with pytest.raises(UsageError):
         await GroupCommit(Journal(slow_disk), executor).durable(1)
 
 
-async def test_a_failed_fsync_reaches_everybody_who_waits_and_everybody_after(
+async def test_failed_fsync_fails_current_and_later_waiters(
     slow_disk: SlowDisk, executor: ThreadPoolExecutor
 ) -> None:
     journal = Journal(slow_disk)
@@ -280,7 +280,7 @@ async def test_a_failed_fsync_reaches_everybody_who_waits_and_everybody_after(
     assert journal.durable_index == 0
 
 
-async def test_who_is_released_together_shares_the_next_fsync(
+async def test_writers_released_together_share_the_next_fsync(
     slow_disk: SlowDisk, executor: ThreadPoolExecutor
 ) -> None:
     journal = Journal(slow_disk)
@@ -295,7 +295,7 @@ async def test_who_is_released_together_shares_the_next_fsync(
     assert commit.syncs == 5
 
 
-async def test_an_executor_that_has_ended_leaves_nobody_waiting(slow_disk: SlowDisk) -> None:
+async def test_shut_down_executor_fails_the_waiters(slow_disk: SlowDisk) -> None:
     journal = Journal(slow_disk)
     executor = ThreadPoolExecutor(1)
     executor.shutdown()

@@ -32,7 +32,7 @@ class Waker(aip.Agent):
         await ctx.agent_at("woken/a").work()
 
 
-async def test_an_agents_beginning_and_end_are_its_own() -> None:
+async def test_on_start_and_on_stop_logs_belong_to_the_agent() -> None:
     async with platform(Woken, Waker) as p:
         await p.call("waker/a", "wake")
     assert said == ["woken/a"] * 3

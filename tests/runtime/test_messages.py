@@ -180,7 +180,7 @@ async def test_every_agent_that_is_addressed_exists(p):
         ("anything", {"how": "int"}, InvalidPayload),
     ],
 )
-async def test_what_goes_wrong_in_an_agent_is_a_typed_error_of_its_caller(p, capability, arguments, error):
+async def test_agent_failure_reaches_the_caller_as_a_typed_error(p, capability, arguments, error):
     """D6."""
     with pytest.raises(error) as caught:
         await p.call("echo/a", capability, **arguments)
@@ -205,7 +205,7 @@ async def test_a_typed_error_keeps_its_class_and_details_across_cells(p):
 
 
 @pytest.mark.parametrize("how", ["object", "deep", "huge", "int"])
-async def test_a_value_that_cannot_travel_is_refused_before_it_is_sent(p, how):
+async def test_unserializable_value_is_refused_before_it_is_sent(p, how):
     """D6."""
     value = await Echo().anything(how)
     with pytest.raises(InvalidPayload):
@@ -289,7 +289,7 @@ async def test_a_call_whose_caller_has_left_is_taken_out_of_the_mailbox(p, gate)
     assert await p.call("echo/a", "recall") == []
 
 
-async def test_a_chain_that_closes_on_itself_is_a_deadlock_that_names_the_circle(p):
+async def test_call_cycle_raises_deadlock_with_the_cycle(p):
     """O4."""
     with pytest.raises(Deadlock) as caught:
         await p.call("echo/a", "ask", chain=["echo/b", "echo/c", "echo/a"])
@@ -315,7 +315,7 @@ async def test_endless_recursion_over_fresh_agents_ends(p):
         await p.call("echo/0", "ask", chain=[f"echo/{i}" for i in range(1, 60)])
 
 
-async def test_a_slow_agents_full_mailbox_holds_its_senders_and_nobody_else(gate):
+async def test_full_mailbox_blocks_only_its_own_senders(gate):
     async with aip.testing.platform(Echo, cells=2, limits=DEFAULT_LIMITS.but(mailbox_max=5)) as p:
         held = asyncio.ensure_future(p.call("echo/slow", "hold"))
         await until(lambda: gate.at_work)
@@ -344,7 +344,7 @@ async def test_waiting_for_room_is_bounded(cells, gate):
         assert await held == "let go"
 
 
-async def test_a_place_that_becomes_free_costs_no_look_at_all_that_wait_for_it(gate, monkeypatch):
+async def test_freed_mailbox_slot_does_not_scan_all_waiting_senders(gate, monkeypatch):
     looked, count = [], 2_000
     is_due = Router._is_due
     monkeypatch.setattr(Router, "_is_due", lambda *given: looked.append(1) or is_due(*given))
@@ -443,7 +443,7 @@ async def test_an_agent_that_cannot_start_says_why_and_is_given_up_after_five_tr
         assert Broken.tries == 5
 
 
-async def test_progress_is_heard_by_who_waits():
+async def test_progress_reaches_the_waiting_caller():
     class Worker(aip.Agent):
         @aip.capability
         async def work(self, ctx: aip.Context) -> str:
@@ -499,7 +499,7 @@ async def test_a_plain_function_is_an_agent():
             await p.call("add/1", "add")
 
 
-async def test_agents_leave_when_idle_and_come_back_as_they_were():
+async def test_idle_agents_are_passivated_and_restored():
     """A1."""
     async with aip.testing.platform(Counter, limits=DEFAULT_LIMITS.but(idle_passivate_s=0.0)) as p:
         await p.call("counter/a", "add", amount=5)
@@ -566,7 +566,7 @@ async def test_a_call_that_never_reached_a_cell_waits_for_its_successor():
         assert await call == "late"
 
 
-async def test_a_long_backlog_of_quick_turns_leaves_the_loop_to_others():
+async def test_long_backlog_of_quick_turns_yields_to_the_event_loop():
     gate, served, seen = Gate(), [], []
 
     class Quick(aip.Agent):

@@ -11,7 +11,7 @@ from aip.secret import keep_in_file, resolve
 from aip.storage.settings import Home
 
 
-def test_a_missing_secret_is_told_whose_environment_it_is_missing_from(tmp_path: Path) -> None:
+def test_missing_secret_error_names_the_environment_that_was_searched(tmp_path: Path) -> None:
     home = Home(tmp_path)
     with pytest.raises(NotFound, match="environment variable AIP_NONE of this process") as told:
         resolve("secret:AIP_NONE", home)

@@ -110,7 +110,9 @@ async def gate() -> asyncio.Event:
 
 @pytest.mark.parametrize("how", ENDS)
 @pytest.mark.parametrize("where", ["directly", "in_thread", "streamed", "in_group", "gathered", "in_effect"])
-async def test_only_the_call_that_ended_so_fails(gate: asyncio.Event, where: str, how: str) -> None:
+async def test_exit_or_cancellation_in_an_agent_fails_only_that_call(
+    gate: asyncio.Event, where: str, how: str
+) -> None:
     if (where, how) == ("in_group", "CancelledError"):
         pytest.skip("a task that is cancelled is no failure of its group")
     async with aip.testing.platform(Rude, Neighbour) as p:
@@ -126,7 +128,7 @@ async def test_only_the_call_that_ended_so_fails(gate: asyncio.Event, where: str
 
 
 @pytest.mark.parametrize("how", ENDS)
-async def test_an_agent_that_ends_so_in_on_start_tells_its_callers(how: str) -> None:
+async def test_exit_or_cancellation_in_on_start_fails_the_callers(how: str) -> None:
     kind = aip.testing.configured(Rude, "starting", {"on_start": how})
     async with aip.testing.platform(kind, Rude) as p:
         for _ in range(2):
@@ -136,7 +138,7 @@ async def test_an_agent_that_ends_so_in_on_start_tells_its_callers(how: str) -> 
 
 
 @pytest.mark.parametrize("how", ENDS)
-async def test_an_agent_that_ends_so_in_on_stop_comes_back(how: str) -> None:
+async def test_agent_restarts_after_an_exit_or_cancellation_in_on_stop(how: str) -> None:
     kind = aip.testing.configured(Rude, "stopping", {"on_stop": how})
     async with aip.testing.platform(kind) as p:
         (cell,) = p.cells.values()
@@ -147,7 +149,7 @@ async def test_an_agent_that_ends_so_in_on_stop_comes_back(how: str) -> None:
 
 
 @pytest.mark.parametrize("how", ENDS)
-async def test_an_agent_that_ends_so_in_on_failure_goes_on(how: str) -> None:
+async def test_agent_continues_after_an_exit_or_cancellation_in_on_failure(how: str) -> None:
     kind = aip.testing.configured(Rude, "failing", {"on_failure": how})
     async with aip.testing.platform(kind) as p:
         with pytest.raises(AgentFailed, match="SystemExit: 3"):
@@ -290,7 +292,7 @@ async def test_a_blocking_call_that_was_given_up_takes_no_thread_from_others(
         assert await p.call("blocking/other", "quick") == "done"
 
 
-async def test_nor_does_one_that_blocks_in_to_thread() -> None:
+async def test_abandoned_to_thread_call_takes_no_thread_from_others() -> None:
     Blocking.gate = threading.Event()
     try:
         async with aip.testing.platform(Blocking) as p, asyncio.timeout(60):
@@ -302,7 +304,7 @@ async def test_nor_does_one_that_blocks_in_to_thread() -> None:
         Blocking.gate.set()
 
 
-async def test_where_too_many_threads_are_left_behind_the_next_caller_reads_by_whom(
+async def test_error_for_too_many_abandoned_threads_names_their_agents(
     blocked: threading.Event,
 ) -> None:
     async with aip.testing.platform(Blocking, limits=TWO_THREADS) as p:
@@ -321,7 +323,7 @@ async def test_where_too_many_threads_are_left_behind_the_next_caller_reads_by_w
         assert await p.call("blocking/other", "quick") == "done"
 
 
-async def test_a_call_that_never_gets_a_thread_reads_who_has_them(blocked: threading.Event) -> None:
+async def test_timeout_waiting_for_a_thread_names_the_busy_agents(blocked: threading.Event) -> None:
     async with aip.testing.platform(Blocking, limits=TWO_THREADS) as p:
         calls = await begin(p, 2)
         with pytest.raises(DeadlineExceeded, match=r"busy all the time, with blocking/slow: block \(2\)"):
@@ -371,7 +373,7 @@ class Odd(aip.Agent):
 
 
 @pytest.mark.parametrize("what", ["error", "typed", "progress", "timeout", "words"])
-async def test_what_no_frame_can_carry_costs_no_neighbour_its_answer(what: str) -> None:
+async def test_unencodable_reply_does_not_fail_others_in_its_frame(what: str) -> None:
     """All that goes from one cell to another at a time is one frame."""
     async with aip.testing.platform(Odd, cells=2) as p:
         await asyncio.gather(*(p.call(f"odd/{key}", "echo", text="") for key in "abcdefgh"))

@@ -76,7 +76,7 @@ async def test_an_agent_knows_the_person_however_many_agents_are_in_between():
         ([["desk.*"], ["desk.whose", "clerk.*"]], ["whose"]),
     ],
 )
-async def test_narrowed_work_asks_for_nothing_else(only, answered):
+async def test_narrowed_context_may_call_only_the_listed_capabilities(only, answered):
     """B9."""
     async with aip.testing.platform(Desk, Clerk, cells=2) as p:
         for fields in ({}, credential()):
@@ -90,7 +90,7 @@ async def test_a_part_of_a_budget_keeps_its_limits(order):
             await p.call("desk/ada", order)
 
 
-async def test_what_names_no_capability_is_refused_where_it_is_written():
+async def test_invalid_capability_pattern_is_refused_by_ctx_only():
     async with aip.testing.platform(Desk) as p:
         with pytest.raises(UsageError, match="names no capability"):
             await p.call("desk/ada", "try_all", only=[["git_log"]])

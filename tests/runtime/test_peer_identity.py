@@ -60,7 +60,7 @@ def test_an_invalid_proof_is_refused(proof: bytes, reason: str) -> None:
     assert caught.value.details["reason"] == reason
 
 
-def test_who_was_replaced_is_heard_no_more_and_its_open_line_neither() -> None:
+def test_replaced_peer_is_refused_even_on_an_open_connection() -> None:
     one = verifier()
     old = one.enter(b"c", prover().prove("cell-b", b"c"))
     assert one.is_current(old)
@@ -71,7 +71,7 @@ def test_who_was_replaced_is_heard_no_more_and_its_open_line_neither() -> None:
     assert one.enter(b"c", prover(PeerIdentity("cell-c", 1)).prove("cell-b", b"c")).name == "cell-c"
 
 
-def test_a_proof_that_fails_makes_nobody_old() -> None:
+def test_failed_proof_does_not_supersede_a_peer() -> None:
     one = verifier()
     with pytest.raises(PeerNotAuthenticated):
         one.enter(b"c", prover(PeerIdentity("cell-a", 99), bytes(32)).prove("cell-b", b"c"))
@@ -79,9 +79,7 @@ def test_a_proof_that_fails_makes_nobody_old() -> None:
 
 
 @given(st.binary(max_size=40), names, names)
-def test_a_seal_is_for_one_hearer_one_method_and_one_payload(
-    payload: bytes, method: str, hearer: str
-) -> None:
+def test_seal_is_bound_to_one_receiver_method_and_payload(payload: bytes, method: str, hearer: str) -> None:
     seal = prover().seal(hearer, method, payload, NOW, b"n")
     assert PeerVerifier(hearer, LINK_KEY).open(seal, method, payload, NOW) == CELL
     for changed in (
@@ -97,7 +95,7 @@ def test_a_seal_is_for_one_hearer_one_method_and_one_payload(
     ("age_s", "heard"),
     [(0.0, True), (SEAL_AGE_S_MAX, True), (SEAL_AGE_S_MAX + 0.1, False), (-AHEAD_S_MAX, True), (-AHEAD_S_MAX - 0.1, False)],
 )  # fmt: skip
-def test_a_seal_is_good_for_a_while(age_s: float, heard: bool) -> None:
+def test_seal_expires(age_s: float, heard: bool) -> None:
     seal = prover().seal("cell-b", "deliver", b"x", NOW - age_s, b"n")
     if heard:
         verifier().open(seal, "deliver", b"x", NOW)
@@ -106,7 +104,7 @@ def test_a_seal_is_good_for_a_while(age_s: float, heard: bool) -> None:
             verifier().open(seal, "deliver", b"x", NOW)
 
 
-def test_a_seal_is_good_once_for_as_long_as_it_is_good() -> None:
+def test_seal_cannot_be_replayed_within_its_lifetime() -> None:
     one, seal = verifier(), prover().seal("cell-b", "deliver", b"x", NOW, b"n")
     one.open(seal, "deliver", b"x", NOW)
     for later_s in (0.0, SEAL_AGE_S_MAX):
@@ -115,7 +113,7 @@ def test_a_seal_is_good_once_for_as_long_as_it_is_good() -> None:
     one.open(prover().seal("cell-b", "deliver", b"x", NOW, b"m"), "deliver", b"x", NOW)
 
 
-def test_no_seal_and_one_of_a_former_generation_are_refused() -> None:
+def test_missing_seal_and_seal_of_a_former_generation_are_refused() -> None:
     one = verifier()
     for nothing in (b"", b"\x90"):
         with pytest.raises(PeerNotAuthenticated, match="without a seal"):

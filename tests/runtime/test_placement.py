@@ -82,13 +82,13 @@ def test_owners_do_not_depend_on_the_order_of_the_cells(order: list[CellRecord])
     assert not moved(membership(*cells_of(6)), membership(*order), ADDRESSES[:50])
 
 
-def test_a_membership_travels_as_it_is() -> None:
+def test_membership_round_trips_through_msgpack() -> None:
     original = membership(*cells_of(3), pins={"greeter/ada": "cell-1"})
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(original), type=Membership) == original
 
 
 @given(draw=st.integers(0, 2**64 - 1))
-def test_the_portable_logarithm_is_one(draw: int) -> None:
+def test_portable_logarithm_matches_math_log(draw: int) -> None:
     expected = 64 * math.log(2) - math.log(draw + 0.5)
     assert _minus_log(draw) == pytest.approx(expected, rel=1e-10, abs=1e-11)
 
@@ -132,7 +132,7 @@ def test_a_cell_that_restarts_keeps_its_agents_under_a_new_generation() -> None:
     assert Placement(after).generation("b") == 2
 
 
-def test_a_type_that_is_gone_moves_its_agents_to_nobody() -> None:
+def test_agents_of_a_removed_type_have_no_owner() -> None:
     after = Membership(2, {"pool": (cell("a"),)})
     assert moved(membership(cell("a")), after, ["greeter/ada"]) == [Move("greeter/ada", "a", None)]
 
@@ -184,7 +184,7 @@ def test_a_pin_overrides_the_hash_and_no_other_agent_notices() -> None:
     ],
     ids=["type not deployed", "empty pool", "all drained", "pinned to a cell that is gone"],
 )
-def test_an_agent_that_nobody_may_own_has_no_owner_and_the_sender_is_told_why(
+def test_unplaceable_agent_has_no_owner_and_gives_a_typed_error(
     place: Membership, address: str, error: type[Exception]
 ) -> None:
     assert Placement(place).locate(address) is None
@@ -220,7 +220,7 @@ def test_the_newest_epoch_offered_is_the_one_held(epochs: list[int]) -> None:
     ],
     ids=["twice", "in another pool", "negative slots", "type without pool", "pin of no address"],
 )
-def test_a_membership_that_cannot_be_meant_is_refused(wrong: Membership) -> None:
+def test_invalid_membership_is_refused(wrong: Membership) -> None:
     with pytest.raises(UsageError):
         Placement(wrong)
 
@@ -236,7 +236,7 @@ def test_a_refused_membership_leaves_the_old_one_in_force() -> None:
 # Cost
 
 
-def test_what_a_cell_remembers_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_owner_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(placement, "CACHE_MAX", 100)
     place = Placement(membership(*cells_of(3)))
     fresh = Placement(membership(*cells_of(3)))
@@ -256,7 +256,7 @@ def test_a_remembered_owner_costs_no_more_than_a_microsecond() -> None:
     assert best_s < 1e-6
 
 
-def test_each_agent_is_told_to_be_kept_apart_as_its_pool_and_its_pin_do() -> None:
+def test_isolation_of_an_agent_follows_its_pool_and_pin() -> None:
     types = {"greeter": "pool", "stranger": "sandboxes"}
     pools = {"pool": (cell("a"),), "sandboxes": (msgspec.structs.replace(cell("b"), pool="sandboxes"),)}
     pins = {"greeter/own": "a"}

@@ -49,7 +49,7 @@ class Node:
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_time_is_as_right_as_the_quickest_answer_and_never_runs_backwards(seed: int) -> None:
+def test_time_error_is_bounded_by_the_fastest_round_trip_and_time_is_monotonic(seed: int) -> None:
     node = Node(random.Random(seed))
     right_s = last_s = 0.0
     for number, round_s in enumerate(node.live(60)):
@@ -73,7 +73,7 @@ def test_when_the_control_nodes_clock_is_set_the_next_answer_sets_the_others(see
     assert abs(node.wrong_s()) <= 0.002
 
 
-def test_a_small_step_back_is_waited_for() -> None:
+def test_small_backward_step_pauses_the_clock() -> None:
     node = Node(random.Random(0))
     node.ask(0.0, 0.0)
     before_s = node.time()
@@ -86,7 +86,7 @@ def test_a_small_step_back_is_waited_for() -> None:
     assert abs(node.wrong_s()) < 1e-3
 
 
-def test_the_time_is_believed_of_the_platform_only_and_once() -> None:
+def test_signed_time_verifies_only_with_its_key_and_nonce() -> None:
     answer = signed_time(KEY, b"one", 7)
     assert verified_time(KEY, b"one", answer) == 7
     for key, question, said in (

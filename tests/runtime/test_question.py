@@ -114,7 +114,7 @@ async def test_an_answer_counts_for_its_own_question_only() -> None:
         assert (result, len(asked)) == ([True, False], 2)
 
 
-async def test_what_was_done_before_a_question_is_not_done_again() -> None:
+async def test_effect_before_a_question_is_not_repeated() -> None:
     class Shop(aip.Agent):
         charged = 0
 
@@ -131,7 +131,7 @@ async def test_what_was_done_before_a_question_is_not_done_again() -> None:
         assert await converse(p, "shop/a", "buy", [True]) == (1, ["Gift wrapping?"])
 
 
-async def test_questions_of_one_moment_are_asked_together() -> None:
+async def test_concurrent_questions_are_asked_together() -> None:
     async with platform(Steward) as p:
         with pytest.raises(InputNeeded) as raised:
             await p.call("steward/a", "together")
@@ -141,7 +141,7 @@ async def test_questions_of_one_moment_are_asked_together() -> None:
         assert result == [36, "hi", roots]
 
 
-async def test_the_same_question_again_is_another_one() -> None:
+async def test_repeated_question_needs_a_new_answer() -> None:
     async with platform(Steward) as p:
         assert await converse(p, "steward/a", "all_of", [True, True, False]) == (2, ["Another one?"] * 3)
 
@@ -160,7 +160,7 @@ async def test_an_answer_that_does_not_fit_is_asked_for_again() -> None:
         ]
 
 
-async def test_what_a_person_leaves_out_has_its_default() -> None:
+async def test_omitted_answer_fields_get_their_defaults() -> None:
     class Clerk(aip.Agent):
         @aip.capability
         async def run(self, ctx: aip.Context) -> Any:
@@ -201,7 +201,7 @@ async def test_a_loop_of_questions_ends() -> None:
             await converse(p, "steward/a", "all_of", [True] * (QUESTIONS_MAX + 1))
 
 
-async def test_a_part_of_a_turn_asks_like_the_whole() -> None:
+async def test_narrowed_context_asks_questions_like_its_turn() -> None:
     class Parts(aip.Agent):
         @aip.capability
         async def run(self, ctx: aip.Context) -> list[str]:
@@ -257,12 +257,12 @@ def test_a_form_has_no_references_and_no_null() -> None:
         {"type": "string", "description": "x" * 20_000},
     ],
 )
-def test_what_no_form_can_ask_is_refused_at_once(schema: dict[str, Any]) -> None:
+def test_schema_unsuitable_for_a_form_is_refused(schema: dict[str, Any]) -> None:
     with pytest.raises(UsageError):
         form(schema)
 
 
-def test_an_error_that_claims_questions_has_none() -> None:
+def test_only_well_formed_input_needed_errors_have_questions() -> None:
     assert questions_in(InputNeeded("x", questions="all of them")) == ()
     assert questions_in(UsageError("x", questions=[{"text": "y"}])) == ()
     assert questions_in(InputNeeded("x", questions=[{"text": "y"}])) == (Question(text="y"),)

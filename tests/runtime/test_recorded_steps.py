@@ -149,7 +149,7 @@ async def answered(p, how: str, **fields):
     return await p.call("clerk/a", "work", how=how, fields=KEY | fields)
 
 
-async def test_a_repeated_attempt_gets_each_answer_back_and_goes_on_behind_them(p) -> None:
+async def test_repeated_attempt_gets_recorded_answers_and_continues_after_them(p) -> None:
     await until_the_question(p, "all_kinds")
     before = p.spent["messages"]
     await answered(p, "all_kinds")
@@ -175,7 +175,7 @@ async def test_the_step_whose_error_ended_an_attempt_is_made_again_alone(p, erro
     assert made == ["B", "A", "A", "last"]
 
 
-async def test_an_error_that_the_work_went_on_with_comes_again(p) -> None:
+async def test_handled_error_is_replayed(p) -> None:
     troubles["A"] = AgentFailed("closed")
     await until_the_question(p, "caught")
     await answered(p, "caught")
@@ -187,9 +187,7 @@ async def test_an_error_that_the_work_went_on_with_comes_again(p) -> None:
     ("how", "place"),
     [("changing", r"step 1 \(shop/a.order\) with other arguments"), ("changing_key", "another key")],
 )
-async def test_an_attempt_that_would_act_otherwise_says_where_and_does_nothing(
-    p, how: str, place: str
-) -> None:
+async def test_diverging_attempt_reports_the_place_and_does_not_act(p, how: str, place: str) -> None:
     await until_the_question(p, how)
     with pytest.raises(StepsDiverged, match=place):
         await answered(p, how)
@@ -275,7 +273,7 @@ async def test_a_capability_that_is_an_effect_runs_once_for_a_key(p) -> None:
 
 
 @pytest.mark.parametrize("name", ["slow", "lost"])
-async def test_one_that_is_cut_off_stays_in_doubt(p, name: str) -> None:
+async def test_interrupted_effect_stays_in_doubt(p, name: str) -> None:
     troubles["lost"] = AgentLost("the process of the bank ended")
     for _ in range(2):
         with pytest.raises(EffectInDoubt):

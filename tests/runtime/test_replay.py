@@ -155,7 +155,7 @@ def as_b1c29a8d_wrote_it(p) -> None:
 @pytest.mark.parametrize(
     ("timed", "between"), [(by_asyncio, None), (by_anyio, None), (by_asyncio, as_b1c29a8d_wrote_it)]
 )
-async def test_a_time_out_comes_again(p, timed, between) -> None:
+async def test_timeout_is_replayed(p, timed, between) -> None:
     async def ship(ctx):
         try:
             await timed(ctx)
@@ -167,7 +167,7 @@ async def test_a_time_out_comes_again(p, timed, between) -> None:
     assert book == ["post", "shipped"]
 
 
-async def test_a_handled_exception_comes_again_as_its_own_class(p) -> None:
+async def test_handled_exception_is_replayed_with_its_class(p) -> None:
     async def sell(ctx):
         try:
             await ctx.effect("card", declined_once)
@@ -249,7 +249,7 @@ async def test_a_call_that_is_retried_after_its_time_out_is_the_same_call(p) -> 
     assert book == ["hang"]
 
 
-async def test_only_code_that_names_a_doubt_handles_it(p) -> None:
+async def test_only_code_that_catches_effect_in_doubt_by_name_handles_it(p) -> None:
     async def careless(ctx):
         try:
             await ctx.effect("card", never, timeout_s=0.01)
@@ -297,9 +297,7 @@ async def test_work_suspends_when_all_branches_wait_and_names_each_wait(p) -> No
 
 
 @pytest.mark.parametrize("polls", [False, True])
-async def test_an_endless_branch_does_not_keep_a_question_from_its_person(
-    p, monkeypatch, polls: bool
-) -> None:
+async def test_endless_branch_does_not_block_a_question(p, monkeypatch, polls: bool) -> None:
     monkeypatch.setattr(sequencer, "PARKED_S_MAX" if polls else "PATIENCE_S", 0.1)
 
     async def heartbeat(ctx):
@@ -340,7 +338,7 @@ async def test_effects_between_the_parts_of_a_stream_are_replayed(p) -> None:
 
 
 @pytest.mark.parametrize("is_cached_later", [False, True])
-async def test_a_call_that_fills_a_cache_may_come_and_go(p, is_cached_later: bool) -> None:
+async def test_cache_filling_call_may_be_added_or_skipped_in_a_replay(p, is_cached_later: bool) -> None:
     async def cached(ctx):
         if bool(book) != is_cached_later:
             await ctx.call("bank", "login")

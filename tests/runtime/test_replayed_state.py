@@ -156,7 +156,9 @@ BETWEEN = ["", "deposit", "restart", "deposit restart", "restart deposit"]
 @pytest.mark.parametrize(
     "program", [saves_at_once, saves_at_the_end, through_variables, in_branches, with_counters, in_an_effect]
 )
-async def test_a_change_is_made_once_beside_those_of_others(bank, program, first, second) -> None:
+async def test_state_change_applies_once_and_keeps_other_messages_changes(
+    bank, program, first, second
+) -> None:
     for name, between in (("go", first), ("again", second)):
         await bank.waits(program)
         for one in between.split():
@@ -189,7 +191,7 @@ async def the_code_works(self, ctx):
     await self.save(ctx)
 
 
-async def test_a_replay_reads_what_the_first_attempt_read(bank) -> None:
+async def test_replay_reads_the_same_state_as_the_first_attempt(bank) -> None:
     async def program(self, ctx):
         before = self.balance
         if self.balance == 100:
@@ -319,7 +321,7 @@ async def test_a_crash_between_a_checkpoint_and_its_record_repeats_no_change(ban
     assert await bank.call("show") == [95, 101, ["deposit", "withdrawal"], 0]
 
 
-async def test_a_cancellation_gives_back_what_was_reserved(bank) -> None:
+async def test_cancellation_handler_restores_the_state(bank) -> None:
     async def program(self, ctx):
         self.balance -= 10
         try:
@@ -409,7 +411,7 @@ async def test_two_pieces_of_work_that_hold_one_row_both_change_it() -> None:
         assert (await bank.call("show"))[1] == 102
 
 
-async def test_objects_that_are_no_data_are_put_there_again_and_secrets_stay_out(bank) -> None:
+async def test_non_data_objects_are_reassigned_on_replay_and_secrets_are_not_recorded(bank) -> None:
     async def program(self, ctx):
         self.waiting["work"] = mine = threading.Event()
         await ctx.effect("pay", lambda: bool(self.api_key))

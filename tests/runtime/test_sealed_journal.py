@@ -51,7 +51,7 @@ def content(folder: Path) -> bytes:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_what_was_appended_comes_back_whatever_happens(seed: int, home: Home) -> None:
+def test_records_survive_snapshots_crashes_and_resealing(seed: int, home: Home) -> None:
     """Batches, snapshots, torn ends, new processes, and a home that is opened and sealed in between."""
     rng, folder, written = random.Random(seed), home.state / "one", list[bytes]()
     journal, is_sealed, state = opened(folder), True, b""

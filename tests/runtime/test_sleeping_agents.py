@@ -150,7 +150,7 @@ def outcome(step: Callable[[CheckpointTable], Any], table: CheckpointTable) -> t
 
 
 @pytest.mark.parametrize("seed", range(6))
-async def test_it_answers_as_a_table_in_memory_does_across_restarts(seed: int) -> None:
+async def test_paged_table_matches_an_in_memory_table_across_restarts(seed: int) -> None:
     rng, disk, twin = random.Random(seed), new_disk(seed), CheckpointTable()
     shard, most_pages = Shard(disk), 0
     for _, step in zip(range(1_500), steps(rng), strict=False):
@@ -273,7 +273,7 @@ async def test_the_states_of_a_forgotten_run_leave_the_disk() -> None:
 
 @pytest.mark.parametrize("key", [f"{RUNS[1]}.a.0", f"user:ada+{MARKS[0]}.1-1"])
 @pytest.mark.parametrize("others", [0, 30], ids=["awake", "asleep"])
-async def test_what_still_runs_of_a_forgotten_agent_stays_fenced(key: str, others: int) -> None:
+async def test_running_incarnation_of_a_forgotten_agent_stays_fenced(key: str, others: int) -> None:
     disk, agent = new_disk(), f"{CLERK}/{key}"
     shard = Shard(disk)
     await shard.visit(agent, b"one")
@@ -348,7 +348,7 @@ async def test_a_damaged_page_is_an_error_of_its_agent_and_no_empty_state() -> N
             assert (await shard.visit(f"{CLERK}/{key}", state_of(key))).state == state_of(key)
 
 
-async def test_the_agents_in_a_snapshot_of_an_earlier_version_fall_asleep_at_the_first_record() -> None:
+async def test_agents_of_an_older_snapshot_are_paged_out_at_the_first_record() -> None:
     disk = new_disk()
     journal = Journal(disk, form=Form(FORM.lifts[:2]))
     journal.append(1, b"covered by the snapshot")

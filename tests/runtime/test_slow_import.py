@@ -62,7 +62,7 @@ async def test_other_agents_work_while_a_module_is_imported(slow: AgentType, tmp
         assert not await p.call("quick/a", "has_loop")
 
 
-async def test_an_import_without_end_is_an_error_of_the_code(
+async def test_hanging_import_is_a_user_error(
     slow: AgentType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(host, "IMPORT_S_MAX", 0.05)

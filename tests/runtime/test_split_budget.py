@@ -60,14 +60,14 @@ async def outcome(part: aip.Context, key: str, tokens: int) -> str:
         return "refused"
 
 
-async def test_each_part_is_held_to_its_limit_and_what_it_causes_too():
+async def test_each_budget_part_limits_its_work_and_its_calls():
     async with aip.testing.platform(Planner, Worker, cells=2, budget={"tokens": 1_000}) as p:
         ends = await p.call("planner/a", "share", parts={"a": [60, 60, 30], "b": [90, 20]}, limit=100)
         assert ends == {"a": ["done", "refused", "done"], "b": ["done", "refused"]}
         assert p.spent["tokens"] == 180
 
 
-async def test_parts_may_promise_more_than_there_is_and_the_whole_is_never_overspent():
+async def test_parts_may_be_oversubscribed_but_the_total_is_never_overspent():
     async with aip.testing.platform(Planner, Worker, budget={"tokens": 100}) as p:
         ends = await p.call("planner/a", "share", parts={"a": [80], "b": [80], "c": [20]}, limit=80)
         assert ends == {"a": ["done"], "b": ["refused"], "c": ["done"]}
@@ -79,13 +79,13 @@ async def test_parts_may_promise_more_than_there_is_and_the_whole_is_never_overs
     (100, 50, 60, "refused"),
     (100, 60, 60, "done"),
 ])  # fmt: skip
-async def test_a_part_of_a_part_is_held_to_both(outer: int, inner: int, tokens: int, end: str):
+async def test_nested_part_is_held_to_both_limits(outer: int, inner: int, tokens: int, end: str):
     """R4′."""
     async with aip.testing.platform(Planner, Worker, budget={"tokens": 1_000}) as p:
         assert await p.call("planner/a", "nest", outer=outer, inner=inner, tokens=tokens) == end
 
 
-async def test_the_next_attempt_of_a_piece_of_work_has_what_the_first_left():
+async def test_next_attempt_gets_the_remainder_of_the_part():
     async with aip.testing.platform(Planner, Worker, budget={"tokens": 1_000}) as p:
         ask = {"parts": {"a": [70]}, "limit": 100}
         same = {"idempotency_key": "r-1/plan/0"}
@@ -106,7 +106,7 @@ async def test_many_pieces_of_work_split_at_once_and_never_overspend():
         assert p.spent["tokens"] == 30 * (500 // 30)
 
 
-async def test_what_is_spent_from_a_part_in_the_turn_itself_is_spent():
+async def test_spending_from_a_part_in_the_same_turn_is_charged():
     async with aip.testing.platform(Planner, budget={"tokens": 100}) as p:
         await p.call("planner/a", "spend_it_here", limit=40, tokens=40)
         assert p.spent["tokens"] == 40
@@ -120,7 +120,7 @@ async def test_what_is_spent_from_a_part_in_the_turn_itself_is_spent():
     ("draft", {}, "no amount"),
     ("draft", {"tokens": -1}, "0 or more"),
 ])  # fmt: skip
-async def test_a_split_that_cannot_be_meant_says_why(name: str, amounts: dict[str, int], says: str):
+async def test_invalid_split_is_refused_with_the_reason(name: str, amounts: dict[str, int], says: str):
     async with aip.testing.platform(Planner, budget={"tokens": 10}) as p:
         with pytest.raises(UsageError, match=says):
             await p.call("planner/a", "split_wrongly", name=name, amounts=amounts)

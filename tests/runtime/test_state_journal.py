@@ -91,9 +91,7 @@ VICTIM = """
 
 
 @pytest.mark.parametrize("delay_s", [0.02, 0.3])
-def test_what_append_returned_for_survives_kill_9_also_while_snapshots_are_taken(
-    tmp_path: Path, delay_s: float
-) -> None:
+def test_appended_records_survive_kill_9_during_snapshots(tmp_path: Path, delay_s: float) -> None:
     folder = tmp_path / "journal"
     command = [sys.executable, "-c", textwrap.dedent(VICTIM), str(folder), str(Path(__file__).parent)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as victim:
@@ -110,7 +108,7 @@ def test_what_append_returned_for_survives_kill_9_also_while_snapshots_are_taken
     assert total.value == total.count * (total.count + 1) // 2
 
 
-async def test_a_start_replays_what_stands_behind_the_last_snapshot(tmp_path: Path) -> None:
+async def test_start_replays_only_records_after_the_last_snapshot(tmp_path: Path) -> None:
     total = Total()
     journal = StateJournal(DiskStorage(tmp_path, "one"), total, snapshot_records=10)
     for number in range(25):
@@ -180,7 +178,7 @@ async def test_callers_that_wait_together_share_an_fsync(tmp_path: Path) -> None
     await journal.close()
 
 
-async def test_a_record_that_nobody_waits_for_becomes_durable_and_the_journal_falls_silent(
+async def test_unawaited_record_becomes_durable_with_one_fsync(
     tmp_path: Path,
 ) -> None:
     journal = StateJournal(DiskStorage(tmp_path, "one"))

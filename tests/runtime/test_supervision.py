@@ -186,9 +186,7 @@ def test_restart_strategies(strategy: Strategy, crashed: str, commanded: str) ->
     ("strategy", "commanded"),
     [(ONE, "+b"), (ALL, "-d -c -a +a +b +d"), (REST, "-d -c +b +d")],
 )
-def test_a_temporary_child_ended_for_its_neighbours_sake_is_not_started_again(
-    strategy: Strategy, commanded: str
-) -> None:
+def test_temporary_child_stopped_with_its_group_is_not_restarted(strategy: Strategy, commanded: str) -> None:
     specs = [ChildSpec("a"), ChildSpec("b"), ChildSpec("c", TEMPORARY), ChildSpec("d")]
     assert started(SupervisorSpec(strategy), *specs).exits("b") == commanded
 
@@ -378,7 +376,7 @@ def test_an_endless_backoff_does_not_overflow() -> None:
 # The desired set
 
 
-def test_a_new_desired_set_starts_who_is_new_and_stops_who_is_missing() -> None:
+def test_new_desired_set_starts_added_and_stops_removed_children() -> None:
     tree = started(SupervisorSpec(), *children("abc"))
     assert tree.tell(Desired(tuple(children("acde")))) == "-b +d +e"
     assert list(tree.supervisor.states()) == list("acde")
@@ -410,7 +408,7 @@ def test_a_finished_child_that_was_dropped_and_is_desired_anew_starts_anew() -> 
 # Fencing
 
 
-def test_what_an_older_generation_reports_is_ignored() -> None:
+def test_reports_of_an_older_generation_are_ignored() -> None:
     tree = started(SupervisorSpec(), *children("a"))
     old = tree.live["a"]
     tree.exits("a")
@@ -437,9 +435,7 @@ def test_generations_go_on_where_a_former_supervisor_left_off() -> None:
     ],
     ids=["same name", "negative intensity", "no window", "unordered rest"],
 )
-def test_a_specification_that_cannot_be_meant_is_refused(
-    spec: SupervisorSpec, specs: list[ChildSpec]
-) -> None:
+def test_invalid_supervisor_spec_is_refused(spec: SupervisorSpec, specs: list[ChildSpec]) -> None:
     with pytest.raises(UsageError):
         Supervisor(spec, specs, random.Random(0))
 
@@ -548,7 +544,7 @@ def play(world: World, steps: list[tuple[str, int, float]]) -> None:
 
 @given(worlds())
 @settings(max_examples=400, deadline=None)
-def test_never_two_generations_at_once_and_everybody_ends_up_running_finished_or_escalated(
+def test_generations_never_overlap_and_children_end_running_finished_or_escalated(
     drawn: tuple[World, list[tuple[str, int, float]]],
 ) -> None:
     world, steps = drawn

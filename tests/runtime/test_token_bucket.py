@@ -28,7 +28,7 @@ def test_a_token_is_there_after_the_time_to_wait() -> None:
     assert bucket.try_acquire(0.0) > 0, "a clock that is set back adds no tokens"
 
 
-def test_work_that_was_done_is_paid_for_by_waiting() -> None:
+def test_spending_beyond_the_burst_returns_a_wait_time() -> None:
     bucket = TokenBucket(10.0, 10.0, 0.0)
     assert bucket.spend(0.0, 10.0) == 0.0
     assert bucket.spend(0.0, 5.0) == 0.5

@@ -16,7 +16,7 @@ COUNTS = st.integers(1, 60)
 
 
 @given(COUNTS, COUNTS, st.data())
-def test_the_chance_is_that_of_drawing_from_an_urn(
+def test_chance_matches_the_hypergeometric_distribution(
     new_turns: int, old_turns: int, data: st.DataObject
 ) -> None:
     new = data.draw(st.integers(0, new_turns))
@@ -51,13 +51,13 @@ def test_one_failure_in_five_and_much_longer_turns_are_found() -> None:
 
 
 @pytest.mark.parametrize("failing", [0.0, 0.01, 0.3])
-def test_a_version_that_is_as_good_is_not_taken_back(failing: float) -> None:
+def test_equally_good_version_is_not_rolled_back(failing: float) -> None:
     rng = random.Random(7)
     alarms = sum(watched(rng, (failing, failing), slower=1.5).is_worse for _ in range(200))
     assert alarms <= 2 * FALSE_ALARM * 200
 
 
-def test_too_few_turns_of_either_version_say_nothing() -> None:
+def test_too_few_turns_give_an_unknown_verdict() -> None:
     few, many = Tally(), Tally()
     for number in range(1_000):
         (few if number < 99 else many).add(0.01)

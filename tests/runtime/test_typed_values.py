@@ -82,7 +82,7 @@ def recorded(value):
 
 
 @given(values)
-def test_a_value_comes_back_as_it_was(value) -> None:
+def test_value_round_trips_with_its_type(value) -> None:
     assert repr(recorded(value)) == repr(value)
 
 
@@ -105,7 +105,7 @@ def test_any_other_value_is_refused(value) -> None:
 
 
 @pytest.mark.parametrize("name", ["gone:Order", "subprocess:Popen", "os:system"])
-def test_a_record_makes_only_classes_of_values(name: str) -> None:
+def test_record_instantiates_only_value_classes(name: str) -> None:
     with pytest.raises(StepsDiverged):
         unpack({TYPED: {TYPE: name, "value": "true"}})
 

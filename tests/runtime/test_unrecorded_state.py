@@ -262,7 +262,7 @@ async def test_a_change_that_a_restart_has_lost_is_made_again(name: str) -> None
 
 
 @pytest.mark.parametrize("name", STOPPED)
-async def test_a_change_in_the_function_of_a_step_is_the_cure(name: str) -> None:
+async def test_change_inside_a_step_counts_once(name: str) -> None:
     kind = STOPPED[name]
 
     async def program(self, ctx):

@@ -73,7 +73,7 @@ def test_the_new_version_goes_on_with_the_old_state_under_a_higher_incarnation()
 
 
 @pytest.mark.parametrize("snapshot", [False, True])
-def test_a_run_that_is_given_current_code_takes_its_own_agents_along_and_nobody_elses(snapshot: bool) -> None:
+def test_recoded_run_migrates_only_its_own_agents(snapshot: bool) -> None:
     shard = Shard()
     mine, others = f"{RUN}.book.0", "r-01jd5x0000zzzzzzzz.book.0"
     for key in (mine, others, "lobby"):
@@ -152,7 +152,7 @@ def test_agents_of_runs_keep_their_code() -> None:
     assert shard.activate(f"{NEW}/john.doe").state == b"standing"
 
 
-def test_one_that_was_called_before_the_upgrade_begins_again_with_the_old_state() -> None:
+def test_new_version_agent_called_before_the_upgrade_restarts_with_the_old_state() -> None:
     shard = Shard()
     shard.live(f"{OLD}/lobby", b"old")
     early = shard.activate(f"{NEW}/lobby", "new-cell").incarnation
@@ -163,7 +163,7 @@ def test_one_that_was_called_before_the_upgrade_begins_again_with_the_old_state(
     assert shard.activate(f"{NEW}/lobby", "new-cell").state == b"old"
 
 
-def test_one_that_has_a_state_of_its_own_keeps_it() -> None:
+def test_new_version_agent_with_its_own_state_keeps_it() -> None:
     shard = Shard()
     shard.live(f"{OLD}/lobby", b"old")
     shard.live(f"{NEW}/lobby", b"own")
@@ -173,7 +173,7 @@ def test_one_that_has_a_state_of_its_own_keeps_it() -> None:
     assert shard.activate(f"{OLD}/lobby").successor == f"{NEW}/lobby"
 
 
-def test_upgrades_follow_each_other_and_lead_back() -> None:
+def test_successive_upgrades_can_return_to_an_earlier_version() -> None:
     shard = Shard()
     first = shard.live(f"{OLD}/lobby", b"old")
     shard.succeed(NEW, OLD)
@@ -232,7 +232,7 @@ class Visitor(aip.Agent):
         return await ctx.call(book, "sign", {"line": "visited", "seconds": 0.0})
 
 
-def test_the_new_version_reads_the_old_state_its_way_and_whoever_knows_the_old_address_gets_there() -> None:
+def test_new_version_migrates_the_old_state_and_the_old_address_is_forwarded() -> None:
     async def story() -> None:
         old, new = aip.testing.configured(Book, OLD), aip.testing.configured(Dated, NEW)
         async with aip.testing.platform(old, new, Visitor) as p:

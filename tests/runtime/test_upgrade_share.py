@@ -46,7 +46,7 @@ AMONG, OTHER = (next(key for key in KEYS if goes_first(key, 10) is first) for fi
 
 @pytest.mark.parametrize("snapshot", [False, True])
 @pytest.mark.parametrize("before", [False, True])
-def test_the_way_back_takes_the_state_of_now_or_from_before(before: bool, snapshot: bool) -> None:
+def test_rollback_keeps_the_current_or_the_earlier_state(before: bool, snapshot: bool) -> None:
     """A6‴."""
     shard = Shard()
     last = shard.live(f"{OLD}/{AMONG}", b"one")
@@ -66,7 +66,7 @@ def test_the_way_back_takes_the_state_of_now_or_from_before(before: bool, snapsh
         shard.table.decide_return(NEW, before)
 
 
-def test_an_agent_at_work_finishes_its_turn_and_what_it_writes_is_forgotten() -> None:
+def test_busy_agent_finishes_its_turn_and_the_rollback_discards_its_writes() -> None:
     shard = Shard()
     shard.live(f"{OLD}/{AMONG}", b"one")
     shard.keep(shard.table.decide_succeed(NEW, [OLD], 10))
@@ -117,7 +117,7 @@ def test_a_second_upgrade_is_refused_while_one_is_on_trial_or_came_first() -> No
     assert shard.table.decide_succeed(NEW, [OLD], seen=seen) is None, "it was the same one"
 
 
-def test_the_same_command_goes_on_with_a_watch_and_another_share_begins_one() -> None:
+def test_same_command_continues_a_watch_and_a_new_share_starts_a_new_watch() -> None:
     shard = Shard()
     shard.keep(shard.table.decide_succeed(NEW, [OLD], 10))
     for now, duration_s, is_new, watch in (
@@ -144,7 +144,7 @@ def test_a_share_only_grows() -> None:
     assert shard.table.version_beside(NEW, [OLD], 10) == ""
 
 
-def test_an_open_effect_keeps_the_name_under_which_its_receiver_knows_it() -> None:
+def test_open_effect_keeps_its_idempotency_key_across_upgrades() -> None:
     """So that the receiver recognises a repeat by the new version, and by the one after it."""
     shard = Shard()
     old = shard.activate(f"{OLD}/lobby").incarnation

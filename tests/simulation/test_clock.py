@@ -17,7 +17,7 @@ def loop() -> Iterator[VirtualLoop]:
     loop.close()
 
 
-def test_an_hour_passes_without_anybody_sleeping(loop: VirtualLoop) -> None:
+def test_virtual_hour_passes_without_real_sleep(loop: VirtualLoop) -> None:
     loop.run_until_complete(asyncio.sleep(3600))  # No test has an hour.
     assert loop.time() == pytest.approx(3600)
 
@@ -57,7 +57,7 @@ def test_work_that_was_cancelled_before_its_thread_came_to_it_is_not_done(loop: 
     assert not done
 
 
-def test_a_world_in_which_nothing_can_happen_any_more_is_not_waited_for(loop: VirtualLoop) -> None:
+def test_stalled_loop_raises(loop: VirtualLoop) -> None:
     async def wait() -> None:
         await loop.create_future()
 

@@ -20,7 +20,7 @@ SEEDS, SEEDS_OF_ALL = 20, 500  # In every run, and with `scripts/test --random`.
 Mutant = Callable[[pytest.MonkeyPatch], None]
 
 
-def test_no_crash_breaks_a_promise(thorough: bool) -> None:
+def test_no_crash_breaks_a_guarantee(thorough: bool) -> None:
     results = [simulate(seed, durable=True) for seed in range(SEEDS_OF_ALL if thorough else SEEDS)]
     broken = [(each.seed, each.violations[0]) for each in results if each.violations]
     assert not broken, f"replay with scripts/simulate durable --verbose {broken[0][0]}: {broken}"
@@ -68,7 +68,7 @@ MUTANTS: list[tuple[Mutant, set[str], int]] = [
 
 
 @pytest.mark.parametrize(("mutant", "rows", "first"), MUTANTS, ids=[one[0].__name__ for one in MUTANTS])
-def test_the_simulator_notices(
+def test_simulator_detects_each_mutant(
     mutant: Mutant, rows: set[str], first: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mutant(monkeypatch)

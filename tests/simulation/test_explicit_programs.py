@@ -64,5 +64,5 @@ def test_a_broken_rule_is_found(family, planted, monkeypatch):
 
 
 @pytest.mark.parametrize("seed", [100, 169, 171, 211, 1042, 9007592, 9015128])
-def test_programs_that_once_went_wrong(seed):
+def test_regression_seeds_have_no_violations(seed):
     assert run(seed).violations == []

@@ -60,7 +60,7 @@ LAST_NOTICED_AT: dict[mutants.Mutant, int] = {
 
 
 @pytest.mark.parametrize("mutant", ROWS_OF, ids=lambda mutant: mutant.__name__)
-def test_the_simulator_notices_when(mutant: mutants.Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulator_detects_each_mutant(mutant: mutants.Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
     mutant(monkeypatch)
     for seed in (LAST_NOTICED_AT.get(mutant, 0), *range(SEEDS_MAX)):
         violations = simulate(seed).violations

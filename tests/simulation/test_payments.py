@@ -9,7 +9,7 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "scripts"))
 from simulate_programs import releases, simulate
 
 
-def test_no_approval_or_sum_is_passed_and_no_loop_charges_wrongly():
+def test_no_approval_or_sum_is_bypassed_and_no_loop_charges_wrongly():
     results = [simulate(seed, family="payments", shrinks=False) for seed in range(60)]
     broken = [(result.seed, result.violations) for result in results if result.violations]
     assert not broken, f"scripts/simulate programs --family payments --verbose {broken[0][0]}: {broken}"

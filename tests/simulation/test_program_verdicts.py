@@ -119,7 +119,7 @@ def test_a_run_in_plain_asyncio_is_right_and_one_more_act_is_wrong(family: str) 
         ("at generated.py:16", "try again", "cure"),
     ],
 )
-def test_a_stop_names_the_line_and_the_cure(message: str, hint: str, row: str | None) -> None:
+def test_stop_must_name_the_line_and_the_fix(message: str, hint: str, row: str | None) -> None:
     runs = (plain_run("items", seed) for seed in range(20))
     program, books, _ = next(run for run in runs if run[0].careless)
     del books.acts[1:]

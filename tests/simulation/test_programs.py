@@ -91,10 +91,10 @@ def test_a_planted_fault_is_found_and_shrunk(fault: str, monkeypatch: pytest.Mon
         ("branches", 6002784),
     ],
 )
-def test_programs_that_once_went_wrong(family: str, seed: int) -> None:
+def test_regression_programs_have_no_violations(family: str, seed: int) -> None:
     assert simulate(seed, family=family, shrinks=False).violations == []
 
 
 @pytest.mark.parametrize("seed", [60, 124, 126, 248, 362, 407, 1811, 5177, 10024])
-def test_races_of_events_that_once_went_wrong(seed: int) -> None:
+def test_regression_event_races_have_no_violations(seed: int) -> None:
     assert simulate(seed, family="events", shrinks=False).violations == []

@@ -37,24 +37,24 @@ def total(results: list[Result], of: str) -> Counter[str]:
     return counted
 
 
-def test_no_promise_is_broken(results: list[Result]) -> None:
+def test_no_guarantee_is_broken(results: list[Result]) -> None:
     """D1 to D5, O1 to O5, A2 to A5, E1 to E4, J1, R1 to R3, K1, K4."""
     broken = [(each.seed, each.profile, each.violations[0]) for each in results if each.violations]
     assert not broken, f"replay with scripts/simulate platform --verbose {broken[0][0]}: {broken}"
 
 
-def test_every_row_was_put_to_the_test(results: list[Result]) -> None:
+def test_every_guarantee_was_checked(results: list[Result]) -> None:
     checked = total(results, "checked")
     # "internal" has nothing to look at while all is well.
     assert [row for row in ROWS if not checked[row]] == ["internal"]
 
 
-def test_every_kind_of_fault_fell(results: list[Result]) -> None:
+def test_every_kind_of_fault_was_injected(results: list[Result]) -> None:
     assert {fault for profile in PROFILES for fault in profile.faults} == set(total(results, "injected"))
     assert {fate.value for fate in Fate} == set(total(results, "fates"))
 
 
-def test_callers_saw_every_kind_of_end(results: list[Result]) -> None:
+def test_callers_saw_every_kind_of_outcome(results: list[Result]) -> None:
     outcomes = total(results, "outcomes")
     expected = {
         "ok",
@@ -70,13 +70,13 @@ def test_callers_saw_every_kind_of_end(results: list[Result]) -> None:
     assert outcomes["ok"] > sum(outcomes.values()) / 2, "a world where most calls fail tests little"
 
 
-def test_nodes_with_clocks_of_their_own_break_no_promise(thorough: bool) -> None:
+def test_skewed_node_clocks_break_no_guarantee(thorough: bool) -> None:
     seeds = range(SEEDS_OF_ALL if thorough else SEEDS // 3)
     broken = [(seed, found[0]) for seed in seeds if (found := simulate(seed, many_clocks=True).violations)]
     assert not broken
 
 
-def test_and_would_if_each_of_them_went_by_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unsynchronized_node_clocks_break_a_guarantee(monkeypatch: pytest.MonkeyPatch) -> None:
     def learn(self: PlatformTime, asked_ns: int, said_ns: int, heard_ns: int) -> None:
         self._words[0] = (
             self._words[0] or said_ns - heard_ns + random.Random(heard_ns).randint(-20, 20) * NANO
@@ -103,7 +103,7 @@ def test_a_seed_does_not_depend_on_the_order_of_sets() -> None:
     assert digests("1") == digests("2")
 
 
-def test_the_script_prints_the_row_that_others_read() -> None:
+def test_script_prints_its_json_summary() -> None:
     script = str(ROOT / "scripts" / "simulate_main.py")
     command = [sys.executable, script, "platform", "--seeds", "2", "--first", "7", "--json"]
     row = json.loads(subprocess.run(command, capture_output=True, text=True, check=True).stdout)

@@ -70,7 +70,7 @@ def test_no_schedule_whatever_beats_the_bound(plan: tuple[Needs, list[float]], s
         ([], [], 2, 0),
     ],
 )
-def test_phases_and_what_shares_a_slot_are_seen(
+def test_lower_bound_accounts_for_phases_and_shared_slots(
     needs: Needs, took_s: Sequence[float], slots: int, least: float
 ) -> None:
     assert bound(needs, took_s, slots) == pytest.approx(least)
@@ -91,14 +91,14 @@ def test_an_agents_replicas_bound_a_piece_as_slots_do() -> None:
     assert lower_bound(edges, work, 8, {"slow": 2}) == pytest.approx(4.0)
 
 
-def test_what_did_not_run_binds_nobody() -> None:
+def test_skipped_tasks_do_not_raise_the_lower_bound() -> None:
     edges = {"slow": [], "skipped": ["slow"], "last": ["skipped"]}
     assert lower_bound(edges, {"slow": Work(5.0, [5.0]), "last": Work(1.0, [1.0])}, 2, {}) == pytest.approx(
         5.0
     )
 
 
-def test_a_hundred_thousand_units_are_no_danger() -> None:
+def test_pigeonhole_bound_handles_100_000_units() -> None:
     assert pigeonhole([1.0] * 100_000, 1) == pytest.approx(100_000.0)
 
 

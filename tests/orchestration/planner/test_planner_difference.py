@@ -38,7 +38,7 @@ def test_layout_comments_and_written_out_defaults_are_no_difference() -> None:
         ("{agent: x, capability: work}", "{agent: x, capability: rest}", {"d": ("capability",)}, ("d",)),
     ],
 )
-def test_a_task_runs_again_if_what_it_does_has_changed_and_so_does_all_behind_it(
+def test_changed_task_and_its_dependents_run_again(
     old: str, new: str, keys: dict[str, tuple[str, ...]], again: tuple[str, ...]
 ) -> None:
     before, after = plan_of(BASE), plan_of(BASE.replace(old, new))
@@ -46,7 +46,7 @@ def test_a_task_runs_again_if_what_it_does_has_changed_and_so_does_all_behind_it
     assert sorted(runs_again(before, after, ALL)) == sorted(again)
 
 
-def test_what_was_not_finished_runs_whatever_changed() -> None:
+def test_unfinished_tasks_always_run_again() -> None:
     assert sorted(runs_again(plan_of(BASE), plan_of(BASE), ["a"])) == ["b", "c", "d"]
 
 

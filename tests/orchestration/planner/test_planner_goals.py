@@ -126,13 +126,13 @@ def test_a_goal_becomes_a_task_for_each_thing_to_do(goal: str, tasks: str) -> No
         ("cut, then fold", "several steps cannot be one capability"),
     ],
 )
-def test_what_cannot_be_told_apart_or_done_is_refused_with_the_words(goal: str, why: str) -> None:
+def test_ambiguous_or_impossible_goal_is_refused_with_the_reason(goal: str, why: str) -> None:
     with pytest.raises(NoMethod) as caught:
         make(goal, hall())
     assert any(why in one for one in caught.value.details["problems"]), caught.value.details["problems"]
 
 
-def test_an_inputs_value_is_no_order_and_an_order_no_inputs_value() -> None:
+def test_input_values_and_instructions_are_not_confused() -> None:
     assert told("greet topic, then sign", topic="sign") == "greet(?topic) sign([greet])"
     assert told("print topic", topic="print") == "print(?topic)"
 
@@ -146,7 +146,7 @@ GLUE = st.sampled_from([", then ", " then ", " and then ", ", and then ", "; ", 
     glue=GLUE,
     second=st.sampled_from(["sign", "count the lines", "dance", "dance wildly"]),
 )
-def test_what_is_said_to_happen_in_a_row_is_never_one_task(first: str, glue: str, second: str) -> None:
+def test_sequential_instructions_become_separate_tasks(first: str, glue: str, second: str) -> None:
     try:
         plan = make(f"{first}{glue}{second}", hall()).plan
     except NoMethod:
@@ -193,11 +193,11 @@ def test_words_that_say_only_when_are_left_out(goal: str, left: str) -> None:
         ("greet Ada and Bob", [["greet"]]),
     ],
 )
-def test_each_part_has_the_words_that_are_no_data(phrase: str, parts: list[list[str]]) -> None:
+def test_actions_of_a_phrase_exclude_its_data_words(phrase: str, parts: list[list[str]]) -> None:
     assert actions(phrase, {}, {"greet", "signing", "sign", "book"}.__contains__) == parts
 
 
-def test_only_what_says_afterwards_makes_a_row() -> None:
+def test_only_sequence_words_make_a_goal_sequential() -> None:
     assert is_sequence("greet; sign")
     assert is_sequence("greet then sign")
     assert not is_sequence("cut and fold, or print")

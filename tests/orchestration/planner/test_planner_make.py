@@ -69,7 +69,7 @@ def test_a_debate_has_a_side_for_each_advocate_and_a_vote_of_three_judges() -> N
     assert plan.tasks["argue"].arguments.source["question"] == "whether bees should vote"
 
 
-def test_what_the_goal_does_not_say_becomes_an_input_that_submit_asks_for() -> None:
+def test_arguments_missing_from_the_goal_become_required_inputs() -> None:
     plan = make("publish a report", newsroom()).plan
     assert {name for name, spec in plan.inputs.items() if spec.required} == {"draft", "slot"}
 
@@ -139,7 +139,7 @@ def _run(plan: Plan, *, approved: bool) -> dict[str, str]:
         ("search for bees and paint them", "paint them"),
     ],
 )
-def test_a_goal_that_nobody_can_reach_is_refused_and_says_what_is_missing(goal: str, missing: str) -> None:
+def test_unreachable_goal_is_refused_naming_the_missing_capability(goal: str, missing: str) -> None:
     with pytest.raises(NoMethod) as caught:
         make(goal, newsroom())
     assert any(missing in one for one in caught.value.details["missing"])
@@ -162,7 +162,7 @@ def test_steps_that_do_not_feed_each_other_are_no_pipeline() -> None:
     assert any("print uses nothing of the result of count" in one for one in caught.value.details["refused"])
 
 
-def test_a_reviewer_that_gives_no_verdict_is_no_reviewer() -> None:
+def test_reviewer_without_a_verdict_field_is_refused() -> None:
     capabilities = capabilities_of(
         {
             "m:A": {
@@ -190,7 +190,7 @@ def test_a_method_whose_capability_is_not_there_names_it_and_is_shown_as_the_nea
     assert any("art.paint" in one for one in caught.value.details["missing"])
 
 
-def test_a_method_that_leads_back_to_itself_ends() -> None:
+def test_recursive_method_stops_at_the_depth_limit() -> None:
     own = methods('  loop: {goal: "loop {x}", steps: {a: {goal: "loop {x} again"}}}\n')
     with pytest.raises(NoMethod) as caught:
         make("loop bees", newsroom(), own)
@@ -210,7 +210,7 @@ def test_a_template_that_the_goal_does_not_fit_tells_its_form() -> None:
 
 @settings(max_examples=60, deadline=None)
 @given(data=st.text(min_size=1, max_size=40).filter(lambda text: '"' not in text and text.strip() == text))
-def test_what_a_goal_quotes_stays_data(data: str) -> None:
+def test_quoted_text_in_a_goal_stays_data(data: str) -> None:
     try:
         made = make(f'search for "{data}"', newsroom())
     except NoMethod:
@@ -221,7 +221,7 @@ def test_what_a_goal_quotes_stays_data(data: str) -> None:
     assert set(made.plan.tasks) == {"search"}
 
 
-def test_an_expression_in_a_goal_is_words() -> None:
+def test_expression_in_a_goal_is_not_evaluated() -> None:
     made = make('search for "${{ inputs.secret }}"', newsroom())
     assert made.plan.tasks["search"].arguments.evaluate({}) == {"query": "${{ inputs.secret }}"}
 
@@ -316,9 +316,7 @@ def test_a_pattern_reads_a_goal_by_stems_and_leaves_quotes_whole(
         ("  a: {goal: x, needs: [Y], steps: {b: {find: y}}}\n", ":4:24", "cannot be `Y`"),
     ],
 )
-def test_what_is_wrong_with_a_methods_file_is_told_with_its_place(
-    text: str, place: str, message: str
-) -> None:
+def test_methods_file_errors_have_line_and_column(text: str, place: str, message: str) -> None:
     with pytest.raises(MethodsInvalid) as caught:
         methods(text)
     problems = caught.value.details["problems"]

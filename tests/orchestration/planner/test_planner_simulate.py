@@ -151,7 +151,7 @@ def test_a_plan_whose_task_counts_mislead_ends_at_its_bound_once_it_was_measured
     assert again.makespan_s == pytest.approx(again.bound_s)
 
 
-def test_a_task_that_nobody_measured_weighs_what_the_others_do_and_not_its_timeout() -> None:
+def test_unmeasured_task_gets_the_mean_weight_not_its_timeout() -> None:
     text = MISLEADING + "  new: {agent: a, capability: fresh, timeout: 1h}\n"
     found = weights(plan_of(HEAD + text), taking(short=1.0, long=9.0), {})
     assert found is not None

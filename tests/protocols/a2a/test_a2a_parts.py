@@ -39,7 +39,7 @@ aip_parts = st.one_of(
 
 
 @given(st.lists(aip_parts, min_size=1, max_size=4))
-def test_parts_are_the_same_there_and_back(parts: list[dict[str, Any]]) -> None:
+def test_parts_round_trip(parts: list[dict[str, Any]]) -> None:
     assert [read_part(part) for part in parts_of(parts)] == parts
 
 
@@ -72,7 +72,7 @@ def test_any_answer_has_parts_with_content(answer: Any) -> None:
         ([], [{"data": []}]),
     ],
 )
-def test_an_answer_becomes_what_it_is(answer: Any, parts: list[dict[str, Any]]) -> None:
+def test_answer_becomes_parts_of_the_matching_kind(answer: Any, parts: list[dict[str, Any]]) -> None:
     assert [MessageToDict(part) for part in parts_of(answer)] == parts
 
 
@@ -125,7 +125,7 @@ def test_the_parts_of_an_answer_reach_another_platform_as_they_are(parts: list[d
     assert read_artifacts([made]) == parts
 
 
-def test_names_and_media_types_are_the_same_there_and_back_in_acp() -> None:
+def test_acp_part_names_and_media_types_round_trip() -> None:
     parts = [
         {"content_type": "text/csv", "content": "tea,12"},
         {"content_type": "text/plain", "content": "3 suppliers"},

@@ -150,7 +150,7 @@ async def test_two_people_share_no_token_tool_or_result(
     assert not logins_of(Home.find(), ADA, "acme")
 
 
-async def test_a_code_counts_once_in_time_and_for_the_person_who_began(
+async def test_authorization_code_is_single_use_expires_and_is_bound_to_the_person(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with served() as notes:
@@ -261,7 +261,7 @@ async def test_a_page_for_consent_needs_https() -> None:
         "login: personal, client_id: a, client_secret: b",
     ],
 )
-def test_a_plan_with_half_a_client_is_refused(entry: str) -> None:
+def test_plan_with_incomplete_oauth_client_settings_is_refused(entry: str) -> None:
     with pytest.raises(AIPError):
         plan_of(f"url: 'https://notes.example', allow: ['*'], {entry}")
 

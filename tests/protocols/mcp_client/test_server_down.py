@@ -48,7 +48,7 @@ def results(request: dict[str, Any]) -> list[str]:
     return [one["content"] for one in request["messages"] if one["role"] == "tool"]
 
 
-async def test_its_tools_leave_with_a_warning_and_come_back(
+async def test_tools_of_a_down_server_are_dropped_with_a_warning_and_return(
     down: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     model = ScriptedModel("writer", "a", "b", tool_call("die"), "c", "d", "e")

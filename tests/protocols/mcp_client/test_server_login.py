@@ -189,7 +189,9 @@ async def test_a_server_that_wants_a_login_gets_that_of_the_plan() -> None:
             assert await x.call("count") == {"result": 3}
 
 
-async def test_the_command_logs_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_mcp_login_command_stores_a_working_login(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def browse(page: str) -> bool:
         return httpx2.get(page, follow_redirects=True).is_success
 
@@ -214,7 +216,7 @@ async def test_only_the_server_of_the_login_gets_its_token() -> None:
     assert not any("authorization" in headers for headers in SEEN)
 
 
-async def test_more_rights_are_asked_for_beside_those_that_are_there() -> None:
+async def test_new_login_adds_scopes_to_the_existing_ones() -> None:
     accounts = Accounts()
     async with notes(accounts) as url:
         await person_logs_in(url)
@@ -256,7 +258,7 @@ async def test_a_login_that_fails_says_why() -> None:
             await person_logs_in(url)
 
 
-async def test_another_secret_is_no_login() -> None:
+async def test_secret_that_is_not_a_login_is_refused_and_not_echoed() -> None:
     keep_in_file("NOTES", "a password")
     with pytest.raises(Corrupt, match="secret:NOTES is no login") as caught:
         LoginStorage("http://127.0.0.1/mcp", LOGIN).read()

@@ -94,7 +94,9 @@ async def test_a_tool_with_effects_may_ask_before_it_acts(protocol: str) -> None
         assert len(platform.audit.of("effect.done")) == 1
 
 
-async def test_the_time_of_an_answer_is_not_the_tools(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_waiting_for_an_answer_does_not_count_toward_the_tool_timeout(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     thinking = []
 
     async def slowly(writer: Writer) -> None:
@@ -134,7 +136,7 @@ async def test_a_model_of_the_plan_answers_on_the_budget_of_the_turn(protocol: s
 
 
 @both_eras
-async def test_what_is_not_supported_is_declined_or_fails_with_its_reason(protocol: str) -> None:
+async def test_unsupported_server_requests_are_declined_or_fail(protocol: str) -> None:
     async with asking(protocol=protocol) as platform:
         assert (await call(platform, "open"))["action"] == "decline"
         for tool in ("haiku", "roots"):
@@ -159,7 +161,7 @@ async def test_the_answer_to_the_last_allowed_round_counts(monkeypatch: pytest.M
         assert (await call(platform, "open"))["action"] == "decline"
 
 
-async def test_of_several_calls_each_gets_its_own_question_or_none(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_calls_never_get_each_others_questions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("aip.protocols.mcp.connection.ALONE_WITHIN_S", 0.2)
     async with asking(protocol="2025-11-25") as platform:
         ends = await asyncio.gather(*(call(platform, "book") for _ in range(2)), return_exceptions=True)

@@ -98,7 +98,7 @@ async def test_a_listing_without_an_end_is_an_error(monkeypatch: pytest.MonkeyPa
             await x.call("resources.list")
 
 
-async def test_allow_names_them_as_it_names_tools() -> None:
+async def test_allow_list_covers_resource_requests() -> None:
     async with notes(allow=["search", "resources.read"]) as x:
         assert sorted((await x.describe())["capabilities"]) == ["resources.read", "search"]
         assert await x.call("resources.read", uri="notes://n01")
@@ -115,7 +115,7 @@ async def test_a_tool_cannot_take_the_name_of_a_request() -> None:
         assert await x.call("search") == "the tool search"
 
 
-async def test_a_model_is_offered_them_where_its_configuration_names_them() -> None:
+async def test_model_is_offered_resources_and_prompts_only_if_configured() -> None:
     async with notes() as x:
         described = await x.describe()
     tools = {
@@ -129,5 +129,5 @@ async def test_a_model_is_offered_them_where_its_configuration_names_them() -> N
     }
 
 
-def test_a_server_that_was_not_asked_may_have_all() -> None:
+def test_unknown_server_capabilities_allow_all_read_requests() -> None:
     assert len(server_resources.readings(None)) == 5

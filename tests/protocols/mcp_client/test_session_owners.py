@@ -59,7 +59,7 @@ async def test_each_owner_has_one_session(session, used):
     assert app.used == used.split()
 
 
-async def test_the_session_that_was_idle_longest_gives_way_to_a_call_but_not_to_a_listing():
+async def test_least_recently_used_session_is_evicted_for_a_call_but_not_a_listing():
     async with listening(app := Watched()) as url, served(url=url, session="person", sessions_max=2) as x:
         for person in ("ada", "bob", "ada", "eve", "ada"):
             await call(x, person)
@@ -120,6 +120,6 @@ def test_a_service_shares_a_session_only_if_told_to_or_with_a_warning(source, se
 @pytest.mark.parametrize(
     "more", [", session: shared, login: personal", ", sessions_max: 2", ", session: mine"]
 )
-def test_a_setting_that_cannot_be_obeyed_is_refused(more):
+def test_invalid_session_setting_is_refused(more):
     with pytest.raises(PlanInvalid, match="session"):
         parse(service("v1", more), "plan.yaml")

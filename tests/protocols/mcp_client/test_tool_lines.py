@@ -53,7 +53,7 @@ def test_a_message_is_found_behind_what_real_servers_print(before: str) -> None:
 
 
 @given(st.text(), st.text(), st.permutations([ANSWER, NEWS]))
-def test_the_messages_of_a_line_are_found_whatever_stands_beside_them(
+def test_messages_are_found_among_other_text_on_a_line(
     before: str, after: str, messages: list[dict[str, Any]]
 ) -> None:
     line = before.replace("{", "") + "".join(map(json.dumps, messages)) + after.replace("{", "")
@@ -69,7 +69,7 @@ def test_a_request_in_a_log_is_not_taken_for_one_of_the_servers() -> None:
     st.binary(max_size=200)
     | st.lists(st.sampled_from([b'{"id":', b"[", b'"', b"}", b"\xff", b"1"])).map(b"".join)
 )
-def test_any_line_is_read_without_an_accident(line: bytes) -> None:
+def test_any_line_is_read_without_raising(line: bytes) -> None:
     assert all(
         isinstance(message, types.JSONRPCNotification | types.JSONRPCResponse | types.JSONRPCError)
         for message in messages_in(b"x" + line)
@@ -109,7 +109,7 @@ def test_a_schema_for_no_arguments_is_understood_however_it_is_written(
     assert unusable == {}
 
 
-def test_a_tool_with_an_odd_header_is_named_where_the_protocol_has_it_left_out() -> None:
+def test_tool_with_an_invalid_header_annotation_is_reported_unusable() -> None:
     """2026-07-28, "Streamable HTTP": a tool with an invalid `x-mcp-header` must be left out; the SDK does so without a word."""
     schema = OBJECT | {"properties": {"a": OBJECT | {"x-mcp-header": "A"}}}
     assert "x-mcp-header" in listed([{"name": "t", "inputSchema": schema}], "2026-07-28")[1]["t"]

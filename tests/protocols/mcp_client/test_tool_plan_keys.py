@@ -79,7 +79,7 @@ async def counting(more: str) -> AsyncIterator[tuple[Counting, Served]]:
 
 
 @pytest.mark.parametrize("effects", ["[order]", "['*']"])
-async def test_effects_are_done_once_for_one_piece_of_work(effects: str) -> None:
+async def test_effect_runs_once_per_idempotency_key(effects: str) -> None:
     async with counting(f"effects: {effects}") as (server, x):
         for key in ("order-7", "order-7", "order-8"):
             await x.platform.call("tools.x/any", "order", fields={"idempotency_key": key})
@@ -152,7 +152,7 @@ async def test_a_bearer_secret_is_resolved_where_the_server_is_asked_and_stands_
     assert {request["authorization"] for request in SEEN} == {"Bearer t-24680"}
 
 
-async def test_a_bearer_secret_that_nobody_has_is_named_and_nothing_is_sent() -> None:
+async def test_missing_bearer_secret_is_named_and_no_request_is_sent() -> None:
     SEEN.clear()
     async with (
         listening(heard(friendly().streamable_http_app())) as url,
@@ -184,7 +184,7 @@ async def test_the_short_form_under_agents_is_a_running_server_too() -> None:
         },
     )
 )
-def test_what_a_plan_may_say_its_server_takes(said: dict[str, object]) -> None:
+def test_server_config_accepts_every_valid_plan_entry(said: dict[str, object]) -> None:
     entry = yaml.safe_dump(
         {"command": ["x"], "allow": ["a", "b"], **said}, default_flow_style=True, width=10**6
     )

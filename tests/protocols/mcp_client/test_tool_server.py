@@ -94,7 +94,7 @@ async def test_a_folder_that_does_not_exist_is_named(tmp_path: Path) -> None:
             await x.call("anything")
 
 
-async def test_a_tool_with_effects_is_done_once_for_one_piece_of_work() -> None:
+async def test_tool_with_effects_runs_once_per_idempotency_key() -> None:
     async with hostile("none", effects=["greet", "die"]) as x:
         key = {"idempotency_key": "order-7"}
         once = await x.platform.call("tools.x/any", "greet", fields=key, name="Ada")

@@ -170,7 +170,7 @@ async def test_an_edit_of_the_env_file_reaches_the_server(
                 assert SEEN[-1]["authorization"] == f"Bearer {token}"
 
 
-async def test_a_slow_tool_reports_progress_and_ends_at_its_time() -> None:
+async def test_slow_tool_reports_progress_and_times_out() -> None:
     told: list[tuple[float | None, str]] = []
     app = server().streamable_http_app()
     async with listening(app) as url, served(url=url, timeout_s=DEADLINE_S) as x:

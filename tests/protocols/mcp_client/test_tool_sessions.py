@@ -104,7 +104,7 @@ async def test_a_server_that_forgot_the_session_is_asked_again_in_a_new_one(
     assert app.opened == 9
 
 
-async def test_a_server_that_forgets_every_session_has_done_nothing_and_that_is_certain() -> None:
+async def test_rejected_session_leaves_no_effect_in_doubt() -> None:
     app = Restarted()
     app.forgets = True
     async with listening(app) as url, served(url=url, protocol="2025-11-25", effects=["greet"]) as x:

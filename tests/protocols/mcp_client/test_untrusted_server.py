@@ -62,7 +62,7 @@ def listed(*names: str, allow: tuple[str, ...] = ("*",)) -> Catalogue:
         ("1password", "1password"),  # No capability can be made of it: it keeps its own name.
     ],
 )
-def test_a_tool_has_a_name_in_the_vocabulary_of_the_platform(tool: str, capability: str) -> None:
+def test_tool_name_maps_to_a_capability_name(tool: str, capability: str) -> None:
     assert capability_name(tool) == capability
     assert listed(tool).find(capability).name == tool
     assert listed(tool).find(tool).name == tool
@@ -99,12 +99,12 @@ def test_the_name_of_a_tool_that_is_not_allowed_never_calls_its_twin() -> None:
         found.find("get_sum")
 
 
-def test_of_tools_with_one_name_the_first_counts() -> None:
+def test_first_tool_wins_among_duplicate_names() -> None:
     records = [ToolRecord(name="a", description=words, input_schema=OBJECT) for words in ("first", "second")]
     assert build_catalogue("x", records, ["*"]).find("a").doc == "first"
 
 
-def test_what_is_required_and_not_there_is_named_with_its_field() -> None:
+def test_missing_required_tool_is_reported_with_its_field() -> None:
     with pytest.raises(ToolServerUnusable, match="no tool b; `allow` names it") as caught:
         listed("a", "c", allow=("a", "b")).require("allow", ["a", "b"])
     assert caught.value.hint == "it has: a, c"
@@ -135,7 +135,7 @@ def test_what_is_required_and_not_there_is_named_with_its_field() -> None:
         ),
     ],
 )
-def test_a_value_that_does_not_fit_is_told_where(schema: dict[str, Any], value: Any, problem: str) -> None:
+def test_schema_violation_reports_its_path(schema: dict[str, Any], value: Any, problem: str) -> None:
     assert problem in "; ".join(ToolSchema(schema).problems(value))
 
 
@@ -151,7 +151,7 @@ def test_a_value_that_does_not_fit_is_told_where(schema: dict[str, Any], value: 
         ({"properties": {"$ref": {"type": "string"}}}, {"$ref": "x"}),
     ],
 )
-def test_patterns_of_an_untrusted_schema_are_not_run_and_properties_may_be_called_so(
+def test_untrusted_schema_patterns_are_not_run_but_a_property_may_be_named_pattern(
     schema: dict[str, Any], value: Any
 ) -> None:
     assert ToolSchema(schema).problems(value) == []
@@ -181,7 +181,7 @@ def test_a_schema_too_deep_is_refused() -> None:
 
 
 @given(JSON)
-def test_whatever_a_server_calls_a_schema_is_refused_or_used_without_an_accident(schema: Any) -> None:
+def test_any_server_schema_is_refused_or_usable_without_raising(schema: Any) -> None:
     try:
         contract = ToolSchema(schema)
     except ToolSchemaUnusable:
@@ -276,7 +276,7 @@ def test_a_secret_does_not_survive_redaction(secret: str, before: str, after: st
     assert secret not in shown.replace("[secret]", "\0")
 
 
-def test_secrets_are_put_in_and_remembered() -> None:
+def test_secret_references_are_resolved_and_collected() -> None:
     values = {"Authorization": "Bearer secret:KEY", "X": "secret:KEY", "Y": "not secret:KEY at all"}
     plain, secrets = resolve_secrets(values, {"secret:KEY": "k-1"}.__getitem__)
     assert plain == {"Authorization": "Bearer k-1", "X": "k-1", "Y": "not secret:KEY at all"}
@@ -337,5 +337,5 @@ def test_the_call_of_an_oversized_answer_is_found_from_its_edges(number: int, wh
     assert refusal.id == number
 
 
-def test_an_oversized_message_of_nobody_is_not_guessed_at() -> None:
+def test_oversized_message_without_a_clear_id_fails_no_call() -> None:
     assert refusal_of(b'{"method": "x", "params": {"id": 3, ', b'"id": 3}, "more": 1}\n', 10) is None

@@ -94,7 +94,7 @@ def test_lists_and_the_session_do_not_wait(method: str) -> None:
         ("tools/callMany", {}, "tools.callMany"),
     ],
 )
-def test_everything_else_waits_also_what_nobody_knows(
+def test_other_and_unknown_methods_wait_for_the_platform(
     method: str, params: dict[str, str], capability: str
 ) -> None:
     assert asked(Conversation(), id=1, method=method, params=params).capability == capability
@@ -132,7 +132,7 @@ def test_the_server_reads_the_call_that_was_decided_on(sent: bytes) -> None:
         b'{"id": 1, "method": "tools/call", "params": ' + b"[" * 100_000,
     ],
 )
-def test_what_cannot_be_read_in_one_way_is_refused(sent: bytes) -> None:
+def test_ambiguous_client_message_is_refused(sent: bytes) -> None:
     [action] = Conversation().from_client(sent)
     assert "error" in told(action)
 
@@ -175,7 +175,7 @@ def test_a_refusal_has_the_form_that_its_request_expects() -> None:
     assert told(task)["error"]["data"] == {"code": "refused.denied", "hint": "ask"}
 
 
-def test_a_client_that_never_waits_and_a_server_that_only_prints_have_limits() -> None:
+def test_open_requests_and_stray_output_reports_are_limited() -> None:
     conversation = Conversation()
     for id in range(OPEN_MAX):
         call_of(conversation, id)
@@ -188,7 +188,7 @@ def test_a_client_that_never_waits_and_a_server_that_only_prints_have_limits() -
 
 
 @given(st.binary(max_size=60) | JSON.map(lambda value: json.dumps(value).encode()))
-def test_any_line_is_read_without_an_accident(given: bytes) -> None:
+def test_any_line_is_read_without_raising(given: bytes) -> None:
     conversation = Conversation()
     assert all(
         isinstance(action, ToClient | ToServer | Ask | Report) for action in conversation.from_client(given)

@@ -124,7 +124,7 @@ def test_a_server_that_does_not_confirm_that_it_stopped_is_ended(tmp_path: Path)
     assert log.read_text() == "2\n"
 
 
-def test_a_defect_here_is_told_to_the_client() -> None:
+def test_internal_error_is_reported_to_the_client() -> None:
     with StdioClient(relayed(hostile("none"), "defect")) as client:
         client.begin()
         assert "a defect" in client.text("greet")
@@ -138,7 +138,7 @@ async def test_a_program_that_does_not_exist_is_named() -> None:
         await Relay(["no-such-server"]).start()
 
 
-def test_a_server_that_dies_is_an_answer_and_an_exit_code() -> None:
+def test_server_death_gives_an_error_answer_and_its_exit_code() -> None:
     with StdioClient(relayed(hostile("none"))) as client:
         client.begin()
         assert "the server ended with exit code 3" in client.text("die")

@@ -74,7 +74,7 @@ async def test_a_declined_question_is_the_tool_s_error(era: Any) -> None:
         assert "What would you like?" in text_of(result)
 
 
-async def test_a_client_that_cannot_be_asked_learns_what_it_lacks() -> None:
+async def test_client_without_elicitation_gets_a_missing_capability_error() -> None:
     async with connected("legacy") as client:
         assert "What would you like?" in text_of(await client.call_tool("serve"))
     async with connected("2026-07-28") as client:

@@ -35,7 +35,7 @@ def test_a_uri_made_from_a_template_gives_back_its_values(data: st.DataObject) -
     assert UriTemplate.parse(template + end).match(uri + end + "/more") is None
 
 
-def test_a_long_uri_takes_no_long_time() -> None:
+def test_long_uri_is_matched_quickly() -> None:
     template = UriTemplate.parse("a:" + "/".join(f"-{{v{n}}}-" for n in range(100)) + "!")
     assert template.match("a:" + "-" * (URI_CHARS_MAX - 2)) is None
     assert template.match("a:" + "/".join(["---------"] * 100)) is None
@@ -45,7 +45,7 @@ def test_a_long_uri_takes_no_long_time() -> None:
 @pytest.mark.parametrize(
     "uri", ["notes://", "notes://a/b", "notes://%", "notes://%ff", "notes://a\n", "Notes"]
 )
-def test_what_is_no_value_does_not_fit(uri: str) -> None:
+def test_uri_with_an_invalid_value_does_not_match(uri: str) -> None:
     assert UriTemplate.parse("notes://{name}").match(uri) is None
 
 
@@ -114,7 +114,7 @@ def resources(**agents: list[str]) -> AgentResources:
     )
 
 
-def test_of_several_resources_at_a_uri_the_closest_answers() -> None:
+def test_most_specific_resource_template_wins() -> None:
     found = resources(
         b=["notes://{name}", "notes://{name}/first"],
         a=["notes://{id}", "notes://{a}/{b}"],

@@ -91,7 +91,7 @@ def test_an_answer_fits_the_schema_that_was_published(gives: Any, value: Any, ex
     jsonschema.validate(expected, schema)
 
 
-def test_no_format_is_promised_that_a_time_without_a_zone_would_break() -> None:
+def test_schema_omits_formats_that_naive_times_would_break() -> None:
     at = datetime.datetime(2026, 3, 1, 9, 30)
     schema, result = called(
         Slot, Slot(at=at, opens=at.time(), lasts=datetime.timedelta(seconds=0.5), format=at.date())
@@ -179,14 +179,14 @@ OBJECTS = st.dictionaries(st.sampled_from(KEYWORDS), ODD, max_size=4)
 
 
 @given(OBJECTS, OBJECTS, OBJECTS)
-def test_no_schema_and_no_value_raises(schema: Any, by_field: Any, value: Any) -> None:
+def test_schema_helpers_never_raise_on_any_schema_or_value(schema: Any, by_field: Any, value: Any) -> None:
     assert read_texts(value, schema).keys() == value.keys()
     assert published(published(schema)) == published(schema)
     output = Output(schema, by_field)
     assert isinstance(output.problems(output.aliased(value)), list)
 
 
-def test_descriptions_are_the_authors() -> None:
+def test_descriptions_come_from_the_agents_docstrings() -> None:
     class Support(LLMAgent):
         """Answers questions about orders."""
 

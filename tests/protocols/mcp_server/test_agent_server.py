@@ -143,7 +143,7 @@ async def test_a_client_reads_agents_as_resources(era: Any) -> None:
         ("notes://loud", -32603, "shouting is not allowed at night (ask the owner of the policy)"),
     ],
 )
-async def test_what_cannot_be_read_is_an_error_with_its_uri(era: Any, uri: str, code: int, text: str) -> None:
+async def test_unreadable_resource_error_includes_its_uri(era: Any, uri: str, code: int, text: str) -> None:
     async with connected(era) as client:
         with pytest.raises(MCPError) as refused:
             await client.read_resource(uri)
@@ -175,7 +175,7 @@ async def test_a_client_gets_prompts_of_agents(era: Any) -> None:
             assert refused.value.code == -32602
 
 
-async def test_a_client_of_2026_hears_of_new_agents() -> None:
+async def test_client_of_2026_is_notified_of_new_agents() -> None:
     async with (
         connected("2026-07-28") as client,
         client.listen(
@@ -197,7 +197,7 @@ async def test_a_client_of_2026_hears_of_new_agents() -> None:
     assert "greet" not in names
 
 
-async def test_a_client_of_the_handshakes_hears_of_new_agents() -> None:
+async def test_legacy_client_is_notified_of_new_agents() -> None:
     changed, heard = asyncio.Event(), set()
     lists = ("tools", "resources", "prompts")
 
@@ -224,7 +224,7 @@ class Growing:
         return Updates(self.looks, self.looks, [("acme", "notes://ada")])
 
 
-async def test_nothing_is_looked_at_while_no_client_listens() -> None:
+async def test_registry_is_not_polled_without_subscribers() -> None:
     registry = Growing()
     changes, heard = Changes(registry.updated, every_s=0.0), asyncio.Event()
     await asyncio.sleep(0.01)
@@ -237,7 +237,7 @@ async def test_nothing_is_looked_at_while_no_client_listens() -> None:
     assert registry.looks == looks_then
 
 
-async def test_an_updated_resource_is_told_in_its_own_project() -> None:
+async def test_resource_update_is_sent_only_to_its_own_project() -> None:
     changes, heard = Changes(Growing().updated, every_s=0.0), asyncio.Event()
     told: dict[str, set[str]] = {"acme": set(), "north": set()}
     for project in told:

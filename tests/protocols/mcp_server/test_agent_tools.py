@@ -46,7 +46,7 @@ def test_every_capability_has_one_name_whatever_the_order(found: dict[str, list[
     assert meanings(tools_of(dict(shuffled))) == meanings(tools)
 
 
-def test_a_name_that_a_second_agent_wants_belongs_to_neither() -> None:
+def test_colliding_tool_names_both_get_an_agent_prefix() -> None:
     alone = tools_of({"greeter": ["greet", "sign"]})
     both = tools_of({"butler": ["greet"], "greeter": ["greet", "sign"]})
     assert [tool.name for tool in alone.tools] == ["greet", "sign"]
@@ -85,7 +85,7 @@ def test_a_list_that_changes_between_two_pages_repeats_nothing() -> None:
     assert [tool.name for tool in rest] == ["two", "zero"]
 
 
-def test_among_very_many_capabilities_a_client_searches() -> None:
+def test_too_many_capabilities_are_replaced_by_search_tools() -> None:
     tools = tools_of({f"agent{n}": ["work", "rest"] for n in range(TOOLS_MAX // 2 + 1)} | {"cook": ["fry"]})
     assert [tool.name for tool in tools.tools] == ["call_agent", "describe_agent", "find_agents"]
     assert tools.understand("find_agents", {"query": "fry eggs"}) == "cook: an agent [fry]"
@@ -127,7 +127,7 @@ REPORT = {"type": "object", "properties": {"pages": {"type": "integer"}}}
         ),
     ],
 )
-def test_a_tool_declares_an_output_schema_that_says_something(output: Any, declared: Any) -> None:
+def test_output_schema_is_declared_only_if_informative(output: Any, declared: Any) -> None:
     (tool,) = AgentTools({"a": manifest(["work"], output=output)}).tools
     assert tool.output_schema == declared
 
@@ -180,7 +180,7 @@ def test_structured_content_is_an_object_of_plain_values() -> None:
     assert answer({"a": 1}).structured_content is None
 
 
-def test_a_refusal_says_that_it_is_one_and_what_helps() -> None:
+def test_refusal_result_has_a_prefix_and_a_hint() -> None:
     refused = failure(Denied("not at night", hint="ask Ada"))
     assert refused.is_error
     assert refused.content[0].model_dump(include={"text"}) == {"text": "refused: not at night\nhint: ask Ada"}

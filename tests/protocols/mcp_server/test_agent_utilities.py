@@ -43,7 +43,7 @@ async def test_a_client_reads_the_log_of_its_call_from_the_level_that_it_sets(er
     ]
 
 
-async def test_a_client_completes_what_has_choices(era: Any) -> None:
+async def test_client_gets_completions_for_arguments_with_choices(era: Any) -> None:
     async with connected(era) as client:
         wines = types.ResourceTemplateReference(uri="wines://{colour}/{year}")
         found = await client.complete(wines, {"name": "colour", "value": "r"})
@@ -64,7 +64,7 @@ def test_completions_of_recursive_types_end_and_have_the_protocol_s_limit() -> N
     assert completion(takes, "any", "").values == completion({}, "tree", "").values == []
 
 
-async def test_a_client_of_the_handshakes_hears_of_its_resources_only() -> None:
+async def test_legacy_client_is_notified_only_of_subscribed_resources() -> None:
     heard: asyncio.Queue[str] = asyncio.Queue()
 
     async def note(message: Any) -> None:
@@ -85,7 +85,7 @@ async def test_a_client_of_the_handshakes_hears_of_its_resources_only() -> None:
         assert heard.get_nowait() == "menu://today"
 
 
-async def test_a_client_of_2026_hears_of_its_resources_only() -> None:
+async def test_client_of_2026_is_notified_only_of_subscribed_resources() -> None:
     async with (
         connected("2026-07-28") as client,
         client.listen(resource_subscriptions=["menu://today"]) as changes,

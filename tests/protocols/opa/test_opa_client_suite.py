@@ -22,7 +22,7 @@ def port() -> int:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_opas_own_client_finds_an_opa_server(case: str, port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_opa_python_client_suite_passes(case: str, port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     client = importlib.import_module("opa_client.opa").OpaClient
 
     def at_ours(host: str, **asked: int) -> object:
@@ -37,11 +37,11 @@ def test_opas_own_client_finds_an_opa_server(case: str, port: int, monkeypatch: 
     assert outcome.skipped == []
 
 
-def test_the_suite_is_all_there() -> None:
+def test_opa_client_suite_has_at_least_ten_cases() -> None:
     assert len(CASES) >= 10
 
 
-def test_without_the_token_opas_client_gets_nowhere(port: int) -> None:
+def test_opa_client_without_the_token_is_refused(port: int) -> None:
     client = importlib.import_module("opa_client.opa").OpaClient(host="localhost", port=port, timeout=30)
     with pytest.raises(importlib.import_module("opa_client.errors").ConnectionsError):
         client.check_connection()

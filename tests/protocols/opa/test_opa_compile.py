@@ -117,7 +117,7 @@ LEFT = [
 
 
 @pytest.mark.parametrize(("query", "known", "unknowns", "left"), LEFT)
-def test_what_is_known_is_decided_and_the_rest_is_left(
+def test_partial_evaluation_leaves_only_conditions_on_unknowns(
     orders: Server, query: str, known: Any, unknowns: list[str], left: Any
 ) -> None:
     result = orders.compiled(query, UNDEFINED if known is None else known, unknowns)
@@ -143,7 +143,7 @@ def test_what_is_known_is_decided_and_the_rest_is_left(
         "",
     ],
 )
-def test_what_cannot_be_left_whole_is_refused(orders: Server, query: str) -> None:
+def test_unsupported_partial_evaluation_is_refused(orders: Server, query: str) -> None:
     with pytest.raises(Rejected) as refused:
         orders.compiled(query, UNDEFINED, ["input"])
     assert refused.value.status == 400
@@ -176,7 +176,7 @@ BODIES = st.lists(st.lists(LITERALS, min_size=1, max_size=3), min_size=1, max_si
 
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(BODIES, st.sets(st.sampled_from(FIELDS)), st.dictionaries(st.sampled_from(FIELDS), VALUES))
-def test_what_is_left_holds_exactly_when_the_query_does(
+def test_residual_query_is_equivalent_to_the_query(
     bodies: list[list[str]], unknown: set[str], input: dict[str, Any]
 ) -> None:
     rules = "".join(f"answer if {{\n\t{chr(10).join(body)}\n}}\n\n" for body in bodies)

@@ -46,13 +46,13 @@ def test_a_patch_changes_one_place(operation: str, path: str, value: Any, a: Any
 
 
 @pytest.mark.parametrize(("operation", "status"), REFUSED)
-def test_a_patch_that_cannot_be_is_refused(operation: Any, status: int) -> None:
+def test_invalid_patch_is_refused(operation: Any, status: int) -> None:
     with pytest.raises(Rejected) as refused:
         patch(DOCUMENT, (), [operation])
     assert refused.value.status == status
 
 
-def test_one_wrong_patch_leaves_everything_as_it_was() -> None:
+def test_failed_patch_leaves_the_document_unchanged() -> None:
     before = {"a": {"b": 1}}
     with pytest.raises(Rejected):
         patch(before, (), [{"op": "add", "path": "/a/c", "value": 2}, {"op": "remove", "path": "/x"}])
@@ -74,7 +74,7 @@ DOCUMENTS = st.dictionaries(NAMES, VALUES, max_size=3)
 
 
 @given(DOCUMENTS, PATHS, VALUES)
-def test_what_is_put_is_found_and_nothing_else_moves(
+def test_put_sets_its_path_and_leaves_other_keys_unchanged(
     document: dict[str, Any], path: tuple[str, ...], value: Any
 ) -> None:
     on_the_way = [get(document, path[:depth]) for depth in range(1, len(path))]
@@ -90,7 +90,9 @@ def test_what_is_put_is_found_and_nothing_else_moves(
 
 
 @given(DOCUMENTS, PATHS)
-def test_what_is_removed_is_gone(document: dict[str, Any], path: tuple[str, ...]) -> None:
+def test_remove_deletes_the_path_or_refuses_a_missing_path(
+    document: dict[str, Any], path: tuple[str, ...]
+) -> None:
     if get(document, path) is MISSING:
         with pytest.raises(Rejected):
             remove(document, path)
@@ -99,7 +101,7 @@ def test_what_is_removed_is_gone(document: dict[str, Any], path: tuple[str, ...]
         assert get(after, path) is MISSING
 
 
-def test_depth_is_counted() -> None:
+def test_document_depth_is_limited_to_64() -> None:
     value: Any = 1
     for _ in range(64):
         value = [value]

@@ -103,13 +103,13 @@ def test_no_answer_remembers_the_input_of_another(shop: TestClient) -> None:
     assert shop.get("/v1/data/shop/allow").json()["result"] is False
 
 
-def test_what_is_undefined_has_no_result_and_is_no_error(opa: TestClient) -> None:
+def test_undefined_document_gives_200_without_a_result(opa: TestClient) -> None:
     answer = opa.get("/v1/data/nothing/here")
     assert answer.status_code == 200
     assert "result" not in answer.json()
 
 
-def test_input_may_come_in_the_address(shop: TestClient) -> None:
+def test_input_may_be_a_query_parameter(shop: TestClient) -> None:
     assert shop.get("/v1/data/shop/allow", params={"input": '{"age": 18}'}).json()["result"] is True
 
 
@@ -127,7 +127,7 @@ def test_metrics_are_given_where_asked_for_and_explain_is_said_to_be_missing(opa
     assert "metrics" not in opa.get("/v1/data/aip/config").json()
 
 
-def test_pretty_is_for_eyes(opa: TestClient) -> None:
+def test_pretty_parameter_indents_the_response(opa: TestClient) -> None:
     assert '\n  "result"' in opa.get("/v1/data/aip/config?pretty").text
     assert "\n" not in opa.get("/v1/data/aip/config").text
 
@@ -187,7 +187,7 @@ def test_a_policy_that_does_not_compile_is_refused_with_its_place(
         ("DELETE", "/v1/policies/aip/roles.rego", ""),
     ],
 )
-def test_what_the_bundle_owns_is_not_written_over_http(
+def test_paths_owned_by_the_bundle_are_not_writable_over_http(
     opa: TestClient, method: str, address: str, body: str
 ) -> None:
     answer = opa.request(method, address, content=body)
@@ -212,7 +212,7 @@ def test_a_document_is_not_written_through_a_plain_value(shop: TestClient) -> No
 
 
 @pytest.mark.parametrize("address", ["/v1/data/limits/size", "/v1/policies/none"])
-def test_what_is_not_there_cannot_be_deleted(shop: TestClient, address: str) -> None:
+def test_deleting_a_missing_resource_gives_404(shop: TestClient, address: str) -> None:
     assert code(shop.delete(address)) == (404, "resource_not_found")
 
 
@@ -241,7 +241,7 @@ def test_a_query_gives_its_variables(shop: TestClient, query: str, rows: Any) ->
 
 
 @pytest.mark.parametrize("query", ["", "1 +", "x", "not x", "true } other if { true", "nobody(1)", 7, None])
-def test_what_is_no_query_is_told_so(opa: TestClient, query: Any) -> None:
+def test_invalid_query_gives_400(opa: TestClient, query: Any) -> None:
     assert code(opa.post("/v1/query", json={"query": query})) == (400, "invalid_parameter")
 
 
@@ -250,7 +250,7 @@ def test_what_is_no_query_is_told_so(opa: TestClient, query: Any) -> None:
 
 @pytest.mark.parametrize("address", ["/v1/data", "/v1/policies", "/v1/config", "/v1/status", "/metrics"])
 @pytest.mark.parametrize("header", ["", "Bearer", "Bearer wrong", f"Basic {TOKEN}", f"Bearer {TOKEN}x"])
-def test_without_the_token_nothing_is_told(opa: TestClient, address: str, header: str) -> None:
+def test_request_without_the_token_gives_401(opa: TestClient, address: str, header: str) -> None:
     answer = opa.get(address, headers={"Authorization": header})
     assert code(answer) == (401, "unauthorized")
 
@@ -259,13 +259,13 @@ def test_a_probe_needs_no_token(opa: TestClient) -> None:
     assert opa.get("/health?bundles", headers={"Authorization": ""}).json() == {}
 
 
-def test_no_server_is_open_by_accident() -> None:
+def test_server_requires_a_long_enough_token() -> None:
     for token in (None, "", "short"):
         with pytest.raises(UsageError, match="token"):
             app(server, token=token)
 
 
-def test_what_is_too_large_or_too_deep_is_refused(opa: TestClient) -> None:
+def test_oversized_or_too_deep_request_is_refused(opa: TestClient) -> None:
     assert code(opa.post("/v1/data/x", content=b" " * (REQUEST_BYTES_MAX + 1))) == (413, "invalid_parameter")
     assert code(opa.put("/v1/data/x", content="[" * 65 + "]" * 65)) == (400, "invalid_parameter")
     assert code(opa.put("/v1/data/x", content="[" * 100_000)) == (400, "invalid_parameter")
@@ -273,7 +273,7 @@ def test_what_is_too_large_or_too_deep_is_refused(opa: TestClient) -> None:
     assert code(opa.get("/v1/data/" + "/".join("x" * 65))) == (400, "invalid_parameter")
 
 
-def test_too_many_that_wait_are_sent_away(opa: TestClient) -> None:
+def test_too_many_pending_requests_give_503(opa: TestClient) -> None:
     engine = opa.app.state.engine  # type: ignore[attr-defined]
     engine.pending += PENDING_MAX
     assert code(opa.get("/v1/data")) == (503, "internal_error")
@@ -281,7 +281,7 @@ def test_too_many_that_wait_are_sent_away(opa: TestClient) -> None:
     assert opa.get("/v1/data/aip/config").status_code == 200
 
 
-def test_counters_are_for_prometheus(opa: TestClient) -> None:
+def test_metrics_are_in_prometheus_format(opa: TestClient) -> None:
     opa.get("/v1/config")
     text = opa.get("/metrics").text
     assert 'http_requests_total{handler="config",code="200"}' in text

@@ -106,7 +106,7 @@ def test_the_policy_in_force_answers_until_the_process_is_asked_to_end(tmp_path:
         (("--host", "localhost", "--token", "LONG"), "localhost is not an IP address"),
     ],
 )
-def test_what_cannot_be_served_is_said(
+def test_invalid_serve_options_exit_with_a_message(
     given: tuple[str, ...],
     problem: str,
     tmp_path: Path,
@@ -132,7 +132,7 @@ def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(in_force, "LOOK_EVERY_S", 0.001)
 
 
-def test_where_nothing_was_brought_into_force_the_shipped_policy_is_served(tmp_path: Path) -> None:
+def test_shipped_policy_is_served_by_default(tmp_path: Path) -> None:
     assert PolicyFollower(Home(tmp_path), {}).bundle.digest == rollout.read(rollout.shipped()).digest
 
 
@@ -152,7 +152,7 @@ async def test_a_policy_that_comes_into_force_is_served_from_then_on(tmp_path: P
     await engine.close()
 
 
-async def test_one_that_cannot_be_served_ends_the_service_rather_than_answer_with_the_old_one(
+async def test_uncertified_new_policy_ends_the_service(
     tmp_path: Path,
 ) -> None:
     home = Home(tmp_path)
@@ -173,7 +173,7 @@ async def test_one_that_cannot_be_served_ends_the_service_rather_than_answer_wit
 # Limits ---------------------------------------------------------------------------------------------------------------
 
 
-def test_who_asks_too_often_is_told_and_served_again_a_second_later(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rate_limited_client_gets_429_and_is_served_a_second_later(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = 0.0
     monkeypatch.setattr(importlib.import_module("aip.protocols.opa.app"), "REQUESTS_PER_S_MAX", 2)
     made = app(server, token=TOKEN, clock_ns=lambda: int(now_s * 1e9))
@@ -183,7 +183,7 @@ def test_who_asks_too_often_is_told_and_served_again_a_second_later(monkeypatch:
         assert ask(port, "GET", "/health") == (200, {})
 
 
-def test_a_body_that_does_not_come_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incomplete_request_body_times_out_with_408(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(importlib.import_module("aip.protocols.opa.app"), "REQUEST_S_MAX", 0.05)
     with served(app(server, token=TOKEN)) as port:
         connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)

@@ -95,7 +95,7 @@ async def test_other_errors_are_not_the_payers(
         (400, [], State.UNKNOWN),
     ],
 )
-async def test_only_a_clear_no_ends_a_settlement(
+async def test_only_a_definite_rejection_fails_a_settlement(
     answering: Answering, status: int, body: Any, state: State
 ) -> None:
     assert (await answering(status, body).settle(b"{}", "0x1", "eip155:1")).state is state
@@ -167,6 +167,6 @@ def test_an_unfit_secret_is_refused_and_not_repeated(login: dict[str, Any]) -> N
         },
     ],
 )
-def test_a_login_that_cannot_be_obeyed_is_refused(login: dict[str, Any]) -> None:
+def test_invalid_facilitator_login_is_refused(login: dict[str, Any]) -> None:
     with pytest.raises(ValidationError):
         FacilitatorSettings(**login)

@@ -128,7 +128,7 @@ def test_the_facilitator_of_the_tests_checks_signatures_as_the_chain_does() -> N
         (encoded(changed("0x12", "payload", "authorization", "nonce")), "`nonce`"),
     ],
 )
-def test_what_is_no_payment_is_refused(header: str, message: str) -> None:
+def test_malformed_payment_is_refused(header: str, message: str) -> None:
     with pytest.raises(PaymentMalformed, match=message) as refused:
         read(header, TERMS)
     assert refused.value.hint
@@ -154,7 +154,7 @@ def test_a_payment_for_other_terms_is_refused(path: tuple[str, ...], value: str,
     assert refused.value.hint
 
 
-def test_a_payment_is_good_for_a_time() -> None:
+def test_payment_is_valid_only_within_its_time_window() -> None:
     payment = read(encoded(PAYMENT), TERMS)
     assert payment.left_s(1_740_672_094.0, 30.0) == 30.0
     for now, reason in ((1_740_672_088.0, "early"), (1_740_672_124.0, "expired")):
