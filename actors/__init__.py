@@ -7,5 +7,5 @@ requests that each one answers. The package is `aip.actors`, so that a program m
 import importlib
 import sys
 
-if __name__ != "aip.actors":  # The checkout is on the path, and a program uses the former name.
+if __name__ != "aip.actors":  # A program has the checkout on its path and imports this package as `actors`.
     sys.modules[__name__] = importlib.import_module("aip.actors")

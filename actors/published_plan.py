@@ -16,9 +16,9 @@ call ends with a question and is repeated with the answer, while the run goes on
 may not, or do not answer, the run waits for `aip approve`, and the call for the run. No call is open between a question and its
 answer, so a caller who leaves then has not answered, and cancels nothing.
 
-The run counts against the quota of the home's own project, and its messages are sent on behalf of the person who called. Only
-clients can call: for an agent, the run would neither spend its caller's budget nor be bound by the limits of its credential. In a
-plan, a task with `plan:` does both.
+The run counts against the quota of the data directory's own project, and its messages are sent on behalf of the person who
+called. Only clients can call: for an agent, the run would neither spend its caller's budget nor be bound by the limits of its
+credential. In a plan, a task with `plan:` does both.
 """
 
 from __future__ import annotations
@@ -68,11 +68,11 @@ from .records.run_spec import RunSpec, Submitter, read_spec, renamed
 from .records.running import find, sockets_of
 from .runs.sub_run import outputs_of, views
 
-CLIENT = "client/"  # Senders that are no agents.
-REASON_S = 0.2  # Of the caller's time, kept to tell it which run goes on.
-PROGRESS_EVERY_S = 0.25  # A person reads it.
-RUNNING_SHOWN_MAX = 3  # Names of tasks in a progress message.
-ACT_S = 10.0  # The process of a run that rested starts within some seconds.
+CLIENT = "client/"  # The address prefix of senders that are not agents.
+REASON_S = 0.2  # This much of the caller's time is reserved to tell it which run continues.
+PROGRESS_EVERY_S = 0.25  # The pause between progress reports, which are meant for people.
+RUNNING_SHOWN_MAX = 3  # The most task names in a progress message.
+ACT_S = 10.0  # A passivated run's process starts within this time.
 APPROVE = "approve"
 DECISION = {"type": "string", "enum": [APPROVE, "deny"]}
 
@@ -83,12 +83,12 @@ class PublishedPlanConfig(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True)
 
     template: str  # The id under which the specification of its runs is stored.
-    folder: str  # Where relative paths among the arguments begin.
+    folder: str  # The base folder for relative paths in the arguments.
     manifest: dict[str, Any]
 
 
 def templates(home: Home) -> Home:
-    """Where the specifications of published plans are."""
+    """Return the directory that stores the specifications of published plans."""
     return Home(stores.PUBLISHED.at(home))
 
 
@@ -103,7 +103,7 @@ class PublishedPlan(Agent):
     async def on_start(self, ctx: Context) -> None:
         self._home = Home.find()
         record = find(self._home)
-        assert record is not None  # This process is a part of it.
+        assert record is not None  # This process is part of the running platform.
         self._peers = Peers(sockets_of(record))
         self._is_leaving = False
 
@@ -115,8 +115,8 @@ class PublishedPlan(Agent):
         return self.config.manifest
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
-        known = self.config.manifest["capabilities"].get(capability)
-        if known is None:
+        spec = self.config.manifest["capabilities"].get(capability)
+        if spec is None:
             return await super().handle(capability, arguments, ctx)
         if not ctx.sender.startswith(CLIENT):
             raise UsageError(
@@ -128,7 +128,7 @@ class PublishedPlan(Agent):
             submitted = asyncio.ensure_future(asyncio.to_thread(self._begun_before, wait.run, ctx))
         elif problems := [
             f"{'.'.join(map(str, path)) or 'it'} {text}"
-            for path, text in violations(arguments, known["input"])
+            for path, text in violations(arguments, spec["input"])
         ]:
             raise InvalidPayload(f"{capability}: {'; '.join(problems)}", problems=problems)
         else:
@@ -154,7 +154,7 @@ class PublishedPlan(Agent):
             ) from None
 
     def _begun_before(self, run: str, ctx: Context) -> str:
-        """`run`, if this person began it by a call of this plan, in any version. Raises `NotFound`."""
+        """Return `run` if this person started it by calling any version of this plan. Otherwise raise `NotFound`."""
         with contextlib.suppress(NotFound):
             if RUN.match(run):
                 spec = read_spec(self._home, run)
@@ -181,7 +181,7 @@ class PublishedPlan(Agent):
         return run
 
     def _spec(self, arguments: Mapping[str, Any], ctx: Context) -> RunSpec:
-        """The specification of a run, from the template."""
+        """Build a run's specification from the published template."""
         try:
             template = read_spec(templates(self._home), self.config.template)
         except NotFound:
@@ -203,12 +203,12 @@ class PublishedPlan(Agent):
         )
 
     async def _outcome(self, run: str, ctx: Context) -> Any:
-        """The run's outputs. Raises the error that made it fail, and `InputNeeded` with what a gate asks."""
-        told: tuple[float, str] | None = None
+        """Wait for the run and return its outputs. Raise its error if it fails, and `InputNeeded` for a gate's question."""
+        reported: tuple[float, str] | None = None
         left_open: set[str] = set()  # Gates that the caller did not decide.
         async for view in views(self._peers, self._home, run):
-            if told != (told := progress(view)):
-                await ctx.progress(*told)
+            if reported != (reported := progress(view)):
+                await ctx.progress(*reported)
             for gate in view["gates"]:
                 name = gate_name(view, gate["task"])
                 if name not in left_open and not await self._decide(run, gate, name, ctx):
@@ -218,7 +218,7 @@ class PublishedPlan(Agent):
         return outputs_of(view, run)
 
     async def _decide(self, run: str, gate: GateView, name: str, ctx: Context) -> bool:
-        """Ask the caller what a gate asks, and answer it. False if they may not, or do not want to."""
+        """Ask the caller a gate's question and submit the answer. Return False if they may not decide, or decline."""
         person = ctx.principal
         if not is_decidable(of_gate(run, gate)["kind"]):
             return False
@@ -226,7 +226,7 @@ class PublishedPlan(Agent):
             return False
         of_agent = "schema" in gate
         if not gate["approvers"] and not of_agent and _role(ctx) is Role.USER:
-            return False  # An end user approves only where the gate says so.
+            return False  # An end user may approve only if the gate names approvers.
         try:
             answer = await ctx.question(gate["question"], gate["schema"] if of_agent else DECISION, name=name)
             approve, answer = (True, answer) if of_agent else (answer == APPROVE, None)
@@ -240,7 +240,7 @@ class PublishedPlan(Agent):
         return True
 
     async def _revived(self, run: str, verb: str) -> RunClient:
-        """The client of a run that can take this command. One that rests has no process before it is revived."""
+        """Revive a run if it is passivated, so that it can take this command, and return its client."""
         await OrchestratorClient(self._peers, timeout_s=ACT_S).revive(run, verb, is_bound=True)
         return RunClient(self._peers, run, timeout_s=ACT_S)
 
@@ -259,12 +259,12 @@ def _role(ctx: Context) -> Role:
 
 
 def gate_name(view: RunView, task: str) -> str:
-    """The name of what a gate asks, which no other question has: an answer must not count for a second gate."""
+    """Return a unique name for a gate's question, so that an answer cannot count for a second gate."""
     return f"{view['run']}.{list(view['tasks']).index(task)}.{view['tasks'][task]['generation']}"
 
 
 def progress(view: RunView) -> tuple[float, str]:
-    """How far a run is, and its progress in words."""
+    """Return a run's progress as a fraction and as text."""
     tasks = view["tasks"]
     ended = [task["finished_at_s"] is not None for task in tasks.values()]
     running = {name: task for name, task in tasks.items() if task["state"] == "running"}
@@ -283,7 +283,7 @@ def progress(view: RunView) -> tuple[float, str]:
 
 
 def _share(task: TaskView) -> float:
-    """The part of a running task that is done, as far as it is known."""
+    """Return the completed fraction of a running task, as far as it is known."""
     if items := task.get("items"):
         return items["done"] / max(1, items["total"])
     return (task.get("progress") or {}).get("fraction") or 0.0

@@ -5,9 +5,9 @@
 
 `sandboxed_entry` makes these from a plan. `PoolSpec.is_sandboxed` checks that a pool has no other agents.
 
-The cell never imports the agent's module, and has its folder not on its path. Guard, mailbox, deadline, budget and audit are
-the cell's, as for any agent. A turn that has passed them continues in the sandbox, and the agent's requests there come back as
-host calls of that turn.
+The cell never imports the agent's module, and its folder is not on the cell's path. The cell provides guard, mailbox, deadline,
+budget and audit, as for any agent. A turn that has passed them continues in the sandbox, and the agent's requests there come
+back as host calls of that turn.
 
     the sandbox                             this agent
     cannot be isolated on this machine      does not start: the caller gets `HostFeatureMissing`
@@ -52,7 +52,7 @@ from aip.runtime.terms import API_VERSIONS, PLAIN, STATED_VERSION, V2, Approval,
 
 from .records.pool import SANDBOXED, SANDBOXED_REENTRANT
 
-LOSSES_MAX = 5  # Within the window; more is a crash loop, in which each start costs 0.2 s.
+LOSSES_MAX = 5  # More losses within the window are a crash loop, in which each start costs 0.2 s.
 LOSS_WINDOW_S = 60.0
 CAPABILITIES_MAX = 1_000
 
@@ -95,7 +95,7 @@ class SandboxedConfig(BaseModel):
     manifest: dict[str, Any]
     config: dict[str, Any] = Field(default_factory=dict)
     limits: dict[str, int] = Field(default_factory=dict)
-    demand: list[str] | None = None  # None: `aip.compute.sandbox.DEFAULT`.
+    demand: list[str] | None = None  # None means `aip.compute.sandbox.DEFAULT`.
     image: str = ""  # "" for a sandbox with this machine's own Python.
 
     @field_validator("limits")
@@ -112,26 +112,26 @@ class SandboxedConfig(BaseModel):
 
 @cache
 def host_features() -> HostFeatures:
-    """The isolation features of this machine, tested once in the life of a process."""
+    """Return the isolation features of this machine, which are probed once per process."""
     return probe()
 
 
 def inspect_confined(
     folder: Path, entries: Sequence[str], variables: Mapping[str, str] | None = None
 ) -> dict[str, dict[str, Any]]:
-    """The manifests of trusted code for a rehearsal."""
+    """Read the manifests of trusted code inside a sandbox, for a rehearsal."""
     with working_copy(folder) as whole:
         return inspect_for_playback(whole, entries, host_features(), random.Random(os.urandom(16)), variables)
 
 
 @cache
 def remove_old_containers() -> None:
-    """Remove containers whose cells were killed, once in the life of a process that uses images."""
+    """Remove containers whose cells were killed. This runs once in each process that uses images."""
     remove_leftovers(host_features().podman)
 
 
 class LossCounter:
-    """Counts how often a sandbox was lost lately. Pure."""
+    """Counts how often a sandbox was lost recently, to detect a crash loop."""
 
     def __init__(self) -> None:
         self._times: deque[float] = deque(maxlen=LOSSES_MAX + 1)
@@ -148,7 +148,7 @@ class LossCounter:
 class Sandboxed(Agent):
     """An agent in a sandbox that handles one message at a time."""
 
-    _is_sandboxed = True  # For `state_labels.py`.
+    _is_sandboxed = True  # `state_labels.py` reads this flag.
     Config = SandboxedConfig
     config: SandboxedConfig
     open_ended: ClassVar[bool] = True
@@ -179,11 +179,11 @@ class Sandboxed(Agent):
         return self.config.manifest
 
     def terms_of(self, capability: str) -> Terms:
-        known = self._known.capabilities.get(capability)
-        if known is None:
+        spec = self._known.capabilities.get(capability)
+        if spec is None:
             return PLAIN
-        approval = None if known.approval is None else Approval.from_json(known.approval)
-        return Terms(known.durable, known.effect, approval, known.input, known.doc)
+        approval = None if spec.approval is None else Approval.from_json(spec.approval)
+        return Terms(spec.durable, spec.effect, approval, spec.input, spec.doc)
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
         known = await self._admit(capability, ctx)
@@ -199,7 +199,7 @@ class Sandboxed(Agent):
     async def handle_stream(
         self, capability: str, arguments: dict[str, Any], ctx: Context
     ) -> AsyncGenerator[Any, None]:
-        """The same for a streaming capability."""
+        """Run a streaming capability in the sandbox, and yield its parts."""
         known = await self._admit(capability, ctx)
         sandbox = await self._living(ctx)
         try:
@@ -226,7 +226,7 @@ class Sandboxed(Agent):
         return known
 
     async def _living(self, ctx: Context) -> Sandbox:
-        """The sandbox, restarted if it has died. Concurrent callers wait for one start."""
+        """Return the sandbox, restarting it if it has died. Concurrent callers wait for one start."""
         async with self._starting:
             if self._sandbox.alive:
                 return self._sandbox
@@ -243,13 +243,15 @@ class Sandboxed(Agent):
 
     async def _open(self, ctx: Context) -> Sandbox:
         config = self.config
-        means = await asyncio.to_thread(host_features)
+        features = await asyncio.to_thread(host_features)
         demand = Demand() if config.demand is None else Demand.of(config.demand)
         limits = msgspec.convert(config.limits, SandboxLimits)
         rng = random.Random(os.urandom(16))
-        if config.image and means.podman:
+        if config.image and features.podman:
             await asyncio.to_thread(remove_old_containers)
-        sandbox = await Sandbox.open(means, demand, limits, config.code_root, rng, self._keep, config.image)
+        sandbox = await Sandbox.open(
+            features, demand, limits, config.code_root, rng, self._keep, config.image
+        )
         try:
             await sandbox.load(config.entry, config.config)
             await sandbox.turn(ctx, "start", restored=self._saved)
@@ -265,7 +267,7 @@ class Sandboxed(Agent):
 
 
 class SandboxedReentrant(Sandboxed):
-    """The same for an agent whose manifest allows several messages at a time."""
+    """An agent in a sandbox whose manifest allows several messages at a time."""
 
     reentrant: ClassVar[bool] = True
 
@@ -278,8 +280,8 @@ def sandboxed_entry(
     limits: Mapping[str, int],
     image: str = "",
 ) -> tuple[str, dict[str, Any]]:
-    """The class and configuration that a pool has for an untrusted agent."""
-    given = {
+    """Return the class entry and configuration under which a pool hosts an untrusted agent."""
+    settings = {
         "entry": entry,
         "code_root": str(code_root),
         "manifest": dict(manifest),
@@ -287,7 +289,7 @@ def sandboxed_entry(
         "limits": dict(limits),
         "image": image,
     }
-    return SANDBOXED_REENTRANT if manifest["reentrant"] else SANDBOXED, given
+    return SANDBOXED_REENTRANT if manifest["reentrant"] else SANDBOXED, settings
 
 
 def _too_late(ctx: Context, capability: str, known: KnownCapability) -> DeadlineExceeded:

@@ -1,13 +1,14 @@
-"""The process of the audit log: takes batches of entries, makes them durable, signs checkpoints, and has witnesses cosign them.
-The keeper of the keys that nodes hold lives in it (`keys/keeper.py`).
+"""The audit log process: receives batches of entries, makes them durable, signs checkpoints and has witnesses cosign them.
+
+It also hosts the keeper of the keys that nodes hold (`keys/keeper.py`).
 
 An entry is signed within a second, or after a thousand entries. One checkpoint is signed at a time, so that under load each
 covers all that came during the last one. Witnesses cosign the latest checkpoint in the background (`nodes/witnesses.py`): a
 slow one delays nothing. Sealed segments are compressed in the background too.
 
-Content and personal values are sealed before they are written (`sealing.py`). If the log does not open or its disk fails,
-`append` is not answered. Every effect waits for its record, so there are no effects then. On a full disk the last room
-is for durable entries, such as kill orders and removals; others wait with their producers.
+Content and personal values are encrypted before they are written (`sealing.py`). If the log cannot be opened or its disk fails,
+`append` does not return. Every effect waits for its record, so no effects happen then. On a nearly full disk the remaining
+space is reserved for durable entries, such as kill orders and removals; other entries wait in their producers.
 """
 
 from __future__ import annotations
@@ -61,9 +62,9 @@ if TYPE_CHECKING:
 
 CHECKPOINT_EVERY_S = 1.0  # An entry is protected by the hash chain alone until a signature covers it.
 CHECKPOINT_ENTRIES = 1_000
-INDEX_EVERY_S = 5.0  # A query updates the index itself; this keeps that short.
+INDEX_EVERY_S = 5.0  # A query updates the index first; periodic updates keep that step short.
 COMPRESS_EVERY_S = 5.0
-COMPRESS_AGAIN_S = 60.0  # After a failure, such as a full disk.
+COMPRESS_AGAIN_S = 60.0  # The pause after a failed compression, such as on a full disk.
 
 
 class AuditLog(Process):
@@ -81,13 +82,13 @@ class AuditLog(Process):
             log_path(home.audit), self._settings.value.keep_messages_mib * MIB
         )
         self._message_records.trim()  # The setting may have become smaller.
-        self._messages_error = ""  # Why messages cannot be kept now, which is reported once.
+        self._messages_error = ""  # The last error from storing messages. A failure is reported only once.
         self._syncing, self._signing, self._sealing = asyncio.Lock(), asyncio.Lock(), asyncio.Lock()
         self._moving = asyncio.Lock()  # Held to compress, archive or drop segments.
         self._many_unsigned = asyncio.Event()
-        there = witnesses_of(home, self.clock)
+        witnesses = witnesses_of(home, self.clock)
         self._cosigning = Cosigner(
-            self.peers, self._signer.verifier, self._writer.tree, self.feed.note, there
+            self.peers, self._signer.verifier, self._writer.tree, self.feed.note, witnesses
         )
         self._keeper: Keeper | None = None
 
@@ -149,7 +150,7 @@ class AuditLog(Process):
             await self._sync()
 
     def _keep(self, first: int, flushes: dict[bytes, bytes]) -> None:
-        """Keep the messages behind the entries. If that fails, the log continues without them."""
+        """Store the messages that the entries refer to. If that fails, the log continues without them."""
         try:
             self._message_records.keep(first, flushes)
         except OSError as error:
@@ -164,7 +165,7 @@ class AuditLog(Process):
         await (self._sync_disk() if self.replicas is None else self.replicas.majority(self._sync_disk()))
 
     async def _sync_disk(self) -> None:
-        """One fsync serves all callers that wait."""
+        """Flush the log to disk. One fsync serves all waiting callers."""
         wanted = self._writer.size
         async with self._syncing:
             if self._writer.durable < wanted:
@@ -184,7 +185,7 @@ class AuditLog(Process):
                 async with asyncio.timeout(CHECKPOINT_EVERY_S):
                     await self._many_unsigned.wait()
             except TimeoutError:
-                pass  # A second without many entries: sign for the few.
+                pass  # Few entries arrived within the interval; sign them anyway.
             self._many_unsigned.clear()
             if self._writer.size > self._writer.signed:
                 try:
@@ -196,7 +197,7 @@ class AuditLog(Process):
                     trouble = str(error)
 
     async def _sign(self) -> str:
-        size = self._writer.size  # Later entries may be on this disk, and not on the replicas.
+        size = self._writer.size  # Later entries may be on this disk but not yet on the replicas.
         await self._sync()
         async with self._signing:
             if (statement := self._writer.statement(size)) is not None:
@@ -246,15 +247,15 @@ class AuditLog(Process):
             going = await asyncio.to_thread(archive.due, path, keep_days, time.time(), self._writer.signed)
             if not dry_run:
                 going = going[: archive.SEGMENTS_AT_ONCE_MAX]
-            found = await asyncio.to_thread(archive.summary, path, going)
+            summary = await asyncio.to_thread(archive.summary, path, going)
             if going and not dry_run:
                 self._writer.enter(time.time(), ARCHIVED, self._writer.origin, archive.detail(going, by))
                 await self._sync()
                 await asyncio.to_thread(archive.move, path, going)
-        return found
+        return summary
 
     async def _compress_on(self, path: Path) -> None:
-        """Compress sealed segments: those from before the start, then each new one. A plain one is as good, only larger."""
+        """Compress closed segments, first the existing ones and then each new one. An uncompressed segment is still valid."""
         done, trouble = 0, ""  # All segments before this entry are compressed.
         while True:
             await asyncio.sleep(COMPRESS_AGAIN_S if trouble else COMPRESS_EVERY_S)
@@ -273,13 +274,13 @@ class AuditLog(Process):
 
     async def _index_on(self, folder: Path) -> None:
         """Keep the index up to date. The log does not depend on it: the index can be rebuilt from the log."""
-        seen = -1
+        indexed = -1
         while True:
             await asyncio.sleep(INDEX_EVERY_S)
-            if (size := self._writer.size) != seen and not self._reserve.is_low():
+            if (size := self._writer.size) != indexed and not self._reserve.is_low():
                 try:
                     await asyncio.to_thread(_catch_up, folder)
-                    seen = size
+                    indexed = size
                 except (OSError, sqlite3.OperationalError):
                     continue  # The disk is full, or the index busy.
                 except Corrupt as error:

@@ -1,4 +1,4 @@
-"""Encrypts the content and the personal values of notes, before the log has them (`aip/governance/audit/content.py`)."""
+"""Encrypts content and personal values in audit events before they are logged (`aip/governance/audit/content.py`)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from aip.storage.settings import Home
 
 from ..ipc.platform_keys import credentials_of
 
-RUNS_MAX = 10_000  # Whose submitters are cached.
+RUNS_MAX = 10_000  # The most runs whose submitters are cached.
 
 
 class Sealer:
@@ -46,23 +46,26 @@ class Sealer:
 
     @cached_property
     def _open_keys(self) -> dict[str, str]:
-        """An effect ends under the key with which it began, which an earlier version has not masked."""
+        """Map the keys of unfinished effects to their logged form.
+
+        An effect must end under the key that it began with, and older logs hold keys unmasked.
+        """
         with suppress(AIPError, OSError):
-            shown, begun = (
+            disclose, begun = (
                 Disclosure.of(self._home),
                 unended_effects(about_effects(log_path(self._home.audit))),
             )
-            return {shown(dict(one))["detail"].get("key"): one["detail"].get("key") for one in begun}
+            return {disclose(dict(entry))["detail"].get("key"): entry["detail"].get("key") for entry in begun}
         return {}
 
     def _read_submitter(self, run: str) -> str:
-        """Empty for a service, which works for others."""
+        """Return the user who submitted a run, or "" for a service, which works on behalf of others."""
         from ..records.run_spec import ownership
 
         try:
-            known = ownership(self._home, run)
+            owner = ownership(self._home, run)
         except (AIPError, OSError, msgspec.DecodeError):
             return ""
-        if known.submitted_by.startswith("run/"):
-            return self._submitter(known.submitted_by.removeprefix("run/"))
-        return known.submitted_by if known.submitted_by.startswith("user:") and not known.serves else ""
+        if owner.submitted_by.startswith("run/"):
+            return self._submitter(owner.submitted_by.removeprefix("run/"))
+        return owner.submitted_by if owner.submitted_by.startswith("user:") and not owner.serves else ""

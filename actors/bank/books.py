@@ -1,4 +1,4 @@
-"""The books of a home, with their journal."""
+"""The bank's ledger, stored in a journal in the data directory."""
 
 from __future__ import annotations
 
@@ -21,6 +21,6 @@ class StoredBooks(Books):
             self.fold(kind, payload)
 
     async def commit(self, written: list[Written]) -> None:
-        """Write, and wait until it is on disk."""
+        """Write the records and wait until they are on disk."""
         self.write(written)
         await self.journal.durable()

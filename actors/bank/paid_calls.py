@@ -1,15 +1,15 @@
-"""Paid calls: an anonymous client calls what is offered to anyone, and pays by x402 (`aip.protocols.x402`).
+"""Paid calls: an anonymous client calls a public offer and pays by x402 (`aip.protocols.x402`).
 
     verify → hold → call the agent → settle → answer → the gateway has sent it
 
-The money enters the books through `outside:x402`. The payer's address is the key of his agent, so payers share no state.
+The money enters the books through `outside:x402`. The payer's address is the key of the agent, so payers share no state.
 
 Guarantees
-  - One payment, one call: of two requests with the same payment one is refused, also if both come at once.
+  - One payment, one call: of two requests with the same payment one is refused, even if both arrive at once.
   - An answer is handed over only when it is paid. A call that fails costs nothing, and its payment can be used again.
-  - A settlement without an answer is in doubt. It is on disk before it is asked for, and asked for again until it is answered.
-    Whoever sends the same request again meanwhile has his answer as soon as it is settled.
-  - If the gateway ends before it has sent an answer, the payer has it by sending the same request again. It must be the same
+  - An unanswered settlement is in doubt. It is on disk before it is requested, and is retried until it is answered.
+    A payer who repeats the request meanwhile gets the answer as soon as it is settled.
+  - If the gateway exits before it has sent an answer, the payer gets it by sending the same request again. It must be the same
     call, because a payment that was settled can be read on the chain.
 
 A refusal proves nothing once a settlement was in doubt: the facilitator may have settled it the first time, and call a signature
@@ -52,14 +52,14 @@ if TYPE_CHECKING:
 
 
 ACCOUNT = "outside:x402"
-SETTLE_S = 30.0  # A payment must be good for so long after the call.
+SETTLE_S = 30.0  # A payment must remain valid for this long after the call.
 AGAIN = Backoff(initial_s=5.0, max_s=3_600.0)
-SENT_WITHIN_S = 5.0  # An answer whose gateway has not reported until then is lost.
-ASKED_AT_ONCE = 10  # Settlements in doubt that are asked for in one round.
+SENT_WITHIN_S = 5.0  # An answer counts as lost if the gateway has not confirmed sending it within this time.
+ASKED_AT_ONCE = 10  # The most in-doubt settlements that are retried in one round.
 
 
 class _Asked(msgspec.Struct, frozen=True):
-    """The last answer about a settlement, in words. Kept in memory."""
+    """The facilitator's last reply about a settlement, and when to retry. Kept in memory."""
 
     word: str = ""
     failures: int = 0
@@ -80,8 +80,8 @@ class PaidCalls:
         self._answered: dict[str, asyncio.Event] = {}  # Set when the answer is sent.
 
     async def close(self) -> None:
-        for one in self._facilitators.values():
-            await one.close()
+        for facilitator in self._facilitators.values():
+            await facilitator.close()
 
     async def buy(
         self,
@@ -93,7 +93,7 @@ class PaidCalls:
         facilitator: str,
         timeout_s: float = 60.0,
     ) -> Sold:
-        """Call what `offer` (PROJECT/NAME) sells to anyone: the answer, what it cost, the transaction, and the sale for `sent`.
+        """Call the public `offer` (PROJECT/NAME). Return the answer, its cost, the transaction and the sale id for `sent`.
 
         `buyer` and `key` are the payer and the id of the `payment`, which fits the terms that the gateway has named. Raises
         `NotFound`, `PaymentNeeded`, `FacilitatorFailed`, `SettlementInDoubt`, and the agent's error.
@@ -139,10 +139,10 @@ class PaidCalls:
             account, until = account_of(seller.name), now + timeout_s + SETTLE_S
             books.write(books.hold(Entry(id, now, ACCOUNT, account, sold.usd_micro, offer, until=until)))
             try:
-                asked = Settlement(
+                pending = Settlement(
                     id, now, facilitator, payment.request, offer, payment.payer, payment.network, call
                 )
-                settlement = books.settle(asked)
+                settlement = books.settle(pending)
                 answer = await self._sales.call(offer, seller, sold, buyer, arguments, timeout_s, payment.id)
             except BaseException:
                 books.write(books.void(id, bank.clock()))
@@ -161,7 +161,7 @@ class PaidCalls:
 
     @handles(BankClient.sent)
     async def _sent(self, sale: str) -> None:
-        # The answer does not wait for this record: after a crash at this moment the payer can fetch his answer again.
+        # The answer does not wait for this record: after a crash here, the payer can fetch the answer again.
         self._books.write(self._books.close(sale))
         if (answered := self._answered.pop(sale, None)) is not None:
             answered.set()
@@ -190,7 +190,7 @@ class PaidCalls:
             )
 
     def _settle(self, id: str, *, is_first: bool = False) -> asyncio.Task[Outcome]:
-        """Ask for a settlement, once at a time."""
+        """Return the task that requests this settlement, starting it unless it is already running."""
         task = self._settling.get(id)
         if task is None:
             task = self._settling[id] = self._bank.task(self._ask(id, is_first=is_first))
@@ -199,19 +199,26 @@ class PaidCalls:
 
     async def _ask(self, id: str, *, is_first: bool) -> Outcome:
         bank, books = self._bank, self._books
-        one, held = books.settlements[id], books.held[id]
-        facilitator = self._facilitator(one.url)
-        await books.journal.durable()  # Whatever dies now: it is known that somebody may have paid.
-        outcome = await facilitator.settle(one.request, one.payer, one.network)
+        settlement, held = books.settlements[id], books.held[id]
+        facilitator = self._facilitator(settlement.url)
+        # Record first that the payer may have paid, so that this survives any crash.
+        await books.journal.durable()
+        outcome = await facilitator.settle(settlement.request, settlement.payer, settlement.network)
         if is_first and outcome.state is State.UNKNOWN:
-            is_first = False  # Asked once more, as the official server does: it may be a matter of seconds.
-            outcome = await facilitator.settle(one.request, one.payer, one.network)
+            # Retry once, as the official server does: settlement may need only a few more seconds.
+            is_first = False
+            outcome = await facilitator.settle(settlement.request, settlement.payer, settlement.network)
         now = bank.clock()
         if outcome.state is State.PAID:
             self._asked[id] = _Asked(outcome.word)
             await books.commit(books.post(id, held.usd_micro, now))
-            detail = {"buyer": one.payer, "usd_micro": held.usd_micro, "transaction": outcome.word, "id": id}
-            bank.feed.note("bank.sale", one.purpose, detail)
+            detail = {
+                "buyer": settlement.payer,
+                "usd_micro": held.usd_micro,
+                "transaction": outcome.word,
+                "id": id,
+            }
+            bank.feed.note("bank.sale", settlement.purpose, detail)
         elif is_first:
             books.write([*books.void(id, now), *books.close(id)])
         else:
@@ -221,11 +228,11 @@ class PaidCalls:
         return outcome
 
     def ask_again(self) -> None:
-        """Ask for settlements in doubt whose time has come."""
+        """Retry the in-doubt settlements that are due."""
         now, books = self._bank.clock(), self._books
-        for known in (self._asked, self._answered):
-            for id in known.keys() - books.settlements.keys():
-                del known[id]
+        for table in (self._asked, self._answered):
+            for id in table.keys() - books.settlements.keys():
+                del table[id]
         due = [id for id in self._in_doubt() if self._asked.get(id, _Asked()).next_at <= now]
         for id in due[:ASKED_AT_ONCE]:
             self._settle(id)
@@ -258,12 +265,12 @@ class PaidCalls:
             raise NotFound(f"no settlement {id[:80]!r} is in doubt", hint="see `aip bank doubts`")
         if id in self._settling:
             raise UsageError(f"{id} is being asked for at this moment", hint="try again in a minute")
-        now, one, usd_micro = bank.clock(), books.settlements[id], books.held[id].usd_micro
+        now, settlement, usd_micro = bank.clock(), books.settlements[id], books.held[id].usd_micro
         await books.commit(
             books.post(id, usd_micro, now) if is_paid else [*books.void(id, now), *books.close(id)]
         )
         bank.feed.note(
-            "bank.decided", one.purpose, {"id": id, "paid": is_paid, "usd_micro": usd_micro, "by": by}
+            "bank.decided", settlement.purpose, {"id": id, "paid": is_paid, "usd_micro": usd_micro, "by": by}
         )
 
     def _facilitator(self, url: str) -> Facilitator:
@@ -276,7 +283,7 @@ class PaidCalls:
         return self._facilitators[url]
 
     def _login(self, url: str) -> dict[str, str]:
-        from aip.protocols.x402.login import login_headers  # So do its signatures.
+        from aip.protocols.x402.login import login_headers  # Its signature code is slow to import.
 
         self._settings.poll()
         return login_headers(self._settings.value, self._vault, url, self._bank.clock())
@@ -286,7 +293,7 @@ class PaidCalls:
         return LiveSettings(self._bank.site.home, NAME, FacilitatorSettings(), self._bank.feed.note)
 
     def _note_fault(self, error: AIPError) -> None:
-        """Note a fault once, however many strangers meet it."""
+        """Audit a fault once, however many anonymous clients run into it."""
         if error.message != self._fault:
             self._fault = error.message
             self._bank.feed.note("settings.refused", FILE, {"section": NAME, "error": str(error)})

@@ -1,7 +1,7 @@
 """The bank: a process that keeps the books of `aip.economy.bank` in a journal.
 
-It answers when a payment is on disk (fsync); payments that wait together share one. It lives from its first use on. It
-refuses requests of cells: money moves for clients of the platform's owner and for the gateway.
+It answers once a payment is on disk; concurrent payments share one fsync. It starts at its first use. It refuses requests from
+cells: only the platform owner's clients and the gateway may move money.
 
 `sales.py` sells to projects, `paid_calls.py` to anonymous clients.
 """
@@ -43,7 +43,7 @@ from .sales import Sales
 from .slot_payments import SlotPayments
 
 UPKEEP_EVERY_S = 5.0
-LEAVE_AFTER_S = 30.0  # Without a sale.
+LEAVE_AFTER_S = 30.0  # The client cell for sales is closed after this long without a sale.
 
 
 class Bank(Process):
@@ -62,11 +62,13 @@ class Bank(Process):
         now = self.clock()
         for id in self.books.held.keys() - self.books.settlements.keys():
             if not id.startswith(slots.SLOTS) or self.books.held[id].until <= now:
-                self.books.write(self.books.void(id, now))  # For sales that ended with the last process.
+                # These sales ended with the previous bank process.
+                self.books.write(self.books.void(id, now))
         self.task(with_room(self._upkeep))
 
     async def closing(self) -> None:
-        self.books.write(slots.pay_others(self.books, (), self.clock()))  # Runs rest with the platform.
+        # Runs pause while the platform is down.
+        self.books.write(slots.pay_others(self.books, (), self.clock()))
         await self._sales.cell.leave(0.0)
         await self._paid_calls.close()
         await self.books.journal.close()
@@ -84,20 +86,24 @@ class Bank(Process):
     async def _transfer(self, payments: list[Payment], /) -> list[Receipt | ErrorRecord]:
         now, ahead = self.clock(), Ahead()
         decided: list[list[Written] | AIPError] = []
-        for one in payments:
+        for payment in payments:
             try:
-                entry = Entry(one.id, now, one.source, one.target, one.usd_micro, one.purpose)
+                entry = Entry(
+                    payment.id, now, payment.source, payment.target, payment.usd_micro, payment.purpose
+                )
                 decided.append(self.books.transfer(entry, ahead))
             except AIPError as refusal:
                 decided.append(refusal)
-        self.books.journal.append(*[record for one in decided if isinstance(one, list) for record in one])
+        self.books.journal.append(
+            *[record for outcome in decided if isinstance(outcome, list) for record in outcome]
+        )
         answers = list(map(self._apply, payments, decided))
-        # Also for a repeat, which may come before the first one is on disk.
+        # A repeated payment waits too, since it may arrive before the first is on disk.
         await self.books.journal.durable()
         return answers
 
     def _apply(self, payment: Payment, decided: list[Written] | AIPError) -> Receipt | ErrorRecord:
-        """Enter a payment that is in the journal into the books and the audit log. Returns its answer."""
+        """Apply a journaled payment to the ledger and the audit log, and return its receipt or error."""
         if isinstance(decided, AIPError):
             return to_record(decided)
         source, target = payment.source, payment.target
@@ -116,8 +122,8 @@ class Bank(Process):
 
     @handles(BankClient.buy)
     async def _buy(self, order: bytes, /) -> bytes:
-        asked: Order | PaidOrder = codec.decode(order)
-        sale = self._paid_calls.buy(**asked) if "payment" in asked else self._sales.buy(**asked)
+        request: Order | PaidOrder = codec.decode(order)
+        sale = self._paid_calls.buy(**request) if "payment" in request else self._sales.buy(**request)
         return codec.encode(await sale, self.site.limits)
 
     @handles(BankClient.allow)
@@ -129,23 +135,23 @@ class Bank(Process):
 
     @handles(BankClient.accounts)
     async def _accounts(self) -> list[BalanceView]:
-        return [_shown(one) for one in self.books.balances()]
+        return [_shown(balance) for balance in self.books.balances()]
 
     @handles(BankClient.statement)
     async def _statement(self, project: str, since: float = 0.0, until: float = 0.0) -> Statement:
         account = account_of(project)
         days = int(since // DAY_S), int(until // DAY_S) if until else USD_MICRO_MAX
-        lines = [_line(one) for one in self.books.statement(account, *days)]
+        lines = [_line(line) for line in self.books.statement(account, *days)]
         return {**_shown(self.books.balance(account)), "lines": lines}
 
     @handles(BankClient.check)
     async def _check(self) -> BooksCheck:
         read, journal = CheckedBooks(), self.books.journal.journal
         replay(journal, read)
-        found = list(problems(read))
+        faults = list(problems(read))
         if read.snapshot() != self.books.snapshot():
-            found.append("the books on disk differ from those in memory")
-        return {"accounts": len(read.balances()), "records": journal.last_index, "problems": found}
+            faults.append("the books on disk differ from those in memory")
+        return {"accounts": len(read.balances()), "records": journal.last_index, "problems": faults}
 
 
 async def _for_clients(handler: Handler, payload: bytes) -> bytes:
@@ -153,8 +159,13 @@ async def _for_clients(handler: Handler, payload: bytes) -> bytes:
     return await handler(payload)
 
 
-def _shown(one: Balance) -> BalanceView:
-    return {"account": one.account, "usd_micro": one.usd_micro, "held": one.held, "credit": one.credit}
+def _shown(balance: Balance) -> BalanceView:
+    return {
+        "account": balance.account,
+        "usd_micro": balance.usd_micro,
+        "held": balance.held,
+        "credit": balance.credit,
+    }
 
 
 def _line(line: Line) -> StatementLine:

@@ -2,13 +2,13 @@
 
     offer → price → hold the buyer's money → call the agent, as a client of the seller's project → pay, or free the money
 
-Projects do not reach each other's agents (B7). What is sold begins anew: the seller's project pays for the work of its agent, by
-its own quota, and gets the price. The buyer's name is the agent's key, so buyers share no state. Strangers buy through
-`paid_calls.py`.
+Projects cannot reach each other's agents (B7), so a sold call is a new call within the seller's project. That project pays for
+its agent's work from its own quota, and receives the price. The buyer's name is the agent's key, so buyers share no state.
+Anonymous clients buy through `paid_calls.py`.
 
 Guarantees
   - An answer is handed over only when it is paid. A call that fails costs nothing.
-  - The same idempotency key is never paid twice. After a crash, what had not been paid is free again.
+  - The same idempotency key is never paid twice. After a crash, money that was held but not paid is released.
   - A seller with a stake pays for broken promises (`stakes.py`).
 """
 
@@ -43,12 +43,12 @@ from ..records.name_resolution import resolve_type
 from .books import StoredBooks
 from .stakes import PromiseBroken, Stakes
 
-TIMEOUT_S_MAX = 3_600.0  # As an attempt of a message.
-GRACE_S = 30.0  # Between the end of a call and that of its hold.
-DEPTH, DEPTH_MAX = "sales", 4  # Label and limit: what is sold may need what others sell, but not in a circle.
-ATTEMPTS_MAX = 1_000  # Of one idempotency key.
-TYPES_FOR_S = 1.0  # A new version of an agent is sold after it at most.
-TYPES_MAX = 10_000  # Remembered so long.
+TIMEOUT_S_MAX = 3_600.0  # The same limit applies to one attempt at a message.
+GRACE_S = 30.0  # A hold on money outlasts its call by this long.
+DEPTH, DEPTH_MAX = "sales", 4  # The label and limit for nested sales. The limit stops cycles.
+ATTEMPTS_MAX = 1_000  # The most attempts with one idempotency key.
+TYPES_FOR_S = 1.0  # Agent types are cached this long, so a new version is sold after at most this delay.
+TYPES_MAX = 10_000  # The most agent types in that cache.
 
 
 class PriceTooHigh(Refused):
@@ -66,7 +66,7 @@ class Sales:
         self.cell = OnDemandCell(self._client)
         self.stakes = Stakes(bank, books, self.projects)
         self._running: dict[str, asyncio.Task[Any] | None] = {}  # By buyer, offer and idempotency key.
-        self._types: dict[tuple[str, str], tuple[str, float]] = {}  # By name and project, and until when.
+        self._types: dict[tuple[str, str], tuple[str, float]] = {}  # (name, project) -> (type, expiry time)
 
     async def buy(
         self,
@@ -79,7 +79,7 @@ class Sales:
         timeout_s: float = 60.0,
         depth: int = 0,
     ) -> Sold:
-        """Call what `offer` (PROJECT/NAME) sells, for the project `buyer`: the answer, and what it cost.
+        """Call `offer` (PROJECT/NAME) for the project `buyer`. Return the answer and its cost.
 
         `by` is the person on whose behalf it is bought, `depth` the number of sales from which this one follows.
         Raises `NotFound`, `PriceTooHigh`, `NoFunds`, `OfferClosed`, `PromiseBroken`, and the agent's error.
@@ -92,7 +92,7 @@ class Sales:
         timeout_s = min(timeout_s, TIMEOUT_S_MAX)
         name = _name(buyer, offer, key)
         id, is_paid = self._payment(name)
-        if is_paid:  # Its answer is fetched again, which breaks no promise.
+        if is_paid:  # The answer is only fetched again, so the seller's stake is not at risk.
             sold = msgspec.structs.replace(sold, stake=0)
         books, now, account = self._books, self._bank.clock(), account_of(buyer)
         pays, stake = sold.usd_micro > 0 and not is_paid, None
@@ -103,7 +103,7 @@ class Sales:
             books.write([*books.hold(price), *(books.hold(stake) if stake else ())])
 
         def end(paid: int, lost: int = 0) -> None:
-            """Pay the price or free it, and so with the stake."""
+            """Pay or release the held price and the held stake."""
             if pays:
                 now = self._bank.clock()
                 books.write([*books.post(id, paid, now), *(books.post(stake.id, lost, now) if stake else ())])
@@ -138,7 +138,7 @@ class Sales:
             running.cancel()
 
     def _payment(self, base: str) -> tuple[str, bool]:
-        """The id of the payment for a call, and whether it has been paid."""
+        """Return the payment id for a call, and whether it has been paid."""
         id = self.attempt(base)
         if id in self._books.held or base in self._running:
             raise PlatformUnavailable(
@@ -147,7 +147,7 @@ class Sales:
         return id, bool(self._books.paid(id))
 
     def attempt(self, base: str) -> str:
-        """The id of the newest payment for a call. A call that failed is paid under a new one."""
+        """Return the id of the newest payment for a call. After a failed call, the next attempt gets a new id."""
         for attempt in range(1, ATTEMPTS_MAX + 1):
             if self._books.paid(id := f"{base}.{attempt}") != 0:
                 return id
@@ -165,17 +165,17 @@ class Sales:
         depth: int = 0,
         name: str = "",
     ) -> Any:
-        """The answer of the agent that is sold, for a buyer such as `project:beta`. `give_up` cancels the task that waits.
+        """Call the offered agent for a buyer such as `project:beta`, and return its answer. `give_up` cancels the waiting task.
 
-        `name` is that of the sale, where the caller has it already.
+        `name` is the id of the sale, if the caller already has it.
         """
-        tenant, own = seller.tenant, buyer.partition(":")[2]
+        tenant, buyer_name = seller.tenant, buyer.partition(":")[2]
         pays = tenant or seller.quota.usd_a_day is not None
-        name = name or _name(own, offer, key)
+        name = name or _name(buyer_name, offer, key)
         self._running[name] = asyncio.current_task()
         try:
             async with self.cell as cell:
-                address = f"{await self._newest(sold.agent, tenant)}/{own}"
+                address = f"{await self._newest(sold.agent, tenant)}/{buyer_name}"
 
                 def call(timeout_s: float) -> Awaitable[Any]:
                     return cell.call(
@@ -186,7 +186,7 @@ class Sales:
                         person=Claims(buyer, ("operator",), (), tenant),
                         tenant=tenant,
                         budget=f"{project_account(tenant)}/{CALLS}" if pays else "",
-                        idempotency_key=f"{own} {key}",
+                        idempotency_key=f"{buyer_name} {key}",
                         labels=(("person", buyer), (DEPTH, str(depth + 1))),
                     )
 
@@ -197,15 +197,15 @@ class Sales:
             del self._running[name]
 
     async def _newest(self, name: str, tenant: str) -> str:
-        """The newest type of this name."""
-        known, until = self._types.get((name, tenant), ("", 0.0))
+        """Return the newest version of the agent type with this name."""
+        newest, until = self._types.get((name, tenant), ("", 0.0))
         if time.monotonic() > until:
             types = await RegistryClient(self._bank.peers, timeout_s=ASK_TIMEOUT_S).types()
-            known = resolve_type(name, types, tenant)
+            newest = resolve_type(name, types, tenant)
             if len(self._types) >= TYPES_MAX:
                 self._types.clear()
-            self._types[name, tenant] = known, time.monotonic() + TYPES_FOR_S
-        return known
+            self._types[name, tenant] = newest, time.monotonic() + TYPES_FOR_S
+        return newest
 
     def _client(self) -> ClientCell:
         bank = self._bank
@@ -215,5 +215,5 @@ class Sales:
 
 
 def _name(buyer: str, offer: str, key: str) -> str:
-    """The id of a sale, with which those of its payments begin. A key may have any length."""
+    """Return the id of a sale, which prefixes the ids of its payments. The key is hashed because it may have any length."""
     return f"{buyer} {offer} {hashlib.sha256(key.encode()).hexdigest()[:32]}"

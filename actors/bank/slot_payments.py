@@ -1,4 +1,4 @@
-"""Payments of runs for slots on nodes of a kind, between the orchestrator and the bank (`aip/economy/slots.py`)."""
+"""Requests from the orchestrator to the bank, by which runs pay for slots on a kind of node (`aip/economy/slots.py`)."""
 
 from __future__ import annotations
 
@@ -47,7 +47,10 @@ class SlotPayments:
 
 
 class SlotMoney(BankClient):
-    """The orchestrator's side, which starts the bank itself. A platform without accounts has none, and all its prices are 0."""
+    """The orchestrator's client for slot payments, which starts the bank on demand.
+
+    A platform without accounts has no bank, and all its prices are 0.
+    """
 
     def __init__(self, home: Home, peers: Peers, want_bank: Callable[[], Awaitable[None]]) -> None:
         super().__init__(peers, timeout_s=RESTART_S)

@@ -5,11 +5,11 @@
 A broken promise costs the buyer nothing, and the seller ten times the price, which the buyer gets from the stake.
 
 Guarantees
-  - What a call may cost the seller is held before the call begins. An offer whose stake has less is closed.
+  - The seller's possible penalty is held before the call begins. An offer whose stake has less is closed.
   - The sale measures the time itself, and checks the answer against the schema that the agent's type has declared.
-  - Calls of one buyer run one after the other, so none is late because of his others. His arguments can make one late: a seller
+  - Calls of one buyer run one after the other, so none is late because of the others. Arguments can make a call late: a seller
     should limit them.
-  - A sale is compensated once, whatever is repeated under its idempotency key.
+  - A sale is compensated once, however often it is repeated under its idempotency key.
   - A stake returns to its project when the offer is withdrawn and its last calls have ended.
   - Each case is on disk in the audit log, with hashes of the arguments and the answer, and counts in the agent's reputation.
 """
@@ -43,7 +43,8 @@ from ..clients.registry import RegistryClient
 from ..ipc.request import handles
 from .books import StoredBooks
 
-KEPT_MAX = 10_000  # Buyers and offers whose good answers are counted.
+# The most (offer, buyer) pairs whose good answers are counted, and the most cached schemas.
+KEPT_MAX = 10_000
 LATE, INVALID = "late", "schema"
 
 
@@ -67,7 +68,7 @@ class Stakes:
         self._books = books
         self._projects = projects
         self._turns: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
-        # By type and capability. What a type has declared never changes.
+        # Schemas are cached by type and capability, since a type's declaration never changes.
         self._schemas: dict[tuple[str, str], UntrustedSchema] = {}
         self._kept: Counter[tuple[str, str]] = Counter()  # Good answers since the last bad one.
 
@@ -83,13 +84,13 @@ class Stakes:
             bank.feed.note("bank.stake", offer, {"usd_micro": usd_micro, "by": by})
 
     def return_withdrawn(self) -> None:
-        """Pay back what backs no offer any more."""
+        """Return to their projects the stakes that no longer back an offer."""
         books, now, offers = self._books, self._bank.clock(), self._projects.page()
         for stake in books.stakes():
             offer, free = stake.account.partition(":")[2], stake.usd_micro - stake.held
             seller, _, name = offer.partition("/")
-            known = offers.project(seller).offers.get(name) if seller in offers.projects else None
-            if free and (known is None or not known.stake):
+            current = offers.project(seller).offers.get(name) if seller in offers.projects else None
+            if free and (current is None or not current.stake):
                 id, project = new_id("b", now, self._bank.rng), account_of(seller)
                 books.write(books.transfer(Entry(id, now, stake.account, project, free, f"{offer} stake")))
 
@@ -100,7 +101,7 @@ class Stakes:
             raise OfferClosed(f"the stake of {offer} has less than the {dollars(usd_micro)} that back a call")
 
     def back(self, offer: str, sold: Offer, buyer: str, payment: str, until: float) -> Entry | None:
-        """The part of the stake that is to be held for a call; None for a sale that was compensated. Raises `OfferClosed`."""
+        """Return the part of the stake to hold for a call, or None if the sale was already compensated. Raises `OfferClosed`."""
         books, now = self._books, self._bank.clock()
         sale, _, attempt = payment.rpartition(".")
         if any(books.paid(f"{sale}.{number} stake") for number in range(1, int(attempt))):
@@ -119,7 +120,7 @@ class Stakes:
         timeout_s: float,
         call: Callable[[float], Awaitable[Any]],
     ) -> Any:
-        """The answer of a `call` that gets its time limit. Raises `PromiseBroken`."""
+        """Run `call` with the remaining time and return its answer. Raise `PromiseBroken` if the answer is late or invalid."""
         turn = self._turns.setdefault((offer, buyer), asyncio.Lock())
         until = time.monotonic() + timeout_s
         try:
@@ -138,9 +139,9 @@ class Stakes:
                 if not limit.expired():
                     raise
                 took_ms = round(1e3 * (time.monotonic() - began))
-                said = f"{offer} did not answer within {sold.within_s:g} s"
-                raise PromiseBroken(said, reason=LATE, took_ms=took_ms, **proof) from None
-            except AgentFailed as failed:  # Its own process has found the fault.
+                message = f"{offer} did not answer within {sold.within_s:g} s"
+                raise PromiseBroken(message, reason=LATE, took_ms=took_ms, **proof) from None
+            except AgentFailed as failed:  # The agent's own process may have rejected the return value.
                 if failed.details.get("type") != "return":
                     raise
                 raise _invalid(offer, failed.message, proof) from None
@@ -155,7 +156,7 @@ class Stakes:
     async def settle(
         self, offer: str, buyer: str, by: str, payment: str, usd_micro: int, broken: PromiseBroken
     ) -> None:
-        """Record a broken promise, whose compensation the books have."""
+        """Record a broken promise whose compensation is already in the ledger."""
         bank = self._bank
         await self._books.journal.durable()
         detail = {"buyer": buyer, "by": by, "id": payment, "usd_micro": usd_micro, **broken.details}
@@ -169,20 +170,20 @@ class Stakes:
         broken.hint = f"it costs nothing{paid}"
 
     async def _schema(self, kind: str, capability: str) -> UntrustedSchema:
-        """The schema that a type has declared for its answers."""
+        """Return the schema that an agent type declares for a capability's answers."""
         if (kind, capability) not in self._schemas:
             declared = await RegistryClient(self._bank.peers, timeout_s=ASK_TIMEOUT_S).manifests()
-            types = {one.name: one.manifest for one in declared}
-            known = types.get(kind, {}).get("capabilities", {}).get(capability, {})
+            types = {entry.name: entry.manifest for entry in declared}
+            spec = types.get(kind, {}).get("capabilities", {}).get(capability, {})
             if len(self._schemas) >= KEPT_MAX:
                 self._schemas.clear()
-            self._schemas[kind, capability] = UntrustedSchema(known.get("output", {}))
+            self._schemas[kind, capability] = UntrustedSchema(spec.get("output", {}))
         return self._schemas[kind, capability]
 
 
 def _invalid(offer: str, problem: str, proof: Mapping[str, Any]) -> PromiseBroken:
-    said = f"the answer of {offer} breaks its schema: {problem}"
-    return PromiseBroken(said, reason=INVALID, problem=problem[:500], **proof)
+    message = f"the answer of {offer} breaks its schema: {problem}"
+    return PromiseBroken(message, reason=INVALID, problem=problem[:500], **proof)
 
 
 def _sha256(value: Any) -> str:

@@ -1,1 +1,1 @@
-"""What every actor is built on: its base class, its supervisor, its metrics and its clock."""
+"""The foundation of every actor: its base class, supervisor, metrics and clock."""

@@ -1,8 +1,8 @@
-"""The platform's time on other nodes: each node agent synchronises with that of the control node
+"""Platform time on other nodes: each node agent synchronises with the control node's agent
 (`aip/runtime/delivery/platform_time.py`).
 
-The result is in a page that all processes of the node share. It is there before the platform's key, which every process needs
-to open, so that no process ever reads another time.
+The result is kept in a memory page that all processes of the node share. The page is written before the node gets the
+platform's key, which every process needs in order to open, so no process ever reads an unsynchronised time.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from aip.storage.settings import Home
 from ..ipc.paths import CONTROL, NodePaths
 from ..ipc.peers import by_name
 
-QUESTIONS_FIRST = 4  # The first one also opens the connection; the fastest one counts.
-# Clocks drift apart by less than a millisecond meanwhile. If the control node's clock is changed, the next renewal of the
-# lease is refused, and the agent asks at once.
+QUESTIONS_FIRST = 4  # Time requests at startup. The first also opens the connection; the fastest is used.
+# Clocks drift apart by less than a millisecond in this interval. If the control node's clock is changed, the next lease renewal
+# is refused, and the node agent synchronises at once.
 ASK_EVERY_S = 5.0
 ASK_TIMEOUT_S = 5.0
 QUESTION_BYTES = 16
@@ -35,7 +35,7 @@ Ask = Callable[[bytes], Awaitable[bytes]]
 
 
 def clock_of(site: NodePaths) -> Clock:
-    """The platform's time for a process. On the control node it is the wall clock."""
+    """Return a clock for platform time. On the control node this is the wall clock."""
     return time.time if site.is_control else PlatformTime(_words(site.home), boot_ns)
 
 
@@ -50,7 +50,7 @@ class ClockSync:
         self._is_off = False
 
     async def begin(self) -> None:
-        """Return once the time is known. Raises the errors of the requests."""
+        """Synchronise until the platform time is known. Errors of the time requests propagate."""
         for _ in range(QUESTIONS_FIRST):
             await self.sync()
 
@@ -68,14 +68,15 @@ class ClockSync:
             try:
                 await self.sync()
             except (TimeoutError, AIPError, NotSent, CellLost):
-                continue  # The time continues. Lease and synchronisation report that the control node is away.
+                # The clock keeps running. The lease and the node sync report an unreachable control node.
+                continue
 
     def ahead_s(self) -> float:
-        """How far this node's wall clock is ahead of the platform's time."""
+        """Return how far this node's wall clock is ahead of platform time."""
         return time.time() - self._time()
 
     def compare(self, note: Callable[[str, str, Mapping[str, Any]], None]) -> None:
-        """Report once if the wall clock is wrong, and once if it is right again. Other programs of this node depend on it."""
+        """Audit once when the wall clock goes wrong and once when it is right again. Other programs on the node depend on it."""
         ahead_s = self.ahead_s()
         if (abs(ahead_s) > OFF_S_TOLD) != self._is_off:
             self._is_off = not self._is_off
@@ -96,4 +97,4 @@ def _words(home: Home) -> MutableSequence[int]:
         page = mmap.mmap(fd, mmap.PAGESIZE)
     finally:
         os.close(fd)
-    return memoryview(page).cast("q")  # type: ignore[return-value]  # One of words, but for its registration.
+    return memoryview(page).cast("q")  # type: ignore[return-value]  # A memoryview is not registered as mutable.

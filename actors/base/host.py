@@ -1,11 +1,11 @@
-"""The seam between the platform's processes and what runs them.
+"""The interface between the platform's processes and the host that runs them.
 
     host                                 a process is         agents are                 a process that hangs
     `ray_host.RayHost`                   a Ray actor          imported from a copy       is killed
     `launch.embedded_host.EmbeddedHost`  a group of tasks     the application's classes  is reported
 
-Processes use the same sockets, journals and supervisors on both hosts. So a data directory moves between them, and every client
-reaches both. All that a process may do to its interpreter, such as taking over its output, it asks of its host.
+Processes use the same sockets, journals and supervisors on both hosts, so a data directory can move between hosts and every
+client works with both. A process changes its interpreter, such as by capturing its output, only through its host.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class ProcessHost(ABC):
 
     @abstractmethod
     def depart(self, name: str) -> None:
-        """Call `leave` of the calling process, soon."""
+        """Schedule a call of the calling process's `leave`."""
 
     @abstractmethod
     def exit(self) -> None:
@@ -73,7 +73,7 @@ class ProcessHost(ABC):
 
     @abstractmethod
     def nodes(self) -> tuple[list[dict[str, Any]], dict[str, int]]:
-        """Return the nodes in the form of `ray.nodes()`, and the deadlines of those that drain."""
+        """Return the nodes in the form of `ray.nodes()`, and the deadlines of draining nodes."""
 
     @abstractmethod
     def slots(self) -> int:

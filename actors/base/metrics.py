@@ -1,14 +1,15 @@
 """Metrics of the platform: each process reports to its node agent, which adds the numbers up and exports them through Ray.
 
-`aip.telemetry.metrics` defines what is counted. `MetricsReporter` reads once a second what a process counts anyway, and counts
-its audit entries. The message path only notes how long each call and turn took (`aip.runtime.delivery.calls`).
+`aip.telemetry.metrics` defines the metrics. Once a second `MetricsReporter` reads the counters that a process keeps anyway; it
+also counts the process's audit entries. The message path only records how long each call and turn took
+(`aip.runtime.delivery.calls`).
 
     a process  ── new numbers, once a second ──►  node agent  ──►  ray.util.metrics, for Prometheus to scrape from Ray's agent
                                                        ▲
                                                        └── `aip metrics`, `aip top`: the same numbers without Prometheus
 
-All metrics are gauges to Ray. Its counters accept no 0, so that their first step would be invisible; its histograms accept one
-duration at a time, and replay them one by one in Ray's agent.
+All metrics are exported as Ray gauges. Ray's counters reject 0, which would hide their first increment; its histograms accept
+one duration at a time, and replay them one by one in Ray's agent.
 """
 
 from __future__ import annotations
@@ -48,14 +49,14 @@ from ..ipc.peers import Peers
 from ..ipc.request import handles
 
 TELL_EVERY_S = 1.0
-TELL_TIMEOUT_S = 1.0  # A frozen node agent delays neither the process nor its end.
+TELL_TIMEOUT_S = 1.0  # This limit keeps a frozen node agent from delaying the process or its shutdown.
 EXPORT_EVERY_S = 5.0  # Ray exports every 10 s.
 SCRAPE_EVERY_S = 300.0  # A scrape takes Ray's agent a tenth of a second or more.
 SCRAPE_TIMEOUT_S = 30.0
 
 
 class Measured(Protocol):
-    """A process, as its reporter sees it."""
+    """The interface that `MetricsReporter` needs from a process."""
 
     name: str
     site: NodePaths
@@ -98,13 +99,13 @@ class MetricsReporter:
                 async with asyncio.timeout(TELL_TIMEOUT_S):
                     await NodeClient(process.peers, process.site.node).measured.once(report)
             except (AIPError, NotSent, CellLost):
-                return  # The agent is away or restarted: the next report includes this one.
+                return  # The node agent is down or restarted; the next report includes these numbers.
             except TimeoutError:
-                pass  # The agent may still receive it, so that it is not reported twice.
+                pass  # The node agent may still receive the report, so it is not sent again.
             self._tally.arrived(report)
 
     def _own(self) -> Iterator[Measure]:
-        """The metrics that every process has."""
+        """Yield the metrics that every process has."""
         role, feed = self._process.role, self._process.feed
         yield Measure("aip_processes", 1, role)
         yield Measure("aip_process_memory_bytes", resident_bytes(), role)
@@ -114,7 +115,7 @@ class MetricsReporter:
 
 
 def exporter() -> str:
-    """Host and port at which Prometheus scrapes Ray's agent on this node."""
+    """Return the host and port at which Prometheus scrapes Ray's agent on this node."""
     import ray
 
     here = ray.get_runtime_context().get_node_id()
@@ -123,19 +124,19 @@ def exporter() -> str:
 
 
 async def keep_scraping() -> None:
-    """Scrape Ray's agent on this node, where no Prometheus may do so.
+    """Scrape Ray's agent on this node periodically, in case no Prometheus does.
 
-    It forgets the gauges of a process that has ended only during a scrape, and would keep 75 KB for every run. Source:
+    The agent drops the gauges of an exited process only during a scrape, and would otherwise keep 75 KB for every run. Source:
     `open_telemetry_metric_recorder.py` of Ray 2.61.
     """
     while True:
         await asyncio.sleep(SCRAPE_EVERY_S)
-        with contextlib.suppress(OSError, HTTPException):  # A Ray may run without its exporter.
+        with contextlib.suppress(OSError, HTTPException):  # Ray may run without its exporter.
             await asyncio.to_thread(_scrape)
 
 
 def _token_headers() -> dict[str, str]:
-    """The exporter of a Ray that another program has started asks for Ray's token."""
+    """Return the headers with Ray's token, which the exporter requires if another program started Ray."""
     from ray._private.authentication.http_token_authentication import get_auth_headers_if_auth_enabled
 
     return dict(get_auth_headers_if_auth_enabled({}))
@@ -149,7 +150,7 @@ def _scrape() -> None:
 
 
 def cell_measures(cell: Cell, breakers: Breakers) -> Iterator[Measure]:
-    """The metrics of a process that hosts agents."""
+    """Yield the metrics of a process that hosts agents."""
     host = cell.host
     waiting = host.waiting_mail()
     yield Measure("aip_agents", len(host.agents))
@@ -166,7 +167,7 @@ def cell_measures(cell: Cell, breakers: Breakers) -> Iterator[Measure]:
 
 
 class MetricsCollector:
-    """Adds up the metrics of a node, in its agent."""
+    """Sums the metrics of a node's processes. It runs in the node agent."""
 
     def __init__(self, node: str, *, has_exporter: bool = True) -> None:
         self._has_exporter = has_exporter
@@ -185,7 +186,7 @@ class MetricsCollector:
             self._exporter = await asyncio.to_thread(exporter)
         now = time.monotonic()
         processes = [
-            msgspec.to_builtins(one.process) | {"node": self._node} for one in self._totals.latest(now)
+            msgspec.to_builtins(report.process) | {"node": self._node} for report in self._totals.latest(now)
         ]
         return {"series": [*self._totals.measures(now)], "processes": processes, "exporter": self._exporter}
 

@@ -1,4 +1,4 @@
-"""The rows of the runs that have not ended, as a process of the platform reads them."""
+"""Reads the status rows of unfinished runs from within a platform process."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ class OpenRuns:
     async def read(self) -> list[RunRow]:
         live: dict[str, RunView] = {}
         for run in (await OrchestratorClient(self._peers, timeout_s=ASK_S).status())["active_runs"]:
-            with suppress(AIPError, NotSent, CellLost, OSError):  # Then its journal is read.
+            # On failure, the run's journal is read instead.
+            with suppress(AIPError, NotSent, CellLost, OSError):
                 live[run] = await asyncio.wait_for(RunClient(self._peers, run).short.once(), ASK_S)
         runs = RunList(self._index.rows, self._home, lambda names: self._index.rows_of(names, live.get))
         return [row for row in await asyncio.to_thread(runs.unfinished) if row["project"] is not None]

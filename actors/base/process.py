@@ -1,9 +1,9 @@
 """The base of all actors: a name, a generation, an endpoint, a health page, an audit feed, and a way to be watched.
 
 open()    prepares the process; called once by its supervisor
-serve()   answers requests through Ray, which carry a seal; the Unix socket has the same methods
-watch()   returns at an orderly end only; the failure of this call tells the supervisor of any other end within about 10 ms
-leave()   ends the process in good order
+serve()   answers requests through Ray, which carry a signature; the Unix socket has the same methods
+watch()   returns only on an orderly exit; on any other exit the call fails, which alerts the supervisor within about 10 ms
+leave()   shuts the process down gracefully
 """
 
 from __future__ import annotations
@@ -63,12 +63,14 @@ from ..records.health import BEAT_S, HealthPage, Pulse, read_pulses
 from .host import host_for
 from .metrics import MetricsReporter
 
-ADMITTED_WITHIN_S = 120.0  # A process may be on a new node before the agent of that node.
-# At Python's 700 new objects, a process with thousands of calls in flight spends a fifth of its time in collections.
+ADMITTED_WITHIN_S = 120.0  # A process may start on a new node before that node's agent does.
+# At Python's default threshold of 700, a process with thousands of calls in flight spends a fifth of its time in GC.
 GC_THRESHOLDS = 20_000, 2, 10
-ENFORCER_FROZEN_S = 10.0  # For the node agent, while it has a kill order to enforce.
-REFUSALS_NOTED_EVERY_S = 1.0  # Repeated requests without proof fill no log: one entry a second,
-REASONS_NOTED_MAX = 16  # with this many different reasons and their numbers.
+# The node agent counts as frozen after this long while it has a kill order to enforce.
+ENFORCER_FROZEN_S = 10.0
+# Unauthenticated requests are audited at most this often, so that they cannot fill the log.
+REFUSALS_NOTED_EVERY_S = 1.0
+REASONS_NOTED_MAX = 16  # The most distinct refusal reasons in one such audit entry.
 
 
 class _RayRequest(NamedTuple):
@@ -76,7 +78,7 @@ class _RayRequest(NamedTuple):
     payload: bytes
     seal: bytes
     position: Position
-    name: str = ""  # Of a run, which may live in a host.
+    name: str = ""  # The name of the addressed run, if it shares a host process.
 
 
 _request = msgspec.msgpack.Decoder(_RayRequest)
@@ -85,9 +87,9 @@ P = TypeVar("P")
 
 
 def _keep_unwrapped(cls: type[P]) -> type[P]:
-    """Keep Ray from wrapping private and synchronous methods, to trace calls through Ray, which they never get.
+    """Stop Ray from adding its tracing wrapper to private and synchronous methods, which are never called through Ray.
 
-    The wrapper takes as long as a short method. Ray leaves out what has this mark (`ray/util/tracing/tracing_helper.py`).
+    The wrapper takes as long as a short method. Ray skips methods with this mark (`ray/util/tracing/tracing_helper.py`).
     """
     for name, method in vars(cls).items():
         is_inner = name.startswith("_") or not inspect.iscoroutinefunction(method)
@@ -98,11 +100,16 @@ def _keep_unwrapped(cls: type[P]) -> type[P]:
 
 @_keep_unwrapped
 class Process:
-    """Subclasses mark handlers with `@handles`, add those of their parts to `methods`, and override `opened` and `closing`."""
+    """The base class of all platform processes.
+
+    Subclasses mark handlers with `@handles`, add their components' handlers to `methods`, and override `opened` and `closing`.
+    """
 
     role = "process"
-    waits_for_replicas = True  # Whether requests may wait for a majority, and need a limit on that.
-    # The node agent watches all others. On the control node these processes watch it, and on other nodes all do.
+    # Whether requests may wait for a majority of replicas, and so need a time limit.
+    waits_for_replicas = True
+    # The node agent watches all other processes. On the control node, only processes with this flag watch the node agent in
+    # turn; on other nodes, all do.
     watches_node_agent = False
     beat_s = BEAT_S
 
@@ -174,7 +181,7 @@ class Process:
         return {"pid": os.getpid(), "generation": self.generation, "node": self.site.node}
 
     def peers_as(self, identity: Callable[[], PeerIdentity]) -> Peers:
-        """Connections that prove the identity of this process, or of a run in it."""
+        """Return connections that authenticate as this process, or as a run that it hosts."""
         prover = PeerProver(identity, partial(peer_key, self._link_key))
         peers = Peers(Path(self.site.sockets), prover, self.site.node, self.clock)
         peers.label_sync, peers.run_hosts = self.label_sync, self.site.limits.run_hosts
@@ -182,23 +189,23 @@ class Process:
         return owned(peers, Peers.abandon)
 
     async def _listen(self, name: str, methods: dict[str, Handler]) -> Endpoint:
-        """Answer requests under the name of this process, or of a run in it."""
+        """Open an endpoint under the name of this process, or of a run that it hosts."""
         if self.replicas is not None and self.waits_for_replicas:
-            methods.update({method: partial(_limit_waiting, one) for method, one in methods.items()})
+            methods.update({method: partial(_limit_waiting, handler) for method, handler in methods.items()})
         endpoint = owned(Endpoint(methods, PeerVerifier(name, self._link_key), self._refuse), Endpoint.abort)
         await endpoint.open(self.peers.socket(name))
         return endpoint
 
     def endpoint_of(self, name: str) -> Endpoint:
-        """The endpoint for a call through Ray. Raises `NotOpen`."""
+        """Return the endpoint that serves a call through Ray. Raises `NotOpen`."""
         return self.endpoint
 
     async def node_name(self) -> str:
-        """The node on which Ray has placed this process, known before `open`."""
+        """Return the node on which Ray has placed this process. This works before `open`."""
         return self.site.node
 
     async def _admitted(self) -> None:
-        """Wait until the agent of another node has the platform's key and the policy."""
+        """Wait until the agent of this worker node has received the platform's key and the policy."""
         deadline = time.monotonic() + ADMITTED_WITHIN_S
         while not is_admitted(self.site.home):
             if time.monotonic() > deadline:
@@ -212,21 +219,21 @@ class Process:
         """Restore state. The endpoint opens after this."""
 
     def begin(self) -> None:
-        """Start own work, before the first request is handled."""
+        """Start background work, before the first request is handled."""
 
     async def closing(self) -> None:
-        """Finish own work while the endpoint is still open."""
+        """Finish pending work while the endpoint is still open."""
 
     def places(self) -> tuple[str, ...]:
-        """The names that kill orders have for the place of this process."""
+        """Return the kill order targets that match the location of this process."""
         return (f"node:{self.site.node}",)
 
     def counts(self) -> tuple[int, int, int, int]:
-        """Numbers of agents, turns, waiting messages and calls, for the health page."""
+        """Return the numbers of agents, turns, waiting messages and calls, for the health page."""
         return 0, 0, 0, 0
 
     def measures(self) -> Iterable[Measure]:
-        """Metrics of this kind of process, read once a second."""
+        """Return the metrics specific to this kind of process. Called once a second."""
         return ()
 
     async def serve(
@@ -234,7 +241,7 @@ class Process:
     ) -> tuple[bytes, Position]:
         if not self._opened:
             raise NotOpen(f"{self.name} is not open yet")
-        # As GOAWAY on a socket (`ipc/link.py`): the request can go to the next process.
+        # Like GOAWAY on a socket (`ipc/link.py`), this lets the sender retry with the replacement process.
         if self._has_gone_away:
             raise NotOpen(f"{self.name} is leaving")
         endpoint = self.endpoint_of(name or self.name)
@@ -251,14 +258,14 @@ class Process:
             try:
                 await self.label_sync.catch_up(position)
             except (AIPError, NotSent, CellLost) as error:
-                raise NotOpen(f"{self.name} cannot learn what {position[0]} has seen") from error
+                raise NotOpen(f"{self.name} cannot fetch the labels that {position[0]} has seen") from error
             if self.endpoint_of(name or self.name) is not endpoint:
                 raise NotOpen(f"{name} has left meanwhile")
         answer = await handler(payload)
         return answer, self.label_sync.position()
 
     async def serve_encoded(self, request: bytes) -> bytes:
-        """`serve` with one value each way: Ray passes bytes as they are, and serialises all else, each argument apart."""
+        """Call `serve` with an encoded request and reply. Ray passes bytes as they are, but serialises other arguments singly."""
         return msgspec.msgpack.encode(await self.serve(*_request.decode(request)))
 
     def _refuse(self, refusal: Refused) -> None:
@@ -269,7 +276,7 @@ class Process:
             self._note_refusals()
 
     def _note_refusals(self) -> None:
-        """Enter the refusals since the last entry in the audit log, repeatedly while there are any."""
+        """Audit the refusals since the last entry, and reschedule this method while there are any."""
         self._noting = bool(self._refused)
         if self._noting:
             self.feed.note(
@@ -282,7 +289,7 @@ class Process:
         await self._left.wait()
 
     def depart(self) -> None:
-        """Leave by own decision."""
+        """Shut this process down on its own initiative."""
         self.host.depart(self.name)
 
     async def leave(self) -> None:
@@ -324,7 +331,7 @@ class Process:
             await next_tick(self.beat_s)
 
     async def _watch_node_agent(self) -> None:
-        """Watch the orchestrator too: while it is frozen, no next agent starts that could end it."""
+        """Kill the node agent if it freezes. Watch the orchestrator too: while that is frozen, no new agent starts to kill it."""
         node, frozen_s = self.site.node, self.site.limits.frozen_s
 
         def patience(pulse: Pulse) -> Patience:
@@ -340,11 +347,12 @@ class Process:
 
 
 def _limit_waiting(handler: Handler, payload: bytes) -> Awaitable[bytes]:
-    """Without a majority of the replicas a client gets an error. The platform's own processes wait, as for a slow disk."""
+    """Call a handler, limiting how long a client waits for a majority of replicas. Platform processes wait without limit."""
     return within_patience(handler, payload) if PEER.get() == VISITOR else handler(payload)
 
 
-TEXT_CHARS_MAX = 8_000  # Of a message, and of the end of a traceback. Collectors cut longer lines anywhere.
+# The limit for a log message and for a traceback's tail. Log collectors cut longer lines arbitrarily.
+TEXT_CHARS_MAX = 8_000
 
 
 class JsonLogHandler(logging.Handler):
@@ -397,20 +405,20 @@ class JsonLogHandler(logging.Handler):
 def log_as_json(process: Process) -> None:
     """Log this process's warnings and errors as JSON from now on."""
     root = logging.getLogger()
-    for handler in [one for one in root.handlers if isinstance(one, JsonLogHandler)]:
+    for handler in [existing for existing in root.handlers if isinstance(existing, JsonLogHandler)]:
         root.removeHandler(handler)
     root.addHandler(JsonLogHandler(process))
 
 
 def only_clients(what: str, besides: str | None = None) -> None:
-    """Raises `SenderNotAllowed` for a process of the platform, such as a cell."""
+    """Raise `SenderNotAllowed` if the request comes from a platform process, such as a cell, other than `besides`."""
     peer = PEER.get()
     if peer is not None and peer != VISITOR and peer.name != besides:
         raise SenderNotAllowed(f"{peer.name} may not {what}")
 
 
 def check_sender(*allowed: str) -> None:
-    """Raise `SenderNotAllowed` for a request of any other process."""
+    """Raise `SenderNotAllowed` unless the request comes from one of the `allowed` processes."""
     peer = PEER.get()
     if peer is not None and peer.name not in allowed:
         raise SenderNotAllowed(f"{peer.name} may not make this request")

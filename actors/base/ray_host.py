@@ -35,8 +35,8 @@ from .run_log import capture
 from .supervisor import Child
 
 COLLECT_EVERY_S = 30.0
-COLLECT_SHARE_MAX = 0.002  # Of the time.
-# One per class: Ray pickles each new one, analyses it, and sends it to every worker.
+COLLECT_SHARE_MAX = 0.002  # The largest share of time spent in periodic garbage collection.
+# Remote classes are cached, since Ray pickles and analyses each new one and sends it to every worker.
 _REMOTE: dict[type[Process], Any] = {}
 ADOPT_TIMEOUT_S = 10.0
 NAME_FREE_PAUSE_S = 0.02
@@ -85,13 +85,13 @@ class RayHost(ProcessHost):
         return int(ray.cluster_resources().get(SLOTS, 0))
 
     def check_run(self, run: RunSpec) -> None:
-        """Ray carries out every run."""
+        """Accept every run."""
 
     def check_pool(self, pool: PoolSpec) -> None:
-        """Ray runs every pool."""
+        """Accept every pool."""
 
     def opening_cell(self, site: NodePaths, pool: PoolSpec, code_root: str) -> None:
-        # For `Home.find` in agents. Neither an external Ray nor another node has it, and ~/.aip may be another platform's.
+        # Agents need this for `Home.find`. An external Ray and other nodes do not set it, and ~/.aip may be another platform's.
         os.environ["AIP_HOME"] = site.root
         if code_root:
             if code_root not in sys.path:
@@ -101,7 +101,7 @@ class RayHost(ProcessHost):
                 code_root, bool(pool.is_explicit), environment.workdir, environment.scratch_files
             ).install()
         loop = asyncio.get_running_loop()
-        # The calls of `asyncio.to_thread` may be given up as well.
+        # With this executor, `asyncio.to_thread` calls can be abandoned too.
         loop.set_default_executor(executor_of(site.limits))
         contain(loop)
         capture(site.home.runs, clock_of(site))
@@ -110,7 +110,7 @@ class RayHost(ProcessHost):
         return kind
 
     async def until_deployed(self) -> None:
-        """Each cell imports the code of its own version."""
+        """Return at once, since each cell imports its own version of the code."""
 
 
 RAY = RayHost()
@@ -140,13 +140,13 @@ def spawn(
 
 
 class RayProcesses:
-    """`ChildProcesses` of a platform."""
+    """The `ChildProcesses` implementation that runs children as Ray actors."""
 
     def __init__(self, site: NodePaths) -> None:
         self._site = site
 
     async def adopt(self, name: str) -> Living | None:
-        """A dead actor, or one that does not answer, is cleared away."""
+        """Adopt the running actor with this name. Kill it and return None if it is dead or does not respond."""
         try:
             handle = ray.get_actor(name, NAMESPACE)
         except ValueError:
@@ -187,7 +187,7 @@ class RayProcesses:
         try:
             await living.handle.leave.remote()
         except ray.exceptions.RayError:
-            return  # It is gone, as it was asked to be; `watch` reports it.
+            return  # The actor has exited as requested; `watch` reports that.
 
     def kill(self, living: Living) -> None:
         ray.kill(living.handle)
@@ -197,7 +197,7 @@ class RayProcesses:
             ray.kill(ray.get_actor(name, NAMESPACE))
         except ValueError:
             return False
-        return True  # Its `start` or `adopt` sees it die.
+        return True  # The pending `start` or `adopt` call notices the actor's death.
 
 
 async def _name_is_free(name: str) -> None:
@@ -211,7 +211,10 @@ async def _name_is_free(name: str) -> None:
 
 
 async def _keep_collecting() -> None:
-    """The thresholds count objects, not bytes: under a light load, ended turns would hold their prompts for half an hour."""
+    """Collect garbage periodically.
+
+    The GC thresholds count objects, not bytes, so under light load finished turns would keep their prompts for half an hour.
+    """
     took_s = 0.0
     while True:
         await asyncio.sleep(max(COLLECT_EVERY_S, took_s / COLLECT_SHARE_MAX))

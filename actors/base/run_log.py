@@ -3,15 +3,16 @@ r"""The logs of runs (`aip logs RUN`): what agents log and print while they work
 Every line that an agent logs (`ctx.log`, `logging`) or prints goes to `runs/<run>/log.jsonl` with its agent and task. This
 includes output of its threads, worker pools, background tasks and child processes (`aip/runtime/turns/context_propagation.py`).
 
-Only the context variable of the turn decides to which run a line belongs: a cell works for several runs at a time, and none may
-read the lines of another. Output outside of a run stays in Ray's log of the worker.
+The turn's context variable alone decides which run a line belongs to: a cell serves several runs at a time, and no run may read
+another's lines. Output outside of a run stays in Ray's worker log.
 
     a partial line   waits for its end, separately for each turn, and is written as it is when the turn is over
     a progress bar   (`\r`) counts as a terminal shows it: the last state of the line
     a long line      is cut at `LINE_CHARS_MAX`
-    a run's log      has its latest lines: at half of `LOG_BYTES_MAX` a new file begins, and one old one is kept
+    a run's log      keeps the latest lines: at half of `LOG_BYTES_MAX` a new file begins, and one old one is kept
 
-Each line is one `write()` in append mode, so that the cells of a run share the file. Lines of a sealed home are sealed.
+Each line is one `write()` in append mode, so that the cells of a run can share the file. Lines are encrypted if the data
+directory is.
 """
 
 from __future__ import annotations
@@ -55,7 +56,8 @@ from aip.storage.at_rest.lines import LineWriter, has_sealed, line_opener
 LINE_CHARS_MAX = 8_000
 LOG_BYTES_MAX = 64 * 2**20
 OPEN_FILES_MAX = 64
-PARTIAL_LINES_MAX = 1_000  # Twice the agents of a cell; above it the oldest is written.
+# Twice the number of agents in a cell. Beyond this, the oldest partial line is written.
+PARTIAL_LINES_MAX = 1_000
 HALF_LINE_S = 0.05  # Partial lines wait this long after their turn, since threads may still print.
 
 
@@ -64,16 +66,16 @@ def log_path(runs: Path, run: str) -> Path:
 
 
 def begin_new_log(path: Path) -> None:
-    """Rename a log that has half of `LOG_BYTES_MAX`, so that its writers go on in a new file.
+    """Rotate a log that has reached half of `LOG_BYTES_MAX`, so that its writers continue in a new file.
 
-    Each process that finds the log full tries it, one after the other: the first one does it.
+    Every process that finds the log full tries this under a lock; only the first one rotates it.
     """
     with contextlib.suppress(FileNotFoundError):
         if path.stat().st_size <= LOG_BYTES_MAX // 2:
             return
         folder = os.open(path.parent, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            # The folder's lock: writers of a sealed home hold one of the log itself.
+            # Lock the folder, because writers of an encrypted log lock the file itself.
             fcntl.flock(folder, fcntl.LOCK_EX)
             if path.stat().st_size > LOG_BYTES_MAX // 2:
                 path.replace(path.with_name(OLD_LOG_FILE))
@@ -82,20 +84,22 @@ def begin_new_log(path: Path) -> None:
 
 
 def erase_lines(runs: Path, run: str, person: str) -> int:
-    """Remove the lines that were written for a person, and return their number. A cut-off line may be theirs, and goes too."""
+    """Remove the lines written for a person, and return their number. A truncated line may be theirs, so it is removed too."""
     owner = owner_name(person)
     return remove_lines(
-        runs, run, lambda told: "cut" in told or told.get("owner") == owner or told.get("person") == person
+        runs,
+        run,
+        lambda entry: "cut" in entry or entry.get("owner") == owner or entry.get("person") == person,
     )
 
 
 def remove_lines(
     runs: Path, run: str, is_meant: Callable[[dict[str, Any]], bool], *, dry_run: bool = False
 ) -> int:
-    """Remove lines from a run's log, and return their number. Writers go on in the new file.
+    """Remove the matching lines from a run's log, and return their number. Writers continue in the new file.
 
-    A last line that a crash has cut off is given to `is_meant` as its `text`, with `cut`. A sealed one cannot be searched,
-    though the key reveals its text, so it is always removed.
+    A last line truncated by a crash is passed to `is_meant` as `text`, with `cut` set. An encrypted truncated line cannot be
+    searched, although the key would reveal its text, so it is always removed.
     """
     opened, count = line_opener(log_path(runs, run)), 0
 
@@ -110,7 +114,7 @@ def remove_lines(
             count += len(lines) - len(kept := [*filter(stays, lines)])
             if len(kept) < len(lines) and not dry_run:
                 write_private(path, b"".join(line for line in kept if line.endswith(b"\n")), replace=True)
-                with path.open("ab", buffering=0) as new:  # The lines that came meanwhile.
+                with path.open("ab", buffering=0) as new:  # Copy the lines appended meanwhile.
                     new.write(b"".join(line for line in file if line.endswith(b"\n") and stays(line)))
     return count
 
@@ -126,29 +130,30 @@ class RunLogs:
             tuple[Any, str], tuple[str, float]
         ] = {}  # (turn, level) -> text, time of its last part
         self._lock = threading.RLock()
-        self._loop: asyncio.AbstractEventLoop | None = None  # None: partial lines are written at the end.
+        # Without a loop, partial lines are written at exit.
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._is_scheduled = False
         owned(self, RunLogs.close)
 
     def close(self) -> None:
-        """Close the open files. A further line opens its file again."""
+        """Close the open files. A later write reopens its file."""
         with self._lock:
             while self._files:
                 self._files.popitem()[1].close()
 
     def write_partial_lines(self) -> None:
-        """Write partial lines on this loop. A process that multiprocessing forks has no loop, and writes them at its end."""
+        """Schedule partial lines on the running loop. A child forked by multiprocessing has no loop, and writes them at exit."""
         self._loop = asyncio.get_running_loop()
         os.register_at_fork(after_in_child=self._forked)
         register_after_fork(self, lambda logs: Finalize(None, logs.flush, exitpriority=0))
 
     def _forked(self) -> None:
-        self._lock = threading.RLock()  # The thread that held it is not in this process.
+        self._lock = threading.RLock()  # The thread that held the lock does not exist in the child.
         self._partial_lines.clear()  # The parent process writes them.
         self._loop = None
 
     def write(self, level: str, text: str, turn: Any = None) -> bool:
-        """Write one line of a turn, by default the current one. False if no run is active: the line is the process's own."""
+        """Write one line for a turn, by default the current one. Return False if the turn belongs to no run."""
         turn = turn or CURRENT.get()
         if turn is None or not turn.run:
             return False
@@ -182,7 +187,7 @@ class RunLogs:
             "text": text[:LINE_CHARS_MAX],
         }
         if owner := next(filter(None, map(conversation_owner, callers)), ""):
-            entry["owner"] = owner  # The line may tell what was said in that person's conversation.
+            entry["owner"] = owner  # The line may reveal content of that person's conversation.
         elif person:
             entry["person"] = person
         try:
@@ -202,13 +207,13 @@ class RunLogs:
             file.write(line)
 
     def printed(self, level: str, text: str, turn: Any) -> None:
-        """Write the whole lines that a turn prints, and keep the rest."""
+        """Write the complete lines that a turn prints, and buffer the remainder."""
         with self._lock:
             before, _ = self._partial_lines.pop((turn, level), ("", 0.0))
             *lines, rest = (before + text).split("\n")
             for line in lines:
-                if shown := as_shown(line):
-                    self.write(level, shown, turn)
+                if visible := as_shown(line):
+                    self.write(level, visible, turn)
             if len(rest) > LINE_CHARS_MAX and len(rest := as_shown(rest)) > LINE_CHARS_MAX:
                 self.write(level, rest, turn)
                 rest = ""
@@ -239,8 +244,8 @@ class RunLogs:
 
     def _write_partial_line(self, key: tuple[Any, str]) -> None:
         text, _ = self._partial_lines.pop(key)
-        if shown := as_shown(text):
-            self.write(key[1], shown, key[0])
+        if visible := as_shown(text):
+            self.write(key[1], visible, key[0])
 
     def _open(self, run: str) -> LineWriter:
         file = self._files.get(run)
@@ -263,12 +268,12 @@ def _writer(path: Path) -> LineWriter:
 
 
 def is_over(turn: Any) -> bool:
-    """Whether the turn has been answered. Its remaining threads and tasks may still print."""
+    """Return whether the turn has finished. Its remaining threads and tasks may still print."""
     return turn.cell.host.turns.get(turn.envelope.id) is not turn
 
 
 def as_shown(line: str) -> str:
-    """A line as a terminal shows it in the end: a carriage return starts it again."""
+    """Return the line as a terminal would finally show it: a carriage return restarts the line."""
     return line.rstrip("\r").rpartition("\r")[2]
 
 
@@ -303,7 +308,7 @@ class RunLogStream(OutputStream):
 
 
 class _Bytes(io.RawIOBase):
-    """`sys.stdout.buffer`."""
+    """The replacement for `sys.stdout.buffer`, which decodes bytes and writes them to the text stream."""
 
     def __init__(self, stream: RunLogStream) -> None:
         self._stream = stream
@@ -320,7 +325,7 @@ class _Bytes(io.RawIOBase):
 
 
 def capture(runs: Path, clock: Clock) -> None:
-    """Send this process's output for runs to their logs from now on. Called on the loop that runs the turns."""
+    """Redirect the output of this process's turns to their runs' logs. Call this on the loop that runs the turns."""
     logs = RunLogs(runs, clock)
     logs.write_partial_lines()
     handler = RunLogHandler(logs)
@@ -333,13 +338,13 @@ def capture(runs: Path, clock: Clock) -> None:
     inherit(CURRENT)
     catch_programs(CURRENT)
     asyncio.get_running_loop().set_exception_handler(tell_in_own_context)
-    # Errors of collected objects may appear in a turn of another run.
+    # A finalizer's error may occur during a turn of another run, so it is reported in an empty context.
     hook = sys.unraisablehook
     sys.unraisablehook = lambda error: contextvars.Context().run(hook, error)
 
 
 def listening(runs: Path, clock: Clock) -> Callable[[], None]:
-    """Send only `ctx.log` and the tracebacks of turns to the logs of runs, and return the function that ends this."""
+    """Send only `ctx.log` and the tracebacks of turns to the runs' logs. Return a function that undoes this."""
     handler = RunLogHandler(logs := RunLogs(runs, clock))
     handler.setFormatter(logging.Formatter("%(message)s"))
     loggers = logging.getLogger("aip.agent"), logging.getLogger(FAILURES)
@@ -356,7 +361,7 @@ def listening(runs: Path, clock: Clock) -> Callable[[], None]:
 
 
 def tell_in_own_context(loop: asyncio.AbstractEventLoop, told: dict[str, Any]) -> None:
-    """Log the error of a task that was never awaited in the context of that task.
+    """Log the error of a task that was never awaited, using that task's context.
 
     asyncio notices the error when the task is collected, in any context, and so possibly in a turn of another run.
     """
@@ -366,8 +371,8 @@ def tell_in_own_context(loop: asyncio.AbstractEventLoop, told: dict[str, Any]) -
 
 
 def context_of(task: Any) -> contextvars.Context:
-    """A copy of the context of a task; an empty one for a future, which has none."""
+    """Return a copy of a task's context, or an empty context for a plain future."""
     if hasattr(task, "get_context"):  # Python 3.12
         return task.get_context().copy()  # type: ignore[no-any-return]
-    held = (one for one in gc.get_referents(task) if isinstance(one, contextvars.Context))
-    return next(held, contextvars.Context()).copy()
+    contexts = (referent for referent in gc.get_referents(task) if isinstance(referent, contextvars.Context))
+    return next(contexts, contextvars.Context()).copy()

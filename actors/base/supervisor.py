@@ -1,9 +1,8 @@
-"""The children of supervisors. Their host starts, adopts, watches and ends them (`host.py`).
+"""Describes the children of supervisors. The process host starts, adopts, watches and stops them (`host.py`).
 
-What starts and restarts when is decided by `aip/runtime/supervision/supervisor.py` and carried out by
-`aip/runtime/supervision/runner.py`. The supervisors are objects inside the orchestrator's process, one per branch of the tree:
-none has state that is worth a process of its own (50 MB, half a second), and a restarted orchestrator makes them anew and adopts
-the living children.
+`aip/runtime/supervision/supervisor.py` decides when children start and restart, and `aip/runtime/supervision/runner.py` carries
+that out. The supervisors are objects inside the orchestrator's process, one per branch of the tree. None has state that is
+worth a separate process (50 MB, half a second): a restarted orchestrator recreates them and adopts the running children.
 """
 
 from __future__ import annotations
@@ -20,14 +19,14 @@ from .process import Process
 
 @dataclass(frozen=True, slots=True)
 class Child:
-    """A child: what OTP calls its specification, and how its actor is made."""
+    """A supervised child: its OTP-style child specification, and how to create its actor."""
 
     spec: ChildSpec
     kind: type[Process]
     arguments: tuple[Any, ...] = ()
     options: Mapping[str, Any] = field(default_factory=dict)
     welcome: Callable[[Any], Awaitable[None]] | None = None  # Called with a new actor before it opens.
-    # Further options, determined at each start: the nodes that it may live on can have changed.
+    # Returns more Ray options at each start, since the eligible nodes may have changed.
     place: Callable[[], Awaitable[Mapping[str, Any]]] | None = None
 
 

@@ -1,4 +1,4 @@
-"""Starts a cell for messages whose pool has none."""
+"""Starts a cell when messages are waiting for a pool that has no cells."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from .process import Process
 
 
 class Waker:
-    """Has the orchestrator start a cell for messages to a pool without cells; at most once a second for each address."""
+    """Asks the orchestrator to start a cell for a pool that has none, at most once a second for each address."""
 
     PAUSE_S = 1.0
 
     def __init__(self, process: Process, cell: Callable[[], Cell]) -> None:
         self._process = process
-        self._cell = cell  # Where the messages wait.
+        self._cell = cell  # Returns the cell in which the messages wait.
         self._waking: set[str] = set()
 
     def wake(self, address: str) -> None:

@@ -1,4 +1,4 @@
-"""Requests to the broker about work that waits: it takes calls over, lists approvals and questions, and takes decisions.
+"""Broker requests about waiting work: taking over calls, listing approvals and questions, and recording decisions.
 
     decide     the approver's role → audit log, synced → journal, synced → the next attempt
 
@@ -43,7 +43,8 @@ class BrokerApprovals:
         self._broker = broker
         self._store = store
         self._book = ProjectStore(broker.site.home)
-        self._deciding = asyncio.Lock()  # Of two decisions at once, only the one that counts is logged.
+        # This lock ensures that only the winner of two concurrent decisions is logged.
+        self._deciding = asyncio.Lock()
 
     @handles(BrokerClient.take_over)
     async def _take_over(self, call: NewMessage, error: ErrorRecord, answers: bytes) -> MessageView:
@@ -60,23 +61,23 @@ class BrokerApprovals:
             delivery.write(*messages.accept(message))
             delivery.write(messages.move(id, State.WORKING, now, answers=answers))
             delivery.fail(id, from_record(error))
-        elif any(one.kind == "question" for one in approvals.waits_of(*messages.get(id))):
-            known = decode_answers(messages.get(id)[1].answers)
-            if (given := known | decode_answers(answers)) != known:
+        elif any(wait.kind == "question" for wait in approvals.waits_of(*messages.get(id))):
+            stored = decode_answers(messages.get(id)[1].answers)
+            if (merged := stored | decode_answers(answers)) != stored:
                 before = messages.get(id)
-                delivery.write(messages.answer(id, encode_answers(given), now))
-                note_answers(self._broker, self._store, before, given, person_of(message.credential))
+                delivery.write(messages.answer(id, encode_answers(merged), now))
+                note_answers(self._broker, self._store, before, merged, person_of(message.credential))
         await project.journal.durable()
         delivery.serve(message.line)
         return views.whole(*messages.get(id))
 
     @handles(BrokerClient.waiting)
     async def _waiting(self, by: str, role: str = "", tenant: str | None = None) -> list[WaitingMessage]:
-        found: list[WaitingMessage] = []
+        waiting: list[WaitingMessage] = []
         for project in self._store.projects_of(tenant):
             for id in project.messages.pending:
-                found += self.waits(*project.messages.get(id), by, role)
-        return sorted(found, key=lambda one: one["asked_at"])
+                waiting += self.waits(*project.messages.get(id), by, role)
+        return sorted(waiting, key=lambda wait: wait["asked_at"])
 
     @handles(BrokerClient.waits)
     async def _page(self, reader: Reader, query: WaitQuery) -> WaitPage:
@@ -100,27 +101,27 @@ class BrokerApprovals:
             )
             return approving_role(audience.names, by, roles) is not None
 
-        found = project.waits.find(reader, query, sender, decides)
-        for id, is_mine in found.rows[: query.limit]:
+        matches = project.waits.find(reader, query, sender, decides)
+        for id, is_mine in matches.rows[: query.limit]:
             message, progress = project.messages.get(id.partition("/")[0])
             rows.append(row := views.row(message, progress, id, is_mine, sees_all=reader.sees == "all"))
             if row["kind"] == "approval":
                 row["question"] = warned(self._broker.site.home, message.accepted_at, row["question"])
-        has_more = bool(rows) and len(found.rows) > len(rows)
-        return {"rows": rows, "total": found.total, "next": cursor(rows[-1]) if has_more else ""}
+        has_more = bool(rows) and len(matches.rows) > len(rows)
+        return {"rows": rows, "total": matches.total, "next": cursor(rows[-1]) if has_more else ""}
 
     def waits(self, message: Message, progress: Progress, by: str, role: str) -> list[WaitingMessage]:
-        """The waits of a message. `mine`: this person may decide the approval, or answer the questions."""
-        found, awaited = views.waiting(message, progress), approvals.awaited(message, progress)
-        for one in found:
-            if asked := awaited.get(one["approval"]):
-                one["question"] = warned(self._broker.site.home, message.accepted_at, one["question"])
-                one["mine"] = may_decide(
-                    asked.approvers, asked.excluded, by, self._roles(message, asked, by, role)
+        """Return what a message is waiting for. `mine` marks the approvals and questions that `by` may decide or answer."""
+        waits, awaited = views.waiting(message, progress), approvals.awaited(message, progress)
+        for wait in waits:
+            if request := awaited.get(wait["approval"]):
+                wait["question"] = warned(self._broker.site.home, message.accepted_at, wait["question"])
+                wait["mine"] = may_decide(
+                    request.approvers, request.excluded, by, self._roles(message, request, by, role)
                 )
             else:
-                one["mine"] = one["kind"] == "question" and message.sender == sender_of(by)
-        return found
+                wait["mine"] = wait["kind"] == "question" and message.sender == sender_of(by)
+        return waits
 
     @handles(BrokerClient.decide)
     async def decide(
@@ -140,17 +141,17 @@ class BrokerApprovals:
         async with self._deciding:
             project = self._store.find(id, tenant, hint=PENDING_HINT)
             message, progress = project.messages.get(id)
-            asked = approvals.awaited(message, progress).get(approval)
-            roles = self._roles(message, asked, by, role) if asked else ()
+            request = approvals.awaited(message, progress).get(approval)
+            roles = self._roles(message, request, by, role) if request else ()
             decision = Decision(approve, by, roles, comment, arguments=arguments, totals=totals or {})
-            asked, ending = approvals.ending_of(project.messages, id, approval, decision, broker.clock())
+            request, ending = approvals.ending_of(project.messages, id, approval, decision, broker.clock())
             policy = self._store.guard.policy
             if correction := ending.correction:
                 credential = policy.credentials.renewed(message.credential, end_after(broker.clock()))
-                rules = current_label(broker.site.home, asked.run or message.run)
-                policy.rules.check_correction(asked, arguments, credential, message.tenant, rules)
+                rules = current_label(broker.site.home, request.run or message.run)
+                policy.rules.check_correction(request, arguments, credential, message.tenant, rules)
             detail = {
-                **views.audited(message, asked),
+                **views.audited(message, request),
                 "decision": word,
                 "by": by,
                 "role": ending.role,
@@ -159,7 +160,7 @@ class BrokerApprovals:
                 **(correction.audited() if correction else {}),
             }
             await broker.feed.record("approval.decided", id, detail)
-            try:  # It may have expired or been cancelled meanwhile.
+            try:  # The approval may have expired or been cancelled meanwhile.
                 messages = self._store.find(id, tenant, hint=PENDING_HINT).messages
                 project.delivery.write(approvals.decide(messages, id, approval, decision, broker.clock()))
             except AIPError as error:
@@ -172,10 +173,10 @@ class BrokerApprovals:
 
     @handles(BrokerClient.approved)
     async def _approved(self, id: str, digest: str) -> list[str]:
-        known = [one.messages for one in self._store.projects_of(None)]
-        found = (one.clean_up_of(id) or (one.get(id) if id in one else None) for one in known)
-        at_work = (one[1] for one in found if one and one[1].state is State.WORKING)
-        return [grant.by for one in at_work for grant in one.approved if grant.digest == digest]
+        stores = [project.messages for project in self._store.projects_of(None)]
+        entries = (store.clean_up_of(id) or (store.get(id) if id in store else None) for store in stores)
+        at_work = (entry[1] for entry in entries if entry and entry[1].state is State.WORKING)
+        return [grant.by for progress in at_work for grant in progress.approved if grant.digest == digest]
 
     def _roles(self, message: Message, asked: Asked, by: str, role: str) -> frozenset[str]:
         return self._roles_in(message.tenant, by, role, asked.approvers if asked.agent else ())

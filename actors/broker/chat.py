@@ -2,9 +2,9 @@
 
     send       conversation and message in one write → fsync → the turn
     deliver    `ask_stream(prompt, history)` → each part into the turn's log, and the journal (`live_turns.py`)
-    events     a reader asks for what lies behind its cursor, and waits some time for it; it follows text at the agent's cell
+    events     a reader long-polls for the events after its cursor; it streams live text from the agent's cell
 
-`aip/messaging/chat_order.py` has the order of turns, and `chats.py` beside it the limits.
+`aip/messaging/chat_order.py` defines the order of turns, and `aip/messaging/chats.py` the limits.
 """
 
 from __future__ import annotations
@@ -85,21 +85,21 @@ class BrokerChat:
     ) -> TurnView:
         broker, (project, sender) = self._broker, self._own(who)
         messages, prompt, given = project.messages, codec.decode(message.payload), exchanges(history)
-        asked = f"{context}\n\n{prompt}" if context and prompt.strip() else prompt
-        chats.check_prompt(asked)
+        full_prompt = f"{context}\n\n{prompt}" if context and prompt.strip() else prompt
+        chats.check_prompt(full_prompt)
         chats.check_given(given)
         if not agent and not conversation:
             raise UsageError("a message needs an agent or a conversation", hint="name one of them")
         agent = agent or messages.chats.get(sender, conversation).agent
         await project.journal.keep_up()
-        await self._store.admitted([])  # For the guard's placement.
+        await self._store.admitted([])  # Admitting an empty batch loads the placement that the guard needs.
         record = await self._store.types.current(who.tenant, agent)
         if not chats.is_for_chat(record.manifest):
             raise UsageError(
                 f"{agent} cannot be chatted with: it has no stream `ask_stream(prompt)`",
                 hint="choose an LLMAgent, or an agent of an adapter",
             )
-        payload = codec.encode({"prompt": asked, **_choice(agent, record.manifest, tool_choice)})
+        payload = codec.encode({"prompt": full_prompt, **_choice(agent, record.manifest, tool_choice)})
         if (
             SCHEME in prompt
             and not record.manifest.get("takes_any_file")
@@ -107,9 +107,9 @@ class BrokerChat:
         ):
             head = messages.chats.head(sender, conversation)
             await project.files.check_readable(sender, head.key if head else "", prompt)
-        # From here to the write nothing is awaited: of two requests with one history, the second begins a branch.
+        # Nothing is awaited from here to the write, so the second of two requests with the same history starts a branch.
         now = broker.clock()
-        is_new = message.id not in messages  # Else this request is repeated.
+        is_new = message.id not in messages  # A known id means that this request is a repeat.
         known = None if fresh and is_new else _sent_before(messages, sender, message.key, now)
         if known and run and is_new and (last := known[1]).state not in OPEN:
             known = (
@@ -133,11 +133,11 @@ class BrokerChat:
                 ):
                     trunk = same[0]
             if place is None:
-                made = new_id("c", now, broker.rng)
-                # Never the agent of a deleted conversation that had the same id.
-                address = f"{record.name}/{conversation_key(who.person, f'chat {made}')}"
-                title = chats.first_title([*(one.prompt for one in given), prompt])
-                id = made if trunk else conversation or made
+                new_chat_id = new_id("c", now, broker.rng)
+                # A fresh key ensures that the agent of a deleted conversation with the same id is never reused.
+                address = f"{record.name}/{conversation_key(who.person, f'chat {new_chat_id}')}"
+                title = chats.first_title([*(exchange.prompt for exchange in given), prompt])
+                id = new_chat_id if trunk else conversation or new_chat_id
                 place = Place(Chat(sender, id, agent, address, title, now, now, temporary, user=user))
             chat = place.chat
             _check_next(chat, agent)
@@ -154,7 +154,7 @@ class BrokerChat:
             turn = Turn("", prompt, now, is_detailed=chats.has_model_loop(record.manifest), run=run)
             turn.allows_background = chats.allows_background(record.manifest)
             known = self._accept(project, place, given[place.known :], turn, addressed, carried)
-            prompts = [prompt, *(one.prompt for one in given[place.known :])]
+            prompts = [prompt, *(exchange.prompt for exchange in given[place.known :])]
             project.files.hold(sender, chat.key, prompts, trunk.key if trunk and trunk.user == user else "")
             if trunk and trunk.user == user and given:
                 project.files.fork_workspace(trunk, given, chat.key, known[0].turns[-2].id)
@@ -171,7 +171,7 @@ class BrokerChat:
     def _pass_labels(
         self, project: ProjectMessages, chat: Chat, trunk: Chat | None, given: Sequence[Exchange]
     ) -> None:
-        """Give a conversation the labels of those whose answers a client brings into it."""
+        """Copy data labels to a conversation from the conversations whose answers a client includes in its history."""
         labels, to = self._store.guard.policy.labels, unversioned(chat.address)
         if trunk is not None:
             labels.pass_on(unversioned(trunk.address), to)
@@ -205,8 +205,8 @@ class BrokerChat:
 
     @handles(BrokerClient.chat_effect)
     async def _effect(self, work: Envelope, id: str, name: str) -> None:
-        if found := self._turn_behind(work):
-            project, turn = found
+        if match := self._turn_behind(work):
+            project, turn = match
             project.delivery.write(
                 *project.messages.chats.act(turn, id[:NAME_CHARS_MAX], name[:NAME_CHARS_MAX])
             )
@@ -214,12 +214,12 @@ class BrokerChat:
 
     @handles(BrokerClient.chat_charge)
     async def _charge(self, work: Envelope, id: str, usage: dict[str, int]) -> None:
-        if found := self._turn_behind(work):
-            project, turn = found
+        if match := self._turn_behind(work):
+            project, turn = match
             project.turns.charge(turn, id[:NAME_CHARS_MAX], usage)
 
     def _turn_behind(self, work: Envelope) -> tuple[ProjectMessages, Turn] | None:
-        """Return the turn that an agent works for, if its credential is of that turn's person."""
+        """Return the chat turn that an agent is working for, provided that the credential names that turn's person."""
         claims = self._store.guard.policy.credentials.of(work).claims
         if not claims.person or claims.project != work.tenant:
             return None
@@ -232,11 +232,11 @@ class BrokerChat:
     @handles(BrokerClient.chat_leave)
     async def _leave(self, who: Who, conversation: str, turn: str, stops: bool) -> None:
         project, chat = self._find(who, conversation)
-        found = _turn_of(chat, turn)
-        if all(chat.turns[at] is not found for at in chat.branch()):
+        target = _turn_of(chat, turn)
+        if all(chat.turns[at] is not target for at in chat.branch()):
             project.turns.stop(turn)
-        elif not found.pauses:  # The stream of an overtaken turn may have been opened for another one.
-            project.turns.leave(chat, found, stops)
+        elif not target.pauses:  # The stream of an overtaken turn may have been opened for another one.
+            project.turns.leave(chat, target, stops)
 
     @handles(BrokerClient.chat_events)
     async def _events(
@@ -250,18 +250,18 @@ class BrokerChat:
             if project.turns.passage(turn) and _turn_of(chat, turn).state not in OPEN:
                 await project.turns.catch_up(turn, is_last=True)
                 project, chat = self._find(who, conversation)
-            found, now_told = self._news(who, project, chat, _turn_of(chat, turn), cursor, told, wait)
+            events, now_told = self._news(who, project, chat, _turn_of(chat, turn), cursor, told, wait)
             passage = project.turns.passage(turn)
-            if not found and passage and passage.ticket == ticket:
+            if not events and passage and passage.ticket == ticket:
                 passage = None
-            if found or passage or loop.time() >= until or turn in project.turns.left:
+            if events or passage or loop.time() >= until or turn in project.turns.left:
                 break
             await project.turns.change(chat, until)
             project, chat = self._find(who, conversation)
-        if found and found[-1]["type"] in ("end", "interrupt"):
+        if events and events[-1]["type"] in ("end", "interrupt"):
             await project.journal.durable()
         follow = (passage.cell, passage.ticket, str(passage.start)) if passage else None
-        return {"events": found, "told": now_told, "passage": follow}
+        return {"events": events, "told": now_told, "passage": follow}
 
     def _news(
         self,
@@ -273,17 +273,17 @@ class BrokerChat:
         told: str,
         wait: bool,
     ) -> tuple[list[TurnEvent], str]:
-        log, found = project.turns.log(turn), list[TurnEvent]()
+        log, events = project.turns.log(turn), list[TurnEvent]()
         first = chat_order.blocker(chat, turn) or turn
         is_at_work = turn.state in OPEN and first.state not in WAITS
         behind = log.after(cursor)
-        # After a crash of the broker a reader may be ahead of the attempt that says the same again.
+        # After a broker crash, a reader may be ahead of the new attempt, which is producing the same output again.
         if behind is None and not (is_at_work and cursor.position > log.end.position):
             cursor = Cursor()
-            found.append({"type": "reset", "cursor": str(cursor)})
+            events.append({"type": "reset", "cursor": str(cursor)})
             behind = log.after(cursor)
-        found += [chat_views.event(*one) for one in behind or ()]
-        at = found[-1]["cursor"] if found else str(cursor)
+        events += [chat_views.event(*entry) for entry in behind or ()]
+        at = events[-1]["cursor"] if events else str(cursor)
         interrupts: list[Interrupt] = []
         doubt, notice = _doubt_of(project, first), _notice_of(project, chat, turn)
         if first.state in OPEN and first.state != State.WORKING:
@@ -292,18 +292,20 @@ class BrokerChat:
             if (status := f"{first.id} {progress.state} {progress.at}") != told:
                 told = status
                 if interrupts:
-                    found.append(
+                    events.append(
                         {"type": "interrupt", "cursor": at, "turn": first.id, "interrupts": interrupts}
                     )
                     if turn.is_in_background:
-                        found[-1]["in_background"] = True
+                        events[-1]["in_background"] = True
                     if notice:
-                        found[-1]["notice"] = notice
+                        events[-1]["notice"] = notice
                 elif doubt:
-                    found.append({"type": "doubt", "cursor": at, "error": doubt})
+                    events.append({"type": "doubt", "cursor": at, "error": doubt})
                 elif first is turn and progress.state is State.ACCEPTED and progress.error:
                     error = chat_views.error(progress.error)
-                    found.append({"type": "retry", "cursor": at, "error": error, "due_at_s": progress.due_at})
+                    events.append(
+                        {"type": "retry", "cursor": at, "error": error, "due_at_s": progress.due_at}
+                    )
         if turn.state not in OPEN or not (wait or is_at_work):
             outcome = chat_views.outcome(turn, project.turns.output(turn), interrupts)
             end: TurnEvent = {"type": "end", "cursor": at}
@@ -311,55 +313,60 @@ class BrokerChat:
                 end["notice"] = notice
             if repeated := chat_branches.repeated(chat, turn):
                 end["repeated"] = repeated
-            found.append({**end, **outcome, "error": doubt or outcome["error"]})
-        return found, told
+            events.append({**end, **outcome, "error": doubt or outcome["error"]})
+        return events, told
 
     def _interrupts(self, who: Who, project: ProjectMessages, turn: Turn) -> list[Interrupt]:
         if turn.id not in project.messages.pending:
             return []
         waits = self._approvals.waits(*project.messages.get(turn.id), who.person, who.role)
         return [
-            one
+            interrupt
             for wait in waits
             if wait["kind"] != "doubt"
-            for one in chat_views.interrupts(wait, turn.output.events)
+            for interrupt in chat_views.interrupts(wait, turn.output.events)
         ]
 
     def _whole(self, who: Who, project: ProjectMessages, chat: Chat, turn: Turn) -> TurnView:
-        shown = chat_views.whole(chat, turn, project.turns.output(turn), self._interrupts(who, project, turn))
+        view = chat_views.whole(chat, turn, project.turns.output(turn), self._interrupts(who, project, turn))
         if notice := _notice_of(project, chat, turn):
-            shown["notice"] = notice
-        return {**shown, "error": _doubt_of(project, turn) or shown["error"]}
+            view["notice"] = notice
+        return {**view, "error": _doubt_of(project, turn) or view["error"]}
 
     @handles(BrokerClient.chat_resume)
     async def _resume(self, who: Who, conversation: str, answers: list[Answer]) -> TurnView:
         project, chat = self._find(who, conversation)
-        ids = {one.id.partition("/")[0] for one in answers}
+        ids = {answer.id.partition("/")[0] for answer in answers}
         if len(ids) != 1:
             raise UsageError(
                 "give answers to the interrupts of one turn", hint="take their ids from its events"
             )
         turn = _turn_of(chat, ids.pop())
-        waiting = {one["id"]: one for one in self._interrupts(who, project, turn)}
-        new = [one for one in answers if one.id in waiting]
-        for one in answers:
-            if one.id not in waiting:
-                _check_repeated(project, turn, one)
-            elif not waiting[one.id]["mine"]:  # Refused before any other answer counts.
-                await self._decide(who, project, turn, one)
+        waiting = {interrupt["id"]: interrupt for interrupt in self._interrupts(who, project, turn)}
+        new = [answer for answer in answers if answer.id in waiting]
+        for answer in answers:
+            if answer.id not in waiting:
+                _check_repeated(project, turn, answer)
+            # This raises a refusal before any other answer takes effect.
+            elif not waiting[answer.id]["mine"]:
+                await self._decide(who, project, turn, answer)
             else:
-                said = transitions.Decision(one.approve, who[1], answer=one.answer, arguments=one.arguments)
-                transitions.verdict_of(one.id, waiting[one.id]["kind"], said)
-        if answered := {_name(one): one.answer for one in new if waiting[one.id]["kind"] == "question"}:
+                decision = transitions.Decision(
+                    answer.approve, who[1], answer=answer.answer, arguments=answer.arguments
+                )
+                transitions.verdict_of(answer.id, waiting[answer.id]["kind"], decision)
+        if answered := {
+            _name(answer): answer.answer for answer in new if waiting[answer.id]["kind"] == "question"
+        }:
             message, progress = project.messages.get(turn.id)
-            given = decode_answers(progress.answers) | answered
-            written = project.messages.answer(turn.id, encode_answers(given), self._broker.clock())
-            note_answers(self._broker, self._store, (message, progress), given, who.person)
+            merged = decode_answers(progress.answers) | answered
+            written = project.messages.answer(turn.id, encode_answers(merged), self._broker.clock())
+            note_answers(self._broker, self._store, (message, progress), merged, who.person)
             await project.commit(written)
             project.delivery.serve(message.line)
-        for one in new:
-            if _name(one) not in answered:
-                await self._decide(who, project, turn, one)
+        for answer in new:
+            if _name(answer) not in answered:
+                await self._decide(who, project, turn, answer)
         await project.journal.durable()
         return self._whole(who, project, chat, turn)
 
@@ -369,8 +376,8 @@ class BrokerChat:
             await self._approvals.decide(
                 turn.id, _name(answer), answer.approve, by, role, answer.comment, tenant, answer.arguments
             )
-        except UsageError:  # The same request may have come twice at once.
-            if any(one["id"] == answer.id for one in self._interrupts(who, project, turn)):
+        except UsageError:  # The same request may have arrived twice concurrently.
+            if any(interrupt["id"] == answer.id for interrupt in self._interrupts(who, project, turn)):
                 raise
             _check_repeated(project, turn, answer)
 
@@ -378,10 +385,10 @@ class BrokerChat:
     async def _stop(self, who: Who, conversation: str, turn: str) -> ConversationRow:
         project, chat = self._find(who, conversation)
         stopped = [_turn_of(chat, turn)] if turn else list(chat.turns)
-        for one in stopped:
-            project.turns.stop(one.id, at_once=True)
-        for one in stopped:
-            await project.turns.catch_up(one.id, is_last=True)
+        for target in stopped:
+            project.turns.stop(target.id, at_once=True)
+        for target in stopped:
+            await project.turns.catch_up(target.id, is_last=True)
         await project.journal.durable()
         return chat_views.conversation(chat)
 
@@ -391,24 +398,24 @@ class BrokerChat:
     async def _list(self, who: Who, agent: str, limit: int, before: str) -> list[ConversationRow]:
         project, sender = self._own(who)
         heads = project.messages.chats.of(sender, self._find(who, before)[1] if before else None)
-        found = (one for one in heads if agent in ("", one.agent))
-        return list(map(chat_views.conversation, islice(found, max(0, min(limit, LISTED_MAX)))))
+        matching = (head for head in heads if agent in ("", head.agent))
+        return list(map(chat_views.conversation, islice(matching, max(0, min(limit, LISTED_MAX)))))
 
     @handles(BrokerClient.chat_people)
     async def _people(self, tenant: str, before_s: float) -> list[str]:
         only_clients("list the people who have conversations")
         senders = self._store.project(tenant).messages.chats.senders(before_s)
-        return sorted(name_of_key(one.partition("/")[2]) for one in senders)
+        return sorted(name_of_key(sender.partition("/")[2]) for sender in senders)
 
     @handles(BrokerClient.chat_turns)
     async def _turns(self, who: Who, conversation: str) -> list[str]:
-        return [one.id for one in self._find(who, conversation)[1].turns]
+        return [turn.id for turn in self._find(who, conversation)[1].turns]
 
     @handles(BrokerClient.chat_show)
     async def _show(self, who: Who, conversation: str, last: int) -> ConversationView:
         project, chat = self._find(who, conversation)
-        for one in chat.open_turns() if last else ():
-            await project.turns.catch_up(one.id)
+        for turn in chat.open_turns() if last else ():
+            await project.turns.catch_up(turn.id)
         project, chat = self._find(who, conversation)
         views = {
             place: self._whole(who, project, chat, chat.turns[place])
@@ -435,19 +442,19 @@ class BrokerChat:
     async def _delete(self, who: Who, conversation: str) -> None:
         project, chat = self._find(who, conversation)
         mark, first = chat.key.rpartition("+")[2], self._store.partitions.first
-        # The conversation goes last, so that a repetition after a crash finds it and its timers.
+        # The conversation is deleted last, so that a retry after a crash still finds it and its timers.
         while first:
             await first.erase_of_chat(who.tenant, mark)
             project, chat = self._find(who, conversation)
             if not (turns := _of_chat(project.messages, mark)):
                 break
-            await project.delivery.erase(turns)  # One of them may have set a timer meanwhile.
+            await project.delivery.erase(turns)  # One of these turns may have set a timer meanwhile.
         ids = _of_chat(project.messages, mark)
         project.delivery.write(project.messages.chats.delete(chat))
         await project.delivery.erase(ids)
         await project.files.erase_released()
         await project.journal.compact()
-        if first:  # For a timer that was on its way when its turn was cancelled.
+        if first:  # A timer may have been in transit when its turn was cancelled.
             await first.erase_of_chat(who.tenant, mark)
 
     @handles(PartitionClient.erase_of_chat)
@@ -459,14 +466,16 @@ class BrokerChat:
 
 
 def _of_chat(messages: Messages, mark: str) -> list[str]:
-    """The messages to a conversation's agent, and the timers that it has set."""
+    """Return the ids of the messages to a conversation's agent, and of the timers that the agent has set."""
     return [
-        one.id for one, _ in messages.listed() if mark in one.recipient or (one.timer and mark in one.sender)
+        message.id
+        for message, _ in messages.listed()
+        if mark in message.recipient or (message.timer and mark in message.sender)
     ]
 
 
 def _sent_before(messages: Messages, sender: str, key: str, now: float) -> tuple[Chat, Turn] | None:
-    """The turn that has this idempotency key. Raises `UsageError` if another kind of message has it."""
+    """Return the turn with this idempotency key. Raise `UsageError` if a message that is not a turn has the key."""
     if not (id := messages.with_key(key)):
         return messages.chats.with_key(sender, key, now - KEPT_S)
     if id not in messages.chats:
@@ -501,7 +510,7 @@ def _place(
     branch: bool,
     now: float,
 ) -> tuple[Place | None, Chat | None]:
-    """The place of a new turn; or None, with the conversation from which its new one forks."""
+    """Return `(place, None)` for a new turn, or `(None, trunk)` if it starts a new conversation, forked from any `trunk`."""
     if id:
         chat = known.find(sender, chats.check_id(id))
         if chat is None or (branch and (chat.agent, chat.user or user) != (agent, user)):
@@ -512,7 +521,7 @@ def _place(
     place = chat_branches.find(known, sender, user, agent, given, prompt, now) if given else None
     if place is None:
         return None, None
-    # A program that forks a conversation goes on with each part by its id.
+    # A program that forks a conversation continues each fork by its id.
     goes_on = branch or (
         place.known == len(given) and not place.reach and (place.is_last or place.repeats(prompt))
     )
@@ -521,28 +530,31 @@ def _place(
 
 
 def _give_way(project: ProjectMessages, chat: Chat, *, is_front_end: bool, is_named: bool) -> None:
-    """Stop the turns that the user has left for the newest one. One that has told of its wait goes on, unless it is replaced."""
+    """Stop the turns that the user has abandoned for the newest one.
+
+    A turn that has announced that it is waiting continues, unless it is replaced.
+    """
     earlier = chat.open_turns()[:-1]
-    own = {chat.turns[at].id for at in chat.branch()} if earlier else ()
+    on_branch = {chat.turns[at].id for at in chat.branch()} if earlier else ()
     for turn in earlier:
         is_left = turn.id in project.turns.left
-        if turn.id in own:
+        if turn.id in on_branch:
             if is_front_end and (is_left or not turn.has_waited):
                 project.turns.stop(turn.id)
         elif is_left or is_named or turn.has_waited or not is_front_end:
             project.turns.stop(turn.id)
-        else:  # A program may have asked for several answers at once, and still reads this one.
+        else:  # A program may have requested several answers at once, and may still be reading this one.
             project.turns.leave(chat, turn, stops=True)
 
 
 def _doubt_of(project: ProjectMessages, turn: Turn) -> dict[str, Any] | None:
-    """The error of an effect in doubt that holds a turn. It is no interrupt: no answer in the chat ends it."""
+    """Return the error of an in-doubt effect that holds a turn. It is not an interrupt, since no chat answer resolves it."""
     waits = project.messages.get(turn.id)[1].waits if turn.state == State.HELD else ()
-    return chat_views.error(next((one.error for one in waits if one.kind == "doubt"), None))
+    return chat_views.error(next((wait.error for wait in waits if wait.kind == "doubt"), None))
 
 
 def _notice_of(project: ProjectMessages, chat: Chat, turn: Turn) -> str:
-    """Return the reason why a turn does not begin, if an earlier one waits."""
+    """Return a notice that explains why a turn cannot begin while an earlier turn waits, or ""."""
     earlier = chat_order.blocker(chat, turn) or turn
     if earlier.state == State.HELD and project.messages.get(earlier.id)[1].before:
         return "This conversation was restored from a backup, and goes on when an operator has checked it."
@@ -565,28 +577,28 @@ def _check_next(chat: Chat, agent: str) -> None:
 
 
 def _turn_of(chat: Chat, id: str) -> Turn:
-    found = next((turn for turn in reversed(chat.turns) if turn.id == id), None)
-    if found is None:
+    match = next((turn for turn in reversed(chat.turns) if turn.id == id), None)
+    if match is None:
         raise NotFound(f"the conversation {chat.id} has no turn {id[:80]!r}")
-    return found
+    return match
 
 
 def _name(answer: Answer) -> str:
-    """The digest of an approval, or the id of a question."""
+    """Return the approval digest or question id that an answer refers to."""
     return answer.id.partition("/")[2]
 
 
 def _check_repeated(project: ProjectMessages, turn: Turn, answer: Answer) -> None:
-    """Raises `UsageError` unless this answer was given before, and `NotFound` for an interrupt that had none."""
+    """Raise `UsageError` if the interrupt was answered differently before, and `NotFound` if it was never answered."""
     name, approves = _name(answer), answer.approve
     progress = project.messages.get(turn.id)[1] if turn.id in project.messages else Progress(State.DONE, 0.0)
-    known = decode_answers(progress.answers)
+    answers = decode_answers(progress.answers)
     if any(grant.digest == name for grant in progress.approved):
-        made = next((given for given in corrections(progress.approved) if given.digest == name), None)
-        is_same = approves and answer.arguments == (made and made.applied(answer.arguments or {}))
-    elif name in known:
-        is_denial = isinstance(known[name], dict) and "denied_by" in known[name]
-        is_same = not approves if is_denial or known[name] is None else answer.answer == known[name]
+        correction = next((given for given in corrections(progress.approved) if given.digest == name), None)
+        is_same = approves and answer.arguments == (correction and correction.applied(answer.arguments or {}))
+    elif name in answers:
+        is_denial = isinstance(answers[name], dict) and "denied_by" in answers[name]
+        is_same = not approves if is_denial or answers[name] is None else answer.answer == answers[name]
     elif turn.error is not None and turn.error.code == ApprovalDenied.code:
         is_same = not approves
     else:

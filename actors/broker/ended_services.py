@@ -1,4 +1,4 @@
-"""The messages of a service that is being cancelled: their work ends, with its clean-ups, while the agents are still there."""
+"""Ends the messages of a service that is being cancelled, and runs their clean-ups while its agents still exist."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class EndedServices:
 
 
 def _of_service(messages: Messages, spec: RunSpec) -> Iterator[tuple[Message, Progress]]:
-    """The messages to this run of a service."""
+    """Yield the messages addressed to this run of a service."""
     pool = "@" + service_pool_name(spec.project, spec.plan)
     for message, progress in messages.listed():
         if type_of(message.recipient).endswith(pool) and message.first_due_at >= spec.submitted_at:

@@ -1,4 +1,4 @@
-"""The broker's part of an erasure (`aip/client/erasure.py`): a person's messages, and those of others that name them."""
+"""The broker's part of a data erasure (`aip/client/erasure.py`): a person's messages, and others' that mention the person."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from ..clients.broker import BrokerClient, Naming
 from ..ipc.request import handles
 from .store import MessageStore
 
-SEARCHED_AT_ONCE_MAX = 100  # Messages, before other requests have their turn.
+SEARCHED_AT_ONCE_MAX = 100  # The most messages searched before yielding to other requests.
 
 
 class BrokerErasure:
@@ -33,7 +33,7 @@ class BrokerErasure:
             message.id
             for message, progress in project.messages.listed()
             if (message.sender == sender or message.run in of_runs or person_of(message.credential) == person)
-            and not is_of(message.recipient, person)  # Those go with their conversations.
+            and not is_of(message.recipient, person)  # These are erased with their conversations.
             and (progress.state in ENDED or not message.keep_s)
         ]
         await project.delivery.erase(ids)
@@ -49,8 +49,8 @@ class BrokerErasure:
             if is_of(message.recipient, person) or (message.timer and is_of(message.sender, person))
         ]
         chats = project.messages.chats
-        while some := list(islice(chats.of(sender_of(person)), REMOVED_AT_ONCE_MAX)):
-            project.delivery.write(*map(chats.delete, some))
+        while batch := list(islice(chats.of(sender_of(person)), REMOVED_AT_ONCE_MAX)):
+            project.delivery.write(*map(chats.delete, batch))
         await project.delivery.erase(ids)
         await project.files.erase(sender_of(person))
         await project.journal.compact()
@@ -62,32 +62,32 @@ class BrokerErasure:
 
         only_clients("search the messages of others")
         messages, mentions, of_runs = self._store.project(tenant).messages, Mentions(person), set(runs)
-        found = []
+        matches = []
         for number, (message, progress) in enumerate(list(messages.listed())):
             if not number % SEARCHED_AT_ONCE_MAX:
                 await asyncio.sleep(0)
             if message.id in messages.chats or _is_own(message, person, of_runs):
                 continue
             if mentions.are_in((message.said, progress), given=message.payload):
-                found.append(
+                matches.append(
                     Naming(message.id, _sent_for(message), message.recipient, progress.state not in ENDED)
                 )
-        return found
+        return matches
 
     @handles(BrokerClient.conversations_naming)
     async def _conversations_naming(self, person: str, tenant: str, sender: str) -> list[Naming]:
         from aip.memory.persons import Mentions
 
         only_clients("search the conversations of others")
-        messages, mentions, found = self._store.project(tenant).messages, Mentions(person), []
+        messages, mentions, matches = self._store.project(tenant).messages, Mentions(person), []
         for head in list(messages.chats.of(sender_of(sender))):
             await asyncio.sleep(0)
             if chat := messages.chats.find(head.sender, head.id):
-                # A turn's message has the questions and answers, which the turn lacks.
-                progress = [messages.get(one.id)[1] for one in chat.turns if one.id in messages]
-                if mentions.are_in((chat, progress), given=[one.prompt for one in chat.turns]):
-                    found.append(Naming(chat.id, sender, chat.address, chat.state in OPEN))
-        return found
+                # Questions and answers are stored with a turn's message, not with the turn.
+                progress = [messages.get(turn.id)[1] for turn in chat.turns if turn.id in messages]
+                if mentions.are_in((chat, progress), given=[turn.prompt for turn in chat.turns]):
+                    matches.append(Naming(chat.id, sender, chat.address, chat.state in OPEN))
+        return matches
 
     @handles(BrokerClient.erase_ended)
     async def _erase_ended(self, ids: list[str], tenant: str) -> int:

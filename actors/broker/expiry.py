@@ -1,4 +1,4 @@
-"""The broker's part of retention (`actors/retention`): what its messages still need, and the end of idle conversations."""
+"""The broker's part of data retention (`actors/retention`): reports what messages still need, and expires idle conversations."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from .store import MessageStore
 
 
 class BrokerExpiry:
-    """A conversation is named by its mark, the hash in its agent's key."""
+    """Handles retention requests. A conversation is identified by its mark, which is the hash in its agent's key."""
 
     def __init__(self, store: MessageStore) -> None:
         self._projects, self._partitions = store.projects, store.partitions
@@ -46,7 +46,7 @@ class BrokerExpiry:
     @handles(BrokerClient.open_messages)
     async def _open_messages(self) -> set[str]:
         _only(ShardClient.process)
-        listed = (one for project in self._projects.values() for one in project.messages.listed())
+        listed = (entry for project in self._projects.values() for entry in project.messages.listed())
         return {
             message.work_of
             for message, progress in listed
@@ -57,7 +57,9 @@ class BrokerExpiry:
     async def _idle_chats(self, before_s: float, limit: int | None = None) -> list[str]:
         _only(OrchestratorClient.process)
         busy = await self._busy_elsewhere(before_s)
-        idle = (chat for one in self._projects.values() for chat in _idle(one.messages, before_s, busy))
+        idle = (
+            chat for project in self._projects.values() for chat in _idle(project.messages, before_s, busy)
+        )
         return list(map(_mark, islice(idle, limit)))
 
     async def _busy_elsewhere(self, before_s: float) -> set[str]:
@@ -65,7 +67,7 @@ class BrokerExpiry:
 
     @handles(PartitionClient.busy_chats)
     async def _busy_chats(self, before_s: float) -> set[str]:
-        return set().union(*(_busy(one.messages, before_s) for one in self._projects.values()))
+        return set().union(*(_busy(project.messages, before_s) for project in self._projects.values()))
 
     @handles(BrokerClient.expire_chats)
     async def _expire_chats(self, marks: list[str], before_s: float) -> list[str]:
@@ -74,10 +76,11 @@ class BrokerExpiry:
         for project in list(self._projects.values()):
             messages, busy = project.messages, await self._busy_elsewhere(before_s)
             if self._partitions.others and (ids := _ended(messages, left - _busy(messages, before_s))):
-                project.delivery.write(*map(messages.forget, ids))  # Their conversations may be elsewhere.
+                # Their conversations may be in another partition.
+                project.delivery.write(*map(messages.forget, ids))
                 await project.journal.compact()
-            meant = (chat for chat in _idle(messages, before_s, busy) if _mark(chat) in left)
-            if idle := list(islice(meant, len(left))):
+            selected = (chat for chat in _idle(messages, before_s, busy) if _mark(chat) in left)
+            if idle := list(islice(selected, len(left))):
                 expired = set(map(_mark, idle))
                 left -= expired
                 ids = _ended(messages, expired)
@@ -85,13 +88,15 @@ class BrokerExpiry:
                 await project.files.erase_released()
                 await project.journal.compact()
             await project.journal.durable()
-        # The others were used again, or had expired before a crash.
-        keys = (key for one in self._projects.values() if left for key in one.messages.chats.agent_keys())
+        # Marks that still exist were used again. All others have expired, possibly before a crash.
+        keys = (
+            key for project in self._projects.values() if left for key in project.messages.chats.agent_keys()
+        )
         return sorted(set(marks).difference(key[-HASH_CHARS:] for key in keys))
 
 
 def _idle(messages: Messages, before_s: float, busy_elsewhere: set[str]) -> Iterator[Chat]:
-    """The conversations whose last turn, message and timer had ended by then."""
+    """Return the conversations whose last turn, message and timer all ended before `before_s`."""
     old = (chat for kind in (True, False) for chat in messages.chats.idle(before_s, is_temporary=kind))
     busy = _busy(messages, before_s) | busy_elsewhere
     return (chat for chat in old if _mark(chat) not in busy)
@@ -107,8 +112,8 @@ def _busy(messages: Messages, before_s: float) -> set[str]:
 
 
 def _ended(messages: Messages, marks: set[str]) -> list[str]:
-    """The messages to the agents of these idle conversations."""
-    return [one.id for one, _ in messages.listed() if _mark_of(one.recipient) in marks]
+    """Return the ids of the messages to the agents of these idle conversations."""
+    return [message.id for message, _ in messages.listed() if _mark_of(message.recipient) in marks]
 
 
 def _mark(chat: Chat) -> str:

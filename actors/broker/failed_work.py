@@ -1,7 +1,7 @@
-"""Requests about messages that need a person (`aip.messaging.failures`): lists, retries and dismissals.
+"""Requests that list, retry and dismiss messages that need a person's attention (`aip.messaging.failures`).
 
-A retry is a new message under the idempotency key of the first, so its work goes on from its records. Its own key follows from
-the first one's id: a request that is repeated, or that meets a redelivery, makes no second one.
+A retry is a new message that keeps the original's idempotency key for its work, so the work resumes from its recorded steps.
+The retry's own key is derived from the original's id, so a repeated request or a concurrent redelivery creates no second retry.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ from .project import ProjectMessages
 from .requests import WAIT_S
 from .store import MessageStore
 
-CHOSEN_MAX = 10_000  # Of one request, which then takes a few seconds.
-BATCH = 200  # Of one write. Then other work has its turn.
+CHOSEN_MAX = 10_000  # The most messages that one request retries, which takes a few seconds.
+BATCH = 200  # The most messages in one write, after which other work may run.
 
 
 class FailedWork:
@@ -40,14 +40,14 @@ class FailedWork:
         self._store = store
 
     def measures(self) -> Iterable[Measure]:
-        found = [one.messages for one in self._store.projects.values()]
-        yield Measure("aip_messages_failed", sum(len(one.dead_letters) for one in found))
-        yield Measure("aip_messages_stalled", sum(len(one.delayed) for one in found))
+        stores = [project.messages for project in self._store.projects.values()]
+        yield Measure("aip_messages_failed", sum(len(store.dead_letters) for store in stores))
+        yield Measure("aip_messages_stalled", sum(len(store.delayed) for store in stores))
 
     @handles(BrokerClient.failures)
     async def _failures(self, chosen: Selection, tenant: str | None = None) -> list[FailureRow]:
         now, projects = self._broker.clock(), self._store.projects_of(tenant)
-        rows = [row for one in projects for row in views.failures(one.messages, chosen, now)]
+        rows = [row for project in projects for row in views.failures(project.messages, chosen, now)]
         return sorted(rows, key=lambda row: -row["last_at"])
 
     @handles(BrokerClient.retry)
@@ -59,12 +59,12 @@ class FailedWork:
             project.delivery.wake(id, probes=False)
             await project.journal.durable()
             return views.shown(project.messages, id)
-        if not fresh and (found := project.messages.clean_up_of(id)):
-            await project.updates.settled(found[0].id, WAIT_S)
-        (made,) = await self._retried(self._store.find(id, tenant), [id], budget, fresh)
-        if isinstance(made, AIPError):
-            raise made
-        return views.shown(project.messages, made)
+        if not fresh and (clean_up := project.messages.clean_up_of(id)):
+            await project.updates.settled(clean_up[0].id, WAIT_S)
+        (result,) = await self._retried(self._store.find(id, tenant), [id], budget, fresh)
+        if isinstance(result, AIPError):
+            raise result
+        return views.shown(project.messages, result)
 
     @handles(BrokerClient.retry_failed)
     async def _retry_failed(
@@ -75,9 +75,9 @@ class FailedWork:
             ids, before = _dead_letters(project, chosen), done["retried"]
             for batch in _batches(ids[: CHOSEN_MAX - before]):
                 listed = [id for id in batch if id in project.messages.dead_letters]
-                for made in await self._retried(project, listed, budget):
-                    if isinstance(made, AIPError):
-                        done["problem"] = made.message
+                for result in await self._retried(project, listed, budget):
+                    if isinstance(result, AIPError):
+                        done["problem"] = result.message
                     else:
                         done["retried"] += 1
             done["left"] += sum(id in project.messages.dead_letters for id in ids)
@@ -95,9 +95,9 @@ class FailedWork:
         count = 0
         for project in [self._store.find(id, tenant)] if id else self._store.projects_of(tenant):
             messages, before = project.messages, count
-            ids = [one for one in _dead_letters(project, chosen) if id in ("", one)]
+            ids = [letter for letter in _dead_letters(project, chosen) if id in ("", letter)]
             for batch in _batches(ids):
-                written = [messages.dismiss(one) for one in batch if one in messages.dead_letters]
+                written = [messages.dismiss(letter) for letter in batch if letter in messages.dead_letters]
                 project.delivery.write(*written)
                 count += len(written)
                 await asyncio.sleep(0)
@@ -111,20 +111,21 @@ class FailedWork:
         if count:
             detail = {name: getattr(chosen, name) for name in ("cause", "agent", "since_s", "until_s")}
             detail |= {"by": by, "count": count, "tenant": project.tenant}
-            self._broker.feed.note(kind, ids[0], {name: one for name, one in detail.items() if one})
+            self._broker.feed.note(kind, ids[0], {name: value for name, value in detail.items() if value})
 
     async def redelivered(self, project: ProjectMessages, id: str) -> str:
-        """Go on with the message of an event that has come again: its id, or that of its retry. A denial stays final."""
+        """Resume the message of a redelivered event, and return its id or the id of its retry. A denial stays final."""
         messages = project.messages
         if id in messages.dead_letters:
             message, progress = messages.get(id)
             error = progress.error and from_record(progress.error)
             if not (progress.state is State.REFUSED and isinstance(error, Denied)):
-                (made,) = await self._retried(project, [id], message.budget)
-                if isinstance(made, str):
-                    return made
-                if made.retryable:  # Its sender tries again. Otherwise it stays listed.
-                    raise made
+                (result,) = await self._retried(project, [id], message.budget)
+                if isinstance(result, str):
+                    return result
+                # The sender retries such an error. Otherwise the message stays a dead letter.
+                if result.retryable:
+                    raise result
         elif id in messages:
             project.delivery.wake(id)
         await project.journal.durable()
@@ -133,7 +134,7 @@ class FailedWork:
     async def _retried(
         self, project: ProjectMessages, ids: list[str], budget: str, fresh: bool = False
     ) -> list[str | AIPError]:
-        """Send ended messages again, in this order: of each the id of the new one, or the error that refuses it."""
+        """Resend ended messages in the given order. Return the new id, or the refusal, for each."""
         messages, answers, plain = project.messages, list[str | AIPError](), list[Message | AIPError]()
         for id in ids:
             try:
@@ -151,11 +152,12 @@ class FailedWork:
 
     def _again(self, project: ProjectMessages, id: str, budget: str, fresh: bool) -> Message:
         messages = self._store.find(id, project.tenant).messages
-        found = messages.clean_up_of(id)
-        if not fresh and found and found[1].state not in ENDED:  # It would cancel the work that goes on.
+        clean_up = messages.clean_up_of(id)
+        # The running clean-up would cancel the resumed work.
+        if not fresh and clean_up and clean_up[1].state not in ENDED:
             raise UsageError(
-                f"the clean-up of message {id} has not ended: it is {found[1].state}",
-                hint=f"see what it waits for: aip messages show {found[0].id}; or start new work with --fresh",
+                f"the clean-up of message {id} has not ended: it is {clean_up[1].state}",
+                hint=f"see what it waits for: aip messages show {clean_up[0].id}; or start new work with --fresh",
             )
         again = messages.again(id, self._broker.clock(), self._broker.rng, budget)
         if fresh and again.cancels:
@@ -166,12 +168,12 @@ class FailedWork:
         return msgspec.structs.replace(again, work="", key=f"{id}/{FRESH}") if fresh else again
 
     async def _continued(self, project: ProjectMessages, id: str, again: Message) -> Message:
-        """Accept the retry of a clean-up, or of work whose steps have diverged, with its decisions, and a turn's history."""
+        """Accept the retry of a clean-up or of diverged work, keeping its answers, its approvals and any chat history."""
         messages, types, written = project.messages, self._store.types, []
         await types.read([again.recipient])
         message, before = self._store.find(id, None).messages.get(id)
-        if known := messages.with_key(again.key):
-            return messages.get(known)[0]
+        if existing := messages.with_key(again.key):
+            return messages.get(existing)[0]
         if id in messages.chats:
             payload = project.turns.arguments(message, types.manifest(type_of(message.recipient)))
             again, (chat, turn) = msgspec.structs.replace(again, payload=payload), messages.chats.turn(id)
@@ -191,17 +193,17 @@ class FailedWork:
 
 
 def _dead_letters(project: ProjectMessages, chosen: Selection) -> list[str]:
-    """In the order of their acceptance, which a retry keeps for each line."""
+    """Return the ids of the selected dead letters in order of acceptance, which a retry preserves for each ordering key."""
     messages = project.messages
     ids = (
         id for group, ids in messages.dead_letters.members.items() if is_chosen(group, chosen) for id in ids
     )
-    found = [message for message, progress in map(messages.get, ids) if chosen.has_time(progress.at)]
-    return [one.id for one in sorted(found, key=lambda one: one.accepted_at)]
+    selected = [message for message, progress in map(messages.get, ids) if chosen.has_time(progress.at)]
+    return [letter.id for letter in sorted(selected, key=lambda letter: letter.accepted_at)]
 
 
 def _wake(project: ProjectMessages, chosen: Selection) -> int:
-    """Wake the first of each group of stalled messages. If they get through, they wake the others."""
+    """Wake the first few messages of each stalled group, and return their number. If they succeed, they wake the others."""
     messages, count = project.messages, 0
     for ids in [list(ids) for group, ids in messages.delayed.members.items() if is_chosen(group, chosen)]:
         woken = 0

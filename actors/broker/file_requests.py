@@ -1,5 +1,5 @@
-"""Requests for files: people upload and download theirs, agents use those of the person whom they work for, and the gateway
-opens those of a call for its approvers (`aip/gateway/inbox_routes.py`).
+"""File requests: people upload and download their files, agents use the files of the person they work for, and the gateway
+opens a call's files for its approvers (`aip/gateway/inbox_routes.py`).
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class FileRequests:
         try:
             await files.put(sender, file, True)
         except Unreadable:
-            # An upload names no agent. A message to one without a workspace is refused when it is sent.
+            # An upload names no agent. If the file is later sent to an agent without a workspace, that message is refused.
             if not await self._store.types.takes_any_file(who.tenant, is_fresh=True):
                 raise
             await files.put(sender, file, False)
@@ -79,7 +79,7 @@ class FileRequests:
         return (b"", *text_of(await files.view(sender, file), file.name)) if as_text else (file.data, "", "")
 
     def owner(self, work: Envelope) -> tuple[PeopleFiles, str, str]:
-        """The files and the sender of the person behind a message, and the key of its chat."""
+        """Return the file store, the sender name and the chat key of the person on whose behalf the work is done."""
         claims = self._store.guard.policy.credentials.of(work).claims
         if not claims.person or claims.project != work.tenant:
             raise NotFound("this work is done for no person, so it has no files")
@@ -91,7 +91,7 @@ class FileRequests:
     async def _store_file(self, work: Envelope, name: str, data: bytes, is_read: bool) -> None:
         files, sender, chat = self.owner(work)
         await files.put(sender, file := File(name, data), is_read)
-        if not chat or self.owner(work)[2]:  # Else it was deleted meanwhile.
+        if not chat or self.owner(work)[2]:  # Skip the hold if the chat was deleted meanwhile.
             files.hold(sender, chat, [file.link])
 
     @handles(BrokerClient.read_file)
@@ -113,8 +113,8 @@ class FileRequests:
 
 
 def _chat_of(project: ProjectMessages, sender: str, conversation: str, session: str) -> str:
-    """The key of the chat to whose files a piece of work is limited; "" outside chats."""
+    """Return the key of the chat whose files this work may use, or "" outside chats."""
     if chat := project.messages.chats.head(sender, conversation):
         return chat.key
-    # Messages and timers of a chat's agent have only its session.
+    # Messages and timers sent by a chat's agent carry only its session.
     return session if conversation_owner(session) and project.files.holds_any(sender, session) else ""

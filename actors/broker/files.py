@@ -1,12 +1,13 @@
 """People's files: an artifact store for each person of a project, in `artifacts/people/PROJECT/HASH`.
 
     held by                 until
-    a conversation          it is deleted or expires; its turns reach no other files
+    a conversation          it is deleted or expires; its turns can access no other files
     a day, outside chats    `KEPT_DAYS` later, and while the person has a message that is not done
     a workspace, likewise   as long after its last change, and while the run of its task has not ended (`workspaces.py`)
     nothing                 the first sweep after an hour: an upload that no turn has followed
 
-A hold ends before the journal has its conversation's end, so after a crash the sweep finds the rest. Views stay in memory.
+A hold is released before the conversation's deletion is journaled, so after a crash the sweep removes the remaining files.
+Parsed views of files are cached in memory only.
 """
 
 from __future__ import annotations
@@ -40,26 +41,26 @@ T = TypeVar("T")
 
 KEPT_DAYS = 30
 SWEEP_EVERY_S = 6 * 3_600.0
-PARSERS_MAX = 2  # Processes of one project.
-CACHED_SIZE_MAX = 64 * 2**20  # Characters of texts and bytes of pictures.
+PARSERS_MAX = 2  # The most parser processes of one project.
+CACHED_SIZE_MAX = 64 * 2**20  # The limit of the view cache, in characters of text plus bytes of pictures.
 CACHED_MAX = 1_000
-BLOCK_BYTES = 4_096  # The least that a file takes on disk, and so of a person's limit.
-FREE_BYTES_MIN = 256 * 2**20  # Journals need the rest of a disk.
+BLOCK_BYTES = 4_096  # The least space that a file takes on disk, and counts against a person's limit.
+FREE_BYTES_MIN = 256 * 2**20  # This much disk space stays free for the journals.
 DAY, WORK = "day-", "work-"
 
 
 class PeopleFiles:
-    """The files of one project. People are named as senders, and a `chat` by the key or address of its agent."""
+    """The files of one project. A person is identified by sender name, and a `chat` by the key or address of its agent."""
 
     def __init__(
         self, root: Path, clock: Callable[[], float] = time.time, is_own: Callable[[str], bool] = bool
     ) -> None:
-        """Only the partition of a person changes their folder. `is_own` says so by its name."""
+        """Only a person's own partition may change their folder; `is_own` tests a folder name for that."""
         self._root, self._clock, self._is_own = root, clock, is_own
         self._disk = ThreadPoolExecutor(1, "files")
         self._parsers = ThreadPoolExecutor(PARSERS_MAX, "parser")
         self._views: OrderedDict[tuple[str, str, int], asyncio.Future[View]] = OrderedDict()
-        self._bytes: dict[str, int] = {}  # By sender, until the next removal.
+        self._bytes: dict[str, int] = {}  # The bytes used by each sender, cached until the next removal.
         self._swept_at = 0.0
         self._released: dict[str, dict[str, float]] = {}
 
@@ -73,7 +74,10 @@ class PeopleFiles:
         return await asyncio.wrap_future(self._disk.submit(work))
 
     async def put(self, sender: str, file: File, is_read: bool) -> None:
-        """Raises `ChatLimit`, and `Unreadable` for a file that a model is to read."""
+        """Store a file.
+
+        Raise `ChatLimit` at the person's limit, and `Unreadable` if `is_read` and a model cannot read the file.
+        """
         if is_read and (problem := (await self.view(sender, file)).problem):
             raise documents.Unreadable(problem)
         await self.put_objects(sender, [file.data])
@@ -89,13 +93,13 @@ class PeopleFiles:
                     raise documents.Unreadable(view.problem)
 
     async def put_objects(self, sender: str, objects: Sequence[bytes]) -> list[ArtifactRef]:
-        """Raises `ChatLimit`."""
+        """Store objects for a person. Raise `ChatLimit` if that would exceed their storage limit."""
 
         def write() -> list[ArtifactRef]:
             store = ArtifactStore(self._folder(sender), free_bytes_min=FREE_BYTES_MIN)
-            used = self._bytes.get(sender) or sum(max(one.size_bytes, BLOCK_BYTES) for one in store.objects())
-            new = (one for one in set(map(ArtifactRef.of, objects)) if not store.has(one))
-            used += sum(max(one.size_bytes, BLOCK_BYTES) for one in new)
+            used = self._bytes.get(sender) or sum(max(ref.size_bytes, BLOCK_BYTES) for ref in store.objects())
+            new = (ref for ref in set(map(ArtifactRef.of, objects)) if not store.has(ref))
+            used += sum(max(ref.size_bytes, BLOCK_BYTES) for ref in new)
             if used > PERSON_BYTES_MAX:
                 raise ChatLimit(f"your files have reached the limit of {PERSON_BYTES_MAX >> 30} GiB")
             refs, self._bytes[sender] = store.put_all(objects), used
@@ -104,21 +108,21 @@ class PeopleFiles:
         return await self._on_disk(write)
 
     def missing(self, sender: str, text: str) -> list[File]:
-        """The links of a text for which the person has no file."""
+        """Return the file links in a text that the person has no stored file for."""
         store = self.store_of(sender) if (links := links_in(text)) else None
-        return [one for one in links if not (store and store.renew(one.sha256))]
+        return [link for link in links if not (store and store.renew(link.sha256))]
 
     def hold(self, sender: str, chat: str, texts: Iterable[str], trunk: str = "") -> None:
-        """Keep the files that these texts link to, and those of the conversation from which this one forks."""
-        wanted = {one.sha256 for text in texts for one in links_in(text)}
+        """Retain the files that these texts link to, and the files of `trunk`, the conversation that this one forks from."""
+        wanted = {link.sha256 for text in texts for link in links_in(text)}
         if (wanted or trunk) and (store := self.store_of(sender)):
             holder = _mark(chat) if chat else f"{DAY}{int(self._clock() // 86_400)}"
             wanted |= store.held_by(_mark(trunk)) if trunk else set()
             if new := list(filter(store.renew, wanted - store.held_by(holder))):
-                store.hold(holder, (ArtifactRef(one, 0) for one in new))
+                store.hold(holder, (ArtifactRef(sha256, 0) for sha256 in new))
 
     def fork_workspace(self, trunk: Chat, given: Sequence[Exchange], chat: str, turn: str) -> None:
-        """Let a turn of a new conversation end with the workspace that `trunk` had after this history. Call it after `hold`."""
+        """Give a new conversation's turn the workspace that `trunk` had after this history. Call this after `hold`."""
         if (store := self.store_of(trunk.sender)) and (notes := store.notes_of(_mark(trunk.key))):
             branch = [trunk.turns[at].id for at in trunk.branch(place_in(trunk, given).after)]
             if record := StepLog.of(notes).open(branch, "")[0]:
@@ -128,14 +132,14 @@ class PeopleFiles:
         return bool((store := self.store_of(sender)) and store.held_by(_mark(chat)))
 
     async def get(self, sender: str, link: str, chat: str = "") -> File:
-        """Raises `NotFound`, alike for a file of another person or conversation."""
+        """Return a linked file. Raise `NotFound` if it is missing or belongs to another person or conversation."""
 
         def read() -> File:
-            store, found = self.store_of(sender), links_in(link)
-            if store and found and (not chat or found[0].sha256 in store.held_by(_mark(chat))):
+            store, links = self.store_of(sender), links_in(link)
+            if store and links and (not chat or links[0].sha256 in store.held_by(_mark(chat))):
                 with suppress(NotFound):
-                    return File(found[0].name, store.read(found[0].sha256))
-            raise no_file(found[0].name if found else link[:80])
+                    return File(links[0].name, store.read(links[0].sha256))
+            raise no_file(links[0].name if links else link[:80])
 
         return await self._on_disk(read)
 
@@ -144,23 +148,24 @@ class PeopleFiles:
         if key not in views:
             views[key] = asyncio.wrap_future(self._parsers.submit(view_of, file.data, file.name, page))
         views.move_to_end(key)
-        if (found := views[key]).done():
-            return found.result()
+        if (future := views[key]).done():
+            return future.result()
         try:
-            return await asyncio.shield(found)
+            return await asyncio.shield(future)
         finally:
-            if (
-                not found.done() or found.exception() or found.result().problem
-            ):  # A busy machine may be the cause.
+            # A failure is not cached, since a busy machine may have caused it.
+            if not future.done() or future.exception() or future.result().problem:
                 views.pop(key, None)
             sizes = {
-                name: one.result().size for name, one in views.items() if one.done() and not one.exception()
+                name: view.result().size
+                for name, view in views.items()
+                if view.done() and not view.exception()
             }
             while len(sizes) > CACHED_MAX or sum(sizes.values()) > CACHED_SIZE_MAX:
                 del views[oldest := next(iter(sizes))], sizes[oldest]
 
     def release(self, chat: Chat) -> None:
-        """End the holds of a conversation. `erase_released` removes the files."""
+        """Release a conversation's holds on its files. `erase_released` then removes the files."""
         if (store := self.store_of(chat.sender)) and (held := store.held_by(_mark(chat.key))):
             self._released.setdefault(chat.sender, {}).update(dict.fromkeys(held, time.time()))
             store.release(_mark(chat.key))
@@ -194,15 +199,15 @@ class PeopleFiles:
             del self._views[key]
 
     async def sweep(self, busy: Callable[[], Iterable[str]], has_ended: Callable[[str], bool] = bool) -> None:
-        """Remove the files that nothing holds any more. `busy` gives the senders whose work still needs its files."""
+        """Remove the files that nothing holds any more. `busy` returns the senders whose work still needs their files."""
         if self._clock() < self._swept_at + SWEEP_EVERY_S or not self._root.exists():
             return
         self._swept_at = self._clock()
-        kept, now = set(map(self._folder, busy())), self._clock()
+        in_use, now = set(map(self._folder, busy())), self._clock()
 
         def sweep(folder: Path) -> None:
             store = ArtifactStore(folder)
-            for holder in () if folder in kept else store.holders():
+            for holder in () if folder in in_use else store.holders():
                 if holder.startswith(DAY) and int(holder.removeprefix(DAY)) + KEPT_DAYS < now // 86_400:
                     store.release(holder)
                 is_old = holder.startswith(WORK) and store.held_at_s(holder) + KEPT_DAYS * 86_400 < now

@@ -1,7 +1,7 @@
-"""The broker's checks of a message: its sender, the capability that takes it, and the guard.
+"""The broker's checks of a message: its sender, the capability that it addresses, and the guard.
 
-The guard judges each message as a call of its sender: when it is accepted, and again before each attempt and each lease. One
-that needs an approval is accepted, and held at its first attempt.
+The guard checks each message as if it were a call by its sender: on acceptance, and again before each attempt and each lease. A
+message that needs an approval is accepted, and held at its first attempt.
 """
 
 from __future__ import annotations
@@ -54,33 +54,33 @@ from ..records.name_resolution import unknown
 
 ATTEMPT_S = 3_600.0  # The deadline of one attempt. Longer work belongs in a run.
 TYPES_FOR_S = 1.0
-RECIPIENTS_MAX = 10_000  # Of which it is remembered what follows from their addresses.
-LOOK_EVERY_S = 1.0  # For messages that are due again, or whose lease or pause has ended.
+RECIPIENTS_MAX = 10_000  # The size of the caches of facts derived from recipient addresses.
+LOOK_EVERY_S = 1.0  # The polling interval for messages that are due again, or whose lease or pause has ended.
 
 _parties = attrgetter("sender", "recipient", "tenant", "credential", "budget", "run")
 
 
 class TypeCache:
-    """The descriptions of the deployed types, as the registry had them a moment ago."""
+    """A short-lived cache of the registry's manifests of deployed agent types."""
 
     def __init__(self, peers: Peers) -> None:
         self._registry = RegistryClient(peers)
         self._types: dict[str, TypeRecord] = {}
-        self._read_at = float("-inf")  # Without an answer of the registry.
-        self._reading: asyncio.Future[None] | None = None  # The latest read,
-        self._has_begun = True  # and whether it has asked the registry.
+        self._read_at = float("-inf")  # This stays -inf while the registry has not answered.
+        self._reading: asyncio.Future[None] | None = None  # The latest read of the registry.
+        self._has_begun = True  # Whether that read has already sent its request.
 
     async def read(self, recipients: Iterable[str]) -> None:
-        """Read the descriptions of the deployed types again, if they are old or lack that of one of these agents.
+        """Refresh the cache if it is stale or lacks the type of one of these recipients.
 
-        Without the registry the known ones stay: the description of a type never changes.
+        If the registry is unavailable, the cached entries stay valid, since a type's manifest never changes.
         """
-        wanted = {described_type(one) for one in recipients} - {""}
+        wanted = {described_type(recipient) for recipient in recipients} - {""}
         if wanted and (self._is_old() or not wanted <= self._types.keys()):
             await self._read()
 
     async def records(self, is_fresh: bool = False) -> Iterable[TypeRecord]:
-        """All types. Raises `PlatformUnavailable`."""
+        """Return all deployed types. Raises `PlatformUnavailable`."""
         if is_fresh or self._is_old():
             await self._read()
         if self._read_at < 0:
@@ -88,7 +88,7 @@ class TypeCache:
         return self._types.values()
 
     async def takes_any_file(self, project: str, is_fresh: bool = False) -> bool:
-        """Whether a service of the project has a workspace. Raises `PlatformUnavailable`."""
+        """Return whether any service of the project has a workspace. Raises `PlatformUnavailable`."""
         current = current_types(await self.records(is_fresh), project)
         return any(record.manifest.get("takes_any_file") for record in current.values())
 
@@ -96,19 +96,19 @@ class TypeCache:
         return time.monotonic() - self._read_at > TYPES_FOR_S
 
     async def current(self, project: str, name: str) -> TypeRecord:
-        """The newest version of a type by the name that people use for it. Raises `NotFound`."""
-        found = None if self._is_old() else current_types(self._types.values(), project).get(name)
-        if found is None:
+        """Return the newest version of the type with this unversioned name. Raises `NotFound`."""
+        record = None if self._is_old() else current_types(self._types.values(), project).get(name)
+        if record is None:
             await self._read()
-            found = current_types(self._types.values(), project).get(name)
-        if found is None:
+            record = current_types(self._types.values(), project).get(name)
+        if record is None:
             if self._read_at < 0:
                 raise PlatformUnavailable(f"the registry did not answer whether {name[:80]!r} is deployed")
             raise unknown(name[:80])
-        return found
+        return record
 
     async def _read(self) -> None:
-        """Requests that come during one read share the next. Not by a lock, which lets one go in each round of the loop."""
+        """Read the registry. Callers that arrive during a read share the next one; a lock would admit only one per loop cycle."""
         if self._reading is None or self._has_begun:
             self._reading, self._has_begun = asyncio.ensure_future(self._read_after(self._reading)), False
         await asyncio.shield(self._reading)
@@ -118,32 +118,32 @@ class TypeCache:
             await asyncio.wait([before])
         self._has_begun = True
         try:
-            found = await self._registry.manifests()
+            records = await self._registry.manifests()
         except PlatformUnavailable:
             self._read_at = float("-inf")
             return
-        self._types = {one.name: one for one in found}
+        self._types = {record.name: record for record in records}
         self._read_at = time.monotonic()
 
     def manifest(self, kind: str) -> Mapping[str, Any]:
-        """The description of a type, among those that were read. Raises `NotFound`."""
+        """Return the cached manifest of a type. Raises `NotFound`."""
         if kind in self._types:
             return self._types[kind].manifest
         if self._read_at < 0:
             raise PlatformUnavailable(f"the registry did not answer whether {kind!r} is deployed")
-        if is_well_known(kind):  # Its first message deploys it.
+        if is_well_known(kind):  # A well-known type is deployed by its first message.
             return {"type": kind, "open_ended": True, "capabilities": {}}
         raise NotFound(f"no agent type {kind!r} is deployed", hint="see `aip agents list`")
 
     def may_be_durable(self, message: Message) -> bool:
-        """Whether the capability of a message is durable, or its description is not at hand."""
+        """Return True if the message's capability is durable, or if its manifest is not cached."""
         kind = described_type(message.recipient)
         if not kind or is_well_known(kind):
             return False
         return kind not in self._types or may_be_durable(self._types[kind].manifest, message.capability)
 
     async def streams(self, message: Message) -> bool:
-        """Whether the agent's answer comes in parts."""
+        """Return whether the addressed capability streams its answer."""
         kind = type_of(message.recipient)
         if kind not in self._types:  # A type's description never changes.
             await self.read([message.recipient])
@@ -151,7 +151,7 @@ class TypeCache:
 
 
 class BrokerGuard:
-    """`placement` is that of the broker's present client cell."""
+    """Runs the guard on messages in the broker. `placement` comes from the broker's current client cell."""
 
     def __init__(self, broker: Process, types: TypeCache) -> None:
         self._broker = broker
@@ -175,7 +175,7 @@ class BrokerGuard:
         self._guard = Guard(kill_check, again=(principal, self.policy.check))
 
     def admit(self, given: Sequence[NewMessage]) -> list[Message | AIPError]:
-        """Check what the present peer sends: each message as its recipient takes it, or the error that refuses it."""
+        """Check messages from the current peer. Return each as a normalised `Message`, or the error that refuses it."""
         checked: list[Message | AIPError] = []
         for _, group in itertools.groupby(given, _parties):
             alike = list(group)
@@ -184,61 +184,61 @@ class BrokerGuard:
                 self._check_sender(first.sender, first.run, first.budget, first.tenant)
                 _known_address(first.recipient)
                 checked += self.checked(alike)
-            except Exception as error:  # noqa: BLE001 - whatever it is, it is the answer to these messages alone
+            except Exception as error:  # noqa: BLE001 - any error fails only these messages
                 if isinstance(error, SenderNotAllowed):
                     self._note_refusal(first, error)
                 checked += [_typed(error)] * len(alike)
         return checked
 
     def checked(self, alike: Sequence[NewMessage]) -> list[Message | AIPError]:
-        """As `admit`, for messages that have the same `_parties` and whose sender is proven."""
-        sender, recipient, tenant, credential, budget, run = _parties(alike[0])  # One copy in memory for all.
+        """Do the same as `admit` for messages that share their `_parties` and whose sender is already verified."""
+        sender, recipient, tenant, credential, budget, run = _parties(alike[0])  # All share these strings.
         kind, judged = described_type(recipient), judged_recipient(recipient, tenant)
         now, rng = self._broker.clock(), self._broker.rng
         checked: list[Message | AIPError] = []
-        for given in alike:
+        for new in alike:
             try:
-                capability, payload = given.capability, given.payload
+                capability, payload = new.capability, new.payload
                 decoded = codec.decode(payload)
-                is_whole = not given.work and is_message(decoded)
-                cancels = given.timer is not None and given.timer.cancels
-                if given.work:
+                is_whole = not new.work and is_message(decoded)
+                cancels = new.timer is not None and new.timer.cancels
+                if new.work:
                     self._types.manifest(kind)
                 elif kind and not cancels:
                     capability, arguments = addressed(self._types.manifest(kind), capability, decoded)
                     payload = codec.encode(arguments, self._broker.site.limits)
-                made = Message(
-                    given.id or new_id("m", now, rng),
+                message = Message(
+                    new.id or new_id("m", now, rng),
                     sender,
                     recipient,
                     capability,
                     payload,
                     now,
-                    given.key,
-                    given.work,
+                    new.key,
+                    new.work,
                     tenant,
                     credential,
                     budget,
                     run,
-                    decoded.get("conversation", "") if is_whole else given.conversation,
-                    (given.payload,) if is_whole else (),
-                    timer=given.timer,
-                    session=given.session,
-                    untrusted=given.untrusted,
-                    causes=given.causes[:CAUSES_MAX],
+                    decoded.get("conversation", "") if is_whole else new.conversation,
+                    (new.payload,) if is_whole else (),
+                    timer=new.timer,
+                    session=new.session,
+                    untrusted=new.untrusted,
+                    causes=new.causes[:CAUSES_MAX],
                 )
                 if not cancels:
                     try:  # noqa: SIM105 - `suppress` costs a microsecond for each message
-                        self._check(made, judged, credential, now)
+                        self._check(message, judged, credential, now)
                     except ApprovalNeeded:
                         pass
-                checked.append(made)
-            except Exception as error:  # noqa: BLE001 - whatever it is, it is the answer to this message alone
+                checked.append(message)
+            except Exception as error:  # noqa: BLE001 - any error fails only this message
                 checked.append(_typed(error))
         return checked
 
     def renewed(self, message: Message, approved: Sequence[Grant] = ()) -> str:
-        """A new credential for an attempt, for which the guard has checked the message again. Raises what refuses it."""
+        """Check the message again and return a renewed credential for its next attempt. Raise the guard's refusal, if any."""
         now = self._broker.clock()
         credential = self.policy.credentials.renewed(
             message.credential, end_after(now + ATTEMPT_S + WAITED_S_MAX)
@@ -247,17 +247,17 @@ class BrokerGuard:
         return credential
 
     def rules_labels(self, message: Message) -> tuple[tuple[str, str], ...]:
-        """The label of the rules that the sender's plan has now: a message may have waited through an update."""
+        """Return the label for the current rules of the sender's plan, which may have been updated while the message waited."""
         label = message.run and current_label(self._broker.site.home, message.run)
         return ((PLAN_RULES, label),) if label else ()
 
     def holds_back(self, message: Message) -> bool:
-        """Whether a kill order lets the message wait, as in the mailbox of an agent."""
+        """Return whether a kill order makes the message wait, as it would in an agent's mailbox."""
         now, judged = self._broker.clock(), judged_recipient(message.recipient, message.tenant)
         return self._guard.fence.waits(_envelope(message, judged, "", now), now)
 
     def _check_sender(self, sender: str, run: str, budget: str, tenant: str) -> None:
-        """A cell sends for the agents of its pool, a client outside of runs; both pay as for a call (B3).
+        """Check that a cell sends only for agents of its pool, and a client only outside runs. Both pay as for a call (B3).
 
         Raises `SenderNotAllowed`.
         """
@@ -274,7 +274,7 @@ class BrokerGuard:
     def _check(
         self, message: Message, judged: str, credential: str, now: float, approved: Sequence[Grant] = ()
     ) -> None:
-        """The guard, as where the sender is. Raises what refuses the message."""
+        """Run the guard as if in the sender's process, and raise its refusal, if any."""
         envelope = _envelope(message, judged, credential, now)
         if more := (*self.rules_labels(message), *(Grants(approved).as_labels() if approved else ())):
             envelope = msgspec.structs.replace(envelope, labels=(*envelope.labels, *more))
@@ -291,13 +291,13 @@ class BrokerGuard:
         if message.tenant:
             detail["tenant"] = message.tenant
         if message.credential:
-            with suppress(CredentialInvalid):  # It proves no person.
+            with suppress(CredentialInvalid):  # An invalid credential identifies no person.
                 detail["person"] = self.policy.credentials.verify(message.credential).claims.person
         self._broker.feed.note("message.refused", message.recipient, detail)
 
 
 def _envelope(message: Message, judged: str, credential: str, now: float) -> Envelope:
-    """A message as the guard judges it."""
+    """Return the envelope that the guard checks for a message."""
     return Envelope(
         message.id,
         Kind.CALL,
@@ -323,13 +323,13 @@ _known_address = lru_cache(RECIPIENTS_MAX)(check_address)
 
 @lru_cache(RECIPIENTS_MAX)
 def described_type(recipient: str) -> str:
-    """The type of agents whose description says what the recipient takes; "" for a queue, a topic and a URL."""
+    """Return the agent type whose manifest describes the recipient, or "" for a queue, a topic or a URL."""
     return "" if is_channel(recipient) or is_url(recipient) else type_of(recipient)
 
 
 @lru_cache(RECIPIENTS_MAX)
 def judged_recipient(recipient: str, tenant: str) -> str:
-    """The recipient as the guard judges it: a queue, a topic and a URL are like an agent of the project."""
+    """Return the recipient address that the guard checks. A queue, topic or URL is treated as an agent of the project."""
     if is_url(recipient):
         return f"{well_known('webhook', tenant)}/{urlsplit(recipient).hostname}"
     if is_channel(recipient):

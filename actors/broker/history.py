@@ -25,9 +25,11 @@ class BrokerHistory:
     async def _decided(self, id: str, digest: str, tenant: str) -> tuple[bytes, bool]:
         only_clients("read past decisions")
         message, progress = self._store.find(id, tenant).messages.get(id)
-        found = next((one for one in reversed(progress.decided) if one.asked.digest == digest), None)
+        match = next(
+            (decision for decision in reversed(progress.decided) if decision.asked.digest == digest), None
+        )
         is_private = any(map(conversation_owner, (message.sender, message.recipient)))
-        return msgspec.msgpack.encode(found), is_private
+        return msgspec.msgpack.encode(match), is_private
 
 
 def note_answers(
@@ -37,12 +39,12 @@ def note_answers(
     answers: Mapping[str, Any],
     by: str,
 ) -> None:
-    """Enter in the audit log who has answered a message's questions; without `by`, the owner. It gets no text or answer."""
+    """Audit who answered a message's questions (the owner if `by` is empty). Neither questions nor answers are logged."""
     (message, progress), owner = before, store.guard.policy.credentials.owner
-    for one in answered(progress, answers):
+    for reply in answered(progress, answers):
         detail = {
-            "digest": one.asked.digest,
-            "decision": "answered" if one.answer else "declined",
+            "digest": reply.asked.digest,
+            "decision": "answered" if reply.answer else "declined",
             "by": by or owner,
             "person": person_of(message.credential) or owner,
             "agent": message.recipient,

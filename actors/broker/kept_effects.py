@@ -1,11 +1,11 @@
-"""Effects that the broker keeps until their receivers take them (`aip/governance/effects/keeping.py`).
+"""Effects that the broker queues until their receivers accept them (`aip/governance/effects/keeping.py`).
 
     effect gateway    keep        → a message to `effects/CONNECTOR`, in the journal; fsync before the answer
     broker            send_kept   → the effect gateway, which alone has connectors and secrets
 
-A kept effect is a message of its agent. So those of one agent through one connector leave in order, people see them, cancel them
-and send them again with `aip messages`, and a restarted broker goes on with them. While a receiver cannot be reached, `AT_ONCE`
-effects try, and all others wait behind them.
+A queued ("kept") effect is stored as a message from its agent. So one agent's effects through one connector are sent in order,
+people can list, cancel and resend them with `aip messages`, and a restarted broker resumes them. While a receiver is
+unreachable, `AT_ONCE` effects keep retrying and all others wait behind them.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ from ..clients.effects import EffectsClient
 from ..ipc.request import handles
 from .store import MessageStore
 
-EFFECTS = "effects"  # `effects/CONNECTOR` is the recipient of what is kept.
-AT_ONCE = 4  # Through one connector: a receiver that is back is not flooded by all its senders.
-BACKOFF = Backoff(initial_s=0.5, max_s=15.0)  # While a receiver cannot be reached.
-LOOK_EVERY_S = 1.0  # For kill orders that are lowered: shared memory wakes nobody.
+EFFECTS = "effects"  # Queued effects are addressed to `effects/CONNECTOR`.
+AT_ONCE = 4  # The most concurrent sends per connector, so that a recovered receiver is not flooded.
+BACKOFF = Backoff(initial_s=0.5, max_s=15.0)  # The backoff while a receiver is unreachable.
+LOOK_EVERY_S = 1.0  # The polling interval for relaxed kill orders; shared memory has no notifications.
 
 _kept = msgspec.msgpack.Decoder(KeptEffect)
 
 
 class KeptEffects:
-    """The part of the broker that keeps effects."""
+    """The part of the broker that queues effects and sends them."""
 
     def __init__(self, broker: Process, store: MessageStore) -> None:
         self._broker = broker
@@ -66,15 +66,15 @@ class KeptEffects:
                 self._away.setdefault(message.recipient, offer.away)
             ids.append(message.id)
             offered.setdefault(message.id, message)
-        known = {id: first for id, one in offered.items() if (first := self._known(one)) is not None}
-        fresh = [one for id, one in offered.items() if id not in known]
-        kept = dict(zip((one.id for one in fresh), await self._store.keep(fresh), strict=True))
-        for id, first in known.items():  # The agent repeats it, or a crash has cut off the first answer.
+        known = {id: first for id, offer in offered.items() if (first := self._known(offer)) is not None}
+        fresh = [offer for id, offer in offered.items() if id not in known]
+        kept = dict(zip((offer.id for offer in fresh), await self._store.keep(fresh), strict=True))
+        for id, first in known.items():  # The agent repeated the effect, or a crash lost the first reply.
             await self._store.project(first.tenant).journal.durable()
             effect = _kept.decode(offered[id].payload)
             if effect.request != _kept.decode(first.payload).request:
                 kept[id] = key_reused(effect.stamp)
-        refused = {id: to_record(one) for id, one in kept.items() if isinstance(one, AIPError)}
+        refused = {id: to_record(result) for id, result in kept.items() if isinstance(result, AIPError)}
         return [refused.get(id, bool(id)) for id in ids]
 
     def _message(self, offer: Offer) -> Message:
@@ -98,19 +98,19 @@ class KeptEffects:
         return messages.get(message.id)[0] if message.id in messages else None
 
     def _must_wait(self, message: Message) -> bool:
-        """Whether an effect is here already, would overtake others of its agent, or has a receiver that is known to be away."""
+        """Return whether an effect is already queued, would overtake others of its agent, or has an unreachable receiver."""
         is_first = self._store.project(message.tenant).messages.head(message.line) is None
         return not is_first or self._known(message) is not None or message.recipient in self._away
 
     def _count(self) -> Counter[str]:
-        """The number of kept effects by connector."""
-        found: Counter[str] = Counter()
+        """Return the number of queued effects for each connector."""
+        counts: Counter[str] = Counter()
         for project in self._store.projects.values():
             for recipient, count in project.messages.waiting().items():
                 kind, _, connector = recipient.partition("/")
                 if kind == EFFECTS:
-                    found[connector] += count
-        return found
+                    counts[connector] += count
+        return counts
 
     def measures(self) -> Iterable[Measure]:
         return (Measure("aip_effects_kept", count, connector) for connector, count in self._count().items())
@@ -144,7 +144,8 @@ class KeptEffects:
                     await asyncio.sleep(error.details.get("retry_after_s", LOOK_EVERY_S))
                     continue
                 except Killed as refusal:
-                    if "level" not in refusal.details:  # No order that a lift ends: its stamp is void (K10).
+                    # No liftable order applies: the effect's stamp is void (K10).
+                    if "level" not in refusal.details:
                         raise
                     raise PlatformUnavailable("a kill order holds it back") from None
                 else:
@@ -156,5 +157,5 @@ class KeptEffects:
     async def _released(self, stamp: Stamp) -> None:
         """Wait while a kill order holds the effect back, as messages in a mailbox do."""
         envelope = stamp.as_envelope()
-        while self._broker.kill_check.waits(envelope, self._broker.clock()):  # noqa: ASYNC110 - as `LOOK_EVERY_S` says
+        while self._broker.kill_check.waits(envelope, self._broker.clock()):  # noqa: ASYNC110 - shared memory must be polled
             await asyncio.sleep(LOOK_EVERY_S)

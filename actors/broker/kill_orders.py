@@ -1,12 +1,12 @@
-"""Accepted messages under kill orders: they wait for the lift (semantics K12).
+"""Makes accepted messages that meet a kill order wait until the order is lifted (semantics K12).
 
     an attempt meets an order, and the message                                        then
     is of a run that has ended, or the order is an agent's own                        it ends as `refused`
     is one that a person waits for in a conversation, and has not waited before       it ends as `refused`
     is any other                                                                      it waits
 
-A message waits as sleeping work does: outside its line, where it neither expires nor holds up others. Its error names
-the order's target. It is tried again when that order changes, and each `AGAIN_S`, since its run may have ended.
+A message waits like sleeping work: outside its ordering queue, where it neither expires nor blocks others. Its error names the
+order's target. It is retried when that order changes, and every `AGAIN_S` in case its run has ended.
 """
 
 from __future__ import annotations
@@ -33,28 +33,28 @@ class OrderWaits:
         self._check = check
         self._clock = clock
         self._has_ended = has_ended
-        self._epochs: dict[ProjectMessages, int] = {}  # Of the orders, when its messages were last released.
+        self._epochs: dict[ProjectMessages, int] = {}  # The kill order epoch at each project's last release.
 
     def outcome(self, messages: Messages, message: Message, error: Killed | DeadlineExceeded) -> AIPError:
-        """The error in which an attempt ends: its own, or a sleep."""
+        """Return the error that ends an attempt: the original one, or one that makes the message wait."""
         standing, progress = self._check.orders.standing, messages.get(message.id)[1]
         if message.run and self._has_ended(message.run):
             return error
         if isinstance(error, DeadlineExceeded):
-            pauses = [one for one in standing.values() if LEVEL_RULES[one.level].waiting is Treatment.WAITS]
-            # A pause has kept it in some mailbox for its whole time: that is no failure.
+            pauses = [
+                order for order in standing.values() if LEVEL_RULES[order.level].waiting is Treatment.WAITS
+            ]
+            # A pause order kept the message in a mailbox for the whole attempt, which is not a failure.
             is_held = self._clock() - progress.at >= ATTEMPT_S
             return self._sleep(pauses[0], 0.0) if pauses and is_held else error
         order = standing.get(str(error.details.get("target")))
         is_awaited = message.id in messages.chats or person_waits(message)
         may_wait = not is_awaited or progress.since is not None or bool(progress.answers)
-        if (
-            order is None
-        ):  # Another node hears of a lift a moment later. What an order has made void stays so.
+        # Other nodes learn of a lift a moment later. Whatever an order has voided stays void.
+        if order is None:
             return PlatformUnavailable(error.message, may_last=True) if may_wait else error
-        is_of_agent = (
-            not order.by.startswith(MAY_STOP_ANYTHING) and "/" in order.by
-        )  # `ctx.stop` is for good.
+        # An agent's `ctx.stop` is permanent.
+        is_of_agent = not order.by.startswith(MAY_STOP_ANYTHING) and "/" in order.by
         if not is_of_agent and (may_wait or message.accepted_at <= order.at <= progress.at):
             return self._sleep(order, AGAIN_S)
         return error
@@ -69,7 +69,7 @@ class OrderWaits:
         )
 
     def release(self, project: ProjectMessages) -> None:
-        """Let the messages whose order has changed join their lines, in the order in which they left them."""
+        """Requeue the messages whose kill order has changed, in their original order."""
         orders, messages = self._check.orders, project.messages
         if self._epochs.get(project, 0) == orders.epoch:
             return
@@ -79,6 +79,6 @@ class OrderWaits:
             if isinstance(epoch, int) and epoch not in in_force:
                 released.append(message)
         if released:
-            project.delivery.write(*(messages.resume(one.id, self._clock()) for one in released))
-            project.delivery.serve(*(one.line for one in released))
+            project.delivery.write(*(messages.resume(message.id, self._clock()) for message in released))
+            project.delivery.serve(*(message.line for message in released))
         self._epochs[project] = orders.epoch

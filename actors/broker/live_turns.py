@@ -1,13 +1,15 @@
-"""The turns of chats that are at work, and their readers.
+"""Tracks the chat turns in progress, and the clients that read them.
 
-A tool call is journaled before its agent goes on, and its result when it comes: a turn that is stopped, also after a crash, has
-all that it may have done. Text waits for the next of those, or for the attempt's end (`aip/messaging/turn_log.py`).
+A tool call is journaled before its agent continues, and its result on arrival, so a stopped turn records everything that it may
+have done, even after a crash. Text is journaled with the next such record, or at the end of the attempt
+(`aip/messaging/turn_log.py`).
 
-The newest text is in the agent's cell, where readers follow it (`aip/runtime/delivery/live_text.py`). It is read from there when
-a stream breaks off, and for a view of a turn at work.
+The newest text stays in the agent's cell, from which readers stream it (`aip/runtime/delivery/live_text.py`). The broker
+fetches it when a stream breaks off, and to show a turn in progress.
 
-The stop button of a front end only closes its connection, as a broken network does. So a turn is *left* first, and is stopped
-unless a reader asks for it in time. Such a stop lets an effect end that has begun: a closed tab must not put a payment in doubt.
+A front end's stop button only closes its connection, which looks the same as a network failure. So a turn is first marked as
+*left*, and is stopped unless a reader reconnects in time. Such a stop lets a running effect finish: a closed tab must not put a
+payment in doubt.
 """
 
 from __future__ import annotations
@@ -37,50 +39,51 @@ from aip.runtime.ports import CellLost, NotSent
 from ..clients.cell import CellClient
 from ..ipc.peers import Peers
 
-RECONNECT_S = 2.0  # OpenAI's SDKs try again after half a second, and then after one.
-EFFECT_S_MAX = 30.0  # For which an effect outlives its turn.
-EMPTY_ANSWERS_PER_S = 100  # To all readers of a project whose conversations have no news.
-CATCH_UP_S = 5.0  # For a cell to give the text that it holds.
-CHARGES_MAX = 10_000  # The ids of so many charges are kept, since a cell may send one again.
-RETRY_S = 3_600.0  # For a request that a program may send again.
+# The time to reconnect. OpenAI's SDKs retry after half a second, and then after one second.
+RECONNECT_S = 2.0
+EFFECT_S_MAX = 30.0  # The longest that a running effect may outlive its stopped turn.
+EMPTY_ANSWERS_PER_S = 100  # The rate limit for empty long-poll replies, across all readers of a project.
+CATCH_UP_S = 5.0  # The timeout for fetching live text from a cell.
+CHARGES_MAX = 10_000  # This many charge ids are remembered, since a cell may send a charge twice.
+RETRY_S = 3_600.0  # An abandoned turn is remembered this long, in case a program resends its request.
 
 
 class LiveTurns:
-    """The turns of one project that are at work, and the readers that wait for news of a conversation."""
+    """The chat turns in progress in one project, and the readers that wait for a conversation's events."""
 
     def __init__(self, chats: Chats, delivery: Delivery) -> None:
         self._delivery = delivery
         self._chats = chats
         self._answering: dict[str, Answering] = {}
-        self._peers: Peers  # Of the client cell that has the attempts.
+        self._peers: Peers  # The connections of the client cell that runs the attempts.
         self._readers: dict[tuple[str, str], set[asyncio.Future[None]]] = {}
         self.left: dict[str, asyncio.TimerHandle] = {}
         self._charges: OrderedDict[str, None] = OrderedDict()
         self._chats.on_change = self._wake
 
     def arguments(self, message: Message, manifest: Mapping[str, Any]) -> bytes:
-        """The arguments of a turn's attempt. An agent that takes no `history` remembers by itself."""
+        """Return the encoded arguments for a turn's attempt. An agent without a `history` parameter keeps its own history."""
         if "history" not in parameters(manifest):
             return message.payload
-        if "history" in (given := codec.decode(message.payload)):  # It continues the work of an earlier turn.
+        if "history" in (arguments := codec.decode(message.payload)):  # This message resumes an earlier turn.
             return message.payload
         if message.cancels:
             history = self._chats.history_in(message.sender, message.conversation, message.cancels.id)
         else:
             history = self._chats.history(message.id)
-        return codec.encode({**given, "history": history})
+        return codec.encode({**arguments, "history": history})
 
     def labels(self, id: str) -> list[tuple[str, str]]:
-        """The labels of a turn's attempt: `LIVE`, `SHORTENED`, and `REPLACED` if its conversation has branches."""
+        """Return the labels for a turn's attempt: `LIVE`, and `SHORTENED` or `REPLACED` if its history is cut or has branches."""
         chat, place = self._chats.place(id)
-        own = set(chat.branch(place))
-        marks = [turn_mark(chat.turns[at].id) for at in range(place) if at not in own]
+        on_branch = set(chat.branch(place))
+        marks = [turn_mark(chat.turns[at].id) for at in range(place) if at not in on_branch]
         live = LIVE, str(len(text_of(chat.turns[place].output.events)))
         labels = [live, (REPLACED, " ".join(marks))] if marks else [live]
         return [*labels, (SHORTENED, "1")] if is_shortened(chat, place) else labels
 
     def charge(self, turn: Turn, id: str, usage: Mapping[str, int]) -> None:
-        """Add to the cost of a turn, also after its end: a stopped stream is charged only then."""
+        """Add to the cost of a turn, even after its end, since a stopped stream is charged only then."""
         if id in self._charges:
             return
         self._charges[id] = None
@@ -123,7 +126,7 @@ class LiveTurns:
         return answering.passage if answering else None
 
     async def catch_up(self, id: str, *, is_last: bool = False) -> None:
-        """Add the text that the agent's cell holds to a turn's log. A cell that has died has lost it."""
+        """Add the text buffered in the agent's cell to a turn's log. The text is lost if the cell has died."""
         if (passage := self.passage(id)) is None:
             return
         answering = self._answering[id]
@@ -140,7 +143,7 @@ class LiveTurns:
             answering.saved()
 
     def leave(self, chat: Chat, turn: Turn, stops: bool) -> None:
-        """Other readers are woken, so that they ask again."""
+        """Mark a turn as left by its reader, and wake the other readers so that they poll again."""
         if turn.state in OPEN:
             self._wait(turn.id, stops)
             self._wake(chat)
@@ -152,7 +155,7 @@ class LiveTurns:
 
     def _give_up(self, id: str) -> None:
         self.stop(id)
-        self._wait(id, stops=False)  # It may have ended by itself, unread.
+        self._wait(id, stops=False)  # The turn may have finished by itself without being read.
 
     def attend(self, id: str) -> None:
         if timer := self.left.pop(id, None):
@@ -180,11 +183,11 @@ class LiveTurns:
             _release(reader)
 
     def wait_s(self, least_s: float) -> float:
-        """How long a reader waits for news. With many readers it is longer, so that their asking costs no more."""
+        """Return the long-poll timeout. It grows with the number of readers, so that the cost of polling stays bounded."""
         return max(least_s, len(self._readers) / EMPTY_ANSWERS_PER_S)
 
     async def change(self, chat: Chat, until: float) -> None:
-        """Return at the next news of a conversation, and at this time of the loop at the latest."""
+        """Wait until the conversation changes, or until the loop time `until`."""
         loop, key = asyncio.get_running_loop(), (chat.sender, chat.id)
         reader: asyncio.Future[None] = loop.create_future()
         readers = self._readers.setdefault(key, set())
@@ -200,7 +203,7 @@ class LiveTurns:
 
 
 async def _to_its_end(work: Awaitable[None]) -> None:
-    """Wait for work of an attempt that ends anyway, though it is cancelled once more."""
+    """Await `work` to completion despite further cancellations, for an attempt that is ending anyway."""
     task = asyncio.ensure_future(work)
     while not task.done():
         with suppress(asyncio.CancelledError):

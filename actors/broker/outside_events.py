@@ -1,8 +1,8 @@
-"""Gives outside events to the work that waits for them (`aip/messaging/outside_events.py`), and wakes that work.
+"""Delivers external events to the work that waits for them (`aip/messaging/outside_events.py`), and wakes that work.
 
-A message that waits is in the index of waits. A run with a process asks for its events by itself, and one that rests is revived.
-The journal has no record of that: a new broker looks at all events that are unclaimed. The first partition has all events: the
-others tell it of their waits, and it wakes those too.
+Waiting messages are found in the wait index. A run with a process polls for its events itself, and a passivated run is revived.
+Wake-ups are not journaled: a new broker checks all unclaimed events. The first partition stores all events; the other
+partitions report their waits to it, and it wakes those too.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ from ..ipc.request import handles
 from .project import ProjectMessages
 from .store import MessageStore
 
-WOKEN_MAX = 100  # Of one event's name at a time.
-LOOK_AGAIN_S = 2.0  # While an event is unclaimed though work waits for it.
-RUNS_PAUSE_S = 0.25  # Between two readings of the open runs.
+WOKEN_MAX = 100  # The most waiters woken at a time for one event name.
+LOOK_AGAIN_S = 2.0  # The retry interval while an event stays unclaimed although work waits for it.
+RUNS_PAUSE_S = 0.25  # The pause between two reads of the unfinished runs.
 
 
 class OutsideEvents:
     def __init__(
         self, broker: Process, store: MessageStore, hand_out: Callable[[ProjectMessages, str, Written], bool]
     ) -> None:
-        """`hand_out` journals the lease of a message, if the guard still lets it pass."""
+        """`hand_out` journals the lease of a message if the guard still allows the message."""
         self._broker, self._store, self._hand_out = broker, store, hand_out
         self._runs = OpenRuns(broker)
 
@@ -71,7 +71,7 @@ class OutsideEvents:
 
     def _project_of(self, work: Envelope) -> ProjectMessages:
         if self._store.guard.policy.credentials.of(work).claims.project != work.tenant:
-            raise Denied("this work is not of the project whose events it waits for")
+            raise Denied("this work does not belong to the project whose events it waits for")
         return self._store.project(work.tenant)
 
     def _audit(self, kind: str, id: str, name: str, work: Envelope) -> None:
@@ -88,26 +88,29 @@ class OutsideEvents:
         return sum(not self._store.guard.holds_back(project.messages.get(id)[0]) for id in ids)
 
     async def follow(self) -> None:
-        """Wake the work for which there are events, whenever an event comes or a wait begins."""
+        """Wake the work that has matching events, whenever an event arrives or a wait begins."""
         for project in self._store.projects.values():
-            project.event_queues.update(one for one in project.messages.waiting() if one.startswith(EVENTS))
+            project.event_queues.update(
+                queue for queue in project.messages.waiting() if queue.startswith(EVENTS)
+            )
         while True:
             self._store.has_event_news.clear()
             for project in list(self._store.projects.values()):
-                with suppress(AIPError, NotSent, CellLost, OSError):  # Its queues stay for the next look.
+                # On failure the queues are checked again later.
+                with suppress(AIPError, NotSent, CellLost, OSError):
                     await self._wake(project)
-            is_open = any(one.event_queues for one in self._store.projects.values())
+            is_open = any(project.event_queues for project in self._store.projects.values())
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._store.has_event_news.wait(), LOOK_AGAIN_S if is_open else None)
 
     async def _wake(self, project: ProjectMessages) -> None:
-        """Leave in `event_queues` those for which work was woken: it may end before it claims its event."""
+        """Wake the work that waits for events. Its queues stay in `event_queues`, since it may end before claiming its event."""
         looked_at, project.event_queues = project.event_queues, set()
         try:
             if first := self._store.partitions.first:
                 if looked_at:
                     await first.look_for_events.once(project.tenant, list(looked_at))
-            elif left := {one for one in looked_at if self._wake_messages(project, one)}:
+            elif left := {queue for queue in looked_at if self._wake_messages(project, queue)}:
                 await self._wake_partitions(project, left)
                 await self._wake_runs(project, left)
         except BaseException:
@@ -115,11 +118,11 @@ class OutsideEvents:
             raise
 
     def _wake_messages(self, project: ProjectMessages, queue: str) -> bool:
-        """Returns whether there are more events than messages that wait."""
+        """Wake the messages that wait on this event queue, and return whether events are left over."""
         messages, count = project.messages, self._count(project, queue)
         ids = list(islice(project.waits.waiting_for(queue), count))
         if ids or count < min(WOKEN_MAX, len(list(islice(unclaimed(messages, queue, math.inf), WOKEN_MAX)))):
-            project.event_queues.add(queue)  # Also for the end of a kill order.
+            project.event_queues.add(queue)  # Check again later, since a kill order may also end.
         self._resume(project, ids)
         return count > len(ids)
 
@@ -132,7 +135,7 @@ class OutsideEvents:
 
     async def _wake_partitions(self, project: ProjectMessages, queues: set[str]) -> None:
         for other in self._store.partitions.others:
-            counts = {one: self._count(project, one) for one in queues}
+            counts = {queue: self._count(project, queue) for queue in queues}
             try:
                 async with asyncio.timeout(LOOK_AGAIN_S):
                     wanted = await other.wake_for_events.once(project.tenant, counts)
@@ -143,7 +146,9 @@ class OutsideEvents:
     @handles(PartitionClient.wake_for_events)
     async def _wake_for_events(self, tenant: str, counts: dict[str, int]) -> list[str]:
         project = self._store.project(tenant)
-        waiting = {one: list(islice(project.waits.waiting_for(one), count)) for one, count in counts.items()}
+        waiting = {
+            queue: list(islice(project.waits.waiting_for(queue), count)) for queue, count in counts.items()
+        }
         for ids in waiting.values():
             self._resume(project, ids)
         return [queue for queue, ids in waiting.items() if ids]
@@ -155,7 +160,9 @@ class OutsideEvents:
 
     async def _wake_runs(self, project: ProjectMessages, queues: set[str]) -> None:
         for run in await self._runs.read():
-            wanted = queues.intersection(event_queue(one["event"]) for one in run["gates"] if "event" in one)
+            wanted = queues.intersection(
+                event_queue(gate["event"]) for gate in run["gates"] if "event" in gate
+            )
             if wanted and run["project"] == project.tenant and run["state"] != "paused":
                 project.event_queues |= wanted
                 await OrchestratorClient(self._broker.peers).revive(run["run"])

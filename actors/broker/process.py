@@ -1,14 +1,14 @@
-"""The broker: accepts messages, and delivers them whatever dies. `aip.messaging` has their states.
+"""The broker: accepts messages and delivers them despite any crash. `aip.messaging` defines their states.
 
     accept     content → capability and arguments → guard, as the sender → journal → fsync → the message's id
     deliver    guard, as the sender → call by a client cell, on behalf of the sender's person → journal
 
-`store.py` accepts, and this module delivers. `guard.py` has the checks, `requests.py` what people and protocols ask of the
-broker, `approvals.py` their decisions, `failed_work.py` their retries, `chat.py` their conversations.
+`store.py` accepts messages, and this module delivers them. `guard.py` has the checks, `requests.py` the requests of people and
+protocols, `approvals.py` decisions, `failed_work.py` retries, and `chat.py` conversations.
 
-Each project has a journal of its own in `state/broker`, so that one cannot fill the other's, and its size is the project's. The
-process lives from its first use on. Its client cell, which keeps a platform up, leaves when no message waits in a line or for a
-time. `partitions.py` divides the chats among several such processes.
+Each project has its own journal in `state/broker`, so that no project can fill another's, and its size is attributed to the
+project. The process starts at its first use. Its client cell, which keeps the platform running, disconnects when no message is
+queued or scheduled. `partitions.py` divides the chats among several broker processes.
 """
 
 from __future__ import annotations
@@ -84,11 +84,12 @@ from .triggers import BrokerTriggers
 from .webhooks import request
 from .workspaces import BrokerWorkspaces
 
-AT_ONCE = 100  # Messages of different senders that one recipient has at the same time. Its mailbox has room for more.
+# The most concurrent deliveries to one recipient, from different senders. Its mailbox has room for more.
+AT_ONCE = 100
 UPKEEP_EVERY_S = 5.0
 EXPIRE_EVERY_S = 600.0
-EXPIRE_PAUSE_S = 0.1  # Between two batches, for other work and a snapshot.
-LEAVE_AFTER_S = 30.0  # Without a message that waits.
+EXPIRE_PAUSE_S = 0.1  # The pause between two batches, which lets other work and snapshots run.
+LEAVE_AFTER_S = 30.0  # The client cell disconnects after this long without a waiting message.
 
 
 class Broker(Process):
@@ -136,43 +137,44 @@ class Broker(Process):
 
     async def _follow_orders(self) -> None:
         while True:
-            for one in self.store.projects.values():
-                self.store.orders.release(one)
+            for project in self.store.projects.values():
+                self.store.orders.release(project)
             await asyncio.sleep(LOOK_EVERY_S)
 
     async def _upkeep(self) -> None:
         while True:
-            for one in self.store.projects.values():
-                one.delivery.serve(*one.messages.lines())  # After a start, and after a full disk.
-                one.delivery.set_alarm()
-                one.delivery.write(*queues.overdue(one.messages, self.clock(), self.rng))
-                if one.notifying.done():
-                    one.notifying = self.task(one.notifications.run())
-                one.updates.forget_unwatched()
+            for project in self.store.projects.values():
+                # This resumes delivery after a restart or a full disk.
+                project.delivery.serve(*project.messages.lines())
+                project.delivery.set_alarm()
+                project.delivery.write(*queues.overdue(project.messages, self.clock(), self.rng))
+                if project.notifying.done():
+                    project.notifying = self.task(project.notifications.run())
+                project.updates.forget_unwatched()
             self.task(self._take_resolved())
-            if any(one.messages.has_sleepers() for one in self.store.projects.values()):
+            if any(project.messages.has_sleepers() for project in self.store.projects.values()):
                 self.task(self._stay())
-            elif all(one.delivery.is_idle for one in self.store.projects.values()):
+            elif all(project.delivery.is_idle for project in self.store.projects.values()):
                 await self.store.cell.leave(LEAVE_AFTER_S)
             await asyncio.sleep(UPKEEP_EVERY_S)
 
     @handles(BrokerClient.take_resolved)
     async def _take_resolved(self) -> None:
-        for one in list(self.store.projects.values()):
-            if doubts := [doubt for _, doubt in one.delivery.doubts()]:
-                with contextlib.suppress(NotSent, CellLost):  # The next upkeep asks again.
-                    one.delivery.resolved(set(await ShardClient(self.peers).resolved.once(doubts)))
+        for project in list(self.store.projects.values()):
+            if doubts := [doubt for _, doubt in project.delivery.doubts()]:
+                with contextlib.suppress(NotSent, CellLost):  # The next upkeep retries.
+                    project.delivery.resolved(set(await ShardClient(self.peers).resolved.once(doubts)))
 
     async def _stay(self) -> None:
-        """Keep the platform up, as a schedule does."""
-        with contextlib.suppress(AIPError):  # The orchestrator restarts.
+        """Keep the platform running while messages are scheduled, as a schedule does."""
+        with contextlib.suppress(AIPError):  # The orchestrator may be restarting.
             async with self.store.joined():
                 pass
 
     async def _expire_outdated(self) -> None:
         while True:
-            for one in self.store.projects.values():
-                self.task(self._expire(one))  # On its own: a full disk ends only this attempt.
+            for project in self.store.projects.values():
+                self.task(self._expire(project))  # In a separate task, a full disk fails only this attempt.
             await asyncio.sleep(EXPIRE_EVERY_S)
 
     async def _expire(self, project: ProjectMessages) -> None:
@@ -183,7 +185,7 @@ class Broker(Process):
         project.messages.events.expire(self.clock())
         await project.files.erase_released()
         first = self.store.partitions.first
-        with contextlib.suppress(PlatformUnavailable):  # The files stay until the next time.
+        with contextlib.suppress(PlatformUnavailable):  # The files stay until the next sweep.
             elsewhere = await first.busy_senders(project.tenant) if first else set()
             await project.files.sweep(
                 lambda: elsewhere | project.busy_senders(), partial(has_ended, self.site.home)
@@ -191,13 +193,16 @@ class Broker(Process):
 
     @handles(WorkerClient.drain)
     async def _drain(self, step: Step) -> Work:
-        """Attempts at agents count as work of their cells. A post to a URL is not waited for: it is made again."""
-        for one in list(self.store.projects.values()):
-            one.delivery.hold()
+        """Drain the broker.
+
+        Cells count the attempts at their agents; a post to a URL is not awaited, since it will be repeated.
+        """
+        for project in list(self.store.projects.values()):
+            project.delivery.hold()
             if step >= Step.CUT:
-                one.delivery.cut()
+                project.delivery.cut()
             if step == Step.FLUSH:
-                await one.journal.durable()
+                await project.journal.durable()
         if step == Step.FLUSH:
             self.store.write_trail()
             await self.feed.flush()
@@ -205,13 +210,13 @@ class Broker(Process):
 
     async def closing(self) -> None:
         await self.store.cell.leave(0.0)
-        for one in self.store.projects.values():
-            await one.journal.close()
+        for project in self.store.projects.values():
+            await project.journal.close()
 
     # Delivering -----------------------------------------------------------------------------------------------------
 
     async def deliver(self, message: Message, answers: bytes) -> bytes | PartlyRead:
-        """One attempt: the agent's answer. Raises the error that ended it."""
+        """Make one delivery attempt and return the agent's answer. Raises the error that ended the attempt."""
         try:
             return await self._attempt(message, answers)
         except (Killed, DeadlineExceeded) as error:
@@ -221,11 +226,12 @@ class Broker(Process):
 
     async def _attempt(self, message: Message, answers: bytes) -> bytes | PartlyRead:
         if type_of(message.recipient) == EFFECTS:
-            async with self.store.joined():  # So that the platform stays up.
+            async with self.store.joined():  # Joining keeps the platform running.
                 await self._kept_effects.send(message)
             return b""
         if type_of(message.recipient) == TOPIC or is_url(message.recipient):
-            async with self.store.joined():  # For the guard's placement, and so that the platform stays up.
+            # Joining provides the guard's placement and keeps the platform running.
+            async with self.store.joined():
                 return await self._pass_on(message)
         async with self._places.acquire(message.recipient), self.store.joined() as cell:
             await cell.gate.until_open()  # A refusal would count as a failed attempt.
@@ -251,7 +257,7 @@ class Broker(Process):
                 labels.append((CANCEL, "1"))
             is_turn = message.id in project.messages.chats
             if is_turn and any(turn.pauses for turn in project.messages.chats.turn(message.id)[0].turns):
-                await project.journal.durable()  # Its history depends on the order of these records.
+                await project.journal.durable()  # The turn's history depends on the order of these records.
             if is_turn or (message.cancels and message.cancels.is_turn):
                 await self.store.types.read([message.recipient])
                 payload = project.turns.arguments(
@@ -272,14 +278,14 @@ class Broker(Process):
                 "labels": tuple(labels),
                 "deadline_max": self.clock() + ATTEMPT_S + WAITED_S_MAX,
             }
-            what = message.recipient, message.capability, msgspec.Raw(payload), ATTEMPT_S
+            call_args = message.recipient, message.capability, msgspec.Raw(payload), ATTEMPT_S
             if is_turn:
-                parts = cell.stream(*what, answers=answers, **fields)
+                parts = cell.stream(*call_args, answers=answers, **fields)
                 return await project.turns.gather(message.id, parts, cell.peers)
             if await self.store.types.streams(message):
-                parts = cell.stream(*what, answers=answers, **fields)
+                parts = cell.stream(*call_args, answers=answers, **fields)
                 return await self._gather(message.id, updates, parts)
-            given = codec.decode(answers) if answers else None
+            replies = codec.decode(answers) if answers else None
             left_out: list[str] = []
 
             def told(_: float | None, text: str) -> None:
@@ -287,12 +293,12 @@ class Broker(Process):
                 if text.startswith(LEFT_OUT) and len(left_out) < LEFT_OUT_MAX:
                     left_out.append(text.removeprefix(LEFT_OUT))
 
-            answer = codec.encode(await cell.call(*what, answers=given, on_progress=told, **fields))
+            answer = codec.encode(await cell.call(*call_args, answers=replies, on_progress=told, **fields))
             return PartlyRead(answer, tuple(left_out)) if left_out else answer
 
     async def _pass_on(self, message: Message) -> bytes:
-        """One attempt of a message to a topic or a URL."""
-        while self.store.guard.holds_back(message):  # noqa: ASYNC110 - shared memory wakes nobody
+        """Make one delivery attempt for a message to a topic or a URL."""
+        while self.store.guard.holds_back(message):  # noqa: ASYNC110 - shared memory must be polled
             await asyncio.sleep(LOOK_EVERY_S)
         credential = self.store.guard.renewed(message, self.store.approved(message))
         if type_of(message.recipient) == TOPIC:
@@ -303,32 +309,32 @@ class Broker(Process):
         return b""
 
     async def _gather(self, id: str, updates: Updates, parts: AsyncIterator[Any]) -> bytes:
-        """A streamed answer as one: the text, or the list of the parts. Watchers get each part as it comes."""
-        gathered, size_bytes, most = [], 0, self.site.limits.payload_bytes_max
+        """Join a streamed answer into one text or list of parts. Watchers get each part as it arrives."""
+        gathered, size_bytes, limit = [], 0, self.site.limits.payload_bytes_max
         async for part in parts:
             data = codec.encode(part, self.site.limits)
             updates.add_part(id, data)
             gathered.append(part)
             size_bytes += len(data)
-            if size_bytes > most:
-                raise InvalidPayload(f"the answer has more than {most} bytes", hint="write files instead")
+            if size_bytes > limit:
+                raise InvalidPayload(f"the answer has more than {limit} bytes", hint="write files instead")
         return codec.encode(joined(gathered), self.site.limits)
 
     async def _publish(self, message: Message, credential: str) -> bytes:
-        """Send a message to the subscribers of its topic. The answer names each with the id of its message, or the error.
+        """Send a message to the subscribers of its topic. Return each subscriber with its message id or its error.
 
-        Another attempt sends to those that are left: the others have it under the same key.
+        A retry reaches only the remaining subscribers, since the others already have a copy under the same key.
         """
         subscribers = self.store.project(message.tenant).messages.topics.of(message.recipient)
-        await self.store.types.read(one.to for one in subscribers)
+        await self.store.types.read(subscriber.to for subscriber in subscribers)
         copies: list[Message | AIPError] = []
-        for one in subscribers:
+        for subscriber in subscribers:
             copy = NewMessage(
                 sender=message.sender,
-                recipient=one.to,
+                recipient=subscriber.to,
                 payload=message.payload,
-                capability=one.capability,
-                key=f"{message.id} {one.to}",
+                capability=subscriber.capability,
+                key=f"{message.id} {subscriber.to}",
                 tenant=message.tenant,
                 credential=credential,
                 run=message.run,
@@ -340,28 +346,30 @@ class Broker(Process):
             )
             copies += self.store.guard.checked([copy])
         answer, left = list[dict[str, str]](), None
-        for one, made in zip(subscribers, await self.store.keep(copies), strict=True):
-            if isinstance(made, str):
-                answer.append({"to": one.to, "message": made})
+        for subscriber, result in zip(subscribers, await self.store.keep(copies), strict=True):
+            if isinstance(result, str):
+                answer.append({"to": subscriber.to, "message": result})
             else:
-                answer.append({"to": one.to, "error": made.message})
-                left = made if made.retryable else left
+                answer.append({"to": subscriber.to, "error": result.message})
+                left = result if result.retryable else left
         if left is not None:
             raise left
         return codec.encode(answer)
 
 
 def _as_sent_by(client: str, message: Message, payload: bytes, approved: Sequence[Grant]) -> Grants:
-    """The approvals of a message. One of the message itself also covers the call by which it is delivered."""
-    own, call = (
+    """Return a message's approvals. An approval of the message itself is extended to the call that delivers it."""
+    original, call = (
         digest(message.run, sender, message.recipient, message.capability, sent)
         for sender, sent in ((message.sender, message.payload), (client, payload))
     )
-    return Grants([*approved, *(Grant(call, grant.by) for grant in approved if grant.digest == own != call)])
+    return Grants(
+        [*approved, *(Grant(call, grant.by) for grant in approved if grant.digest == original != call)]
+    )
 
 
 def check_payer(home: Home, message: Message) -> None:
-    """Raises `BudgetExceeded` where the run that pays for a message has ended."""
+    """Raise `BudgetExceeded` if the run that pays for a message has ended."""
     run = message.run
     if message.budget.startswith(f"{run}/") and has_ended(home, run):
         raise BudgetExceeded(

@@ -1,4 +1,4 @@
-"""The messages of one project: their journal, their delivery, and the webhooks that tell of them."""
+"""The messages of one project: their journal, their delivery, and the webhooks that report their changes."""
 
 from __future__ import annotations
 
@@ -44,7 +44,8 @@ from .live_turns import LiveTurns
 from .partitions import Partitions
 from .webhooks import WebhookSender, form_named
 
-Deliver = Callable[[Message, bytes], Awaitable[bytes | PartlyRead]]  # One attempt, with the answers so far.
+# Makes one attempt, given the answers so far.
+Deliver = Callable[[Message, bytes], Awaitable[bytes | PartlyRead]]
 
 _timer_of = attrgetter("timer")
 
@@ -66,10 +67,11 @@ class ProjectMessages:
         self.tenant = "" if name == DEFAULT else name
         self.messages = Messages()
         self.waits = WaitIndex(self.messages)
-        self.event_queues: set[str] = set()  # Those of outside events that may have work to wake.
+        self.event_queues: set[str] = set()  # Queues of external events that may have work to wake.
         self.waits.on_event_wait, self._has_event_news = self.look_at, has_event_news
         self.updates = Updates(self.messages, broker.clock)
-        self._changed: asyncio.Event | None = None  # For those who wait.
+        # Set at the next change, if any request is waiting for one.
+        self._changed: asyncio.Event | None = None
         home = broker.site.home
         storage = DiskStorage(folder(home, name, partitions.own), holder=f"{broker.name}#{broker.generation}")
         self.journal = StateJournal(
@@ -87,7 +89,7 @@ class ProjectMessages:
             kinds=("webhook.told", "webhook.failed", "webhook.given_up"),
         )
         restore = last_restore(home)
-        # A drill tells no webhook.
+        # A restore drill must not call webhooks.
         self.notifying = broker.task(asyncio.Event().wait() if restore.is_drill else self.notifications.run())
         self.delivery = Delivery(
             self.messages,
@@ -108,7 +110,9 @@ class ProjectMessages:
             self.delivery.write(*held)
 
     def busy_senders(self) -> set[str]:
-        return {one.sender for one, progress in self.messages.listed() if progress.state is not State.DONE}
+        return {
+            message.sender for message, progress in self.messages.listed() if progress.state is not State.DONE
+        }
 
     def look_at(self, queue: str) -> None:
         self.event_queues.add(queue)
@@ -138,12 +142,14 @@ class ProjectMessages:
             await asyncio.wait_for(self._changed.wait(), wait_s)
 
     def accept(self, messages: Sequence[Message]) -> tuple[list[str | AIPError], list[Line]]:
-        """Journal new messages: of each its id, or the error that refuses it; and the lines that they join."""
+        """Journal new messages. Return the id or the refusal for each, and the ordering keys of the queues that they join."""
         if not any(map(_timer_of, messages)):
             return self._accept_at_once(messages)
-        answers, lines = self._accept_at_once([one for one in messages if one.timer is None])
+        answers, lines = self._accept_at_once([message for message in messages if message.timer is None])
         others = iter(answers)
-        return [next(others) if one.timer is None else self._set_timer(one) for one in messages], lines
+        return [
+            next(others) if message.timer is None else self._set_timer(message) for message in messages
+        ], lines
 
     def _set_timer(self, message: Message) -> str | AIPError:
         try:
@@ -166,18 +172,18 @@ class ProjectMessages:
         """Post a change of a message to a webhook. Raises `AIPError`."""
         webhook = self.messages.webhooks.get(notification.receiver)
         if webhook is None:
-            return  # It has just been removed.
+            return  # The webhook has just been removed.
         message, progress = self.messages.get(webhook.message)
-        shown = views.whole(message, progress_then(notification.body, progress))
+        view = views.whole(message, progress_then(notification.body, progress))
         try:
-            headers, body = form_named(webhook.form)(shown, notification.id, self._clock(), webhook.config)
+            headers, body = form_named(webhook.form)(view, notification.id, self._clock(), webhook.config)
         except Exception as error:
             raise NotDelivered(f"no request could be made: {error}", final=True) from error
         await self._sender.post(message.tenant, webhook.url, headers, body)
 
 
 class Senders(Mapping[str, Send]):
-    """One sender for all webhooks of a project."""
+    """A mapping that returns the same send function for every webhook of a project."""
 
     def __init__(self, webhooks: Webhooks, send: Send) -> None:
         self._webhooks = webhooks
@@ -198,4 +204,4 @@ def has_ended(home: Home, run: str) -> bool:
         view = last_view(home, run)
         return bool(view and view.get("finished_at_s"))
     except NotFound:
-        return True  # It was removed.
+        return True  # The run was removed.

@@ -1,11 +1,11 @@
 """Moves each person's conversations to their partition when the number of partitions has changed.
 
-The first partition does it before it answers a request, and the others wait for that:
+The first partition does this before it answers any request, and the others wait for it:
 
     forget the stored number → for each project: messages, then conversations in batches → store the new number
 
-Each batch is durable at its target before it leaves its source. After a crash the next start goes on, with the number that it
-has then. People's files stay where they are.
+Each batch is durable at its target before it is removed from its source. After a crash the next start continues, with the
+number of partitions configured then. People's files do not move.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ from aip.runtime.partitions import partition_of
 from aip.storage import stores
 from aip.storage.settings import Home
 
-BATCH_BYTES = 64 * 2**20  # Of conversations, which are in memory until they are stored.
-CHAT_BYTES = 2_000  # Of a conversation in memory beside its turns.
+BATCH_BYTES = 64 * 2**20  # The limit for a batch of conversations, which stays in memory until it is stored.
+CHAT_BYTES = 2_000  # The memory overhead of a conversation, apart from its turns.
 LOOK_EVERY_S = 0.1
 
 
@@ -69,10 +69,12 @@ async def rebalance(home: Home, count: int, holder: str) -> None:
     sync_folder(record.parent)
     gone = root.with_name(f".{root.name}.part")
     shutil.rmtree(gone, ignore_errors=True)
-    for project in sorted({one.name for top in (stores.MESSAGES.at(home), root) for one in _folders(top)}):
-        numbers = {*range(count), *(int(one.name) for one in _folders(root / project))}
+    for project in sorted({path.name for top in (stores.MESSAGES.at(home), root) for path in _folders(top)}):
+        numbers = {*range(count), *(int(path.name) for path in _folders(root / project))}
         async with AsyncExitStack() as stack:
-            journals = {one: _open(stack, folder(home, project, one), holder) for one in sorted(numbers)}
+            journals = {
+                index: _open(stack, folder(home, project, index), holder) for index in sorted(numbers)
+            }
             await _move(journals, count)
         for number in numbers.difference(range(count)):
             _remove_empty(folder(home, project, number), gone)
@@ -83,7 +85,7 @@ async def rebalance(home: Home, count: int, holder: str) -> None:
 
 
 def _folders(parent: Path) -> list[Path]:
-    return [one for one in parent.iterdir() if one.is_dir()] if parent.is_dir() else []
+    return [child for child in parent.iterdir() if child.is_dir()] if parent.is_dir() else []
 
 
 def _open(stack: AsyncExitStack, path: Path, holder: str) -> _Journal:
@@ -95,14 +97,14 @@ def _open(stack: AsyncExitStack, path: Path, holder: str) -> _Journal:
 
 
 def _remove_empty(path: Path, gone: Path) -> None:
-    """Remove a journal that has nothing. Half of it would count as damaged, so it first gets a name that no start opens."""
+    """Remove an empty journal. It is renamed first, since a half-deleted journal would count as damaged at the next start."""
     path.rename(gone)
     sync_folder(path.parent)
     shutil.rmtree(gone)
 
 
 async def _move(journals: Mapping[int, _Journal], count: int) -> None:
-    personal = of_people([one.messages for one in journals.values()])
+    personal = of_people([journal.messages for journal in journals.values()])
     for number, source in journals.items():
         leaving = defaultdict[int, set[str]](set)
         for message in source.messages.kept():
@@ -116,7 +118,9 @@ async def _move(journals: Mapping[int, _Journal], count: int) -> None:
             await source.store()
     for number, source in journals.items():
         senders = [
-            one for one in source.messages.chats.senders(float("inf")) if partition_of(one, count) != number
+            sender
+            for sender in source.messages.chats.senders(float("inf"))
+            if partition_of(sender, count) != number
         ]
         while batch := list(_batch(source.messages, senders)):
             for chat in batch:
@@ -129,7 +133,7 @@ async def _move(journals: Mapping[int, _Journal], count: int) -> None:
 
 
 def _batch(source: MovableMessages, senders: list[str]) -> Iterator[Chat]:
-    """The next conversations of these people. It takes those who have no further ones off the list."""
+    """Yield the next batch of these people's conversations, and pop from `senders` each person who has no more."""
     size_bytes = 0
     while senders:
         for head in source.chats.of(senders[-1]):

@@ -1,4 +1,4 @@
-"""Requests of people and protocols to the broker: they read, answer and cancel messages, and use queues, topics and webhooks."""
+"""Broker requests from people and protocols: reading, answering and cancelling messages, and queues, topics and webhooks."""
 
 from __future__ import annotations
 
@@ -36,8 +36,9 @@ from .partitions import LISTED_MAX
 from .project import ProjectMessages
 from .store import MessageStore
 
-LOGGED_S_MAX = 1.0  # A cancellation does not wait longer for an audit log that is away.
-WAIT_S = 5.0  # Of one request for a message that does not change: less than a client tries to reach the next broker.
+LOGGED_S_MAX = 1.0  # The longest that a cancellation waits for the audit log.
+# The long-poll timeout. It is shorter than the time for which a client retries a restarting broker.
+WAIT_S = 5.0
 
 
 class BrokerRequests:
@@ -63,14 +64,14 @@ class BrokerRequests:
     async def _list(
         self, tenant: str | None = None, state: str = "", limit: int = LISTED_MAX
     ) -> list[MessageRow]:
-        found = [
+        rows = [
             views.listed(message, progress)
             for project in self._store.projects_of(tenant)
             for message, progress in itertools.islice(
                 filter(_is_listed, project.messages.listed(state)), min(limit, LISTED_MAX)
             )
         ]
-        return sorted(found, key=lambda one: one["accepted_at"], reverse=True)[:limit]
+        return sorted(rows, key=lambda row: row["accepted_at"], reverse=True)[:limit]
 
     @handles(BrokerClient.message)
     async def _show(self, id: str, tenant: str | None = None, sender: str = "") -> MessageView:
@@ -95,7 +96,7 @@ class BrokerRequests:
         before: tuple[float, str] | None = None,
         limit: int = LISTED_MAX,
     ) -> MessagePage:
-        found = [
+        entries = [
             (message, progress)
             for project in self._store.projects_of(tenant)
             for message, progress in project.messages.of_sender(sender)
@@ -105,10 +106,12 @@ class BrokerRequests:
             and (not conversation or message.conversation == conversation)
             and (not states or progress.state in states)
         ]
-        found.sort(key=lambda one: (one[1].at, one[0].id), reverse=True)
-        later = found if before is None else [one for one in found if (one[1].at, one[0].id) < tuple(before)]
-        shown = [views.whole(*one) for one in later[: min(limit, LISTED_MAX)]]
-        return {"messages": shown, "total": len(found), "more": len(later) > len(shown)}
+        entries.sort(key=lambda entry: (entry[1].at, entry[0].id), reverse=True)
+        later = (
+            entries if before is None else [row for row in entries if (row[1].at, row[0].id) < tuple(before)]
+        )
+        rows = [views.whole(*entry) for entry in later[: min(limit, LISTED_MAX)]]
+        return {"messages": rows, "total": len(entries), "more": len(later) > len(rows)}
 
     @handles(BrokerClient.watch)
     async def _watch(self, id: str, tenant: str | None = None, sender: str = "") -> WatchedMessage:
@@ -125,16 +128,16 @@ class BrokerRequests:
         self, id: str, after: int, tenant: str | None = None, sender: str = ""
     ) -> list[MessageUpdate]:
         project = self._store.find(id, tenant, sender)
-        found = await project.updates.after(id, after, WAIT_S)
+        updates = await project.updates.after(id, after, WAIT_S)
         message = project.messages.get(id)[0] if id in project.messages else None
         return [
             {
-                "number": one.number,
-                "message": views.whole(message, one.progress) if message and one.progress else None,
-                "text": one.text,
-                "part": codec.decode(one.part) if one.part else None,
+                "number": update.number,
+                "message": views.whole(message, update.progress) if message and update.progress else None,
+                "text": update.text,
+                "part": codec.decode(update.part) if update.part else None,
             }
-            for one in found
+            for update in updates
         ]
 
     @handles(BrokerClient.cancel)
@@ -142,7 +145,7 @@ class BrokerRequests:
         project = self._store.find(id, tenant, sender)
         project.delivery.cancel(id)
         await project.journal.durable()
-        self._store.write_trail()  # A restore must learn of a cancellation, also if the disk is lost now.
+        self._store.write_trail()  # A restore must learn of the cancellation even if the disk is lost now.
         await asyncio.wait([self._broker.task(self._broker.feed.flush(durable=True))], timeout=LOGGED_S_MAX)
         return await self._show(id, tenant)
 
@@ -158,11 +161,11 @@ class BrokerRequests:
         by: str = "",
     ) -> MessageView:
         project = self._store.find(id, tenant, sender)
-        given = {**decode_answers(project.messages.get(id)[1].answers), **answers}
-        written = [project.messages.answer(id, encode_answers(given), self._broker.clock())]
+        merged = {**decode_answers(project.messages.get(id)[1].answers), **answers}
+        written = [project.messages.answer(id, encode_answers(merged), self._broker.clock())]
         if said:
             written.append(project.messages.say(id, *map(codec.encode, said)))
-        note_answers(self._broker, self._store, project.messages.get(id), given, by)
+        note_answers(self._broker, self._store, project.messages.get(id), merged, by)
         await project.commit(*written)
         project.delivery.serve(project.messages.get(id)[0].line)
         return await (self._settled(id, tenant) if wait else self._show(id, tenant))
@@ -182,8 +185,8 @@ class BrokerRequests:
         while True:
             now = self._broker.clock()
             project.delivery.write(*queues.overdue(project.messages, now, self._broker.rng))
-            found = queues.take(project.messages, queue, count, lease_s, now, self._broker.rng)
-            taken = [id for id, record in found.items() if self.hand_out(project, id, record)]
+            leases = queues.take(project.messages, queue, count, lease_s, now, self._broker.rng)
+            taken = [id for id, record in leases.items() if self.hand_out(project, id, record)]
             if taken or time.monotonic() >= until:
                 break
             await project.change(min(LOOK_EVERY_S, until - time.monotonic()))
@@ -235,8 +238,8 @@ class BrokerRequests:
 
     @handles(BrokerClient.subscriptions)
     async def _subscriptions(self, topic: str = "", tenant: str = "") -> list[SubscriptionView]:
-        found = self._store.project(tenant).messages.topics
-        return [views.subscription(one) for one in (found.of(topic) if topic else found.all())]
+        topics = self._store.project(tenant).messages.topics
+        return [views.subscription(entry) for entry in (topics.of(topic) if topic else topics.all())]
 
     # Webhooks -------------------------------------------------------------------------------------------------------
 
@@ -253,30 +256,30 @@ class BrokerRequests:
     ) -> WebhookView:
         project = self._store.find(id, tenant, sender)
         await self._store.webhook_sender.check(project.messages.get(id)[0].tenant, url)
-        made = Webhook(
+        hook = Webhook(
             id, webhook or new_id("w", self._broker.clock(), self._broker.rng), url, form, config or {}
         )
-        project.delivery.write(project.messages.webhooks.add(made, self._broker.clock()))
+        project.delivery.write(project.messages.webhooks.add(hook, self._broker.clock()))
         project.notifications.wake()
         await project.journal.durable()
-        return views.webhook(made)
+        return views.webhook(hook)
 
     @handles(BrokerClient.webhooks)
     async def _webhooks(self, id: str, tenant: str | None = None, sender: str = "") -> list[WebhookView]:
-        return [views.webhook(one) for one in self._store.find(id, tenant, sender).messages.webhooks.of(id)]
+        return [views.webhook(hook) for hook in self._store.find(id, tenant, sender).messages.webhooks.of(id)]
 
     @handles(BrokerClient.remove_webhook)
     async def _remove_webhook(
         self, id: str, webhook: str, tenant: str | None = None, sender: str = ""
     ) -> WebhookView:
         project = self._store.find(id, tenant, sender)
-        found = project.messages.webhooks.get(f"{id}/{webhook}")
-        if found is None:
+        hook = project.messages.webhooks.get(f"{id}/{webhook}")
+        if hook is None:
             raise NotFound(f"message {id} has no webhook {webhook[:80]!r}")
-        await project.commit(project.messages.webhooks.remove(found))
-        return views.webhook(found)
+        await project.commit(project.messages.webhooks.remove(hook))
+        return views.webhook(hook)
 
 
-def _is_listed(one: tuple[Message, Progress]) -> bool:
-    """A clean-up that is done needs no person."""
-    return not (one[0].cancels and one[1].state is State.DONE)
+def _is_listed(entry: tuple[Message, Progress]) -> bool:
+    """Return False for a completed clean-up, which needs no attention."""
+    return not (entry[0].cancels and entry[1].state is State.DONE)

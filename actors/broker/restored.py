@@ -1,4 +1,4 @@
-"""Ends the hold of restored messages (`aip/messaging/restored.py`), after the audit log has the decision."""
+"""Releases, resolves or cancels messages held after a restore (`aip/messaging/restored.py`), once the decision is audited."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The messages of all projects, and the way of a new one into them: guard, journal, fsync."""
+"""Stores the messages of all projects, and accepts new ones: guard, then journal, then fsync."""
 
 from __future__ import annotations
 
@@ -43,7 +43,8 @@ from .partitions import Partitions
 from .project import Deliver, ProjectMessages, has_ended
 from .webhooks import WebhookSender
 
-# Messages that end within this time share an audit entry. After a lost disk, an end that the log lacks may need a person.
+# Messages that end within this time share an audit entry. After a disk loss, a person may have to decide on a message whose end
+# was not yet logged.
 TRAIL_AFTER_S = 0.1
 
 
@@ -57,7 +58,7 @@ class MessageStore:
         self.guard = BrokerGuard(broker, self.types)
         self.orders = OrderWaits(broker.kill_check, broker.clock, lambda run: has_ended(home, run))
         self.cell = OnDemandCell(self._client)
-        self.has_event_news = asyncio.Event()  # An outside event has come, or a wait for one has begun.
+        self.has_event_news = asyncio.Event()  # Set when an external event arrives or a wait for one begins.
         self._has_trail = asyncio.Event()
         self.webhook_sender = WebhookSender(home)
 
@@ -86,24 +87,26 @@ class MessageStore:
 
     @handles(BrokerClient.send)
     async def _send(self, messages: list[NewMessage]) -> list[str | ErrorRecord]:
-        return [one if isinstance(one, str) else to_record(one) for one in await self.accept(messages)]
+        return [
+            result if isinstance(result, str) else to_record(result) for result in await self.accept(messages)
+        ]
 
     async def accept(self, given: Sequence[NewMessage]) -> list[str | AIPError]:
-        """Check the messages of the present peer, and `keep` those that pass."""
+        """Check the current peer's messages, and `keep` those that pass."""
         return await self.keep(await self.admitted(given))
 
     async def admitted(self, given: Sequence[NewMessage]) -> list[Message | AIPError]:
         if not self.cell.is_there:
             async with self.joined():
-                pass  # For its placement.
+                pass  # Joining loads the placement that the guard needs.
         if self.guard.placement.membership.is_closed and PEER.get() == VISITOR:
             async with self.joined() as cell:
                 await cell.gate.admit(self._broker.site.limits.call_timeout_s)
-        await self.types.read({one.recipient for one in given})
+        await self.types.read({message.recipient for message in given})
         return self.guard.admit(given)
 
     async def keep(self, checked: Sequence[Message | AIPError]) -> list[str | AIPError]:
-        """Journal new messages, and have them delivered: their ids, when they are durable. Errors stay in their places."""
+        """Journal new messages and start delivery. Return their ids once durable; errors keep their positions in the list."""
         answers: list[str | AIPError] = []
         written: list[tuple[ProjectMessages, slice, list[Line]]] = []
         for tenant, group in itertools.groupby(checked, _tenant_of):
@@ -113,7 +116,7 @@ class MessageStore:
                 continue
             try:
                 project = self.project(tenant)
-                self.orders.release(project)  # Those that have waited go first.
+                self.orders.release(project)  # Messages that waited for a kill order go first.
                 accepted, lines = project.accept(alike)
             except AIPError as error:
                 answers += [error] * len(alike)
@@ -122,7 +125,7 @@ class MessageStore:
                 answers += accepted
         for project, places, lines in written:
             try:
-                # Also for repetitions, which may come before the first ones are on disk.
+                # Duplicates wait too, since they may arrive before the originals are on disk.
                 await project.journal.durable()
                 project.delivery.serve(*lines)
             except AIPError as error:
@@ -137,25 +140,27 @@ class MessageStore:
             self.write_trail()
 
     def write_trail(self) -> None:
-        """Note in the audit log which messages have ended or were caused, so that it can settle a restore."""
+        """Audit which messages have ended or were caused by others, so that a restore can be reconciled with the log."""
         for name, project in self.projects.items():
             rows = project.messages.take_trail()
             for start in range(0, len(rows), ROWS_MAX):
                 self._broker.feed.note("message.states", name, {"rows": rows[start : start + ROWS_MAX]})
 
     def project(self, tenant: str) -> ProjectMessages:
-        found = self.projects.get(name := tenant or DEFAULT)
-        if found is None:
-            found = self.projects[name] = self._open(name)
-        return found
+        project = self.projects.get(name := tenant or DEFAULT)
+        if project is None:
+            project = self.projects[name] = self._open(name)
+        return project
 
     def of_person(self, tenant: str, person: str) -> tuple[ProjectMessages, str]:
-        """The project with a person's conversations and files, and the person as a sender. Raises `OtherPartition`."""
+        """Return the project that stores a person's chats and files, and the person's sender name. Raises `OtherPartition`."""
         self.partitions.check(sender := sender_of(person))
         return self.project(tenant), sender
 
     def holds(self, id: str) -> bool:
-        return any(id in one.messages or one.messages.clean_up_of(id) for one in self.projects.values())
+        return any(
+            id in project.messages or project.messages.clean_up_of(id) for project in self.projects.values()
+        )
 
     @handles(PartitionClient.holds)
     async def _holds(self, id: str) -> bool:
@@ -166,21 +171,23 @@ class MessageStore:
         return self.project(tenant).busy_senders()
 
     def projects_of(self, tenant: str | None) -> list[ProjectMessages]:
-        """The messages of a project; of all for the platform's owner (None)."""
+        """Return the messages of one project, or of all projects if `tenant` is None (the platform's owner)."""
         return list(self.projects.values()) if tenant is None else [self.project(tenant)]
 
     def approved(self, message: Message) -> tuple[Grant, ...]:
-        """The approvals that the work of a message has got."""
+        """Return the approvals granted to a message's work."""
         return self.project(message.tenant).messages.get(message.id)[1].approved
 
     def find(
         self, id: str, tenant: str | None, sender: str = "", hint: str = "see `aip messages list`"
     ) -> ProjectMessages:
-        """Raises `NotFound`, also for a message of another project, or of another sender than this one."""
-        found = next((one for one in self.projects_of(tenant) if id in one.messages), None)
-        if found is None or sender not in ("", found.messages.get(id)[0].sender):
+        """Return the project that has a message. Raise `NotFound` if it is missing or belongs to another project or sender."""
+        project = next(
+            (candidate for candidate in self.projects_of(tenant) if id in candidate.messages), None
+        )
+        if project is None or sender not in ("", project.messages.get(id)[0].sender):
             raise NotFound(f"there is no message {id[:80]!r}", hint=hint)
-        return found
+        return project
 
     def _client(self) -> ClientCell:
         name = f"{CLIENT}{os.getpid()}-{self._broker.rng.getrandbits(24):06x}"

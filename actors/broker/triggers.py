@@ -1,4 +1,4 @@
-"""Makes one message of each event of a trigger. It is sent for a principal of its own, such as `user:webhook/desk.orders`."""
+"""Turns each trigger event into one message, sent on behalf of the trigger's principal, such as `user:webhook/desk.orders`."""
 
 from __future__ import annotations
 
@@ -42,10 +42,11 @@ class BrokerTriggers:
             record, trigger = find(await store.types.records(is_fresh=True), tenant, service, name)
         person = trigger_id("webhook" if trigger.webhook else "cron", service, name)
         causes = occurrence_of(trigger.webhook, event), event["id"]
-        # Earlier versions have kept every event under its own id.
+        # Older journals store every event under its own id, so that key is checked too.
         id, former_id = (hashlib.sha256(f"{name} {cause}".encode()).hexdigest()[:24] for cause in causes)
         if trigger.delivers:
-            from aip.orchestration.event_names import name_of  # With CEL, which most brokers never need.
+            # This imports CEL, which most brokers never need.
+            from aip.orchestration.event_names import name_of
 
             to, capability, arguments = event_queue(name_of(trigger.delivers, event)), "", {"data": event}
         else:
@@ -55,17 +56,17 @@ class BrokerTriggers:
             claims = Claims(person, Role.named(trigger.role).included, (), tenant)
             new = cell.new_message(to, arguments, capability, by=person, person=claims, tenant=tenant, key=id)
         project = store.project(tenant)
-        # A repetition may differ, and so may the plan by now.
+        # Match by key alone, since a redelivered event may differ and the plan may have changed.
         for key in dict.fromkeys((new.key, new.key.removesuffix(id) + former_id)):
-            if known := project.messages.with_key(key) or project.messages.events.message(key):
-                return await self._failed_work.redelivered(project, known)
+            if existing := project.messages.with_key(key) or project.messages.events.message(key):
+                return await self._failed_work.redelivered(project, existing)
         (message,) = store.guard.checked([new])
         if isinstance(message, AIPError):
             raise message
         limited = msgspec.structs.replace(
             message, attempts=trigger.attempts, within_s=trigger.within_s, causes=(cause,) if cause else ()
         )
-        (made,) = await store.keep([limited])
-        if isinstance(made, AIPError):
-            raise made
-        return made
+        (result,) = await store.keep([limited])
+        if isinstance(result, AIPError):
+            raise result
+        return result

@@ -1,9 +1,10 @@
 """Sends webhooks: only to origins that were granted to the project, and to public addresses.
 
-A private address is reached where the grant spells it out: `aip project grant acme origin:http://10.0.0.7:8080`. What a name
-leads to is checked for each request (`aip/governance/effects/destination.py`). Redirects are not followed.
+A private address is allowed only if the grant names it literally: `aip project grant acme origin:http://10.0.0.7:8080`. The
+addresses that a host name resolves to are checked for each request (`aip/governance/effects/destination.py`). Redirects are not
+followed.
 
-A URL that answers with `Retry-After` gets no request of its project until then, whichever message it is about.
+A URL that answers with `Retry-After` gets no request from that project until then, for any message.
 """
 
 from __future__ import annotations
@@ -39,12 +40,12 @@ from aip.runtime.codec import as_json
 from aip.runtime.notifications import NotDelivered
 from aip.storage.settings import Home
 
-ANSWER_S = 10.0  # A receiver that needs longer works before it answers.
-GONE = 410  # The receiver wants no more.
-# URLs whose `Retry-After` is remembered. Each message keeps its own pause in the journal.
+ANSWER_S = 10.0  # The response timeout. A receiver should answer first and do its work afterwards.
+GONE = 410  # This status means that the receiver wants no more requests.
+# The most URLs whose `Retry-After` is remembered. Each message also keeps its own pause in the journal.
 PAUSED_MAX = 10_000
 
-# The functions that make the requests of each protocol, imported by their first use.
+# The functions that build each protocol's requests, imported at first use.
 FORMS = {
     "messages": "aip.actors.broker.webhooks:standard_webhook",
     "a2a": "aip.protocols.a2a.push:notification",
@@ -59,7 +60,7 @@ def form_named(name: str) -> Form:
 def standard_webhook(
     message: Mapping[str, Any], id: str, now: float, config: Mapping[str, Any]
 ) -> tuple[dict[str, str], bytes]:
-    """The message as `GET /v1/messages/MESSAGE` shows it, as Standard Webhooks 1.0 says; signed where there is a secret."""
+    """Build a Standard Webhooks 1.0 request with the body of `GET /v1/messages/MESSAGE`, signed if there is a secret."""
     headers, body = request(f"message.{message['state']}", message, id, now, message["changed_at"])
     if secret := config.get("secret"):
         headers["webhook-signature"] = signatures(secret, id, int(now), body)
@@ -69,7 +70,7 @@ def standard_webhook(
 def request(
     type: str, data: Mapping[str, Any], id: str, now: float, at: float
 ) -> tuple[dict[str, str], bytes]:
-    """`at` is the time of the event, for the body; the header has that of the attempt."""
+    """Return a webhook's headers and body. The body has the event's time, `at`; the header has the attempt's time, `now`."""
     body = msgspec.json.encode(as_json({"type": type, "timestamp": int(at), "data": data}))
     return {"webhook-id": id, "webhook-timestamp": str(int(now))}, body
 
@@ -79,9 +80,9 @@ class WebhookSender:
         self._projects = ProjectStore(home)
         self._resolve = resolve
         self._proxy = Proxy(home, resolve)
-        # By project and URL: until when, and the status.
+        # (project, URL) -> (end of the pause, HTTP status)
         self._paused: dict[tuple[str, str], tuple[float, int]] = {}
-        vault = Vault(str, time.time)  # There are no secrets in these requests that an answer could repeat.
+        vault = Vault(str, time.time)  # These requests contain no secrets that a response could echo.
         self._client = lru_cache(64)(
             lambda private: WebClient(
                 WebConfig(private=private, response_bytes_max=0), vault, resolve, self._proxy
@@ -89,15 +90,15 @@ class WebhookSender:
         )
 
     async def check(self, tenant: str, url: str) -> None:
-        """Raises `Denied` for a URL to which the project may not send, and `UsageError` for what is none."""
+        """Raise `Denied` for a URL to which the project may not send, and `UsageError` for an invalid URL."""
         read = self._granted(tenant, url)
         if self._proxy.settings.resolves(read.scheme, read.host):
-            return  # Only the proxy knows its address.
+            return  # Only the proxy can resolve this host.
         try:
-            found = [read.host] if ip_literal(read.host) else await self._resolve(read.host, read.port)
+            addresses = [read.host] if ip_literal(read.host) else await self._resolve(read.host, read.port)
         except OSError as error:
             raise Denied(f"{read.host} has no address: {error.strerror or error}", hint="") from None
-        allowed_addresses(read.host, found, WebConfig(private=named_range(read.host)).networks)
+        allowed_addresses(read.host, addresses, WebConfig(private=named_range(read.host)).networks)
 
     def _granted(self, tenant: str, url: str) -> Url:
         try:
@@ -113,7 +114,7 @@ class WebhookSender:
         return read
 
     async def post(self, tenant: str, url: str, headers: Mapping[str, str], body: bytes) -> None:
-        """Raises `NotDelivered`, `Denied` where the grant was taken back, or `AIPError`."""
+        """Post a webhook. Raises `NotDelivered`, `Denied` if the grant was revoked, or another `AIPError`."""
         read = self._granted(tenant, url)
         until, status = self._paused.get((tenant, url), (0.0, 0))
         if (left_s := until - time.monotonic()) > 0:

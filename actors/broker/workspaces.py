@@ -1,12 +1,12 @@
-"""The stored side of workspaces: objects among a person's files, and the steps as notes of their holder.
+"""Stores workspaces: their objects among a person's files, and their steps as notes in the artifact store's holder file.
 
     the workspace of    is held by            until
     a chat              its conversation      that is deleted or expires
     a task              `work-MARK.RUN`       `KEPT_DAYS` after its last change, if the run has ended
     other work          `work-MARK`           `KEPT_DAYS` after its last change
 
-A step and the holds of its objects are one append, after the objects are durable. It is made on the event loop, so that no
-deletion of the conversation falls between the check and the write.
+A step and the holds on its objects are written in one append, after the objects are durable. The append runs on the event loop,
+so that the conversation cannot be deleted between the check and the write.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from ..ipc.request import handles
 from .files import WORK, PeopleFiles
 from .store import MessageStore
 
-CACHED_MAX = 256  # Logs that are not read again.
+CACHED_MAX = 256  # The most step logs cached in memory.
 NO_TURN = "-"
 
 Owner = Callable[[Envelope], tuple[PeopleFiles, str, str]]
@@ -36,11 +36,11 @@ class _Place(NamedTuple):
     files: PeopleFiles
     sender: str
     holder: str
-    branch: list[str]  # As `StepLog` takes it.
+    branch: list[str]  # The branch's turn ids, for `StepLog`.
 
 
-class _Read(NamedTuple):
-    """A holder's file, as far as it had these bytes."""
+class _HolderFile(NamedTuple):
+    """The parsed content of a holder's file, valid while the file has `size_bytes`."""
 
     size_bytes: int
     log: StepLog
@@ -48,38 +48,45 @@ class _Read(NamedTuple):
 
 
 class BrokerWorkspaces:
-    """`owner` gives the files, the sender and the key of the chat behind a message."""
+    """Handles workspace requests. `owner` returns the file store, sender and chat key for a message."""
 
     def __init__(self, store: MessageStore, owner: Owner) -> None:
         self._store, self._owner = store, owner
-        self._cached: OrderedDict[tuple[PeopleFiles, str, str], _Read] = OrderedDict()
+        self._cached: OrderedDict[tuple[PeopleFiles, str, str], _HolderFile] = OrderedDict()
 
     def _place(self, work: Envelope) -> _Place:
         files, sender, key = self._owner(work)
         labels, chats = dict(work.labels), self._store.project(work.tenant).messages.chats
         chat = chats.find(sender, labels.get("conversation", ""))
-        if key and chat is None:  # A timer of a chat's agent has only its session.
-            head = next((one for one in chats.of(sender) if one.key[-HASH_CHARS:] == key[-HASH_CHARS:]), None)
+        if key and chat is None:  # A timer of a chat's agent carries only its session.
+            head = next(
+                (
+                    candidate
+                    for candidate in chats.of(sender)
+                    if candidate.key[-HASH_CHARS:] == key[-HASH_CHARS:]
+                ),
+                None,
+            )
             chat = head and chats.find(sender, head.id)
         if chat is None:
             run = f".{work.run}" if "attempt" in labels else ""
             return _Place(files, sender, f"{WORK}{work.recipient[-HASH_CHARS:]}{run}", [NO_TURN])
-        # Work that is no turn goes on from the last one.
+        # Work that is not a turn continues from the last turn.
         wanted = labels.get(BEFORE) or labels.get("message")
         place = next((at for at, turn in enumerate(chat.turns) if turn.id == wanted), None)
         branch = [chat.turns[at].id for at in chat.branch(place)]
         return _Place(files, sender, chat.key[-HASH_CHARS:], branch[:-1] if BEFORE in labels else branch)
 
-    def _read(self, place: _Place) -> _Read:
+    def _read(self, place: _Place) -> _HolderFile:
         if (store := place.files.store_of(place.sender)) is None:
-            return _Read(0, StepLog(), set())
-        known = self._cached.get(place[:3])
-        if known is None or known.size_bytes != store.refs_bytes(place.holder):
+            return _HolderFile(0, StepLog(), set())
+        cached = self._cached.get(place[:3])
+        if cached is None or cached.size_bytes != store.refs_bytes(place.holder):
             log = StepLog.of(store.notes_of(place.holder))
-            known = _Read(store.refs_bytes(place.holder), log, store.held_by(place.holder))
-        return self._keep(place, known)
+            cached = _HolderFile(store.refs_bytes(place.holder), log, store.held_by(place.holder))
+        return self._keep(place, cached)
 
-    def _keep(self, place: _Place, read: _Read) -> _Read:
+    def _keep(self, place: _Place, read: _HolderFile) -> _HolderFile:
         self._cached[place[:3]] = read
         self._cached.move_to_end(place[:3])
         if len(self._cached) > CACHED_MAX:
@@ -99,12 +106,12 @@ class BrokerWorkspaces:
             raise no_object()
 
         def read() -> list[bytes]:
-            found, size_bytes = [], 0
+            objects, size_bytes = [], 0
             for digest in digests:
-                found.append(store.read(digest))
-                if (size_bytes := size_bytes + len(found[-1])) >= BATCH_BYTES:
+                objects.append(store.read(digest))
+                if (size_bytes := size_bytes + len(objects[-1])) >= BATCH_BYTES:
                     break
-            return found
+            return objects
 
         try:
             return await asyncio.to_thread(read)
@@ -121,10 +128,10 @@ class BrokerWorkspaces:
         _, log, held = self._read(place)
         if key and not log.admits(place.branch, key, base):
             return False
-        new, step = [one for one in refs if one.sha256 not in held], (place.branch[-1], key, refs[-1].sha256)
+        new, step = [ref for ref in refs if ref.sha256 not in held], (place.branch[-1], key, refs[-1].sha256)
         store.hold(place.holder, new, " ".join(step) if key else "")
-        held.update(one.sha256 for one in new)
+        held.update(ref.sha256 for ref in new)
         if key:
             log.add(*step)
-        self._keep(place, _Read(store.refs_bytes(place.holder), log, held))
+        self._keep(place, _HolderFile(store.refs_bytes(place.holder), log, held))
         return True

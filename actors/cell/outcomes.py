@@ -1,4 +1,4 @@
-"""Counts how the work of a cell's agents ends, for the verdict on updates (`aip/runtime/state/update_trial.py`)."""
+"""Counts the outcomes of agents' work in a cell, to judge canary updates (`aip/runtime/state/update_trial.py`)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class CellOutcomes:
         logging.getLogger(FAILURES).removeFilter(self._logged)
 
     def _logged(self, record: logging.LogRecord) -> bool:
-        """Count the exception of a tool. It ends no turn, since its model gets it as a result."""
+        """Count a tool's exception. It does not end the turn, since the model receives it as a result."""
         error, turn = getattr(record, "error", None), CURRENT.get()
         if error is not None and turn is not None and turn.cell is self._cell:
             self._counter.failed(turn.reported, blame(error, is_of_tool=True))

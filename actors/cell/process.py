@@ -1,7 +1,7 @@
 """The process of a cell (`aip/runtime/hosting/cell.py`), with the agents of one pool.
 
-It implements the cell's ports: frames over `Peers`, checkpoints in the shard, the registry behind a short cache. All agents of
-one process are of one version of one code, whose folder is on its import path.
+It implements the cell's ports: frames over `Peers`, checkpoints in the shard, and the registry behind a short-lived cache. All
+agents of one process come from one version of one code folder, which is on the import path.
 """
 
 from __future__ import annotations
@@ -61,22 +61,23 @@ from ..records.pool import PoolSpec, is_sandboxed, node_of_cell
 from .outcomes import CellOutcomes
 from .watchdog import LOOK_EVERY_S, Watchdog
 
-TOOL_SERVER = "aip.protocols.mcp.tool_server:ToolServer"  # A cell does not import the parser of plans.
+# Spelled out, so that a cell need not import the plan parser.
+TOOL_SERVER = "aip.protocols.mcp.tool_server:ToolServer"
 REPORT_EVERY_S = 1.0
-REPORTED_WITHIN_S = 2.0  # The last report of a trial. The supervisor leaves a cell 15 s to end.
-# For the last answers and hand-overs: a first frame to another node can take more than a second.
+REPORTED_WITHIN_S = 2.0  # The timeout for the final canary report. The supervisor gives a cell 15 s to exit.
+# The time allowed for final answers and hand-overs: the first frame to another node can take more than a second.
 FLUSH_S = 4.0
 LISTED_MAX = 10_000
-# A call through Ray costs the control node more than the few steps in it. So a cell with many turns lets its requests gather.
+# A call through Ray costs the control node more than the few steps in it, so a cell with many turns batches its requests.
 MANY_TURNS, GATHER_S = 100, 0.05
 
 
 def guard_of(process: Process, policy: LocalPolicy, ledger: LedgerClient) -> tuple[Guard, Breakers]:
-    """The guard of a cell, with its checks in order: kill, principal, breaker, policy, budget.
+    """Build a cell's guard, with its checks in this order: kill, principal, breaker, policy, budget.
 
-    Principal and policy check the messages of other cells again, whose guards may have been patched.
+    The principal and policy checks are repeated for messages from other cells, whose guards may have been tampered with.
     """
-    # A slow answer is an answer: models, and the agents that call them, take minutes.
+    # Slow answers do not trip a breaker: models, and the agents that call them, take minutes.
     breakers = Breakers(BreakerConfig(slow_s=float("inf")), process.rng)
     principal = PrincipalCheck(policy.credentials, process.kill_check.credential)
     checks: list[Check | Permit] = [
@@ -89,7 +90,7 @@ def guard_of(process: Process, policy: LocalPolicy, ledger: LedgerClient) -> tup
 
 
 def _holds(condition: str, arguments: Any) -> bool:
-    from aip.orchestration.conditions import holds  # Few agents have a condition, and need its engine.
+    from aip.orchestration.conditions import holds  # Few agents have a condition that needs this engine.
 
     return holds(condition, arguments)
 
@@ -97,16 +98,16 @@ def _holds(condition: str, arguments: Any) -> bool:
 class CellProcess(Process):
     role = "cell"
     waits_for_replicas = False
-    beat_s = LOOK_EVERY_S  # Its watchdog counts from the last heartbeat.
+    beat_s = LOOK_EVERY_S  # The watchdog measures from the last heartbeat.
 
     def __init__(self, site: Any, name: str, generation: int, pool: PoolSpec) -> None:
         super().__init__(site, name, generation)
         self.pool = pool
         self._joined = asyncio.Event()
         self._takes_frames = False
-        self._folders: dict[str, str] = {}  # Of code, by its digest.
+        self._folders: dict[str, str] = {}  # Local code folders by digest.
         self._environment = Environment(**(pool.environment or {}))
-        # A missing secret fails each call with its name, and not the start of the cell.
+        # This is deferred, so that a missing secret fails each call by name instead of failing the cell's start.
         self._enter_environment = cache(self._environment.enter)
 
     async def opened(self) -> None:
@@ -179,7 +180,7 @@ class CellProcess(Process):
         if self.pool.rehearses:
             from .rehearsal import Confinement
 
-            self._enter_environment()  # Its sandboxes inherit the variables.
+            self._enter_environment()  # The rehearsal's sandboxes inherit these variables.
             self._confinement = Confinement(
                 self, self.pool, self.cell, self.policy, self.placement, self.ledger, self.steps
             )
@@ -243,9 +244,9 @@ class CellProcess(Process):
         self.feed.note("agent.blocked_loop", agent, {"where": where, "seconds": round(silent_s, 2)})
 
     async def _report(self) -> None:
-        """The heartbeat: renews this cell's leases in the registry, and reports its load to the orchestrator."""
+        """Send heartbeats that renew this cell's leases in the registry and report its load to the orchestrator."""
         registry, orchestrator = RegistryClient(self.peers), OrchestratorClient(self.peers)
-        known: set[str] = set()
+        reported: set[str] = set()
         reputation = 0  # The revision of the reputations that the policy uses.
         at, used_s = time.monotonic(), runnable_s()
         while True:
@@ -255,12 +256,12 @@ class CellProcess(Process):
             gather_s = GATHER_S if gathers else 0.0
             self.steps.gather_s = self.ledger.gather_s = self.cell.router.frames.gather_s = gather_s
             live = set(self.cell.host.agents)
-            started, stopped = sorted(live - known)[:LISTED_MAX], sorted(known - live)[:LISTED_MAX]
+            started, stopped = sorted(live - reported)[:LISTED_MAX], sorted(reported - live)[:LISTED_MAX]
             try:
                 is_known, bounds = await registry.beat.once(
-                    self.name, self.generation, started, stopped, whole=not known, reputation=reputation
+                    self.name, self.generation, started, stopped, whole=not reported, reputation=reputation
                 )
-                known = live if is_known else set()
+                reported = live if is_known else set()
                 if bounds is not None:
                     reputation = bounds.revision
                     self.placement.rate(bounds.table)
@@ -268,7 +269,7 @@ class CellProcess(Process):
                 if epoch > self.placement.epoch:
                     self._adopt(await orchestrator.membership.once())
             except (AIPError, NotSent, CellLost):
-                known = set()  # Its successor knows nothing: report everything again.
+                reported = set()  # A restarted registry knows nothing, so report all agents again.
             await asyncio.sleep(REPORT_EVERY_S)
 
     @handles(CellClient.types)
@@ -279,7 +280,7 @@ class CellProcess(Process):
     async def _made(
         self, types: Mapping[str, str], configs: Mapping[str, dict[str, Any]]
     ) -> dict[str, AgentType]:
-        made, data_dir = {}, self._data_dir if self.pool.data else None
+        kinds, data_dir = {}, self._data_dir if self.pool.data else None
         marks = {PLAIN_RESULTS: True} if self.pool.plain_results else {}
         for name, entry in types.items():
             config = dict(configs.get(name, {}))
@@ -305,13 +306,13 @@ class CellProcess(Process):
                 if self._code_root and self.pool.names
                 else "",
             )
-            made[name] = self.host.agent_type(self.pool, kind)
-        return made
+            kinds[name] = self.host.agent_type(self.pool, kind)
+        return kinds
 
     async def _fetch_server_folder(self, config: Mapping[str, Any]) -> None:
-        """A tool server runs from the bundle where this node lacks its plan's folder (`ServerConfig.working_folder`)."""
+        """Fetch a tool server's bundle if this node lacks its plan's folder (`ServerConfig.working_folder`)."""
         if config.get("packed") and not await asyncio.to_thread(os.path.isdir, config["folder"]):
-            with contextlib.suppress(NotFound):  # Its start then names the missing folder.
+            with contextlib.suppress(NotFound):  # The server's start then reports the missing folder.
                 await self._here(Path(config["packed"]).parts[0])
 
     def _data_dir(self) -> Path:
@@ -319,12 +320,12 @@ class CellProcess(Process):
         return self._confinement.copy_of(folder) if self.pool.rehearses else folder
 
     async def _here(self, code_root: str) -> str:
-        """The folder on this node of code that is stored on the control node, with its documents."""
+        """Return this node's copy of a code folder stored on the control node, fetching it and its documents if needed."""
         if not code_root:
             return ""
         if (digest := Path(code_root).name) not in self._folders:
             if self.site.is_control:
-                # The home may lie elsewhere since the pool was stored.
+                # The data directory may have moved since the pool was stored.
                 copied, documents = self.site.home.code / digest, None
                 bundle = copied if copied.is_dir() else Path(code_root)
             else:
@@ -336,7 +337,7 @@ class CellProcess(Process):
     @handles(CellClient.release_run)
     async def _release_run(self, run: str) -> None:
         for activation in list(self.cell.host.agents.values()):
-            # A memory takes a while to start, and other runs need it soon.
+            # Well-known agents such as memory stay: they are slow to start, and other runs need them soon.
             if activation.run == run and not is_well_known(activation.address):
                 self.cell.tasks.start(self.cell.host.stop(activation))
 
@@ -354,8 +355,8 @@ class CellProcess(Process):
 
     @handles(CellClient.agents)
     async def _agents(self, run: str = "", limit: int = LISTED_MAX) -> list[AgentView]:
-        found = (one for one in self.cell.host.agents.values() if not run or one.run == run)
-        return [one.describe(self.name) for one in islice(found, limit)]
+        agents = (agent for agent in self.cell.host.agents.values() if not run or agent.run == run)
+        return [agent.describe(self.name) for agent in islice(agents, limit)]
 
     @handles(CellClient.agent)
     async def _agent(self, address: str) -> AgentView | None:
@@ -406,5 +407,5 @@ class CellProcess(Process):
     async def _report_trials(self) -> None:
         if on_trial := self.cell.host.on_trial:
             shard = ShardClient(self.peers, timeout_s=REPORTED_WITHIN_S)
-            with contextlib.suppress(AIPError):  # Then it counts as a crash.
+            with contextlib.suppress(AIPError):  # Without this report the exit counts as a crash.
                 await shard.counted(self.name, self.generation, on_trial)

@@ -1,4 +1,4 @@
-"""The watchdog of a cell: a thread that notices when the event loop stands still, and names the agent that blocks it.
+"""The watchdog of a cell: a thread that notices when the event loop stalls, and names the agent that blocks it.
 
 An agent that computes or sleeps inside `async def` stops every agent of its cell. After `loop_warn_s` without a heartbeat the
 thread reads the loop's stack, finds the turn and the line of the agent's code, and reports them: on the health page, on stderr,
@@ -31,7 +31,8 @@ from ..records.health import HealthPage
 
 LOOK_EVERY_S = 0.1
 PAUSE_S = (
-    2.0  # So long between two looks without processor time: the process was paused, and no agent is to blame.
+    # This much time without CPU use between two checks means that the process was paused, and no agent is to blame.
+    2.0
 )
 EXIT_BLOCKED = 77
 
@@ -43,7 +44,7 @@ class Hold:
         self._holder, self._since_s = "", 0.0
 
     def seen(self, agent: str, now_s: float, beat_s: float) -> float:
-        """Note an agent on the loop, which last beat at `beat_s`. Returns for how long this agent has held it."""
+        """Record which agent is on the loop, whose last heartbeat was at `beat_s`. Return how long that agent has held it."""
         if agent != self._holder:
             # The first agent may have held it since the last heartbeat; a later one has not.
             self._since_s = now_s if self._holder else beat_s
@@ -62,7 +63,7 @@ class Watchdog:
         fatal_s: float | None,
         on_blocked: Callable[[str, str, float], None],
     ) -> None:
-        """Without `fatal_s` the loop and the process are not the cell's own, and the watchdog only reports."""
+        """If `fatal_s` is None, the cell does not own the loop or the process, and the watchdog only reports."""
         self._owns_process = fatal_s is not None
         self._page = page
         self._warn_s = warn_s
@@ -78,7 +79,7 @@ class Watchdog:
         self._beat = time.monotonic()
 
     def leave(self) -> None:
-        """Stop watching: the process is ending in good order."""
+        """Stop watching, because the process is shutting down gracefully."""
         self._leaving = True
 
     def _watch(self) -> None:
@@ -95,7 +96,7 @@ class Watchdog:
             now = time.monotonic()
             idle_before_s, idle_s = idle_s, now - time.process_time()
             if idle_s - idle_before_s > PAUSE_S:
-                self.beat()  # The loop has had no chance to.
+                self.beat()  # The paused loop had no chance to send a heartbeat.
             if now - self._beat < self._warn_s / 2:
                 hold.let_go()
                 if named:
@@ -106,7 +107,7 @@ class Watchdog:
             held_s = hold.seen(agent, now, self._beat)
             if not held_s and now - max(self._beat, touched) > self._fatal_s / 2:
                 touched = now
-                self._page.touch()  # Else the node agent would end a cell that is only overloaded.
+                self._page.touch()  # Otherwise the node agent would kill a cell that is only overloaded.
             if held_s >= self._warn_s and agent != named:
                 named = agent
                 text = f"{agent} blocks its cell's loop at {where}"
@@ -131,7 +132,7 @@ class Watchdog:
             self._loop.run_forever()
 
     def _blocking_agent(self) -> tuple[str, str]:
-        """The agent whose turn or start is on the loop's stack, and its current line."""
+        """Return the agent whose turn or start is on the loop's stack, and its current source line."""
         frame = sys._current_frames().get(self._loop_thread)
         innermost = frame
         while frame is not None:
@@ -148,8 +149,8 @@ class Watchdog:
     @staticmethod
     def _line(frame: object, code_root: str) -> str:
         lines = traceback.extract_stack(frame)  # type: ignore[arg-type]
-        own = [line for line in lines if code_root and line.filename.startswith(code_root)]
+        in_agent = [line for line in lines if code_root and line.filename.startswith(code_root)]
         if not lines:
             return "an unknown line"
-        line = (own or list(lines))[-1]
+        line = (in_agent or list(lines))[-1]
         return f"{os.path.basename(line.filename)}:{line.lineno}"

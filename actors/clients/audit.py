@@ -1,4 +1,4 @@
-"""Requests to the audit log. An entry about an erasure, a drop or a move is durable before that is done."""
+"""Requests to the audit log. An erasure, a drop or an archiving is logged durably before it is carried out."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from ..ipc.request import Client, idempotent
 if TYPE_CHECKING:
     from aip.governance.audit import Batch
 
-APPEND_WITHIN_S = 5.0  # A feed keeps its notes, and sends them again.
+APPEND_WITHIN_S = 5.0  # After this timeout a feed keeps its events and sends them again.
 
 
 class Checkpoint(TypedDict):
-    """A signed note, and the key that verifies it."""
+    """A checkpoint in the signed-note format, and the key that verifies it."""
 
     note: str
     key: str
@@ -33,19 +33,19 @@ class AuditClient(Client):
 
     @idempotent
     async def writable(self) -> None:
-        """Raises the error of a log that cannot be written."""
+        """Raise the log's error if it cannot be written."""
 
     @idempotent
     async def append(self, batch: Batch, /) -> None:
-        """Write a producer's batch at once. A `durable` one is answered after an fsync that many callers share."""
+        """Write a producer's batch at once. For a `durable` batch, return only after an fsync, which many callers share."""
 
     @idempotent
     async def enter(self, batch: Batch) -> None:
-        """`append` for clients, whose arguments have names."""
+        """Do the same as `append`, with a named argument for clients."""
 
     @idempotent
     async def checkpoint(self) -> Checkpoint:
-        """A checkpoint over all entries so far."""
+        """Return a signed checkpoint that covers all entries so far."""
 
     @idempotent
     async def erase(self, person: str, by: str, reason: str) -> Erased:

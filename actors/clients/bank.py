@@ -1,4 +1,4 @@
-"""Requests to the bank, which is started by its first use. It refuses those of cells. Amounts are whole micro-dollars."""
+"""Requests to the bank, which starts at its first use and refuses requests from cells. Amounts are whole micro-dollars."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from aip.runtime.batcher import Batcher
 from ..ipc.request import Encoded, idempotent
 from .orchestrator import OnDemandClient, OrchestratorClient
 
-RESTART_S = 10.0  # A bank that was killed is back within some seconds.
+RESTART_S = 10.0  # A killed bank restarts within this time.
 
 
 class _Order(TypedDict):
@@ -52,7 +52,7 @@ class PaidOrder(_Order):
 
 
 class BankClient(OnDemandClient):
-    """Belongs to one event loop."""
+    """The client of the bank. An instance belongs to one event loop."""
 
     process = "bank"
 
@@ -64,7 +64,7 @@ class BankClient(OnDemandClient):
         self, source: str, target: str, usd_micro: int, *, by: str, purpose: str = "", id: str = ""
     ) -> asyncio.Future[Receipt]:
         """`transfer` money. Payments that are made at the same time share a request and an fsync."""
-        # The bank may end before it answers. Then the request is repeated, and its id must be the same.
+        # The id is fixed here, because the request is repeated if the bank exits before it answers.
         payment = Payment(id or new_id("b", time.time(), self._rng), source, target, usd_micro, by, purpose)
         return self._payments.submit(msgspec.Raw(msgspec.msgpack.encode(payment)))
 
@@ -74,7 +74,7 @@ class BankClient(OnDemandClient):
             sold: Sold = codec.decode(await self.buy.within(order["timeout_s"])(codec.encode(order)))
         except asyncio.CancelledError:
             if self._is_started:
-                with suppress(AIPError):  # The bank has ended, and the sale with it.
+                with suppress(AIPError):  # The bank may have exited, which also ends the sale.
                     give_up = self.give_up.within(RESTART_S)
                     await asyncio.shield(give_up(order["offer"], order["buyer"], order["key"]))
             raise
@@ -87,33 +87,33 @@ class BankClient(OnDemandClient):
     @cached_property
     def _payments(self) -> Batcher[Any, Receipt]:
         async def send(payments: list[Any]) -> list[Receipt | AIPError]:
-            found = await self.transfer(payments)
-            return [from_record(one) if isinstance(one, ErrorRecord) else one for one in found]
+            results = await self.transfer(payments)
+            return [from_record(result) if isinstance(result, ErrorRecord) else result for result in results]
 
         return Batcher(send)
 
     @idempotent
     async def transfer(self, payments: list[Payment], /) -> list[Receipt | ErrorRecord]:
-        """Make payments, durably: of each its receipt, or the error that refuses it. The same id is the same payment."""
+        """Make payments durably, and return a receipt or an error for each. A repeated id is paid only once."""
 
     @idempotent
     async def allow(self, account: str, usd_micro: int, by: str) -> BalanceView:
-        """Let an account go below 0 by an amount."""
+        """Allow an account to be overdrawn by this amount."""
 
     @idempotent
     async def accounts(self) -> list[BalanceView]: ...
 
     @idempotent
     async def statement(self, project: str, since: float = ..., until: float = ...) -> Statement:
-        """The balance of a project, and its payments by day, account and purpose."""
+        """Return a project's balance, and its payments by day, account and purpose."""
 
     @idempotent
     async def check(self) -> BooksCheck:
-        """Read the books again from the disk, and add them up at every record."""
+        """Reread the ledger from disk, and verify its sums after every record."""
 
     @idempotent
     async def buy(self, order: Encoded, /) -> Encoded:
-        """An `Order` or a `PaidOrder`, and what was `Sold`, in the codec of messages: they hold any values."""
+        """Execute an `Order` or `PaidOrder` and return `Sold`. Both use the message codec, since they may hold any values."""
 
     @idempotent
     async def give_up(self, offer: str, buyer: str, key: str) -> None:
@@ -121,11 +121,11 @@ class BankClient(OnDemandClient):
 
     @idempotent
     async def quote(self, offer: str, buyer: str) -> int:
-        """The price of an offer for a project. Raises `NotFound`, `OfferClosed`."""
+        """Return the price of an offer for a project. Raises `NotFound`, `OfferClosed`."""
 
     @idempotent
     async def stake(self, offer: str, usd_micro: int, by: str) -> None:
-        """Bring the stake of an offer to this amount, from or to the account of its project. Raises `NoFunds`."""
+        """Set an offer's stake to this amount, moving money from or to its project's account. Raises `NoFunds`."""
 
     @idempotent
     async def sent(self, sale: str) -> None:
@@ -133,22 +133,22 @@ class BankClient(OnDemandClient):
 
     @idempotent
     async def doubts(self) -> list[Doubt]:
-        """The settlements in doubt, the oldest first."""
+        """Return the settlements that are in doubt, oldest first."""
 
     @idempotent
     async def decide(self, id: str, is_paid: bool, by: str) -> None:
-        """End a doubt, as the platform's owner has found out."""
+        """Resolve an in-doubt settlement as paid or unpaid, by decision of the platform's owner."""
 
     # For the orchestrator only
 
     @idempotent
     async def slot_money(self, projects: list[str]) -> dict[str, int]:
-        """The free money on the account of each project."""
+        """Return the available money in each project's account."""
 
     @idempotent
     async def hold_slots(self, run: str, project: str, kind: str, usd_micro: int, seconds: float) -> int:
-        """Hold money for the slots of a run, durably, unless some is held for it. Returns what is held. Raises `NoFunds`."""
+        """Durably hold money for a run's slots, unless it already has a hold. Return the amount held. Raises `NoFunds`."""
 
     @idempotent
     async def pay_slots(self, running: list[str]) -> None:
-        """Pay for the slots of all other runs, durably."""
+        """Durably pay for the slots of all runs that are not in `running`."""

@@ -50,8 +50,8 @@ class Offer(msgspec.Struct, frozen=True, array_like=True):
 
     effect: bytes
     credential: str
-    may_leave: bool = False  # The broker keeps it only if it has to wait.
-    away: str = ""  # Why its receiver cannot be reached.
+    may_leave: bool = False  # If set, the broker queues the effect only if it must wait.
+    away: str = ""  # The reason why the receiver is unreachable, or "".
 
 
 class KeptCount(TypedDict):
@@ -60,10 +60,10 @@ class KeptCount(TypedDict):
 
 
 class Naming(NamedTuple):
-    """A message or a conversation that names a person."""
+    """A message or a conversation that mentions a person."""
 
     id: str
-    sender: str  # A person or a trigger; else an agent.
+    sender: str  # The person or trigger behind it, or else the sending agent.
     recipient: str
     is_open: bool
 
@@ -77,7 +77,7 @@ class Who(NamedTuple):
 
 
 class Origin(TypedDict):
-    """The person for whom a message is sent, the key of the chat whose files it reaches, and its work."""
+    """The origin of a message: the person it is sent for, the key of the chat whose files it may use, and its work."""
 
     person: str
     chat: str
@@ -93,21 +93,21 @@ class Answer(msgspec.Struct, forbid_unknown_fields=True):
     approve: bool  # Without a default, so that a forgotten field approves nothing.
     answer: Any = None
     comment: str = ""
-    arguments: dict[str, Any] | None = None  # Of the call, as the approver has corrected them.
+    arguments: dict[str, Any] | None = None  # The call's arguments, as corrected by the approver.
 
 
 class ChatNews(TypedDict):
     events: list[TurnEvent]
-    told: str  # Names the interrupt or retry that the reader knows of now.
-    # Where further text comes sooner: a cell, a ticket, and the cursor before that text (`delivery/live_text.py`).
+    told: str  # Identifies the last interrupt or retry that the reader has been told of.
+    # Where to stream further text directly: a cell, a ticket, and the cursor before that text (`delivery/live_text.py`).
     passage: tuple[str, str, str] | None
 
 
 class BrokerClient(OnDemandClient):
-    """Belongs to one event loop."""
+    """The client of the broker. An instance belongs to one event loop."""
 
     process = BROKER
-    _count = 1  # Of the partitions, as far as one of them has told it (`actors/broker/partitions.py`).
+    _count = 1  # The number of partitions, as last reported by the broker (`actors/broker/partitions.py`).
 
     @cached_property
     def _first(self) -> BrokerClient:
@@ -119,10 +119,10 @@ class BrokerClient(OnDemandClient):
 
     def _partition(self, number: int) -> BrokerClient:
         if number and number not in self._others:
-            made = self._others[number] = BrokerClient(
+            client = self._others[number] = BrokerClient(
                 self.peers, process_of(number), timeout_s=self.timeout_s
             )
-            made._first = self
+            client._first = self
         return self._others.get(number, self)
 
     def chosen(self, request: Request[..., Any], args: Sequence[Any]) -> BrokerClient:
@@ -143,7 +143,7 @@ class BrokerClient(OnDemandClient):
             named = self._first._partition(other.details["partition"])
         except PlatformUnavailable:
             if self is not self._first:
-                self._first._count = 1  # The platform may have started again, with fewer.
+                self._first._count = 1  # The platform may have restarted with fewer partitions.
             raise
         return await OnDemandClient.retrying(named, request, payload, timeout_s)
 
@@ -151,11 +151,11 @@ class BrokerClient(OnDemandClient):
         await orchestrator.want_broker()
 
     def submit(self, message: NewMessage) -> asyncio.Future[str]:
-        """`send` a message together with others that come at the same time, in their order: done with its id."""
+        """`send` a message in one ordered batch with other concurrent messages. Return a future for its id."""
         return self._messages.submit(msgspec.Raw(msgspec.msgpack.encode(message)))
 
     async def submit_all(self, messages: Iterable[NewMessage | AIPError]) -> list[str | AIPError]:
-        """`submit` messages: their ids, or the errors that refuse them. An error among them stays in its place."""
+        """`submit` messages, and return the id or the error for each. An error in the input keeps its position."""
         sent: list[asyncio.Future[str] | AIPError] = []
         for message in messages:
             try:
@@ -164,51 +164,54 @@ class BrokerClient(OnDemandClient):
                 sent.append(refusal)
         answers: list[str | AIPError] = []
         try:
-            for one in sent:  # Most are done when the first one is, so that `gather` would only cost time.
+            for pending in sent:  # Most finish together with the first, so `gather` would only add overhead.
                 try:
-                    answers.append(one if isinstance(one, AIPError) else await one)
+                    answers.append(pending if isinstance(pending, AIPError) else await pending)
                 except AIPError as refusal:
                     answers.append(refusal)
             return answers
         finally:
-            for one in sent[len(answers) :]:  # The caller was cancelled.
-                if not isinstance(one, AIPError):
-                    one.cancel()
+            for pending in sent[len(answers) :]:  # Futures are left over only if the caller was cancelled.
+                if not isinstance(pending, AIPError):
+                    pending.cancel()
 
     @cached_property
     def _messages(self) -> Batcher[Any, str]:
         async def send(messages: list[Any]) -> list[str | AIPError]:
-            return [one if isinstance(one, str) else from_record(one) for one in await self.send(messages)]
+            return [
+                result if isinstance(result, str) else from_record(result)
+                for result in await self.send(messages)
+            ]
 
         return Batcher(send)
 
     @idempotent
     async def send(self, messages: list[NewMessage], /) -> list[str | ErrorRecord]:
-        """Accept messages, durably: of each its id, or the error that refuses it. The same `key` is the same message."""
+        """Accept messages durably, and return the id or the error for each. A repeated `key` identifies the same message."""
 
     @idempotent
     async def exchange(
         self, message: NewMessage, wait: bool = ..., webhook: WebhookView | None = ...
     ) -> MessageView:
-        """`send` one message and return it; with `wait` as `settled` does. If its `webhook` is refused, so is the message."""
+        """`send` one message and return it; with `wait`, as `settled` does. A refused `webhook` also refuses the message."""
 
     @idempotent
     async def take_over(self, call: NewMessage, error: ErrorRecord, answers: bytes) -> MessageView:
-        """Keep a call that has ended in this error as a message that waits. The same call again finds that message as it is."""
+        """Store a call that ended with this error as a waiting message. Repeating the call returns the same message."""
 
     @idempotent
     async def kept(self) -> dict[str, KeptCount]:
-        """The queued effects, by connector."""
+        """Return the number of queued effects for each connector."""
 
     @idempotent
     async def keep(self, offers: list[Offer], /) -> list[bool | ErrorRecord]:
-        """Queue effects, durably: of each whether it is queued, or the error that refuses it."""
+        """Queue effects durably. Return for each whether it was queued, or the error that refuses it."""
 
     @idempotent
     async def messages(
         self, tenant: str | None = ..., state: str = ..., limit: int = ...
     ) -> list[MessageRow]:
-        """The newest messages first."""
+        """List messages, newest first."""
 
     @idempotent
     async def message(self, id: str, tenant: str | None = ..., sender: str = ...) -> MessageView: ...
@@ -217,7 +220,7 @@ class BrokerClient(OnDemandClient):
     async def settled(
         self, id: str, tenant: str | None = ..., sender: str = ..., wait_s: float = ...
     ) -> MessageView:
-        """A message when it has ended or waits for a person, and after `WAIT_S` at the latest as it is then."""
+        """Return a message once it has ended or waits for a person, or in its current state after at most `WAIT_S`."""
 
     @idempotent
     async def sent(
@@ -231,9 +234,9 @@ class BrokerClient(OnDemandClient):
         before: tuple[float, str] | None = ...,
         limit: int = ...,
     ) -> MessagePage:
-        """Messages of a sender to agents of a type, the one that changed last first, and how many there are.
+        """Return a page of a sender's messages to agents of a type, most recently changed first, and their total number.
 
-        `before`: time and id of the last one that was seen.
+        `before` is the time and id of the last message on the previous page.
         """
 
     @idempotent
@@ -243,7 +246,7 @@ class BrokerClient(OnDemandClient):
     async def updates(
         self, id: str, after: int, tenant: str | None = ..., sender: str = ...
     ) -> list[MessageUpdate]:
-        """The updates after this number, when there are some; none after a while without one."""
+        """Long-poll for a message's updates after this number. Return an empty list on timeout."""
 
     @idempotent
     async def cancel(self, id: str, tenant: str | None = ..., sender: str = ...) -> MessageView: ...
@@ -252,11 +255,11 @@ class BrokerClient(OnDemandClient):
     async def retry(
         self, id: str, tenant: str | None = ..., budget: str = ..., fresh: bool = ...
     ) -> MessageView:
-        """Send an ended message again, as a new one, for which the person who does so pays. One that has stalled is woken."""
+        """Resend an ended message as a new one, paid for by the person who retries it. A stalled message is woken instead."""
 
     @idempotent
     async def failures(self, chosen: Selection, tenant: str | None = ...) -> list[FailureRow]:
-        """The dead letters, and the messages that have stalled for long, by cause and agent. The latest come first."""
+        """Return the dead letters and long-stalled messages, grouped by cause and agent, latest first."""
 
     @idempotent
     async def retry_failed(
@@ -268,7 +271,7 @@ class BrokerClient(OnDemandClient):
     async def dismiss_failed(
         self, chosen: Selection, by: str, tenant: str | None = ..., id: str = ...
     ) -> int:
-        """Take these dead letters off the list, or only the one with this `id`: how many there were."""
+        """Dismiss the selected dead letters, or only the one with this `id`. Return their number."""
 
     @idempotent
     async def answer(
@@ -285,11 +288,11 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def has_work_of(self, run: str) -> bool:
-        """Whether messages to this service have a clean-up that is open, or would need one."""
+        """Return whether any message to this service has an unfinished clean-up, or would need a clean-up."""
 
     @idempotent
     async def end_work_of(self, run: str, since_s: float) -> dict[str, str]:
-        """Refuse those messages. Returns the states of the clean-ups that are open, or have failed since then, by their ids."""
+        """Refuse a service's messages that need a clean-up. Return the clean-ups that are open, or failed since `since_s`."""
 
     @idempotent
     async def erase_messages(self, person: str, tenant: str, runs: list[str]) -> int:
@@ -297,39 +300,39 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def messages_naming(self, person: str, tenant: str, runs: list[str]) -> list[Naming]:
-        """The messages that name a person, but for turns, and for those that were sent for them or by these runs."""
+        """Return the messages that mention a person, except chat turns and messages sent for that person or by these runs."""
 
     @idempotent
     async def conversations_naming(self, person: str, tenant: str, sender: str) -> list[Naming]:
-        """The conversations of the person `sender` that name a person."""
+        """Return the conversations of the person `sender` that mention `person`."""
 
     @idempotent
     async def erase_ended(self, ids: list[str], tenant: str) -> int:
-        """Remove those of these messages that have ended from the disk: how many there were."""
+        """Remove from disk those of these messages that have ended, and return their number."""
 
     @idempotent
     async def erase_conversations(self, person: str, tenant: str) -> int:
-        """Cancel the messages and timers of a person's conversations, and remove them from the disk: how many there were."""
+        """Cancel and remove from disk the messages and timers of a person's conversations. Return their number."""
 
     @idempotent
     async def take(
         self, queue: str, count: int = ..., lease_s: float = ..., wait_s: float = ..., tenant: str = ...
     ) -> list[TakenMessage]:
-        """Take messages from a queue, each under a lease. Without one that is due: after `wait_s`, none."""
+        """Lease messages from a queue. Return an empty list if no message is due within `wait_s`."""
 
     @idempotent
     async def settle(self, id: str, lease: str, error: str = ..., tenant: str | None = ...) -> MessageView:
-        """End the lease of a message: it is done, or with an `error` given back. Raises `LeaseEnded`."""
+        """End a message's lease: mark the message as done, or give it back with an `error`. Raises `LeaseEnded`."""
 
     @idempotent
     async def subscribe(
         self, topic: str, to: str, capability: str = ..., by: str = ..., tenant: str = ...
     ) -> SubscriptionView:
-        """Send what is sent to a topic to an agent, a queue or a URL as well."""
+        """Subscribe an agent, a queue or a URL to a topic."""
 
     @idempotent
     async def unsubscribe(self, topic: str, to: str, tenant: str = ...) -> None:
-        """Raises `NotFound`."""
+        """Remove a subscription. Raises `NotFound`."""
 
     @idempotent
     async def subscriptions(self, topic: str = ..., tenant: str = ...) -> list[SubscriptionView]: ...
@@ -345,10 +348,10 @@ class BrokerClient(OnDemandClient):
         tenant: str | None = ...,
         sender: str = ...,
     ) -> WebhookView:
-        """Post the present state of a message to `url`, and each change from then on.
+        """Post a message's current state to `url`, and then every change.
 
-        `form` names the protocol's function that makes the requests (`webhooks.FORMS`); it gets `config`. A `webhook` that the
-        message has is replaced.
+        `form` names the protocol's function that builds the requests (`webhooks.FORMS`), which receives `config`. An existing
+        webhook with the id `webhook` is replaced.
         """
 
     @idempotent
@@ -358,7 +361,7 @@ class BrokerClient(OnDemandClient):
     async def remove_webhook(
         self, id: str, webhook: str, tenant: str | None = ..., sender: str = ...
     ) -> WebhookView:
-        """Raises `NotFound`."""
+        """Remove a webhook from a message and return it. Raises `NotFound`."""
 
     @idempotent
     async def end_hold(
@@ -368,15 +371,15 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def take_resolved(self) -> None:
-        """Go on with the messages whose effects are no longer in doubt."""
+        """Resume the messages whose effects are no longer in doubt."""
 
     @idempotent
     async def waiting(self, by: str, role: str = ..., tenant: str | None = ...) -> list[WaitingMessage]:
-        """The approvals and questions that wait, the oldest first. `mine`: the person `by` is asked."""
+        """Return the pending approvals and questions, oldest first. `mine` marks those addressed to the person `by`."""
 
     @idempotent
     async def claim_event(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
-        """The payload of the outside event for this wait; None if none has come by `until_s`."""
+        """Claim an external event for this wait and return its payload, or None if no event arrived by `until_s`."""
 
     @idempotent
     async def release_events(self, work: Envelope, waits: list[tuple[str, str]]) -> None:
@@ -384,15 +387,15 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def ready_events(self, tenant: str, names: list[str]) -> list[str]:
-        """Those of these names for which there is an unclaimed event."""
+        """Return the event names in `names` that have an unclaimed event."""
 
     @idempotent
     async def waits(self, reader: Reader, query: WaitQuery) -> WaitPage:
-        """A page of the waits of messages, which costs the same however many there are."""
+        """Return a page of what messages are waiting for. Its cost does not depend on the total number of waits."""
 
     @idempotent
     async def waiting_sums(self, keys: list[str]) -> list[tuple[str, int, int]]:
-        """The calls that wait to be added to these sums of rules: a key, their number and their amount. Keys may repeat."""
+        """Return (key, count, amount) for the waiting calls that would add to these rule sums. Keys may repeat."""
 
     @idempotent
     async def decide(
@@ -407,25 +410,25 @@ class BrokerClient(OnDemandClient):
         arguments: Any = ...,
         totals: dict[str, int] | None = ...,
     ) -> MessageDecision:
-        """Approve or deny what a message is held for. `role` is that of the person's access key."""
+        """Approve or deny the action for which a message is held. `role` is the role of the person's access key."""
 
     @idempotent
     async def approved(self, id: str, digest: str) -> list[str]:
-        """The persons who approved the action with this digest for a message at work. The effect gateway asks before it acts."""
+        """Return who approved the action with this digest for a running message. The effect gateway checks this before acting."""
 
     @idempotent
     async def in_use(self) -> dict[str, set[str]]: ...
 
     @idempotent
     async def open_messages(self) -> set[str]:
-        """The ids of the messages that may be tried again, by the broker or by a person."""
+        """Return the ids of the messages that the broker or a person may still retry."""
 
     @idempotent
     async def idle_chats(self, before_s: float, limit: int | None = ...) -> list[str]: ...
 
     @idempotent
     async def expire_chats(self, marks: list[str], before_s: float) -> list[str]:
-        """Delete those that are still idle, with their messages. Returns the marks that no conversation has any more."""
+        """Delete the marked conversations that are still idle, with their messages. Return the marks that no longer exist."""
 
     @idempotent
     async def chat_send(
@@ -445,35 +448,38 @@ class BrokerClient(OnDemandClient):
     ) -> TurnView:
         """Accept a turn. `message` has no recipient, and the prompt as its payload.
 
-        `context` stands before the prompt for this turn alone. With `branch`, a front end sends it: it follows the end of
-        `history`, and stops the turns that its user has left. With `fresh`, the message's key passes from an earlier turn to a
-        new one, which has the message's `id`. A `run` is fresh if that turn has failed, or was read to its end by another run.
-        A `user` continues only conversations that the same one has begun.
+        `context` is prepended to the prompt for this turn only. `branch` means that a front end sends the turn: it follows the
+        end of `history`, and stops the turns that the user has abandoned. With `fresh`, the message's key moves from an earlier
+        turn to a new turn with the message's `id`. A `run` implies `fresh` if that earlier turn failed, or another run read it
+        to its end. A `user` can continue only conversations that the same user began.
         """
 
     @idempotent
     async def chat_charge(self, work: Envelope, id: str, usage: dict[str, int]) -> None:
-        """Add a charge to the cost of the turn behind this work, once for each `id`."""
+        """Add a charge to the cost of the chat turn that this work serves, once for each `id`."""
 
     @idempotent
     async def chat_effect(self, work: Envelope, id: str, name: str) -> None:
-        """An agent begins an effect for the turn behind this work. Without a name: it was not done."""
+        """Record that an agent begins an effect for this work's chat turn. An empty `name` means that it was not done."""
 
     @idempotent
     async def chat_leave(self, who: Who, conversation: str, turn: str, stops: bool) -> None:
-        """The reader of a turn has hung up. Unless one comes back, it `stops` soon, or else with the next message."""
+        """Report that a turn's reader disconnected.
+
+        Unless one returns, the turn stops soon if `stops`, else at the next message.
+        """
 
     @idempotent
     async def chat_turns(self, who: Who, conversation: str) -> list[str]:
-        """The ids of the turns of all branches."""
+        """Return the turn ids of all branches of a conversation."""
 
     @idempotent
     async def chat_events(
         self, who: Who, conversation: str, turn: str, after: str, told: str, wait: bool, ticket: str = ...
     ) -> ChatNews:
-        """The events of a turn behind a cursor; none if there are none for `WAIT_S`. `told` is that of the last answer.
+        """Long-poll for a turn's events after a cursor, for at most `WAIT_S`. Pass `told` from the previous reply.
 
-        `ticket` is that of the passage which the reader follows. Another passage is news as well.
+        `ticket` identifies the passage of live text that the reader is streaming. A different passage also ends the wait.
         """
 
     @idempotent
@@ -485,7 +491,7 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def chat_people(self, tenant: str, before_s: float) -> list[str]:
-        """The people who have a conversation that began before this time."""
+        """Return the people who have a conversation that began before this time."""
 
     @idempotent
     async def chat_list(self, who: Who, agent: str, limit: int, before: str) -> list[ConversationRow]: ...
@@ -505,21 +511,21 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def upload(self, who: Who, name: str, data: bytes) -> str:
-        """Store a file for a turn that is to come, and return its link. Raises `Unreadable`."""
+        """Store a file for a later turn, and return its link. Raises `Unreadable`."""
 
     @idempotent
     async def download(self, who: Who, link: str) -> tuple[str, bytes]: ...
 
     @idempotent
     async def decided(self, id: str, digest: str, tenant: str) -> tuple[bytes, bool]:
-        """The encoded `Decided` of a message or None, and whether it is of a conversation. Raises `NotFound`."""
+        """Return a message's encoded `Decided` or None, and whether it belongs to a conversation. Raises `NotFound`."""
 
     @idempotent
     async def origin(self, id: str, tenant: str) -> Origin: ...
 
     @idempotent
     async def open_file(self, who: Who, link: str, chat: str, as_text: bool) -> tuple[bytes, str, str]:
-        """A file's bytes; or its text, and why it has none. With a `chat`, only among the files of that."""
+        """Return a file's bytes, or with `as_text` its text and any parse problem. A `chat` limits access to its files."""
 
     @idempotent
     async def store_file(self, work: Envelope, name: str, data: bytes, is_read: bool) -> None: ...
@@ -543,4 +549,4 @@ class BrokerClient(OnDemandClient):
     async def trigger(
         self, tenant: str, service: str, name: str, event: dict[str, Any], cause: str = ...
     ) -> str:
-        """Accept the message for an event of a trigger, durably, and return its id. A redelivery gets the same, or its retry."""
+        """Durably accept the message for a trigger's event and return its id. A redelivery gets the same id, or its retry's."""

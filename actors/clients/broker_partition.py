@@ -14,29 +14,29 @@ class PartitionClient(Client):
 
     @idempotent
     async def holds(self, id: str) -> bool:
-        """Whether it has this message, or a clean-up of it."""
+        """Return whether the partition has this message or its clean-up."""
 
     @idempotent
     async def chat_of(self, tenant: str, sender: str, conversation: str, session: str) -> str:
-        """The key of the chat to whose files a message is limited; "" outside chats."""
+        """Return the key of the chat whose files a message may use, or "" outside chats."""
 
     @idempotent
     async def wake_for_events(self, tenant: str, counts: dict[str, int]) -> list[str]:
-        """Wake so many of the messages that wait for the events of these queues. Returns the queues that have such waits."""
+        """Wake up to the given number of messages waiting on each event queue. Return the queues that had waiting messages."""
 
     # From the others to the first
 
     @idempotent
     async def look_for_events(self, tenant: str, queues: list[str]) -> None:
-        """Take note that a wait for the events of these queues has begun."""
+        """Report that work has begun to wait for the events of these queues."""
 
     @idempotent
     async def busy_chats(self, before_s: float) -> set[str]:
-        """The marks of the conversations whose messages and timers had not all ended by then."""
+        """Return the marks of the conversations whose messages and timers had not all ended by `before_s`."""
 
     @idempotent
     async def busy_senders(self, tenant: str) -> set[str]:
-        """The senders of the messages that are not done."""
+        """Return the senders of the messages that are not done."""
 
     @idempotent
     async def erase_of_chat(self, tenant: str, mark: str) -> None:

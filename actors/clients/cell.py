@@ -24,7 +24,7 @@ class CellClient(Client):
 
     @at_most_once
     async def deliver(self, frame: Encoded, /) -> Encoded:
-        """Take a frame of another cell (`PeerTransport`)."""
+        """Deliver a frame from another cell (`PeerTransport`)."""
 
     @idempotent
     async def membership(self, membership: Encoded, /) -> None:
@@ -42,27 +42,27 @@ class CellClient(Client):
 
     @idempotent
     async def passage(self, ticket: str, is_last: bool) -> str:
-        """The text of a passage behind its first piece (`LiveText.read`)."""
+        """Return the text of a streamed passage after its first piece (`LiveText.read`)."""
 
     @idempotent
     async def breakers(self) -> list[BreakerView]:
-        """The circuit breakers that are not closed."""
+        """Return the circuit breakers that are not closed."""
 
     @idempotent
     async def overrun(self) -> list[str]:
-        """The agents that still work though a kill order stopped them."""
+        """Return the agents that are still working although a kill order stopped them."""
 
     @idempotent
     async def count(self, kind: str, since_s: float) -> Tally | None:
-        """Count the turns of a type, for the trial that began then. None if the type is not here."""
+        """Count a type's turns for the canary that began at `since_s`. Return None if this cell lacks the type."""
 
     @idempotent
     async def outcomes(self, kinds: list[str], restart: bool = ...) -> dict[str, Outcomes]:
-        """How the work of these types has ended since the cell's start, or since the last `restart`."""
+        """Return the outcomes of these types' work since the cell's start or the last `restart`."""
 
     @idempotent
     async def retire(self, agents: list[str]) -> list[str]:
-        """Stop those of these agents that are idle: their newer versions wait for them. Returns the agents that are not here."""
+        """Stop the idle agents among these, whose newer versions are waiting. Return the agents that are not in this cell."""
 
     @idempotent
     async def release_run(self, run: str) -> None:
@@ -74,7 +74,7 @@ class CellClient(Client):
 
 
 class PeerTransport:
-    """`Transport` of a cell over `Peers`. Every message passes here, so it makes no `CellClient` for each frame."""
+    """A cell's `Transport` over `Peers`. Every message passes through it, so it avoids creating a `CellClient` per frame."""
 
     def __init__(self, peers: Peers) -> None:
         self._request = peers.request

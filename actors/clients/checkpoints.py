@@ -1,4 +1,4 @@
-"""States of agents and records of their effects, kept by the checkpoint shard."""
+"""The client for agent states and effect records, which the checkpoint shard stores."""
 
 from __future__ import annotations
 
@@ -14,22 +14,23 @@ from aip.runtime.state.doubt import Doubt
 from ..ipc.peers import Peers
 from .shard import Intent, Outcome, ShardClient
 
-OUTCOMES_GATHER_S = 0.02  # Of kept effects, for which nothing waits. Some hundred come meanwhile at most.
+# The batching delay for outcomes of queued effects, which nothing waits for. At most a few hundred gather.
+OUTCOMES_GATHER_S = 0.02
 
 
 class ShardCheckpoints:
-    """`Checkpoints` over the shard's process. Activations travel together; so do intents of effects, and their outcomes."""
+    """Implements `Checkpoints` through the shard's process. Activations, effect intents and outcomes are each batched."""
 
     def __init__(self, peers: Peers, *, soon: bool = False) -> None:
-        """With `soon`, records of effects are on disk soon after their answers, not before, and outcomes gather for a moment."""
+        """With `soon`, effect records reach the disk shortly after the reply instead of before it, and outcomes are batched."""
         shard = ShardClient(peers)
         self._soon = soon
         self._save, self._release, self._doubt = shard.save, shard.release, shard.doubt
         self._count_tries = shard.count_tries
         self._begin, self._end = (shard.begin_soon, shard.end_soon) if soon else (shard.begin, shard.end)
-        self._activations = Batcher(shard.activate, lambda one: len(one[0]))
-        self._begins = Batcher(self._begin_all, lambda one: len(one[0]) + len(one[2]))
-        self._ends = Batcher(self._end_all, lambda one: len(one[0]) + len(one[1]) + len(one[2] or b""))
+        self._activations = Batcher(shard.activate, lambda item: len(item[0]))
+        self._begins = Batcher(self._begin_all, lambda item: len(item[0]) + len(item[2]))
+        self._ends = Batcher(self._end_all, lambda item: len(item[0]) + len(item[1]) + len(item[2] or b""))
 
     async def activate(self, agent: str, cell: str, epoch: int, force: bool) -> Activated:
         return await self._activations.submit((agent, cell, epoch, force))
@@ -65,11 +66,11 @@ class ShardCheckpoints:
         return await self._doubt(doubt, is_audited)
 
     def end(self, agent: str, key: str, result: bytes | None) -> asyncio.Future[None]:
-        """Report the outcome of an effect; done when that is durable."""
+        """Report an effect's outcome. The future completes when the outcome is durable."""
         return self._ends.submit((agent, key, result))
 
     async def _end_all(self, outcomes: list[Outcome]) -> list[None]:
-        # They have happened. An outcome that a full disk refuses would leave its effect in doubt.
+        # These effects have happened, so wait for disk space: a refused outcome would leave its effect in doubt.
         await with_room(lambda: self._end(outcomes))
         if self._soon:
             await asyncio.sleep(OUTCOMES_GATHER_S)
@@ -77,10 +78,10 @@ class ShardCheckpoints:
 
 
 class NodeCellCheckpoints(ShardCheckpoints):
-    """Agents of a node cell are active on several nodes at once. They hold nothing at the shard, and store nothing."""
+    """Checkpoints for a node cell. Its agents are active on several nodes at once, so they store nothing at the shard."""
 
     async def activate(self, agent: str, cell: str, epoch: int, force: bool) -> Activated:
-        return Activated(1)  # Never newer than the activation on the control node.
+        return Activated(1)  # This incarnation is never newer than that on the control node.
 
     async def release(self, agent: str, incarnation: int) -> None:
-        """It was never held."""
+        """Do nothing, since the agent was never held at the shard."""

@@ -1,7 +1,8 @@
 """The cell of a client: a process without Ray that calls agents.
 
 It hosts no agents. It has an endpoint for replies, the kill fence and an audit feed, so that its messages are checked and
-recorded like those of agents. A call that has to wait for an approval or a time goes on as a message (`waiting_calls.py`).
+recorded like those of agents. A call that has to wait for an approval or a time continues as a durable message
+(`waiting_calls.py`).
 """
 
 from __future__ import annotations
@@ -66,9 +67,9 @@ if TYPE_CHECKING:
     from .broker import BrokerClient
 
 RENEW_EVERY_S = 5.0
-WAKE_AGAIN_S = 1.0  # A message that still waits then may be for a cell that has ended meanwhile.
-ACCEPTED_WITHIN_S = 60.0  # The broker issues credentials of its own for later.
-ASK_TIMEOUT_S = 10.0  # An actor that was killed is back within some seconds.
+WAKE_AGAIN_S = 1.0  # A wake-up is repeated after this time, since the woken cell may have exited meanwhile.
+ACCEPTED_WITHIN_S = 60.0  # The lifetime of a message's credential. The broker renews it for later attempts.
+ASK_TIMEOUT_S = 10.0  # A killed actor restarts within this time.
 
 
 class Rights(TypedDict, total=False):
@@ -81,12 +82,12 @@ class Rights(TypedDict, total=False):
 
 
 class OnDemandCell:
-    """A client cell that joins when it is needed, and leaves when it is not: as long as it is there, it keeps the platform up."""
+    """A client cell that joins on demand and leaves when idle, since a joined cell keeps the platform running."""
 
     def __init__(self, make: Callable[[], ClientCell]) -> None:
         self._make = make
         self._cell: ClientCell | None = None
-        self._users = 0  # At this time.
+        self._users = 0  # The number of open `async with` blocks.
         self._used_at = time.monotonic()
         self._changing = asyncio.Lock()
 
@@ -95,7 +96,7 @@ class OnDemandCell:
         return self._cell is not None
 
     async def __aenter__(self) -> ClientCell:
-        """The cell, which stays until the block ends."""
+        """Return the cell, joining first if necessary. It stays joined until the block ends."""
         if self._cell is None:
             async with self._changing:
                 if self._cell is None:
@@ -110,7 +111,7 @@ class OnDemandCell:
         self._used_at = time.monotonic()
 
     async def leave(self, after_s: float) -> None:
-        """Leave if it was not used for `after_s`."""
+        """Leave the platform if the cell has been unused for `after_s`."""
         async with self._changing:
             if self._cell is not None and not self._users and time.monotonic() - self._used_at >= after_s:
                 cell, self._cell = self._cell, None
@@ -128,7 +129,10 @@ class ClientCell:
         prover: PeerProver | None = None,
         peers: Peers | None = None,
     ) -> None:
-        """`prover` proves the name. Without one the cell is any client. `peers` replaces the usual connections."""
+        """`prover` authenticates the name; without it the cell is an anonymous client.
+
+        `peers` replaces the default connections.
+        """
         self.name = name
         self._credentials = credentials
         self._limits = limits
@@ -138,7 +142,7 @@ class ClientCell:
         self._fence = fence
         self.gate = ReadyGate(self.peers, lambda: self.placement.membership)
         self._sequence = 0
-        # For messages without one: their request is repeated when the broker ends meanwhile.
+        # Every message needs a key, because its request is repeated if the broker exits meanwhile.
         self._idempotency_keys = map(f"{secrets.token_hex(8)}-{{}}".format, itertools.count())
         self.orchestrator = OrchestratorClient(self.peers, timeout_s=ASK_TIMEOUT_S)
         self.registry = RegistryClient(self.peers, timeout_s=ASK_TIMEOUT_S)
@@ -147,7 +151,7 @@ class ClientCell:
 
     @cached_property
     def broker(self) -> BrokerClient:
-        from .broker import BrokerClient  # Most calls of the command line do without it.
+        from .broker import BrokerClient  # Most CLI commands do not need the broker.
 
         return BrokerClient(self.peers, timeout_s=ASK_TIMEOUT_S)
 
@@ -168,7 +172,7 @@ class ClientCell:
             types={},
             locator=self.placement,
             transport=PeerTransport(self.peers),
-            checkpoints=cast(Checkpoints, None),  # Only agents use them, and it has no types.
+            checkpoints=cast(Checkpoints, None),  # Only agents use checkpoints, and this cell has none.
             audit=self._feed,
             guard=Guard(self._kill_check, [PrincipalCheck(self._credentials, self._kill_check.credential)]),
             clock=time.time,
@@ -199,11 +203,12 @@ class ClientCell:
         answers: Mapping[str, Any] | None = None,
         **fields: Any,
     ) -> Any:
-        """Call an agent on behalf of a `person`, limited to the capabilities in `may`; without one, of the platform's owner.
+        """Call an agent on behalf of `person` (by default the platform's owner), limited to the capabilities in `may`.
 
-        `on_progress` gets the agent's progress, `log` its log lines. Cancelling the task that waits here cancels the call at the
-        agent. `fields` go into the envelope, such as `tenant` and `idempotency_key`. `InputNeeded` has the key to repeat the call
-        with, and with `answers`. `ApprovalNeeded` and `Sleeping` have it too, and the `message_id` under which the work goes on.
+        `on_progress` receives the agent's progress, and `log` its log lines. Cancelling the awaiting task cancels the call at
+        the agent. `fields` go into the envelope, such as `tenant` and `idempotency_key`. `InputNeeded` carries the key with
+        which to repeat the call with `answers`. `ApprovalNeeded` and `Sleeping` carry it too, and the `message_id` under which
+        the work continues.
         """
         if self.gate.is_closed:
             timeout_s = await self.gate.admit(timeout_s)
@@ -227,7 +232,7 @@ class ClientCell:
     async def _hand_over(self, call: Envelope, waits: AIPError) -> Any:
         from . import waiting_calls
 
-        # The broker has the message, and a sale is paid only for an answer.
+        # These clients do not hand over: the broker already has the message, and a sale is paid only for an answer.
         if self.name.startswith(INNER_CLIENTS):
             raise waits
         sender = sender_of(person_of(call.credential) or self._credentials.owner)
@@ -245,7 +250,7 @@ class ClientCell:
         answers: Mapping[str, Any] | bytes | None = None,
         **fields: Any,
     ) -> AsyncGenerator[Any, None]:
-        """The parts of an agent's answer as they come, otherwise as `call`. Closing the generator cancels the call.
+        """Like `call`, but yield the parts of the answer as they arrive. Closing the generator cancels the call.
 
         `answers` may be encoded already.
         """
@@ -274,13 +279,13 @@ class ClientCell:
             except InputNeeded as needed:
                 needed.details["idempotency_key"] = envelope.idempotency_key or envelope.id
                 raise
-            except Upgraded as moved:  # An agent that has moved sends no part.
+            except Upgraded as moved:  # An agent that has moved has sent no part, so a retry is safe.
                 if move == MOVES_MAX:
                     raise
                 target = moved.details["address"]
 
     def send(self, recipient: str, payload: str | Mapping[str, Any], **fields: Any) -> asyncio.Future[str]:
-        """Submit a `new_message`: done with its id."""
+        """Submit a `new_message`, and return a future for its id."""
         return self.broker.submit(self.new_message(recipient, payload, **fields))
 
     def new_message(
@@ -298,7 +303,7 @@ class ClientCell:
         conversation: str = "",
         id: str = "",
     ) -> NewMessage:
-        """A message of the person `by`, whose rights are as for `call`. Raises `InvalidPayload`."""
+        """Build a message from the person `by`, with the same rights as for `call`. Raises `InvalidPayload`."""
         sender = sender_of(by)
         return NewMessage(
             sender,
@@ -356,7 +361,7 @@ class ClientCell:
                 await self.end_lost_calls(away)
 
     async def end_lost_calls(self, away: PlatformUnavailable) -> None:
-        """End the calls that wait for a cell that is gone. No membership tells of that while the orchestrator stays away."""
+        """Fail the calls that wait for a dead cell. No membership update reports that while the orchestrator is down."""
         router = self._cell.router
 
         async def check(cell: str) -> None:
@@ -366,14 +371,14 @@ class ClientCell:
             except (NotSent, CellLost):
                 router.calls.fail_calls_to(cell)
             except (TimeoutError, AIPError):
-                return  # It lives, and may still answer.
+                return  # The cell is alive and may still answer.
 
         for address in list(self._waking):
             router.give_up(address, away)
         await asyncio.gather(*map(check, {call.cell for call in router.calls if call.cell}))
 
     async def _catch_up(self, target: str) -> None:
-        """Ask for the membership if it lacks the target's type: the push that has a new type may be late, or lost."""
+        """Fetch the membership if it lacks the target's type, since the pushed update may be late or lost."""
         kind = target.partition("/")[0]
         if kind not in self.placement.membership.types and not is_well_known(kind):
             adopt(self.placement, self._cell, await self._join())
@@ -407,7 +412,7 @@ class ClientCell:
         except AIPError:
             # The platform is gone; the log will show the gap when this client returns.
             self._feed.dropped += 1
-        finally:  # The client may be out of time.
+        finally:  # This also runs if the client has timed out.
             await self._endpoint.close()
             await self._cell.stop()
             self.peers.close()

@@ -11,7 +11,7 @@ from ..ipc.request import Client, Encoded, idempotent
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """The replicator's work so far, and the error that keeps it from more."""
+    """The replicator's progress so far, and the error that blocks it, if any."""
 
     batches: int
     sent_bytes: int
@@ -23,7 +23,7 @@ class ReplicatorClient(Client):
 
     @idempotent
     async def flush(self) -> None:
-        """Return when a majority has all that was written to the home before."""
+        """Return once a majority of replicas has everything written to the data directory so far."""
 
     @idempotent
     async def progress(self) -> Progress: ...
@@ -32,4 +32,4 @@ class ReplicatorClient(Client):
 class MemberClient(Client):
     @idempotent
     async def exchange(self, request: Encoded, /) -> Encoded:
-        """A request of `aip.consensus.requests` after its MAC. The first byte of the answer tells an error from a result."""
+        """Handle an `aip.consensus.requests` request prefixed by its MAC. The reply's first byte marks an error or a result."""

@@ -17,7 +17,7 @@ Snapshot = Annotated[bytes, msgspec.Meta()]  # Plain `bytes` would not be valida
 class Position(msgspec.Struct, frozen=True):
     view: Number
     executed: Number
-    digest: str  # Of the agenda.
+    digest: str  # The digest of the agenda.
 
 
 def replica_name(council: str, member: str) -> str:
@@ -25,11 +25,11 @@ def replica_name(council: str, member: str) -> str:
 
 
 class ReplicaClient(Client):
-    """Only the clerk may send these, and other replicas `step`."""
+    """The client of a council replica. Only the clerk may send these requests, except `step`, which other replicas send."""
 
     @idempotent
     async def step(self, frame: Encoded, /) -> None:
-        """Take a `Frame` of the protocol's messages. Raises `NotProven`."""
+        """Process a `Frame` of protocol messages. Raises `NotProven`."""
 
     @idempotent
     async def vote(self, number: int, vote: Vote) -> None:

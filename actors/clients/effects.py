@@ -1,4 +1,4 @@
-"""Requests to the effect gateway. That of a cell has a stamp that proves which cell asks, and for which agent."""
+"""Requests to the effect gateway. A cell's request carries a signed stamp that proves which cell and agent it comes from."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import msgspec
 
 from aip.errors import DeadlineExceeded, PlatformUnavailable
 
-# These modules also define the errors of the gateway, which arrive as their own class only where it is imported.
+# These modules also define the gateway's errors, which are decoded to their own class only if that class is imported.
 from aip.governance.effects.connector import KeyedSemaphore
 from aip.governance.effects.request_auth import Stamp, signed, stamp_of
 from aip.governance.kill import KillCheck
@@ -27,12 +27,12 @@ from .orchestrator import OrchestratorClient
 if TYPE_CHECKING:
     from aip.governance.effects.keeping import KeptEffect
 
-# Effects of a connector that one cell sends at once. Those of four cells fit the gateway's queue.
+# The most effects that one cell sends through a connector at once. Four such cells fit the gateway's queue.
 AT_ONCE = 200
 
 
 class EffectsClient(Client):
-    """The gateway is started by its first use, and again after it has stayed away. That extends no deadline."""
+    """The effect gateway's client. It starts the gateway at first use and after an outage, and extends no deadline."""
 
     process = "effects"
     late_types = {"KeptEffect": "aip.governance.effects.keeping"}
@@ -56,18 +56,18 @@ class EffectsClient(Client):
 
     @idempotent
     async def send_kept(self, effect_and_credential: tuple[KeptEffect, str], /) -> None:
-        """Send an effect that the broker has queued. An unreadable effects.yaml loses none."""
+        """Send an effect that the broker has queued. The effect is not lost if effects.yaml is unreadable."""
 
     @idempotent
     async def describe(self, connector: str, request: Any) -> str: ...
 
     @idempotent
     async def producer(self) -> str:
-        """The name of this generation in the audit log."""
+        """Return the name under which this generation of the gateway writes to the audit log."""
 
     @idempotent
     async def connectors(self) -> dict[str, dict[str, Any]]:
-        """The configured connectors as in the file, with secrets by name."""
+        """Return the connectors as configured in the file, with only the names of their secrets."""
 
     @idempotent
     async def reload(self) -> list[str]:
@@ -75,7 +75,7 @@ class EffectsClient(Client):
 
 
 class StampedEffects:
-    """`Effects` of one generation of one cell.
+    """Implements `Effects` for one generation of one cell, by sending stamped requests to the gateway.
 
     The cell's key is issued when the cell opens, and again after an order that revoked it was lowered. It is not renewed
     earlier, since stamps under a revoked key stay refused.
@@ -95,7 +95,7 @@ class StampedEffects:
         left: Callable[[str], tuple[tuple[str, int], ...]],
         reputation: Callable[[str, Envelope], float],
     ) -> None:
-        """Facts for the gateway's policy that only a cell knows: `names` and `reputation` of an agent, the budget `left`."""
+        """The callbacks supply policy facts that only a cell knows: an agent's `names`, `reputation` and budget `left`."""
         self._gateway = EffectsClient(peers)
         self._home = home
         self._check = check
@@ -124,7 +124,7 @@ class StampedEffects:
         key: str,
         until: float,
     ) -> Any:
-        await self._gateway.start()  # Before the stamp, which would grow stale.
+        await self._gateway.start()  # Start it first, or the stamp would grow stale.
         body = codec.encode(request)
         try:
             async with asyncio.timeout(until - self._clock()) as waiting, self._places.acquire(connector):
@@ -157,7 +157,7 @@ class StampedEffects:
             raise DeadlineExceeded(f"not done: it timed out while queued for {connector}") from None
 
     def _issued_for(self, stamp: Stamp) -> Stamp:
-        """The stamp under the current key, or under a new one if that was revoked and the order has been lowered."""
+        """Return the stamp marked with the key's epoch. Issue a new key first if an order revoked it and has been lowered."""
         envelope = stamp.as_envelope()
         void = self._check.credential(envelope, self._issued) is not None
         if void and self._check.peek(envelope, stamp.at) is None:

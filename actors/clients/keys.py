@@ -16,11 +16,11 @@ if TYPE_CHECKING:
     from aip.identity.proof import Signable
 
 ANSWER_WITHIN_S = 60.0
-CHANGE_WITHIN_S = 600.0  # Each holder that falls silent costs a minute.
+CHANGE_WITHIN_S = 600.0  # Each unresponsive holder adds a minute to a key change.
 
 
 class KeyRow(TypedDict):
-    """A key of a home. Only one that nodes hold has the optional fields."""
+    """A key of the data directory. Only a key that is secret-shared among nodes has the optional fields."""
 
     key: str
     use: str
@@ -36,7 +36,11 @@ class KeyRow(TypedDict):
 
 
 class KeeperClient(Client):
-    """A change deals to so many `holders` (0: as before), `without` some holders or nodes. It outlives its caller."""
+    """The client of the key keeper.
+
+    A key change deals shares to `holders` holders (0 keeps the number), excluding the holders or nodes in `without`. It
+    continues even if its caller exits.
+    """
 
     process = "audit"
     late_types = {"Signable": "aip.identity.proof"}
@@ -53,14 +57,14 @@ class KeeperClient(Client):
 
     @at_most_once
     async def keys(self, action: Encoded, /) -> Encoded:
-        """Carries each request below: its arguments, and its name as `action`."""
+        """Carry one of the requests below, encoded as its arguments plus its name in `action`."""
 
     @idempotent
     async def sign(self, public: bytes, document: Signable) -> bytes: ...
 
     @idempotent
     async def nodes(self) -> dict[str, dict[str, str]]:
-        """By key and holder, the nodes that answer."""
+        """Return the nodes that respond, by key and holder."""
 
     @at_most_once
     async def spread(self, holders: int, without: Sequence[str], by: str) -> list[KeyRow]:
@@ -76,8 +80,8 @@ class KeeperClient(Client):
 
 
 class HolderClient(Client):
-    """Its process is the agent of a node."""
+    """The client of a key holder, which runs in a node agent."""
 
     @at_most_once
     async def holder(self, request: Encoded, /) -> Encoded:
-        """The holder's folder (`consensus.folder`) and a request of `threshold/requests.py`. Only the keeper may send it."""
+        """Handle a `threshold/requests.py` request for a holder's folder (`consensus.folder`). Only the keeper may send it."""

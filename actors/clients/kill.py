@@ -1,4 +1,4 @@
-"""Requests to the kill switch. Orders need none: they are written to the fence (`kill/service.py`)."""
+"""Requests to the kill switch. Kill orders need no request: they are written to the fence (`kill/service.py`)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class KillClient(Client):
 
     @idempotent
     async def lease(self, renewal: Renewal, /) -> Grant:
-        """Renew a node's lease: at once if there is news, else after `wait_s`.
+        """Renew a node's lease. Return at once if there are changes, otherwise after `wait_s`.
 
         Orders that were raised on the node are durable when this returns.
         """

@@ -1,4 +1,4 @@
-"""A cell's leases and holds, from the ledgers of runs (`runs/budget.py`) and of the platform (`root/ledger.py`).
+"""A cell's budget leases and holds, from the ledgers of runs (`runs/budget.py`) and of the platform (`root/ledger.py`).
 
 A run whose plan has limits by period answers a hold with `SHARED`. The call then needs a hold at the platform's ledger too.
 """
@@ -40,14 +40,14 @@ from .run import RunClient
 
 WAITS = ErrorRecord(
     "waits", "other calls have reserved this budget"
-)  # An answer to a hold, and never raised.
+)  # This is a reply to a hold, and is never raised.
 SHARED = "shared"  # The code of a granted hold, whose details have the plan's `Account`.
-LISTEN_AGAIN_S = 0.02  # Meanwhile the holds that were decided ask again.
-ASK_AGAIN_S = 10.0  # For a hold that waits: a ledger that has restarted does not know it.
+LISTEN_AGAIN_S = 0.02  # The pause between polls, in which the decided holds are requested again.
+ASK_AGAIN_S = 10.0  # A waiting hold is requested again this often, since a restarted ledger has forgotten it.
 
 
 class Reserve(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="r"):
-    """Asks for a hold of the most that one call can cost. Without a `turn` it does not wait."""
+    """A request to reserve the most that one call can cost. Without a `turn` it does not wait for room."""
 
     name: str  # `cell#generation+number`
     account: str
@@ -55,14 +55,14 @@ class Reserve(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="r"):
     turn: str = ""
     agent: str = ""
     callers: tuple[str, ...] = ()
-    # For the platform's ledger: the pseudonym, and the plan's account unless a project pays.
+    # The platform's ledger needs the person's pseudonym, and the plan's account unless a project pays.
     person: str = ""
     shared: Account | None = None
     former: str = ""  # The person's pseudonym in an earlier version.
 
 
 class Release(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="u"):
-    """Charges what the call of a hold has cost, and frees the rest."""
+    """A request to charge a call's actual cost and release the rest of its hold."""
 
     name: str
     account: str
@@ -73,7 +73,7 @@ CellChange = Reserve | Release | Used
 
 
 def cell_of(holder: str) -> str:
-    """The cell and its generation, from the name of a hold or of a lease's holder."""
+    """Return the `cell#generation` part of the name of a hold or a lease's holder."""
     return holder.partition("+")[0]
 
 
@@ -90,7 +90,7 @@ class Grant(msgspec.Struct, frozen=True):
 
 
 class PayerClient(Client):
-    """Requests to the ledger of an account: that of its run, which is brought back if it rests, or the orchestrator's."""
+    """Requests to the ledger of an account: the orchestrator's, or that of its run, which is revived if it is passivated."""
 
     def __init__(self, peers: Peers, account: str) -> None:
         payer = account.partition("/")[0]
@@ -113,15 +113,15 @@ class PayerClient(Client):
 
     @idempotent
     async def holds(self, changes: list[Reserve | Release], /) -> list[ErrorRecord | None]:
-        """Make changes in their order, by one write: of each its refusal, `WAITS`, or nothing."""
+        """Apply the changes in order, in one write. Return a refusal, `WAITS` or None for each."""
 
     @idempotent
     async def decided_holds(self, account: str, holder: str) -> list[str]:
-        """The names of a cell's holds whose wait is over. It waits a moment for one."""
+        """Long-poll briefly for the names of a cell's holds that no longer have to wait."""
 
     @idempotent
     async def split(self, account: str, part: str, limits: dict[str, int]) -> None:
-        """Open a part of an account for an agent to which the work is passed on."""
+        """Open a sub-account for an agent to which work is delegated."""
 
 
 class PlatformLedgerClient(Client):
@@ -129,7 +129,7 @@ class PlatformLedgerClient(Client):
 
     @idempotent
     async def shared_holds(self, changes: Sequence[CellChange], /) -> list[ErrorRecord | None]:
-        """As `PayerClient.holds`, with costs for the report."""
+        """Do the same as `PayerClient.holds`, and also record costs for the spending report."""
 
     @idempotent
     async def decided_shared_holds(self, account: str, holder: str) -> list[str]: ...
@@ -139,7 +139,7 @@ class PlatformLedgerClient(Client):
 
 
 class _Holds:
-    """The holds of a cell at one ledger. They travel together, in their order: the rest of one is room for the next."""
+    """A cell's holds at one ledger. Changes are batched in order, so that what one hold releases is available to the next."""
 
     def __init__(
         self,
@@ -157,7 +157,7 @@ class _Holds:
     async def _send(self, changes: list[CellChange]) -> Sequence[ErrorRecord | None]:
         try:
             return await self._change(changes)
-        except AIPError as error:  # As values: the turn of a release may be gone.
+        except AIPError as error:  # Return errors as values, since a release's turn may have ended.
             return [to_record(error)] * len(changes)
 
     async def reserve(self, hold: Reserve) -> ErrorRecord | None:
@@ -172,7 +172,7 @@ class _Holds:
         return refusal
 
     async def _listen(self, account: str) -> None:
-        with suppress(AIPError):  # Each hold gets this error when it asks again.
+        with suppress(AIPError):  # Each hold gets this error when it is requested again.
             while self._waiting:
                 for name in await self._decided(account, self._holder):
                     if (decided := self._waiting.pop(name, None)) is not None:
@@ -192,22 +192,22 @@ class LedgerClient:
     """
 
     def __init__(self, peers: Peers, holder: str) -> None:
-        self.gather_s = 0.0  # Between messages; set by a busy cell on another node.
+        self.gather_s = 0.0  # The batching delay, which a busy cell on another node sets.
         self.leases = BudgetLeases(holder, runs_low=self._renew_ahead)
         self._holder = holder
         self._peers = peers
-        # Kept while they are in use.
+        # Entries stay only while they are in use.
         self._requests: WeakValueDictionary[str, Batcher[Amounts | None, None]] = WeakValueDictionary()
         self._ledgers: WeakValueDictionary[str, _Holds] = WeakValueDictionary()
         self._ahead: dict[str, asyncio.Task[None]] = {}  # By account.
         self._numbers = count(1)
         root = PlatformLedgerClient(peers)
         self._platform = _Holds(root.shared_holds, root.decided_shared_holds, holder, lambda: self.gather_s)
-        # Holds with their ledgers by account, person and amounts, then by turn. Equal holds stand for each other.
+        # Holds with their ledgers, by account, person and amounts, then by turn. Equal holds are interchangeable.
         self._holds: dict[
             tuple[str, str, frozenset[tuple[str, int]]], dict[str, list[tuple[str, list[_Holds]]]]
         ] = {}
-        # By account and whether it goes to the platform's ledger, the last release under way.
+        # The last release in flight, by account and by whether it goes to the platform's ledger.
         self._released: dict[tuple[str, bool], asyncio.Future[ErrorRecord | None]] = {}
         self._counted: asyncio.Future[ErrorRecord | None] | None = None
 
@@ -219,18 +219,21 @@ class LedgerClient:
                     return
                 await self.fill(account, amounts)
         except BudgetExceeded as refusal:
-            said = refusal.details
+            details = refusal.details
             if (
-                not said.get("reserved")
-                or said["spent"] + said["wanted"] > said["limit"]
+                not details.get("reserved")
+                or details["spent"] + details["wanted"] > details["limit"]
                 or CURRENT.get() is None
             ):
                 raise
-        await self.hold(account, amounts, person)  # It waits for room that other calls only hold.
+        await self.hold(account, amounts, person)  # Wait for budget that other calls have only reserved.
         self.unhold(account, amounts, amounts, person)
 
     def _is_shared(self, account: str, amounts: Mapping[str, int]) -> bool:
-        """Whether the platform's ledger limits one of these units. It gives no leases. A run's first grant names its limits."""
+        """Return whether the platform's ledger, which grants no leases, limits any of these units.
+
+        A run's first grant names its limits.
+        """
         if account.startswith(PROJECT_PAYS):
             return USD in amounts
         return any(
@@ -240,35 +243,34 @@ class LedgerClient:
     async def hold(self, account: str, amounts: Mapping[str, int], person: str = "") -> None:
         """Reserve at each ledger that limits the account. It is journaled when this returns. Raises `BudgetExceeded`."""
         name, turn = f"{self._holder}+{next(self._numbers)}", CURRENT.get()
-        who = ("", "", ()) if turn is None else (turn.envelope.id, turn.agent, turn.envelope.chain)
-        hold, is_project = Reserve(name, account, dict(amounts), *who), account.startswith(PROJECT_PAYS)
-        asked: list[_Holds] = []  # Each of them may have granted it.
+        caller = ("", "", ()) if turn is None else (turn.envelope.id, turn.agent, turn.envelope.chain)
+        hold, is_project = Reserve(name, account, dict(amounts), *caller), account.startswith(PROJECT_PAYS)
+        ledgers: list[_Holds] = []  # Each of these may have granted the hold.
         try:
             answer = None
             if not is_project or account.count("/") > 1:
-                asked.append(self._ledger(account))
-                answer = await asked[0].reserve(hold)
+                ledgers.append(self._ledger(account))
+                answer = await ledgers[0].reserve(hold)
                 if answer is not None and answer.code != SHARED and self.leases.find(account) is not None:
-                    await self._ask(
-                        account, None
-                    )  # The unused part of this cell's lease may be the room for it.
-                    answer = await asked[0].reserve(hold)
+                    # Returning the unused part of this cell's lease may make room for the hold.
+                    await self._ask(account, None)
+                    answer = await ledgers[0].reserve(hold)
             if answer is not None and answer.code == SHARED:
                 shared, answer = msgspec.convert(answer.details[SHARED], Account), None
                 hold = msgspec.structs.replace(
                     hold, person=pseudonym(person), shared=shared, former=former_pseudonym(person)
                 )
             if answer is None and (is_project or hold.shared):
-                asked.append(self._platform)
+                ledgers.append(self._platform)
                 answer = await self._platform.reserve(hold)
             if answer is not None:
                 raise from_record(answer)
         except BaseException as error:
-            for ledger in asked[:-1] if isinstance(error, BudgetExceeded) else asked:
+            for ledger in ledgers[:-1] if isinstance(error, BudgetExceeded) else ledgers:
                 self._release(ledger, Release(name, account, {}))
             raise
         equal = self._holds.setdefault((account, person, frozenset(amounts.items())), {})
-        equal.setdefault(hold.turn, []).append((name, asked))
+        equal.setdefault(hold.turn, []).append((name, ledgers))
 
     def unhold(
         self, account: str, held: Mapping[str, int], spent: Mapping[str, int], person: str = ""
@@ -306,15 +308,15 @@ class LedgerClient:
 
     def _ledger(self, account: str) -> _Holds:
         name = account.partition("/")[0]
-        if (found := self._ledgers.get(name)) is None:
+        if (ledger := self._ledgers.get(name)) is None:
             payer = PayerClient(self._peers, account)
-            found = self._ledgers[name] = _Holds(
+            ledger = self._ledgers[name] = _Holds(
                 payer.holds, payer.decided_holds, self._holder, lambda: self.gather_s
             )
-        return found
+        return ledger
 
     def left(self, account: str) -> Mapping[str, int]:
-        """The rest of an account as far as this cell knows, for policies. Empty for an account without a lease."""
+        """Return an account's remaining budget as far as this cell knows, for policies. It is empty without a lease."""
         lease = self.leases.find(account)
         return {unit: left for unit, left in lease.left_in_all().items() if "." not in unit} if lease else {}
 
@@ -334,7 +336,7 @@ class LedgerClient:
         try:
             await self._ask(account, {})
         except AIPError:
-            return  # Nothing waits for it. The next request reports the error.
+            return  # Nothing awaits this renewal. The next request reports the error.
         finally:
             del self._ahead[account]
 
@@ -348,17 +350,17 @@ class LedgerClient:
 
     async def close(self, account: str) -> None:
         """Report the spending of a turn to the ledger, before the turn is answered."""
-        # The turn's own, or one in the same or the next message.
+        # These are the turn's own releases, or later ones in the same or the next batch.
         releases = self._released.get((account, False)), self._released.get((account, True))
         if self.leases.find(account) is not None:
             await self._ask(account, None)
         for released in filter(None, releases):
-            # A run that has ended has charged it in full.
+            # A run that has ended has already charged the hold in full.
             if (failed := await asyncio.shield(released)) and failed.code != NotFound.code:
                 raise from_record(failed)
 
     def _ask(self, account: str, need: Amounts | None) -> asyncio.Future[None]:
-        """Have an account's lease cover a need, renewed if the need is empty, or closed for None."""
+        """Request that an account's lease cover `need`. An empty need renews the lease, and None closes it."""
         if (requests := self._requests.get(account)) is None:
             requests = self._requests[account] = Batcher(
                 partial(self._serve, account), _no_size, lambda: self.gather_s
@@ -378,7 +380,7 @@ class LedgerClient:
             return [None] * len(needs)
         answers: list[AIPError | None] = []
         asked: Amounts = total
-        for need in needs:  # There is not enough for all.
+        for need in needs:  # The budget does not cover all needs, so try them one by one.
             if need and need != asked and not lease.covers(need) and (draw := lease.request(need)):
                 asked, refusal = need, await self._request(lease, draw) or refusal
             answers.append(from_record(to_record(refusal)) if need and not lease.covers(need) else None)
@@ -389,8 +391,8 @@ class LedgerClient:
             return
         if lease.has_unreported and (draw := lease.request()) is not None:
             await self._request(lease, draw)
-        if (given := lease.close()) is not None:
-            await self._give_back(account, given)
+        if (returned := lease.close()) is not None:
+            await self._give_back(account, returned)
             lease.closed()
         self.leases.forget(account)
 
@@ -399,11 +401,11 @@ class LedgerClient:
         granted = await payer.draw(
             draw.account, draw.holder, dict(draw.spent), dict(draw.wanted), dict(draw.at_least)
         )
-        given = Reservation(granted.id, granted.account, granted.holder, granted.amounts, granted.spent)
+        reservation = Reservation(granted.id, granted.account, granted.holder, granted.amounts, granted.spent)
         error = None if granted.refusal is None else from_record(granted.refusal)
-        return LeaseGrant(given, error if isinstance(error, BudgetExceeded) else None, granted.left)
+        return LeaseGrant(reservation, error if isinstance(error, BudgetExceeded) else None, granted.left)
 
     async def _give_back(self, account: str, given: LeaseReturn) -> None:
         payer = PayerClient(self._peers, account)
-        with suppress(NotFound):  # The run is over, with its ledger.
+        with suppress(NotFound):  # The run has ended, and its ledger with it.
             await payer.settle(account, self._holder, given.reservation, dict(given.spent))

@@ -1,4 +1,4 @@
-"""Requests to node agents. Each has the name of its node."""
+"""Requests to node agents. Each node agent is named after its node."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class NodeTotals(TypedDict):
-    """The sums of a node as name, value and label, its processes, and the address that Prometheus scrapes."""
+    """A node's metric totals as (name, value, label), its processes, and the address that Prometheus scrapes."""
 
     series: list[tuple[str, float, str]]
     processes: list[ProcessRow]
@@ -39,7 +39,7 @@ class NodeClient(Client):
 
     @idempotent
     async def sightings(self, known: int, /) -> list[Fact]:
-        """The labels that sessions on the node have seen, after so many (`ipc/label_sync.py`)."""
+        """Return the labels that sessions on the node have seen, skipping the first `known` (`ipc/label_sync.py`)."""
 
     @idempotent
     async def witness(self, old_size: int, proof: list[bytes], note: str, key: str) -> Cosignature:
@@ -47,11 +47,11 @@ class NodeClient(Client):
 
     @idempotent
     async def code(self, digest: str) -> str:
-        """Fetch a code bundle from the control node, once, and never half. Returns its folder."""
+        """Fetch a code bundle from the control node, once and atomically, and return its folder."""
 
 
 class Piece(msgspec.Struct, frozen=True, array_like=True):
-    """Whole lines of a file, from the byte `start` on."""
+    """Complete lines of a file, from byte `start` on."""
 
     name: str
     start: int
@@ -62,15 +62,15 @@ class SyncRequest(msgspec.Struct, frozen=True):
     """The request of a node agent: new lines of its files, and the state that it has already."""
 
     node: str
-    policy: str = ""  # The mark of its policy.
-    known: dict[str, int] = {}  # Spawns of other nodes: file -> its size there.
+    policy: str = ""  # The fingerprint of the node's policy.
+    known: dict[str, int] = {}  # The size of the node's copy of each spawn file of other nodes.
     spawns: tuple[Piece, ...] = msgspec.field(default=(), name="births")
     logs: tuple[Piece, ...] = ()
 
 
 class SyncResponse(msgspec.Struct, frozen=True):
     policy: str = ""
-    files: dict[str, bytes] | None = None  # All files of the policy, if its mark has changed.
+    files: dict[str, bytes] | None = None  # All policy files, if the fingerprint has changed.
     spawns: tuple[Piece, ...] = msgspec.field(default=(), name="births")
 
 
@@ -84,12 +84,12 @@ class ControlClient(Client):
 
     @idempotent
     async def code(self, digest: str) -> bytes:
-        """A code bundle as a tar file. Raises `NotFound`."""
+        """Return a code bundle as a tar file. Raises `NotFound`."""
 
     @idempotent
     async def documents(self, digest: str) -> dict[str, bytes]:
-        """The sealed documents of a bundle, which a node keeps only in memory. Raises `NotFound`."""
+        """Return the documents of a bundle that are encrypted at rest, which a node keeps only in memory. Raises `NotFound`."""
 
     @idempotent
     async def secret(self, name: str, public: bytes) -> Encoded:
-        """A secret, encrypted for this key of a cell. Raises `Denied` for other processes, and `NotFound`."""
+        """Return a secret, encrypted for a cell's public key. Raises `Denied` if the caller is not a cell, and `NotFound`."""

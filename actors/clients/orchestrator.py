@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from ..records.pool import PoolSpec
     from ..records.run_spec import RunSpec
 
-START_WITHIN_S = 60.0  # A first use waits for Ray to start the process, which takes long on a busy machine.
+START_WITHIN_S = 60.0  # The first use waits for Ray to start the process, which is slow on a busy machine.
 
 
 class Amount(msgspec.Struct):
@@ -52,15 +52,15 @@ class SweepReport(msgspec.Struct):
     conversations: int = 0
     code: Amount = msgspec.field(default_factory=Amount)
     artifacts: Amount = msgspec.field(default_factory=Amount)
-    audit: Amount = msgspec.field(default_factory=Amount)  # Segments that move to the archive.
+    audit: Amount = msgspec.field(default_factory=Amount)  # Audit segments that are moved to the archive.
     run_ids: list[str] = []
-    kept: dict[str, str] = {}  # Runs that are due and still needed, with the reason.
-    problems: dict[str, str] = {}  # By kind of data: the error that has stopped its removal.
-    files: Amount = msgspec.field(default_factory=Amount)  # Of the stores that expire by age.
+    kept: dict[str, str] = {}  # Expired runs that are still needed, each with the reason.
+    problems: dict[str, str] = {}  # For each kind of data, the error that stopped its removal.
+    files: Amount = msgspec.field(default_factory=Amount)  # Files in the stores that expire by age.
 
 
 class OrchestratorClient(Client):
-    """With `is_bound`, a run must fit its project's quota, or `QuotaExceeded` is raised."""
+    """The orchestrator's client. In requests with `is_bound`, a run must fit its project's quota or raise `QuotaExceeded`."""
 
     process = "orchestrator"
     late_types = {
@@ -87,19 +87,19 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def drain(self, finish_s: float) -> Drained:
-        """Prepare the end of the platform (`aip/runtime/hosting/drain.py`). A second request gets the answer of the first."""
+        """Drain the platform before shutdown (`aip/runtime/hosting/drain.py`). A second request gets the first one's answer."""
 
     @idempotent
     async def ready(self) -> None:
-        """Raise the reason why the platform is not ready now, if there is one."""
+        """Raise an error with the reason if the platform is not ready."""
 
     @idempotent
     async def admit(self) -> None:
-        """Return if new work may begin, after a wait for an audit log that is starting. Raises the reason if not."""
+        """Return if new work may begin, and otherwise raise the reason. Waits for an audit log that is still starting."""
 
     @idempotent
     async def audited(self) -> None:
-        """Return when the audit log runs. Raises the error of its start."""
+        """Wait until the audit log is running. Raise its startup error if it fails."""
 
     @idempotent
     async def want_broker(self) -> None: ...
@@ -112,11 +112,14 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def keep_node_agents(self, nodes: list[str], everywhere: bool) -> tuple[list[str], list[str]]:
-        """Keep agents on these nodes, or on all ordinary ones too, until the next call. Returns them, and those that leave."""
+        """Keep node agents on these nodes until the next call, and with `everywhere` on all ordinary nodes too.
+
+        Return those nodes, and the nodes that are leaving.
+        """
 
     @idempotent
     async def outlived(self, child: str, generation: int) -> None:
-        """Have Ray end a process that has outlived SIGKILL."""
+        """Have Ray kill a process that has survived SIGKILL."""
 
     # Pools and cells
 
@@ -127,54 +130,54 @@ class OrchestratorClient(Client):
         manifests: Mapping[str, Any],
         predecessors: Mapping[str, Sequence[str]] | None = ...,
     ) -> None:
-        """Make code reachable, and tell all processes. Raises `UsageError` for a name that a service has.
+        """Register a pool of code and announce it to all processes. Raises `UsageError` for a name that a service uses.
 
-        `predecessors` has, by type, the older versions that it succeeds or is about to succeed.
+        `predecessors` maps each type to the older versions that it replaces or is about to replace.
         """
 
     @idempotent
     async def declared(self) -> list[PoolSpec]:
-        """All pools, each a version of some code, in the order in which they were declared."""
+        """Return all pools, each a version of some code, in the order of their declaration."""
 
     @idempotent
     async def wake(self, address: str) -> None:
-        """Start a cell for an agent that has messages and whose pool has none; for one of a service, the process of its run."""
+        """Start a cell for an agent that has messages but whose pool has no cell. For a service's agent, start its run."""
 
     @idempotent
     async def load(self, cell: str, agents: int, turns: int = ..., busy: float = ...) -> int:
-        """Take a cell's heartbeat. The answer is the epoch, so that the cell notices a membership that it missed."""
+        """Record a cell's heartbeat. Return the epoch, so that the cell notices a membership update that it missed."""
 
     @idempotent
     async def start_cells(self, run: str) -> None:
-        """Start the cells for all agents that a run has from its beginning, and wait for those that can come."""
+        """Start the cells for a run's initial agents, and wait for the cells that can be started."""
 
     @idempotent
     async def keep_at_control(self, cell: str, kind: str) -> None:
-        """Send all calls of a tool server to the control node: a node cell has found that it keeps sessions."""
+        """Route all calls of a tool server to the control node, because a node cell found that the server keeps sessions."""
 
     @idempotent
     async def may_read(self, cell: str, secret: str) -> bool:
-        """Whether a cell on another node may have a secret."""
+        """Return whether a cell on another node may read a secret."""
 
     @idempotent
     async def vendor_shares(self, cell: str, reports: list[Report]) -> list[Share]:
-        """Take a cell's reports to the gates of vendors, and return its share of each."""
+        """Record a cell's reports to the rate limiters of model vendors, and return the cell's share of each limit."""
 
     @idempotent
     async def waiting(self) -> dict[str, list[Waiting]]:
-        """The calls that wait at those gates, by their runs."""
+        """Return the calls that wait at the vendors' rate limiters, by run."""
 
     @idempotent
     async def lodge(self, cell: str, inside: dict[str, int], runs: list[str]) -> list[ErrorRecord | None]:
-        """Take a cell's report of its agents by run, and decide on one more agent for each of these `runs`."""
+        """Record a cell's agent counts by run, and admit or refuse one more agent for each of these `runs`."""
 
     @idempotent
     async def budgets(self, tenant: str | None = ...) -> list[BudgetStatus]:
-        """The budgets of unfinished runs, in one project or in all."""
+        """Return the budgets of unfinished runs, in one project or in all."""
 
     @idempotent
     async def money_today(self, tenant: str) -> dict[str, int]:
-        """The micro-dollars that a project has `spent` today, and those that are `reserved` for its runs and calls."""
+        """Return the micro-dollars that a project has `spent` today, and those `reserved` for its runs and calls."""
 
     @idempotent
     async def erase_spender(self, person: str, tenant: str | None) -> None:
@@ -182,11 +185,11 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def count_spending(self, sums: list[tuple[int, str, int]]) -> None:
-        """Raise sums of the ledger to those that a newer audit log has, each with the end of its period and its name."""
+        """Increase the ledger's sums to match a newer audit log. Each sum comes with the end of its period and its name."""
 
     @idempotent
     async def project_use(self, tenant: str) -> Use:
-        """The usage of a project, without its stored data."""
+        """Return a project's usage, excluding its stored data."""
 
     @idempotent
     async def membership(self) -> Membership: ...
@@ -196,7 +199,7 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def join(self, name: str, agents: int = ...) -> bytes:
-        """Push memberships to a client, which may host `agents` and renews its lease so. Returns the newest, encoded."""
+        """Subscribe a client that may host `agents` to membership updates, or renew its lease. Return the encoded membership."""
 
     @idempotent
     async def part(self, name: str) -> None:
@@ -204,7 +207,7 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def client_cells(self) -> list[str]:
-        """The clients that host agents of their own, which no membership has."""
+        """Return the clients that host their own agents, which are not listed in the membership."""
 
     # Runs
 
@@ -216,7 +219,7 @@ class OrchestratorClient(Client):
     async def inspect(
         self, digest: str, entries: list[str], runtime_env: dict[str, Any], is_confined: bool = ...
     ) -> dict[str, Any]:
-        """The manifests of classes of a bundle, read in a runtime environment. Raises `PlanInvalid`."""
+        """Return the manifests of a bundle's classes, read in a runtime environment. Raises `PlanInvalid`."""
 
     @idempotent
     async def update(
@@ -227,37 +230,37 @@ class OrchestratorClient(Client):
         preflight: bool = ...,
         is_watched: bool = ...,
     ) -> str:
-        """Let the service of this plan go on as the submission says, or start it if it does not run. Returns its run.
+        """Update this plan's service to the submitted specification, or start it if it is not running. Return its run.
 
-        Without `of_others` it must be of the same person. `preflight` tries its agents first. One that `is_watched` is refused
-        for typos, and rolled back if its work fails. Raises `UsageError` and `Denied`.
+        Unless `of_others` is set, the service must belong to the same person. `preflight` tries its agents first. With
+        `is_watched`, the update is refused for typos, and rolled back if its work fails. Raises `UsageError` and `Denied`.
         """
 
     @idempotent
     async def rollbacks(self) -> list[dict[str, Any]]:
-        """The rollbacks of the last day, one for a service: `run`, `plan`, `project` and the fields of `Rollback`."""
+        """Return the last day's rollbacks, one per service, with `run`, `plan`, `project` and the fields of `Rollback`."""
 
     @idempotent
     async def revive(
         self, run: str, verb: str = ..., is_bound: bool = ..., usd_micro: int | None = ...
     ) -> None:
-        """Start the process of a run again, which continues from its journal. Only a timer and `cancel` skip the queue."""
+        """Restart a run's process, which resumes from its journal. Only a timer and `cancel` skip the run queue."""
 
     @idempotent
     async def bring_back(self, run: str) -> None:
-        """Start the process of a run that rests. Raises `NotFound` for one that has ended."""
+        """Start the process of a passivated run. Raise `NotFound` if the run has ended."""
 
     @idempotent
     async def recode(self, spec: RunSpec, by: str) -> None:
-        """Continue a run with other code. Its process ends first, since it has read the former specification."""
+        """Continue a run with different code. Its process is stopped first, since it has read the old specification."""
 
     @idempotent
     async def run_ended(self, run: str, state: str, wake_at: float = ...) -> None:
-        """Take the report of a run that it has ended, or rests until `wake_at` or until a person acts."""
+        """Record that a run has ended, or is passivated until `wake_at` or until a person acts."""
 
     @idempotent
     async def run_with_key(self, key: str) -> str:
-        """The run that was submitted under an idempotency key; "" if there is none."""
+        """Return the run that was submitted with this idempotency key, or "" if there is none."""
 
     @idempotent
     async def slots_of(self, run: str) -> SlotBid | None: ...
@@ -273,7 +276,7 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def schedule_create(self, schedule: Schedule, template: RunSpec) -> ScheduleView:
-        """Create a schedule, durably. The same request again is the same schedule."""
+        """Create a schedule durably. Repeating the request returns the same schedule."""
 
     @idempotent
     async def schedules(self, project: str | None = ...) -> list[ScheduleView]: ...
@@ -293,13 +296,13 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def schedule_run(self, name: str, at: float) -> str:
-        """Start one run now, whatever `overlap` says. `at` identifies it: the same request again is the same run."""
+        """Start one run now, regardless of `overlap`. `at` identifies the run, so a repeated request starts no second one."""
 
     @idempotent
     async def schedule_end_hold(
         self, name: str, stamp: str, action: Literal["release", "cancel", "resolve"], by: str, comment: str
     ) -> bool:
-        """Decide on a time of a schedule that is held after a restore. Returns whether it was held."""
+        """Release, cancel or resolve a schedule's occurrence that is held after a restore. Return whether it was held."""
 
     # The consensus group, only with replicas
 
@@ -308,11 +311,11 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def replace_member(self, member: str) -> None:
-        """Have a new member take the place of this one, which stays until the new one has caught up."""
+        """Replace this member with a new one. The old member stays until the new one has caught up."""
 
     @idempotent
     async def transfer_lead(self, member: str = ...) -> str:
-        """Have a member lead; without a name, the follower that is furthest. Returns its name."""
+        """Transfer leadership to a member, by default the most up-to-date follower. Return its name."""
 
     # Councils
 
@@ -332,13 +335,14 @@ class OrchestratorClient(Client):
 
 
 class OnDemandClient(Client, ABC):
-    """The client of a process that is started by its first use, and again after it has stayed away."""
+    """The client of a process that is started at its first use, and again after an outage."""
 
     _is_started = False
-    _up_by_s: float | None = None  # Only the first answer may take longer than a request.
+    # The startup deadline: only the first reply may exceed the request timeout.
+    _up_by_s: float | None = None
 
     def as_started(self) -> Self:
-        """This client, for a caller that knows that the process has been started."""
+        """Mark the process as already started, and return this client."""
         self._is_started, self._up_by_s = True, 0.0
         return self
 

@@ -10,7 +10,7 @@ from ..ipc.request import Client, at_most_once
 class ProgramClient(Client):
     @at_most_once
     async def begin_step(self, target: str, capability: str, arguments: bytes) -> int:
-        """Record the call of a tool, and return the number for its end."""
+        """Record the start of a tool call, and return the number to pass to `end_step`."""
 
     @at_most_once
     async def end_step(

@@ -20,8 +20,8 @@ from ..ipc.peers import Peers
 from ..ipc.request import Client, idempotent
 from .orchestrator import OrchestratorClient
 
-ASK_AGAIN_S = 0.2  # For room that calls of another process may have left.
-WAITS = "can_wait"  # In the details of a refusal: the amount fits, unless calls in progress use theirs up.
+ASK_AGAIN_S = 0.2  # The polling interval for budget that another process may have released.
+WAITS = "can_wait"  # A flag in a refusal's details: the amount fits unless running calls use up their holds.
 
 
 Change = Hold | Settle | Forget | Used
@@ -29,7 +29,7 @@ Change = Hold | Settle | Forget | Used
 
 class Changed(msgspec.Struct, frozen=True, array_like=True):
     refusals: list[ErrorRecord | None]
-    left: dict[str, dict[str, int]]  # Of each account that was charged: its limits less its settled spending.
+    left: dict[str, dict[str, int]]  # For each charged account, its limits minus its settled spending.
 
 
 class ProxyLedgerClient(Client):
@@ -41,11 +41,11 @@ class ProxyLedgerClient(Client):
 
     @idempotent
     async def budget_used(self, account: str) -> dict[str, int]:
-        """The spending of an account, with its open holds."""
+        """Return an account's spending, including its open holds."""
 
 
 class ProxyLedger:
-    """The changes of one cell, which travel together and in their order."""
+    """Sends one cell's budget changes to the ledger, in ordered batches."""
 
     def __init__(self, peers: Callable[[], Peers], cell: str) -> None:
         self.names = map(f"{cell}+{{}}".format, count(1))
@@ -76,7 +76,7 @@ class ProxyLedger:
 
 
 class SharedBudget:
-    """One account, for the calls of one process. `cure` says how to raise it."""
+    """One budget account, shared by the calls of one process. `cure` is the hint on how to increase the budget."""
 
     def __init__(self, ledger: ProxyLedger, account: Account, cure: str) -> None:
         self.account = account.name
@@ -84,7 +84,7 @@ class SharedBudget:
         self.terms = account
         self._ledger = ledger
         self._cure = cure
-        self._queue = asyncio.Lock()  # Of the calls that wait for room, only the first asks the ledger.
+        self._queue = asyncio.Lock()  # Only the first of the calls that wait for budget polls the ledger.
         self._settled = asyncio.Event()
 
     async def hold(self, amounts: dict[str, int], *, waits: bool = True) -> str:
@@ -101,7 +101,7 @@ class SharedBudget:
                         await self._settled.wait()
 
     async def _ask(self, amounts: dict[str, int], waits: bool) -> str:
-        """The name of the hold, or "" if it is worth asking again."""
+        """Request a hold and return its name, or "" if the request is worth retrying."""
         name = next(self._ledger.names)
         try:
             refusal = await self._ledger.submit(Hold(name, self.terms, amounts))

@@ -14,14 +14,14 @@ from ..ipc.peers import Peers
 from .orchestrator import OrchestratorClient
 
 REPORT_EVERY_S = 1.0
-AGENTS_LEFT_WITHIN_S = 1.5  # By then every cell has reported agents that stopped or moved.
+AGENTS_LEFT_WITHIN_S = 1.5  # Within this time every cell has reported its stopped or moved agents.
 
 
 class AgentQuota:
     """Asks the orchestrator whether one more agent of a project may start in this cell.
 
-    Requests that come together share a message, and each message reports the current `agents`. So the orchestrator's count is
-    the cells' last report, and a lost answer changes nothing. Cells without a project do not ask.
+    Concurrent requests share a message, and each message reports the current `agents`. So the orchestrator's count is the sum
+    of the cells' last reports, and a lost reply does no harm. Cells without a project do not ask.
     """
 
     def __init__(self, peers: Peers, cell: str, agents: Callable[[], Container[str]]) -> None:
@@ -48,7 +48,7 @@ class AgentQuota:
                 async with self._reporting:
                     await self._report([])
             except AIPError:
-                continue  # The orchestrator is away, and receives the next report.
+                continue  # The orchestrator is down, and will get the next report.
 
     async def _ask(self, wanted: list[tuple[str, str]]) -> list[AIPError | None]:
         async with self._reporting:

@@ -25,11 +25,11 @@ class ReadyGate:
 
     @property
     def is_closed(self) -> bool:
-        """Also while earlier work waits here, which later work must not overtake."""
+        """Return whether new work must wait. It also waits while earlier work is waiting, which it must not overtake."""
         return self._membership().is_closed or self._asking is not None
 
     async def admit(self, timeout_s: float) -> float:
-        """Return the rest of the time once work may begin. Raises the reason why it may not."""
+        """Wait until work may begin, and return the remaining timeout. Raise the reason if work may not begin."""
         if not self.is_closed:
             return timeout_s
         began_s = time.monotonic()
@@ -43,20 +43,20 @@ class ReadyGate:
         return timeout_s - (time.monotonic() - began_s)
 
     async def until_open(self, *, is_known_closed: bool = False) -> None:
-        """Wait until work may begin, however long that takes. The caller may know of it before the membership comes."""
+        """Wait without limit until work may begin. `is_known_closed` is for callers that know more than the membership."""
         if not (is_known_closed or self.is_closed):
             return
         while await self.refusal() is not None:  # noqa: ASYNC110 - a push may be missed
             await asyncio.sleep(ASK_AGAIN_S)
 
     async def refusal(self) -> AIPError | None:
-        """The orchestrator's verdict. Callers at the same time share one request."""
+        """Return the orchestrator's reason to refuse new work, or None. Concurrent callers share one request."""
         if self._asking is None:
             self._asking = asyncio.ensure_future(self._ask())
         return await asyncio.shield(self._asking)
 
     async def is_disk_full(self) -> bool:
-        """Have the orchestrator look now, after a write that has found no room."""
+        """Ask the orchestrator whether the disk is full, after a write has failed for lack of space."""
         try:
             await self._orchestrator.ready()
         except AIPError as error:

@@ -1,4 +1,4 @@
-"""Requests to the registry. Without a `person`, the platform's owner asks."""
+"""Requests to the registry. A request without a `person` is made as the platform's owner."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ if TYPE_CHECKING:
 
     from ..records.deployed_types import TypeRecord
 
-CHANGE_EVERY_S = 60.0  # Each change of a reputation makes cells decide anew on messages of that agent.
+# The minimum interval between reputation changes, since each makes cells re-evaluate that agent's messages.
+CHANGE_EVERY_S = 60.0
 
 
 class Updates(msgspec.Struct, frozen=True):
-    """The revision of the deployed types, and what has changed up to the update `last`: pairs of a project and a URI."""
+    """The revision of the deployed types, and the resources changed up to update number `last`, as (project, URI) pairs."""
 
     revision: int
     last: int
@@ -36,13 +37,14 @@ class RegistryClient(Client):
     async def declare(
         self, name: str, pool: str, manifest: dict[str, Any], in_plans_only: bool = ..., behind: str = ...
     ) -> None:
-        """Declare a type as the newest of its name, or, on trial, `behind` the version in charge."""
+        """Declare a type as the newest version of its name, or as a canary `behind` the current version."""
 
     @idempotent
     async def make_newest(self, name: str) -> None:
-        """Make a type the newest of its name: addresses without a digest mean it from now on.
+        """Make a type the newest version of its name, so that addresses without a digest resolve to it.
 
-        After an interrupted upgrade it may be unknown here. Then another version has the name, and passes messages on.
+        After an interrupted upgrade the registry may not know the type. Another version then keeps the name and forwards
+        messages.
         """
 
     @idempotent
@@ -50,23 +52,23 @@ class RegistryClient(Client):
 
     @idempotent
     async def types(self, schemas: bool = ...) -> list[TypeRow]:
-        """`schemas`: with the description of each capability, which is far longer than the rest."""
+        """List the deployed types. With `schemas`, include each capability's description, which is much longer than the rest."""
 
     @idempotent
     async def manifests(self) -> list[TypeRecord]:
-        """Every type with its whole manifest, oldest first."""
+        """Return every type with its complete manifest, oldest first."""
 
     @idempotent
     async def owner(self) -> str:
-        """The person who started the platform, and for whom messages without a credential are sent."""
+        """Return the person who started the platform, on whose behalf messages without a credential are sent."""
 
     @idempotent
     async def revision(self) -> int:
-        """A number that grows at each change of the types, also over restarts."""
+        """Return a number that increases with each change of the types, even across restarts."""
 
     @idempotent
     async def find(self, capability: str, person: str = ...) -> list[tuple[str, Beta]]:
-        """Addresses of agents with a capability, each with the evidence on its weakest factor."""
+        """Return the addresses of the agents with a capability, each with the evidence for its weakest reputation factor."""
 
     @idempotent
     async def beat(
@@ -78,9 +80,9 @@ class RegistryClient(Client):
         whole: bool,
         reputation: int = ...,
     ) -> tuple[bool, Bounds | None]:
-        """Renew a cell's lease. False if the cell has to report all its agents, since this registry does not know them.
+        """Renew a cell's lease. The first result is False if the registry does not know the cell's agents and needs them all.
 
-        The answer has the reputations for its policy, unless the cell has this revision of them.
+        The second result has the reputations for the cell's policy, unless the cell already has revision `reputation`.
         """
 
     @idempotent
@@ -91,26 +93,26 @@ class RegistryClient(Client):
 
     @idempotent
     async def report(self, evidence: Evidence) -> None:
-        """Record what a run says of agents, or a sale. A run speaks for itself only."""
+        """Record reputation evidence about agents from a run or a sale. A run may report only in its own name."""
 
     @idempotent
     async def rebuild(self) -> int:
-        """Record again what all ended runs say. Returns their number."""
+        """Rebuild the reputations from the evidence of all ended runs. Return the number of runs."""
 
     @idempotent
     async def lower_bounds(self, agents: dict[str, str], person: str) -> dict[str, int]:
-        """Weights of voters and bidders: thousandths of the lower bound, at least 1."""
+        """Return the weights of voters and bidders: the lower bound of each reputation in thousandths, at least 1."""
 
     @idempotent
     async def reputations(self, project: str = ..., person: str = ...) -> list[ReputationRow]:
-        """The reputation of each type of a project and of its standing agents, in the newest version."""
+        """Return the reputation of the newest version of each of a project's types and long-lived agents."""
 
     @idempotent
     async def reputation(self, agent: str, person: str = ...) -> ReputationView: ...
 
     @idempotent
     async def announce(self, card: bytes, project: str = ..., by: str = ..., proven: str = ...) -> Announced:
-        """Enter an agent, or its new card; the same card again is a heartbeat. Raises `ProofRefused`, `RegistryFull`."""
+        """Register an agent or update its card. The same card again is a heartbeat. Raises `ProofRefused`, `RegistryFull`."""
 
     @idempotent
     async def heartbeat(self, agent: str, project: str = ...) -> Announced: ...
@@ -120,7 +122,7 @@ class RegistryClient(Client):
 
     @idempotent
     async def outside_card(self, agent: str, project: str = ...) -> bytes:
-        """The card of an outside agent, as it was announced."""
+        """Return the card of an external agent, as it was announced."""
 
     @idempotent
     async def search(
@@ -129,4 +131,4 @@ class RegistryClient(Client):
 
     @idempotent
     async def once(self, name: str, created_s: float) -> None:
-        """Count a signature of an HTTP request. Raises `ProofRefused` for one that is known, or may have been."""
+        """Record an HTTP request signature against replay. Raise `ProofRefused` if it was, or may have been, used before."""

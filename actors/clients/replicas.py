@@ -19,7 +19,7 @@ from ..records.running import find, sockets_of
 from .audit import AuditClient
 from .consensus import ReplicatorClient
 
-MAJORITY_WITHIN_S = 60.0  # Without any progress.
+MAJORITY_WITHIN_S = 60.0  # The timeout, counted from the last progress.
 LOOK_EVERY_S = 2.0
 END_WITHIN_S = 5.0
 
@@ -29,7 +29,7 @@ T = TypeVar("T")
 def blocking(
     platform: PlatformRecord, send: Callable[[Peers], Awaitable[T]], within_s: float | None = None
 ) -> T:
-    """Wait for requests to a platform, in a thread of their own: the caller's may have an event loop."""
+    """Run requests to a platform and block until they finish. They run in a new thread, since the caller may have a loop."""
 
     async def run() -> T:
         with closing(Peers(sockets_of(platform))) as peers:
@@ -67,7 +67,7 @@ async def _flush(peers: Peers, patience_s: float, on_progress: Callable[[str], N
 
 
 def is_confirmed(home: Home, within_s: float) -> bool:
-    """Whether a majority has all files after at most this long. False while no platform runs."""
+    """Return whether a majority of replicas has all files within this time. Return False if no platform is running."""
     if (platform := find(home)) is None:
         return False
     try:

@@ -21,21 +21,21 @@ from .registry import RegistryClient
 from .run import RunClient
 
 RESOLVED_FOR_S = 5.0
-RESOLVED_MAX = 10_000  # Capabilities, for each person on whose behalf agents ask for them.
-PLANS_MAX = 256  # Runs whose names of agents a cell remembers.
+RESOLVED_MAX = 10_000  # The most cached (capability, person) pairs.
+PLANS_MAX = 256  # The most runs whose agent names a cell caches.
 
 Names = dict[str, tuple[str, int]]
 
 
 def choose(candidates: Mapping[Beta, list[str]], rng: random.Random) -> list[str]:
-    """The agents with the highest sample of their reputation (Thompson sampling). Those with equal evidence share one."""
+    """Return the agents with the highest reputation sample (Thompson sampling). Agents with equal evidence share a sample."""
     if len(candidates) == 1:
         return next(iter(candidates.values()))
     return candidates[max(candidates, key=lambda evidence: evidence.sample(rng))]
 
 
 class RegistryResolver:
-    """`Resolver` over the registry, whose answers are cached for some seconds, and over the runs, until one is updated."""
+    """Implements `Resolver`. Registry answers are cached for a few seconds, and a run's addresses until the run is updated."""
 
     def __init__(self, peers: Peers, rng: random.Random) -> None:
         self._peers = peers
@@ -43,34 +43,34 @@ class RegistryResolver:
         self._registry = RegistryClient(peers)
         self._broker = BrokerClient(peers)
         self.workspaces: Workspaces = self._broker
-        # By capability and person: until when, and the candidates' addresses by the evidence on them.
+        # (capability, person) -> (expiry time, candidate addresses grouped by their reputation evidence)
         self._known: dict[tuple[str, str], tuple[float, dict[Beta, list[str]]]] = {}
         self._plans: dict[str, Names] = {}  # By run.
-        self._models: dict[str, asyncio.Task[list[Any] | AIPError]] = {}  # Likewise.
+        self._models: dict[str, asyncio.Task[list[Any] | AIPError]] = {}  # By run.
         self._asking: dict[
             str, asyncio.Task[Names | AIPError]
         ] = {}  # All agents of the cell share one request.
 
     async def resolve(self, capability: str, person: str = "") -> str:
-        known = self._known.get((capability, person))
-        if known is None or known[0] < time.monotonic():
+        cached = self._known.get((capability, person))
+        if cached is None or cached[0] < time.monotonic():
             candidates: dict[Beta, list[str]] = {}
             for address, evidence in await self._registry.find(capability, person):
                 candidates.setdefault(evidence, []).append(address)
             if len(self._known) >= RESOLVED_MAX:
                 self._known.clear()
-            known = self._known[capability, person] = (time.monotonic() + RESOLVED_FOR_S, candidates)
-        return self._rng.choice(choose(known[1], self._rng))
+            cached = self._known[capability, person] = (time.monotonic() + RESOLVED_FOR_S, candidates)
+        return self._rng.choice(choose(cached[1], self._rng))
 
     async def named(self, run: str, name: str) -> str:
         plan = self._plans.get(run)
         if plan is None or name not in plan:  # An update may have added it just now.
             if run not in self._asking:
                 self._asking[run] = asyncio.create_task(self._ask(run))
-            found = await asyncio.shield(self._asking[run])
-            if isinstance(found, AIPError):
-                raise from_record(to_record(found))
-            plan = found
+            result = await asyncio.shield(self._asking[run])
+            if isinstance(result, AIPError):
+                raise from_record(to_record(result))
+            plan = result
         if name not in plan:
             raise NotFound(
                 f"the plan of this run has no agent {name!r}", hint=f"it has: {', '.join(sorted(plan))}"
@@ -79,7 +79,7 @@ class RegistryResolver:
         return first if replicas == 1 else f"{first.rpartition('.')[0]}.{self._rng.randrange(replicas)}"
 
     async def _ask(self, run: str) -> Names | AIPError:
-        """The error is returned, since all callers may have left."""
+        """Fetch a run's agent addresses. An error is returned instead of raised, since all callers may have been cancelled."""
         try:
             plan = await RunClient(self._peers, run, brings_back=True).addresses()
         except AIPError as error:
@@ -98,12 +98,12 @@ class RegistryResolver:
             while len(self._models) >= PLANS_MAX:
                 del self._models[next(iter(self._models))]
             asking = self._models[run] = asyncio.create_task(self._ask_models(run))
-        found = await asyncio.shield(asking)
-        if isinstance(found, NotFound):
+        result = await asyncio.shield(asking)
+        if isinstance(result, NotFound):
             return []
-        if isinstance(found, AIPError):
-            raise from_record(to_record(found))
-        return found
+        if isinstance(result, AIPError):
+            raise from_record(to_record(result))
+        return result
 
     async def _ask_models(self, run: str) -> list[Any] | AIPError:
         try:
@@ -127,7 +127,8 @@ class RegistryResolver:
         return await self._broker.view_file(work, link, page)
 
     async def read_files(self, work: Envelope, call: bytes) -> Any:
-        from aip.memory.linked_files import answer  # Its libraries are imported where a model reads on.
+        # Its libraries are needed only when a model reads more of a file.
+        from aip.memory.linked_files import answer
 
         return await answer(call, lambda link: self.view_file(work, link, 0))
 
@@ -150,6 +151,6 @@ class RegistryResolver:
         await self._broker.release_events(work, waits)
 
     async def add_tasks(self, run: str, attempt: str, tasks: Mapping[str, Any]) -> None:
-        # They are an agent's values, with the types and limits of a payload.
+        # The tasks come from an agent, so apply the types and limits of a payload.
         plain = codec.decode(codec.encode({"tasks": tasks}))["tasks"]
         await RunClient(self._peers, run, brings_back=True).add_tasks(attempt, plain)

@@ -1,4 +1,4 @@
-"""Requests to the memory of rules, at the orchestrator (`root/rule_memory.py`)."""
+"""Requests to the orchestrator for the state that policy rules keep across calls (`root/rule_memory.py`)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class RuleMemoryClient(Client):
 
     @idempotent
     async def plan_rules(self, run: str) -> bytes:
-        """The encoded rules that the plan of a run has now."""
+        """Return the current rules of a run's plan, encoded."""
 
     @idempotent
     async def change_memory(self, tenant: str, changes: Sequence[Change]) -> dict[str, int]:
@@ -28,4 +28,4 @@ class RuleMemoryClient(Client):
     async def forget_conversations(
         self, runs: Sequence[str] = (), chats: Sequence[str] = (), idle_since_s: float = 0.0
     ) -> None:
-        """Remove the conversations of runs, of chats by their marks, and the idle ones that belong to neither."""
+        """Forget the conversations of these runs, those of these chats (by mark), and idle ones that belong to no run or chat."""

@@ -1,4 +1,4 @@
-"""Requests to the process of a run, which has none while it rests."""
+"""Requests to the process of a run. A passivated run has no process."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ if TYPE_CHECKING:
 
     from ..ipc.peers import Peers
 
-AWAKE_S = 0.5  # A process that is there answers within it, unless it is being restarted.
+AWAKE_S = 0.5  # A running process answers within this time, unless it is being restarted.
 
 
 def run_process(run: str) -> str:
-    """The name of the process of a run."""
+    """Return the name of a run's process."""
     return f"run-{run}"
 
 
 class RunClient(Client):
-    """With `brings_back` the orchestrator starts a run that rests, and a request to one that has ended raises `NotFound`."""
+    """The client of a run. With `brings_back`, a passivated run is revived, and a request to an ended run raises `NotFound`."""
 
     def __init__(
         self, peers: Peers, run: str, *, brings_back: bool = False, timeout_s: float = TIMEOUT_S
@@ -43,14 +43,14 @@ class RunClient(Client):
 
     @idempotent
     async def view(self, after: int = ..., wait_s: float = ...) -> RunView:
-        """The view, once it differs from version `after` and due, or after `wait_s` at the latest.
+        """Return the run's view once it differs from version `after` and an update is due, or after at most `wait_s`.
 
-        A run that has stopped running has its view at once.
+        A run that is no longer running returns its view at once.
         """
 
     @idempotent
     async def short(self) -> RunView:
-        """The part of the view that a list of runs needs: of each task only `state` and `error`."""
+        """Return the short view that a list of runs needs, with only `state` and `error` for each task."""
 
     @idempotent
     async def act(
@@ -71,22 +71,22 @@ class RunClient(Client):
         arguments: Any = ...,
         totals: dict[str, int] | None = ...,
     ) -> RunView:
-        """Perform a person's command durably: cancel, pause, resume, decide or retry. A refusal has a reason.
+        """Perform a person's command durably: cancel, pause, resume, decide or retry. A refusal states its reason.
 
         `role` is the role of their access key at a gateway; without one their roles are looked up.
         """
 
     @idempotent
     async def update(self) -> None:
-        """Go on with the specification that is on disk, if it is another one. Raises `UsageError` if the run is ending."""
+        """Switch to the specification on disk if it has changed. Raises `UsageError` if the run is ending."""
 
     @idempotent
     async def addresses(self) -> dict[str, tuple[str, int]]:
-        """The address of the first replica of each agent, and the number of replicas, by its name in the plan."""
+        """Map each agent name in the plan to the address of its first replica and its number of replicas."""
 
     @idempotent
     async def models(self) -> list[Any]:
-        """The plan's models, as `aip.models.profiles.serving.Served`."""
+        """Return the plan's models, as `aip.models.profiles.serving.Served`."""
 
     @idempotent
     async def add_tasks(self, attempt: str, tasks: dict[str, Any]) -> None:
@@ -94,8 +94,8 @@ class RunClient(Client):
 
     @idempotent
     async def approved(self, attempt: str, digest: str) -> list[str]:
-        """The persons who approved the action with this digest for a running attempt. The effect gateway asks before it acts."""
+        """Return who approved the action with this digest for a running attempt. The effect gateway checks before acting."""
 
     @idempotent
     async def council_decided(self, decision: Encoded, /) -> None:
-        """Take a council's `Decision` durably. One for which no gate waits changes nothing. Raises `NotProven`."""
+        """Durably record a council's `Decision`. It is ignored if no gate waits for it. Raises `NotProven`."""

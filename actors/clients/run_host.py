@@ -8,15 +8,15 @@ from ..ipc.request import Client, idempotent
 class RunHostClient(Client):
     @idempotent
     async def start(self, run: str, generation: int, epoch: int, is_nested: bool) -> int:
-        """Start a run under a membership of at least this epoch. Returns its generation: an older one if it was there."""
+        """Start a run with a membership of at least this epoch. Return its generation, which is older if it already runs."""
 
     @idempotent
     async def has(self, run: str) -> bool: ...
 
     @idempotent
     async def until_left(self, run: str, generation: int) -> None:
-        """Return when the run has left in good order, and released its journal."""
+        """Wait until the run has shut down gracefully and released its journal."""
 
     @idempotent
     async def stop(self, run: str, generation: int) -> None:
-        """Ask a run to leave. Its attempts in flight get no outcome."""
+        """Ask a run to shut down. Its attempts in flight get no outcome."""

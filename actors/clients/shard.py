@@ -1,4 +1,4 @@
-"""Requests to the checkpoint shard. Those of the hot path are tuples, and travel in batches (`checkpoints.py`, `steps.py`)."""
+"""Requests to the checkpoint shard. Hot-path requests are tuples, and are sent in batches (`checkpoints.py`, `steps.py`)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Granted = tuple[EffectGrant | None, ErrorRecord | None]
 
 
 class Forgotten(TypedDict):
-    """The number of `agents`, and the conversations that stay because one of their agents is `held` by a cell."""
+    """The result of `forget`: the number of `agents` forgotten, and the conversations kept because a cell holds their agent."""
 
     agents: int
     held: list[str]
@@ -42,7 +42,7 @@ class ShardClient(Client):
 
     @idempotent
     async def writable(self) -> None:
-        """Raises the error of a journal that cannot be written."""
+        """Raise the journal's error if it cannot be written."""
 
     @idempotent
     async def activate(self, activations: list[Activation], /) -> list[Activated]: ...
@@ -55,11 +55,11 @@ class ShardClient(Client):
 
     @at_most_once
     async def begin(self, intents: list[Intent], /) -> list[Granted]:
-        """Record intents of effects, durably. Each is granted or refused on its own; a repeated one would be in doubt."""
+        """Durably record intents of effects. Each is granted or refused separately; a repeated intent would be in doubt."""
 
     @at_most_once
     async def begin_soon(self, intents: list[Intent], /) -> list[Granted]:
-        """`begin`, on disk soon after the answer."""
+        """Do the same as `begin`, but answer before the records are on disk."""
 
     @idempotent
     async def end(self, outcomes: list[Outcome], /) -> None:
@@ -70,31 +70,31 @@ class ShardClient(Client):
 
     @idempotent
     async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
-        """As `Checkpoints.count_tries`."""
+        """Count the attempts at an effect; see `Checkpoints.count_tries`."""
 
     @idempotent
     async def doubt(self, doubt: Doubt, is_audited: bool) -> str:
-        """As `Doubts.doubt_effect`."""
+        """Record an effect as in doubt; see `Doubts.doubt_effect`."""
 
     @idempotent
     async def doubts(self, project: str | None = ..., id: str = ...) -> list[Doubt]:
-        """The oldest effects in doubt, of one project or of all; with an `id`, that one."""
+        """Return the oldest in-doubt effects of one project or of all, or only the effect with this `id`."""
 
     @idempotent
     async def resolved(self, ids: list[str]) -> list[str]:
-        """Those of these ids under which no effect is in doubt."""
+        """Return the ids in `ids` whose effects are not in doubt."""
 
     @at_most_once
     async def resolve(self, id: str, happened: bool, result: Any, by: str, comment: str) -> None:
-        """Record a person's word on an effect in doubt, durably. Raises `NotFound`."""
+        """Durably record a person's decision on whether an in-doubt effect happened. Raises `NotFound`."""
 
     @idempotent
     async def enter_logged(self, effects: list[tuple[str, str, bool]]) -> None:
-        """Record effects that a newer audit log has, so that none is repeated: its agent, its key, and whether it is done."""
+        """Record effects found in a newer audit log, so that none is repeated. Each is (agent, key, whether it is done)."""
 
     @idempotent
     async def review_effects(self, ended: str) -> None:
-        """Look for effects that the process of this name has left open; "" for any process."""
+        """Look for effects that the process named `ended` left unfinished; "" means any process."""
 
     @idempotent
     async def forget(self, runs: Sequence[str] = ..., conversations: Sequence[str] = ...) -> Forgotten:
@@ -108,16 +108,16 @@ class ShardClient(Client):
     async def forget_transcripts(self, runs: list[str], whatever_plans_say: bool) -> None:
         """Remove the transcripts of runs that are being removed, for the orchestrator.
 
-        Those whose plan has a `transcripts` of its own are kept for that long, unless `whatever_plans_say`.
+        If a plan sets its own `transcripts` retention, its transcripts are kept for that long, unless `whatever_plans_say`.
         """
 
     @idempotent
     async def erase_conversations(
         self, person: str, tenant: str, by: str, mark: str = ...
     ) -> tuple[int, int]:
-        """Remove the states of a person's conversations from the disk: how many agents they have, and how many are still busy.
+        """Remove the states of a person's conversations from disk. Return the number of their agents, and of those still busy.
 
-        With a `mark`, the hash in a conversation's key, only those of that one.
+        With a `mark`, the hash in a conversation's key, only that conversation is removed.
         """
 
     @idempotent
@@ -148,22 +148,22 @@ class ShardClient(Client):
         watch: tuple[float, bool] | None = ...,
         by: str = ...,
     ) -> tuple[int, int]:
-        """Let the agents of older types, or those of a run, continue as the successor, durably.
+        """Durably route the agents of older types, or of a run, to the `successor` version.
 
-        `watch`: for how many seconds its trial is watched, and whether the way back leads to the states from before. `by` is the
-        person who upgrades.
+        `watch` holds the seconds for which the canary is watched, and whether a rollback restores the earlier states. `by` is
+        the person who upgrades.
 
-        Returns how many agents continue as the successor, and how many it already had with a state of their own; zeros for a
-        repetition.
+        Return how many agents move to the successor, and how many already had a state under it. A repeated request returns
+        zeros.
         """
 
     @idempotent
     async def take_back(self, successor: str, before: bool, by: str = ...) -> tuple[int, int]:
-        """Let the agents of a version continue as the one before it, durably. The answer is as for `succeed`."""
+        """Durably roll the agents of a version back to the previous version. The result is as for `succeed`."""
 
     @idempotent
     async def versions(self, successor: str, older: Sequence[str], share: int) -> tuple[dict[str, str], str]:
-        """The version in charge of the agents of each older type, and the one that keeps the agents outside of the share.
+        """Return the current version for the agents of each older type, and the version for agents outside the canary's share.
 
         Raises the `UsageError` with which `succeed` would refuse this upgrade.
         """
@@ -185,4 +185,4 @@ class ShardClient(Client):
 
     @idempotent
     async def counted(self, cell: str, generation: int, tallies: Mapping[str, tuple[float, Tally]]) -> None:
-        """Take the last report of a cell that ends: by type, when its trial began, and the turns."""
+        """Record the final report of an exiting cell: for each type, the start time of its canary and its turn counts."""

@@ -16,7 +16,7 @@ from aip.runtime.transcripts.transcript import State, Work
 from ..ipc.request import idempotent
 from .shard import ShardClient
 
-FIRST_BYTES_MAX = 32 * 2**10  # A larger entry travels once, on its own, instead of there and back.
+FIRST_BYTES_MAX = 32 * 2**10  # A larger first entry is sent separately, so that it is not echoed back.
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -35,7 +35,7 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag="a"):
 
 
 class Read(msgspec.Struct, frozen=True, array_like=True, tag="r"):
-    """Asks for the entries of an open work from this number on."""
+    """A request for the entries of an open transcript, from this number on."""
 
     id: str
     attempt: int
@@ -53,13 +53,13 @@ Request = Open | Append | Read
 
 
 class ShardSteps(ShardClient):
-    """`Steps` over the process of the checkpoint shard. The requests of a cell travel together, in their order."""
+    """Implements `Steps` through the checkpoint shard's process. A cell's requests are sent in ordered batches."""
 
-    gather_s = 0.0  # Between messages; set by a busy cell on another node.
+    gather_s = 0.0  # The batching delay, which a busy cell on another node sets.
 
     @idempotent
     async def steps(self, requests: list[Request], /) -> list[Answer]:
-        """Answer requests in their order, each on its own, as far as the answers fit."""
+        """Answer the requests in order, each separately, for as many as fit into the reply."""
 
     async def open(self, work: Work, first: bytes = b"") -> tuple[int, Sequence[bytes]]:
         opened = await self._submit(Open(work, first if len(first) <= FIRST_BYTES_MAX else b""))
@@ -72,11 +72,14 @@ class ShardSteps(ShardClient):
         return self._submit(Append(id, attempt, number, entry, state))
 
     def _submit(self, request: Request) -> asyncio.Future[Answer]:
-        return self._requests.submit(msgspec.Raw(_encode(request)))  # Encoded now, for its size.
+        # Encode it now, so that the batcher knows its size.
+        return self._requests.submit(msgspec.Raw(_encode(request)))
 
     @cached_property
     def _requests(self) -> Batcher[Any, Answer]:
         async def send(requests: list[Any]) -> list[Answer | AIPError]:
-            return [from_record(one.error) if one.error else one for one in await self.steps(requests)]
+            return [
+                from_record(answer.error) if answer.error else answer for answer in await self.steps(requests)
+            ]
 
         return Batcher(send, gather_s=lambda: self.gather_s)

@@ -1,7 +1,7 @@
-"""Calls of a client that have to wait for a person or a time. The broker takes each over as a message, and goes on with it.
+"""Client calls that have to wait for a person or a time. The broker takes each over as a durable message and resumes it.
 
-A call that is repeated under its idempotency key goes to the agent like any other. If it ends at the same place, the broker finds
-the message that it has, and the call gets the outcome of that.
+A call that is repeated with its idempotency key goes to the agent like any other. If it stops at the same point, the broker
+finds the existing message, and the call gets that message's outcome.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ HINTS = {
 
 
 async def outcome(broker: BrokerClient, sender: str, call: Envelope, waits: AIPError) -> Any:
-    """Hand over a call that has ended in `waits`: the answer, if its message has one. Raises the error that it has otherwise."""
+    """Hand a call that ended with the error `waits` to the broker. Return its message's answer, or raise its error."""
     work = call.idempotency_key or call.id
     waits.details["idempotency_key"] = work
     if isinstance(waits, ApprovalNeeded) and approval_in(waits) is None:
-        raise waits  # An agent's own error, which names no approver.
+        raise waits  # The agent raised this error itself, and it names no approver.
     if isinstance(waits, EffectInDoubt) and not doubt_in(waits):
         raise waits
     # One key may be given to several calls, and stays the same across an upgrade.
@@ -103,7 +103,7 @@ def _error_of(message: MessageView) -> AIPError:
 
 
 def rest(answer: Any, parts: int, chars: int) -> Iterator[Any]:
-    """The parts of a message's answer that follow those of which a stream has had so many, with so much text."""
+    """Yield the rest of a message's answer, after the `parts` parts or `chars` characters that a stream already delivered."""
     if isinstance(answer, list):
         yield from answer[parts:]
     elif not isinstance(answer, str):

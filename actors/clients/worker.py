@@ -1,4 +1,4 @@
-"""The request that every process answers that sends or handles messages: cells, runs and the broker."""
+"""The drain request, answered by every process that sends or handles messages: cells, runs and the broker."""
 
 from __future__ import annotations
 
@@ -10,4 +10,4 @@ from ..ipc.request import Client, idempotent
 class WorkerClient(Client):
     @idempotent
     async def drain(self, step: Step) -> Work:
-        """Take one step towards the end of the platform, and report the work that is left."""
+        """Perform one step of the platform's shutdown, and return the remaining work."""

@@ -4,5 +4,5 @@ member.py       a member of the Raft group, pinned to the node that has its fold
 folders.py      finds, makes and deletes the folders of members on the nodes
 replicator.py   the group's one writer, on the control node
 group.py        the orchestrator's part: starts these processes, and replaces lost members
-restore.py      writes the files of a group into a home
+restore.py      writes the files of a group into a data directory
 """

@@ -1,4 +1,4 @@
-"""The folders of members: `replica-GROUP/m-ID` in the lasting folder of a node. Ray tasks list, make and delete them there."""
+"""The folders of Raft members, `replica-GROUP/m-ID` in a node's persistent folder. Ray tasks list, create and delete them."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from aip.runtime.journal.disk import DiskStorage
 from ..ipc.paths import lasting_folder
 
 PREFIX = "replica-"
-TASK_WITHIN_S = 30.0  # It starts a process.
+TASK_WITHIN_S = 30.0  # The timeout for a Ray task, which has to start a process.
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class MemberFolders:
-    """Its methods act on the node that runs them (`on_node`)."""
+    """Manages member folders. Each method acts on the node that runs it (`on_node`)."""
 
     control_home: str
     folder: str  # `consensus.folder`
@@ -39,9 +39,9 @@ class MemberFolders:
         return lasting_folder(self.control_home, self.folder) / f"{PREFIX}{group}" / member_name(id)
 
     def find(self) -> list[tuple[str, int]]:
-        """Group and id of all members here."""
-        found = sorted(lasting_folder(self.control_home, self.folder).glob(f"{PREFIX}*/m-*"))
-        return [(one.parent.name.removeprefix(PREFIX), id) for one in found if (id := member_id(one.name))]
+        """Return the group and id of every member on this node."""
+        paths = sorted(lasting_folder(self.control_home, self.folder).glob(f"{PREFIX}*/m-*"))
+        return [(path.parent.name.removeprefix(PREFIX), id) for path in paths if (id := member_id(path.name))]
 
     def create(self, group: str, id: int, node: str) -> None:
         path = self.path(group, id)

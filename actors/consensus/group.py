@@ -1,10 +1,10 @@
-"""The group as the orchestrator keeps it: a process for each member's folder, the replicator, and new members for lost ones.
+"""The orchestrator's management of the Raft group: it runs the members and the replicator, and replaces lost members.
 
-It has no state of its own. The members are in the group's log and their places in the folders of the nodes, so a new orchestrator
-finds both again. `aip/consensus/repair.py` decides the changes.
+It has no state of its own. The membership is in the group's log, and the members' locations follow from the folders on the
+nodes, so a new orchestrator finds both again. `aip/consensus/repair.py` decides the changes.
 
-The processes are temporary children, which are started again from here. So their supervisor never gives up, however often a
-member dies. A node with a member has an actor, and Ray's autoscaler does not end it.
+The processes are temporary children, which this module restarts. So their supervisor never gives up, however often a member
+dies. A node with a member has an actor, so Ray's autoscaler does not remove it.
 """
 
 from __future__ import annotations
@@ -39,12 +39,14 @@ from .member import MemberProcess, MemberTransport, group_key
 from .replicator import ReplicatorProcess
 
 LOOK_EVERY_S = 1.0
-REPAIR_EVERY_S = 0.2  # While a learner is catching up.
-ELECTION_S = 0.5  # A member that has ended starts after it, so that nobody waits for its start.
-STARTING_S = 60.0  # Until the first majority, or this long, a group is starting and has lost no quorum.
-START_AGAIN_S = 10.0  # After a start that failed.
+REPAIR_EVERY_S = 0.2  # The polling interval while a learner is catching up.
+ELECTION_S = 0.5  # A dead member restarts only after this time, so that the election does not wait for it.
+# Until its first majority, but at most this long, a group counts as starting, not as having lost its quorum.
+STARTING_S = 60.0
+START_AGAIN_S = 10.0  # The pause after a failed start.
 SHUN_S = 60.0  # A node on which no folder could be made gets no member for this long.
-LEAD, LEAD_AGAIN_S = "lead", 60.0  # Writes pause for each attempt to move it.
+# The pause between attempts to move leadership, since each attempt pauses writes.
+LEAD, LEAD_AGAIN_S = "lead", 60.0
 TRANSFER_WITHIN_S = 10.0
 _EVENTS = {Step.ADD_LEARNER: "added", Step.ADD_VOTER: "promoted", Step.REMOVE: "removed"}
 
@@ -61,19 +63,19 @@ class ConsensusGroup:
         self._record = record
         try:
             self._replace_after_s = settings_of(home).replace_after_s
-        except SettingsInvalid:  # Edited since the platform started. The kill switch reports that.
+        except SettingsInvalid:  # The file was edited after startup. The kill switch reports that.
             self._replace_after_s = ConsensusSettings().replace_after_s
         self._folders = MemberFolders(root.site.root, record.folder)
         self._transport = MemberTransport(group_key(platform_key(home), record.group), root.peers)
-        # By node, the members with a folder there. None: being listed.
+        # The members with a folder on each node; None while the node is being listed.
         self._found: dict[str, set[int] | None] = {}
-        self._places: dict[int, str] = {}  # By member, the node of its process.
+        self._places: dict[int, str] = {}  # The node of each member's process.
         self._reports: dict[int, MemberReport] = {}
         self._newest: MemberReport | None = None
         self._absences = repair.Absences()
         self._to_replace: set[int] = set()
-        self._not_before: dict[str, float] = {}  # By process or node, when it is tried again.
-        self._is_lead_chosen = False  # By a person.
+        self._not_before: dict[str, float] = {}  # The earliest retry time for each process or node.
+        self._is_lead_chosen = False  # Whether a person has chosen the leader.
         self._problem = ""
         self._was_held = False
         self._starting_until = time.monotonic() + STARTING_S
@@ -92,8 +94,8 @@ class ConsensusGroup:
                 await self._delete_removed()
                 await self._lead_from_here()
             except (*UNANSWERED, UsageError):
-                pass  # The group has changed meanwhile: the next look decides anew.
-            except Exception as error:  # noqa: BLE001 - whatever it is, members must still be restarted
+                pass  # The group has changed meanwhile; the next round decides again.
+            except Exception as error:  # noqa: BLE001 - members must be restarted despite any error
                 self._note_problem(to_record(error))
             is_repairing = self._newest is not None and self._newest.members.learners
             with suppress(TimeoutError):
@@ -114,7 +116,7 @@ class ConsensusGroup:
             self._root.task(self._tell(other, Ended(member_id(name))))
 
     async def _tell(self, member: int, request: Ended | Transfer) -> None:
-        with suppress(*UNANSWERED):  # Timers do the same, later.
+        with suppress(*UNANSWERED):  # If this fails, Raft's timeouts have the same effect later.
             await request_to(self._transport, member, request)
 
     def _note_problem(self, error: ErrorRecord) -> None:
@@ -137,16 +139,18 @@ class ConsensusGroup:
             for id in sorted((ids or set()) - self._places.keys()):
                 # Nodes of one machine may see the same folders.
                 others = (other for other, seen in self._found.items() if seen and id in seen)
-                self._places[id] = next((one for one in others if one not in self._places.values()), name)
+                self._places[id] = next(
+                    (other for other in others if other not in self._places.values()), name
+                )
 
     async def _list_folders(self, name: str, ray_node: str) -> None:
         try:
-            found = await on_node(ray_node, self._folders.find)
-        except AIPError:  # Mostly a node that is ending.
+            members = await on_node(ray_node, self._folders.find)
+        except AIPError:  # Usually the node is shutting down.
             await asyncio.sleep(START_AGAIN_S)
             self._found.pop(name, None)
         else:
-            self._found[name] = {id for group, id in found if group == self._record.group}
+            self._found[name] = {id for group, id in members if group == self._record.group}
             self._has_news.set()
 
     def _start_processes(self) -> None:
@@ -210,9 +214,9 @@ class ConsensusGroup:
         return leader is not None and len(leader.members.voters) >= repair.VOTERS_MIN
 
     def _members(self) -> dict[int, str]:
-        """By member, its node; the last known one if it is lost."""
-        known = {} if self._newest is None else self._newest.nodes
-        return {id: self._places.get(id, node) for id, node in known.items()}
+        """Map each member to its node, or to its last known node if the member is lost."""
+        nodes = {} if self._newest is None else self._newest.nodes
+        return {id: self._places.get(id, node) for id, node in nodes.items()}
 
     def _lost_s(self) -> dict[int, float]:
         return self._absences.lost_s(time.monotonic())
@@ -223,7 +227,7 @@ class ConsensusGroup:
         return (overdue | leaving | self._to_replace) & self._members().keys()
 
     def _spare_nodes(self, going: Iterable[int]) -> list[str]:
-        """Nodes without a member; then those of members that go, whose disk may be all that was lost."""
+        """Return the nodes without a member, then the nodes of departing members, which may have lost only their disk."""
         cluster, members = self._cluster, self._members()
         taken = {node for id, node in self._places.items() if id in members}
         free = [node for node, ids in sorted(self._found.items()) if ids is not None and node not in taken]
@@ -243,7 +247,7 @@ class ConsensusGroup:
         for step, id in request.change.steps if isinstance(request, Change) else ():
             node = members.get(id) or spare[0]
             self._root.feed.note(f"consensus.member_{_EVENTS[step]}", member_name(id), {"node": node})
-            if step is Step.ADD_LEARNER:  # Only now, and never again for this id.
+            if step is Step.ADD_LEARNER:  # The folder is created only now, and never again for this id.
                 self._not_before[node] = time.monotonic() + SHUN_S
                 await on_node(living[node]["NodeID"], self._folders.create, self._record.group, id, node)
                 self._places[id], self._problem = node, ""
@@ -251,7 +255,7 @@ class ConsensusGroup:
             self._has_news.set()
 
     async def _lead_from_here(self) -> None:
-        """Move the lead to the control node, where writes need one trip through the network less."""
+        """Move leadership to the control node, which saves writes one network trip."""
         leader = repair.leader_of(self._reports)
         if leader is None or self._is_lead_chosen or not self._may_try(LEAD):
             return
@@ -265,7 +269,7 @@ class ConsensusGroup:
     async def status(self) -> ConsensusStatus:
         await self._hear_members()
         problem, sent = self._problem, None
-        with suppress(AIPError, *UNANSWERED):  # It is being restarted, or reads many files.
+        with suppress(AIPError, *UNANSWERED):  # The replicator may be restarting, or busy reading many files.
             sent = await asyncio.wait_for(ReplicatorClient(self._root.peers).progress.once(), LOOK_EVERY_S)
         if sent is None:
             return {**self.summary(), "problem": problem}  # type: ignore[typeddict-item]  # Without the optional keys.
@@ -278,7 +282,7 @@ class ConsensusGroup:
         }
 
     def summary(self) -> ConsensusSummary:
-        """The state at the last look."""
+        """Return the group's state as of the last poll."""
         voters = max(repair.VOTERS_MIN, len(self._newest.members.voters) if self._newest else 0)
         return {
             "replicas": self._record.replicas,
@@ -322,8 +326,8 @@ class ConsensusGroup:
         if (leader := repair.leader_of(self._reports)) is None:
             raise NoMajority("the group has no majority, and cannot change without one")
         if member and member_id(member) not in leader.members.voters:
-            known = ", ".join(map(member_name, leader.members.voters))
-            raise NotFound(f"{member[:80]!r} is no voting member", hint=f"the members are {known}")
+            voters = ", ".join(map(member_name, leader.members.voters))
+            raise NotFound(f"{member[:80]!r} is no voting member", hint=f"the members are {voters}")
         return leader, member_id(member)
 
     async def replace(self, member: str) -> None:
@@ -335,7 +339,9 @@ class ConsensusGroup:
 
     async def transfer(self, member: str = "") -> str:
         leader, id = await self._leader_and_voter(member)
-        followers = [one for one in leader.members.voters if one in self._reports and one != leader.id]
+        followers = [
+            voter for voter in leader.members.voters if voter in self._reports and voter != leader.id
+        ]
         id = id or max(followers, key=leader.matched.__getitem__, default=leader.id)
         if id not in self._reports:
             raise UsageError(

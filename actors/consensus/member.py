@@ -39,7 +39,7 @@ from ..ipc.peers import NAMESPACE, Peers
 from ..nodes.admission import JoiningNode, signed_data
 from .folders import MemberFolders
 
-# The first byte of an answer. Ray passes bytes as they are, and pickles all else.
+# The first byte of a reply. Replies are bytes, because Ray passes bytes as they are and pickles everything else.
 ANSWER, ERROR = b"\0", b"\1"
 MAC_BYTES = 32
 
@@ -71,7 +71,7 @@ class MemberProcess(Process):
         return await asyncio.to_thread(ask_kernel, signed_data(challenge, self._joining.public))
 
     async def admit(self, box: bytes) -> None:
-        """Take the platform's key. Only the first one counts."""
+        """Receive the platform's key. Later calls are ignored."""
         self._key = self._key or group_key(self._joining.opened(box), self._group)
 
     async def open(self) -> dict[str, Any]:
@@ -84,7 +84,7 @@ class MemberProcess(Process):
             )
             if member_name(store.id) != self.name:
                 raise PlatformUnavailable(f"{self._folder} is the folder of {member_name(store.id)}")
-            # Two threads: an fsync of the log does not wait for those of a snapshot.
+            # With two threads, an fsync of the log does not wait for those of a snapshot.
             threads, transport = ThreadPoolExecutor(2), MemberTransport(self._key)
             self._member = Member(store, transport, self.rng, threads, stopwatch=time.perf_counter)
             self.task(self._run())
@@ -116,9 +116,9 @@ class MemberProcess(Process):
 
 
 class MemberTransport:
-    """The `Transport` to members: through Ray, or with `peers` over the socket of the one on the control node.
+    """The `Transport` to members: through Ray, or with `peers` over the socket of the control node's member.
 
-    It keeps Ray's handles, so that a group goes on while Ray's head is away.
+    It caches Ray's actor handles, so that the group keeps working while Ray's head node is down.
     """
 
     def __init__(self, key: bytes, peers: Peers | None = None) -> None:
@@ -133,7 +133,7 @@ class MemberTransport:
             try:
                 return _opened(await MemberClient(peers, name).exchange.once(request))
             except (NotSent, CellLost):
-                pass  # It has ended or moved, or its table is too large for a packet.
+                pass  # The member has exited or moved, or its file table is too large for a packet.
         if name in self._handles:
             with suppress(CellLost):  # The handle may be that of an earlier incarnation.
                 return await self._through_ray(name, self._handles[name], request)

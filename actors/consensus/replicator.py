@@ -1,4 +1,4 @@
-"""The replicator's process (`aip/consensus/replicator.py`). It reads files on its event loop, so it is no part of another."""
+"""The replicator (`aip/consensus/replicator.py`). It has its own process because it reads files on its event loop."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class ReplicatorProcess(Process):
         while True:
             try:
                 await self._replicator.run()
-            except Exception as error:  # noqa: BLE001 - whatever it is, writers wait, and people must see why
+            except Exception as error:  # noqa: BLE001 - any error blocks writers, so it must be reported
                 if self._error is None:
                     self.feed.note("consensus.not_replicated", self.name, {"error": str(error)[:1_000]})
                     self.task(self._await_recovery())

@@ -1,8 +1,8 @@
-"""Writes the files of a group into a home, which becomes the group's writer.
+"""Restores the files of a Raft group into a data directory, which then becomes the group's writer.
 
-The home is unchanged until a majority has answered. Replicated files that it has already are moved to `set-aside/TIME`, never
-merged. Keys and secrets in the home stay. Until the last file is synced, the home's record says that it is unfinished, and no
-platform starts there without another restore.
+The data directory is unchanged until a majority has answered. Replicated files that it already has are moved to
+`set-aside/TIME`, never merged. Its keys and secrets stay. Until the last file is synced, its record marks the restore as
+unfinished, and no platform starts there without another restore.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ async def restore_home(
     *,
     needs_keys: bool = False,
 ) -> None:
-    """`get_key` provides the home's key once its records are written.
+    """Restore the group's files into `home`. `get_key` provides the data directory's key once its records are written.
 
     Raises `NoMajority`, `NotFetched`, `NotFound` and `HomeKeyNeeded`.
     """
@@ -118,7 +118,10 @@ def _named(paths: list[str]) -> str:
 
 
 def _require_keys(home: Home, table: FileTable) -> None:
-    """Insist on the files directly in `keys/` and `secrets/`. Keys of persons come and go, so no backup has all of them."""
+    """Raise `NotFound` if a file directly in `keys/` or `secrets/` is missing.
+
+    Per-person keys are not required: they come and go, so no backup has them all.
+    """
     if missing := [
         path for path in _missing_keys(home, table) if os.path.dirname(path) in ("keys", "secrets")
     ]:
@@ -129,7 +132,7 @@ def _require_keys(home: Home, table: FileTable) -> None:
 
 
 def set_aside(home: Home) -> str:
-    """Move away all that the replicas replace, and what was derived from it. Returns the folder, if there was anything."""
+    """Move aside all files that the replicas replace, and those derived from them. Return the folder, or "" if none moved."""
     aside = f"{SET_ASIDE}/{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{os.urandom(2).hex()}"
     paths = list(_replaced(home.root, ""))
     for path in paths:
@@ -181,18 +184,18 @@ def _make_parents(path: Path) -> None:
 
 
 def audit_signer(home: Home) -> Signer:
-    """The key of the audit log. Without the former one the log keeps its name, and gets a further public key."""
+    """Return the audit log's signer. If the old key is lost, the log keeps its name and gets an additional public key."""
     path, log = home.root / AUDIT_KEY, log_path(home.audit)
-    known = verifiers(log)
-    if known and not path.exists():
+    existing = verifiers(log)
+    if existing and not path.exists():
         _make_parents(path)
-        write_file(path, f"{Signer(known[0].name, os.urandom(KEY_BYTES)).private_text}\n".encode())
+        write_file(path, f"{Signer(existing[0].name, os.urandom(KEY_BYTES)).private_text}\n".encode())
     signer = signer_of(path, "aip/audit", os.urandom)
-    if known and signer.name != known[0].name:
+    if existing and signer.name != existing[0].name:
         raise UsageError(
             f"{path} is the key of another audit log",
             hint="put the key of the lost data directory there, or move it away; then repeat `aip up --restore`",
         )
-    if known and signer.verifier not in known:
+    if existing and signer.verifier not in existing:
         append_private(verifier_path(log), f"{signer.verifier}\n".encode())
     return signer

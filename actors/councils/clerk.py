@@ -1,7 +1,7 @@
 """The clerk, an object in the orchestrator: starts a council's replicas at its first use, and links them to runs and people.
 
-It keeps no state. A question stays on the agenda until its run has the decision on disk or waits no more, so a restarted
-clerk finds there what is left to do. Each replica has a supervisor of its own: one that keeps failing must not end the others.
+It keeps no state. A question stays on the agenda until its run has the decision on disk or stops waiting, so a restarted clerk
+finds its remaining work there. Each replica has its own supervisor, so that one that keeps failing cannot stop the others.
 """
 
 from __future__ import annotations
@@ -33,8 +33,9 @@ from ..ipc.request import handlers_of, handles
 from .client import CouncilClient
 from .replica import NO_ANSWER, CouncilReplica
 
-LOOK_EVERY_S = 5.0  # For gates that wait no more. A decision is delivered at once.
-RESTARTS_MAX = 10  # Of one replica in a minute.
+# The polling interval for gates that have stopped waiting. Decisions are delivered at once.
+LOOK_EVERY_S = 5.0
+RESTARTS_MAX = 10  # The most restarts of one replica per minute.
 
 
 class Clerk:
@@ -54,14 +55,14 @@ class Clerk:
                 root.feed.note("council.not_started", f"council:{name}", {"error": error.message})
 
     def supervise(self, replica: str) -> None:
-        """Give a replica its supervisor, or a new one in place of one that gave up."""
+        """Create a supervisor for a replica, replacing any supervisor that has given up."""
         supervisor = self._new_supervisor(replica, RESTARTS_MAX, after=self.supervisors.get(replica))
         self.supervisors[replica] = supervisor
         supervisor.add(self._children[replica])
         supervisor.begin()
 
     def tree(self) -> list[ProcessTree]:
-        """The branch of all replicas in the platform's status, if there are any."""
+        """Return the branch with all replicas for the platform's process tree, or nothing if there are no replicas."""
         children = [child for supervisor in self.supervisors.values() for child in supervisor.tree()]
         branch = ProcessTree(name="councils", state="running", pid=None, restarts=0, children=children)
         return [branch] if children else []
@@ -93,7 +94,7 @@ class Clerk:
             await asyncio.sleep(LOOK_EVERY_S)
 
     async def _settle(self, client: CouncilClient, item: Item) -> None:
-        """Deliver the decision of a question if it has one, and close it if its gate waits no more."""
+        """Deliver a question's decision if there is one, and close the question once its gate stops waiting."""
         key = (client.council.name, item.number)
         if key in self._settling:
             return
@@ -107,14 +108,16 @@ class Clerk:
                 await run.council_decided(encode(decision))
             await client.close(item.number)
         except NO_ANSWER:
-            return  # The run is restarting, queued or under a kill order. The next look tries again.
+            return  # The run is restarting, queued or under a kill order. The next poll retries.
         finally:
             self._settling.discard(key)
 
     async def _is_awaited(self, client: CouncilClient, question: Question) -> bool:
         gate = (question.run, question.task)
         others = (item.question for item in client.agenda.items.values())
-        if any((one.run, one.task) == gate and one.generation > question.generation for one in others):
+        if any(
+            (other.run, other.task) == gate and other.generation > question.generation for other in others
+        ):
             return False
         try:
             view = await asyncio.to_thread(last_view, self._root.site.home, question.run)
@@ -122,7 +125,9 @@ class Clerk:
             return False
         if view is None:
             view = await RunClient(self._root.peers, question.run).short.once()
-        return view["state"] not in ENDED and any(one["task"] == question.task for one in view["gates"])
+        return view["state"] not in ENDED and any(
+            pending["task"] == question.task for pending in view["gates"]
+        )
 
     # People, at the command line or the gateway
 
@@ -150,7 +155,7 @@ class Clerk:
             raise Denied(f"{member[:80]} is not a member of the council {council}", hint=hint)
         await client.read()
         if (item := client.item(number)).state == "open":
-            await self._settle(client, item)  # Its gate may have ended since the last look.
+            await self._settle(client, item)  # Its gate may have ended since the last poll.
         await client.vote(number, member, vote)
         if (item := client.item(number)).decision and not item.is_closed:
             self._root.task(self._settle(client, item))
@@ -159,8 +164,8 @@ class Clerk:
     @handles(OrchestratorClient.council_decision)
     async def _decision(self, council: str, number: int, tenant: str = "") -> DecisionView:
         check_sender(VISITOR.name)
-        shown: DecisionView = msgspec.to_builtins(await self._client(council, tenant).decision(number))
-        return shown
+        view: DecisionView = msgspec.to_builtins(await self._client(council, tenant).decision(number))
+        return view
 
 
 def _replica_row(client: CouncilClient, member: str) -> ReplicaRow:

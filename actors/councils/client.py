@@ -1,4 +1,4 @@
-"""The client of one council's replicas. It believes what f + 1 of them say, and never a single one."""
+"""The client of one council's replicas. It trusts only answers on which f + 1 replicas agree."""
 
 from __future__ import annotations
 
@@ -22,23 +22,26 @@ from ..ipc.peers import Peers
 from .replica import NO_ANSWER, Frame
 
 ANSWER_S = 1.0  # A replica that takes longer is left out of this round.
-AGREED_WITHIN_S = 25.0  # The start of the replicas, and two view changes.
+AGREED_WITHIN_S = 25.0  # Enough time for the replicas to start, and for two view changes.
 BACKOFF = Backoff(initial_s=0.02, max_s=0.5)
 
 T = TypeVar("T")
 
 
 class CouncilClient:
-    """Its requests may be repeated. They raise `PlatformUnavailable` if too few replicas answer, and may take effect later."""
+    """The client of a council. Its requests are safe to repeat.
+
+    They raise `PlatformUnavailable` if too few replicas answer, but may still take effect later.
+    """
 
     def __init__(self, clerk: Signer, peers: Peers) -> None:
         self.council = clerk.council
-        self.agenda = Agenda()  # The newest that f + 1 replicas have confirmed.
-        self.positions: dict[str, Position] = {}  # Of the replicas that answered last, in their own words.
+        self.agenda = Agenda()  # The newest agenda that f + 1 replicas have confirmed.
+        self.positions: dict[str, Position] = {}  # Unverified, as reported in the last round.
         self._executed = 0
         self._clerk = clerk
         self._peers = peers
-        self._asking = asyncio.Lock()  # Questions take their numbers one after the other.
+        self._asking = asyncio.Lock()  # Questions are numbered one at a time.
 
     async def read(self) -> None:
         await anext(self._rounds())
@@ -88,7 +91,7 @@ class CouncilClient:
                 continue  # The replica is being restarted, or has not executed the question yet.
 
     async def decision(self, number: int) -> Decision:
-        """Raises `NotFound`, and `UsageError` for a question that is not decided."""
+        """Return a question's decision with f + 1 signatures. Raises `NotFound`, or `UsageError` if it is undecided."""
         signatures: dict[str, bytes] = {}
         async for _ in self._rounds():
             item = self.item(number)
@@ -112,7 +115,7 @@ class CouncilClient:
                 yield
             rounds += 1
             await asyncio.sleep(BACKOFF.plain_s(rounds))
-        silent = ", ".join(one for one in self.council.projects if one not in self.positions)
+        silent = ", ".join(member for member in self.council.projects if member not in self.positions)
         raise PlatformUnavailable(
             f"the council {self.council.name} has not agreed in time"
             + (f": no answer from {silent}" if silent else ""),
@@ -121,14 +124,14 @@ class CouncilClient:
 
     async def _refresh(self) -> bool:
         positions = self.positions = await self._request_all(lambda replica: replica.position.once())
-        counts = Counter((one.executed, one.digest) for one in positions.values())
-        confirmed = [one for one, count in counts.items() if count > self.council.faulty_max]
+        counts = Counter((position.executed, position.digest) for position in positions.values())
+        confirmed = [state for state, count in counts.items() if count > self.council.faulty_max]
         if not confirmed:
             return False
         executed, digest = max(confirmed)
         for member, position in positions.items():
             if executed > self._executed and position.digest == digest:
-                with contextlib.suppress(*NO_ANSWER):  # The next replica has it too.
+                with contextlib.suppress(*NO_ANSWER):  # On failure, another replica has the same agenda.
                     state = await self._request(member, lambda replica: replica.agenda.once())
                     if digest_of(state) == digest and executed > self._executed:
                         self.agenda, self._executed = decode(state, Agenda), executed
@@ -146,7 +149,7 @@ class CouncilClient:
             raise NotProven(f"malformed answer: {str(error)[:200]}") from None
 
     async def _request_all(self, send: Callable[[ReplicaClient], Awaitable[T]]) -> dict[str, T]:
-        """The answers of the replicas that give one."""
+        """Send a request to all replicas, and return the answers of those that respond."""
         answers: dict[str, T] = {}
 
         async def request(member: str) -> None:

@@ -1,6 +1,6 @@
 """The process of one member's replica: `aip.consensus.council.pbft` with its key, a journal, a clock and the other replicas.
 
-No message and no answer leaves before the records behind it are on disk (fsync).
+No message or answer is sent before the records that it depends on are on disk (fsync).
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ from ..ipc.paths import NodePaths
 from ..ipc.request import handles
 
 TICK_S = 0.5
-QUEUED_MAX = 128  # Messages that wait for one replica. It asks for dropped ones by its status.
+# The most messages queued for one replica. It requests dropped messages through its status message.
+QUEUED_MAX = 128
 SNAPSHOT_RECORDS = 1_000
 NO_ANSWER = (AIPError, NotSent, CellLost, TimeoutError)
 
@@ -59,9 +60,11 @@ class CouncilReplica(Process):
         self.replica = Replica(signer, log, self._journal.append)
         self._subject = f"council:{council.name}"
         self._others = {
-            one: replica_name(council.name, one) for one in council.projects if one != self._member
+            member: replica_name(council.name, member)
+            for member in council.projects
+            if member != self._member
         }
-        self._queued = {one: deque[Message](maxlen=QUEUED_MAX) for one in self._others}
+        self._queued = {member: deque[Message](maxlen=QUEUED_MAX) for member in self._others}
         self._sending: set[str] = set()
         self._noted_view = log.view if log.is_active else -1
 
@@ -99,14 +102,15 @@ class CouncilReplica(Process):
         for member, message in self.replica.take_outbox():
             queued = self._queued[member]
             if message.kind in (Kind.STABLE, Kind.NEW_VIEW) and message in queued:
-                continue  # It may have megabytes, and is repeated at every tick for a replica that does not read.
+                # Skip the duplicate: it may be megabytes large, and is repeated at every tick for a stalled replica.
+                continue
             queued.append(message)
             if member not in self._sending:
                 self._sending.add(member)
                 self.task(self._send(member))
 
     async def _send(self, member: str) -> None:
-        """Send what waits for a replica, one frame at a time."""
+        """Send the messages queued for a replica, one frame at a time."""
         queued = self._queued[member]
         try:
             while queued:

@@ -14,7 +14,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class BrokerKeeper:
-    """`Keeper` of the effect gateway. Effects that come at the same time share a request, a write and an fsync."""
+    """The effect gateway's `Keeper`, which queues effects at the broker. Concurrent effects share a request and an fsync."""
 
     def __init__(self, broker: BrokerClient) -> None:
         self._broker = broker
@@ -28,4 +28,4 @@ class BrokerKeeper:
 
     async def _send(self, offers: list[Offer]) -> list[bool | AIPError]:
         answers = await self._broker.keep(offers)
-        return [one if isinstance(one, bool) else from_record(one) for one in answers]
+        return [answer if isinstance(answer, bool) else from_record(answer) for answer in answers]

@@ -58,14 +58,14 @@ from ..ipc.request import handles
 from ..records.run_spec import read_spec, spec_version
 from .keeper import BrokerKeeper
 
-RUNS_KEPT_MAX = 256  # Runs whose grants are cached.
-LEAVE_S = 10.0  # Running effects may finish; the ledger marks longer ones as in doubt.
+RUNS_KEPT_MAX = 256  # The most runs whose grants are cached.
+LEAVE_S = 10.0  # The time that running effects get at shutdown. The ledger marks longer ones as in doubt.
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class ShardLedger:
-    """Intents and outcomes in the checkpoint shard, which knows the cell that holds each agent."""
+    """Records intents and outcomes of effects in the checkpoint shard, which knows the cell that holds each agent."""
 
     def __init__(self, peers: Peers, *, soon: bool = False) -> None:
         self._checkpoints = ShardCheckpoints(peers, soon=soon)
@@ -95,38 +95,38 @@ class RunGrants:
     async def check(self, stamp: Stamp) -> None:
         grants = await self._of(stamp.run) if stamp.run else None
         if grants is not None and type_of(stamp.agent) not in grants:
-            self._known.pop(stamp.run, None)  # The run may have gone on with other code.
+            self._known.pop(stamp.run, None)  # The run may have been updated to other code.
             grants = await self._of(stamp.run)
         check_granted(stamp, grants)
 
     async def _of(self, run: str) -> Granted:
-        version = spec_version(self._home, run)  # An update may take a grant back.
-        read, known = self._known.get(run, (None, None))
-        if known is None or read != version:
+        version = spec_version(self._home, run)  # An update may revoke a grant.
+        read, future = self._known.get(run, (None, None))
+        if future is None or read != version:
             while len(self._known) >= RUNS_KEPT_MAX:
                 del self._known[next(iter(self._known))]
             # Many agents of a new run ask at once; the plan is read once for all.
-            known = asyncio.ensure_future(asyncio.to_thread(self._read, run))
-            self._known[run] = version, known
+            future = asyncio.ensure_future(asyncio.to_thread(self._read, run))
+            self._known[run] = version, future
         try:
-            return known.result() if known.done() else await asyncio.shield(known)
+            return future.result() if future.done() else await asyncio.shield(future)
         except AIPError:
             self._known.pop(run, None)
             raise
 
     def _read(self, run: str) -> Granted:
-        if not KEY.match(run):  # It becomes a folder name, and comes from a cell.
+        if not KEY.match(run):  # The name comes from a cell and is used as a folder name.
             raise NotFound("there is no such run")
         spec = read_spec(self._home, run)
         plan = parse(spec.plan_source, spec.plan_file)
         effects = {name: agent.effects for name, agent in plan.agents.items()}
-        # A turn that began before an update ends under its older type, with the grants of now.
+        # A turn that began before an update finishes under its older type, but with the current grants.
         before = {name: older[0] for name, older in spec.earlier.items()}
         return granted(before, effects) | granted(spec.types, effects)
 
 
 class OneFence:
-    """The kill fence for the gateway."""
+    """Adapts the kill fence to the interface that the effect gateway expects."""
 
     def __init__(self, check: KillCheck, page: Any) -> None:
         self.revision = page.revision
@@ -167,16 +167,16 @@ class EffectGateway(Process):
         )
 
     def _connected(self) -> dict[str, Connector]:
-        """The configured connectors. Without an `issuer` no identity is sent, and no key for it is made."""
+        """Build the configured connectors. Without an `issuer`, no identity is sent and no identity key is created."""
         identities = None
         if self._config.issuer is not None:
             identities = Identities(identity_key(self.site.home), self.policy.credentials)
         return make_connectors(self._config, self.vault, identities=identities, proxy=Proxy(self.site.home))
 
     async def _approvals(self, run: str, attempt: str, digest: str) -> Sequence[str]:
-        """Approvals from the run or the broker itself: those in an agent's message are only the claim of its cell.
+        """Fetch approvals from the run or the broker, since those in an agent's message are only its cell's claim.
 
-        `attempt` is that of a task, or the id of a message.
+        `attempt` is the id of a task's attempt or of a message.
         """
         if attempt.startswith(f"{run}/"):
             return await RunClient(self.peers, run).approved(attempt, digest)
@@ -189,7 +189,7 @@ class EffectGateway(Process):
         return (Measure("aip_effects_under_way", self.gateway.under_way),)
 
     async def _first_configuration(self) -> EffectsConfig:
-        """The configuration at the start.
+        """Read the configuration at startup, and fall back to an empty one if the file is invalid.
 
         An invalid file must not keep this process from starting, or its supervisor would restart it repeatedly and give up.
         """
@@ -242,7 +242,7 @@ class EffectGateway(Process):
 
     async def closing(self) -> None:
         deadline = time.monotonic() + LEAVE_S
-        while self.gateway.under_way and time.monotonic() < deadline:  # noqa: ASYNC110 - at an end only
+        while self.gateway.under_way and time.monotonic() < deadline:  # noqa: ASYNC110 - only at shutdown
             await asyncio.sleep(0.02)
         await self.opa.close()
 

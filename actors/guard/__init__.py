@@ -1,1 +1,1 @@
-"""The checks of the guard that need a platform: its policy, and the sender of a message."""
+"""The guard's checks that need a running platform: the policy check, and the check of a message's sender."""

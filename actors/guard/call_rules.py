@@ -1,7 +1,7 @@
 """Applies rules on arguments, and the treatment of untrusted text, at the place where a call's arguments are final.
 
     call, stream, own tool, task, delivered message   in the recipient's turn, after validation and before its code
-    tell                                              there, and in the sender's turn too, which hears of no later refusal
+    tell                                              there, and in the sender's turn too, which would miss a later refusal
     message to a queue, a topic or a URL              in the broker
     effect                                            in the effect gateway; an agent's own one in its turn
 
@@ -11,8 +11,8 @@ capability, or if the call writes after untrusted text. That decision is cached 
 The platform assumes that MCP tools, remote agents and the functions of other frameworks both write and bring outside text, and
 that effects write. A source labels its caller's conversation before it runs, so that no crash loses the label.
 
-Rules that remember get their verdicts from `recall.py`, in the recipient's turn only; anywhere else they cannot be evaluated.
-A rule with `mode: log` is evaluated too, and its result goes to the audit log instead of the policy.
+Stateful rules get their verdicts from `recall.py`, and can be evaluated only in the recipient's turn. A rule with `mode: log`
+is evaluated too, but its result goes to the audit log instead of the policy.
 
 A plan's own rules and its `untrusted` are enforced here, like a capability's own approval: they hold under any policy, which
 never sees their results (`aip/governance/policy/plan_rules.py`).
@@ -53,16 +53,16 @@ if TYPE_CHECKING:
     from .recall import CallRecall, Memory
     from .rule_needs import Needs
 
-CACHED_MAX = 4_096  # At some 1 KB each.
-BOOKS_MAX = 256  # Rules of plans, joined with the policy's.
+CACHED_MAX = 4_096  # The most entries in each cache, at about 1 KB each.
+BOOKS_MAX = 256  # The most cached rule books that combine a plan's rules with the policy's.
 MODEL = "model-agent"
 OUTSIDE = frozenset({"tool-server", "remote-agent", "offer"})
-KNOWLEDGE, SEARCH = "knowledge", "search_knowledge"  # It brings outside text, and writes nothing.
-# They read the same documents, so its rules and its trust hold for them.
+KNOWLEDGE, SEARCH = "knowledge", "search_knowledge"  # A search returns external text, and writes nothing.
+# These capabilities read the same documents as a search, so its rules and its trust setting apply to them.
 LIKE_SEARCH = ("list_documents", "open_page")
 READ = "conversation has read untrusted text"
 LOGGED = "rule.logged"  # The kind of an audit entry.
-QUESTION_CHARS, NOTE_CHARS = 200, 197  # Together they fit the question of an approval.
+QUESTION_CHARS, NOTE_CHARS = 200, 197  # Together these lengths fit into the question of an approval.
 ONLY_CALLS = (
     "remembers, so it can judge only the call of an agent or a tool; "
     "let it name the capability that does this effect or sends this message"
@@ -77,10 +77,9 @@ class Findings(NamedTuple):
     conditions: tuple[tuple[str, bool | None], ...] = ()
     writes: bool = False
     failure: str = ""
-    by_plan: tuple[Rule, ...] = ()  # The plan's rules that stop the call, and its `untrusted` as one more.
-    notes: tuple[
-        tuple[str, str], ...
-    ] = ()  # By the id of a rule, the sum or the argument behind its verdict.
+    by_plan: tuple[Rule, ...] = ()  # The plan's rules that stop the call, including its `untrusted` setting.
+    # For each rule id, the sum or the argument that explains its verdict.
+    notes: tuple[tuple[str, str], ...] = ()
 
 
 NO_FINDINGS = Findings()
@@ -95,7 +94,7 @@ class Past(NamedTuple):
 
 
 class PolicyInForce(Protocol):
-    """The part of a `LocalPolicy` that rules ask."""
+    """The part of a `LocalPolicy` that rules use."""
 
     labels: SeenLabels
     credentials: Credentials
@@ -119,14 +118,14 @@ class PolicyInForce(Protocol):
 
 
 class CallRules:
-    """The `Judge` of a process's guard."""
+    """Evaluates rules on the arguments of calls. It implements `Judge` for a process's guard."""
 
     def __init__(
         self, policy: PolicyInForce, known: Callable[[str], AgentFacts], note: Note, plans: PlanBooks
     ) -> None:
         self.plans = plans
         self.memory: Memory | None = None  # Set in a process that runs agents.
-        self.is_rehearsed = False  # Then rules with `mode: log` write no audit entries.
+        self.is_rehearsed = False  # In a rehearsal, rules with `mode: log` write no audit entries.
         self._policy = policy
         self._note = note
         self._known = known
@@ -142,17 +141,17 @@ class CallRules:
         self._decisions: dict[Hashable, Decision] = {}
 
     def _in_force(self, envelope: Envelope | None) -> tuple[RuleBook, Needs | None]:
-        """The rules on the work behind a message: the policy's, and those of its plan."""
+        """Return the rules that apply to a message's work, the policy's plus its plan's, and what state they need."""
         if envelope is None or not (label := envelope.labels and plan_rules(envelope)):
             return self.book, self._needs
         digest, plan = self.plans.get(label)
         lifts = plan_setting(envelope) == plan.setting
-        if (found := self._with_plan.get((digest, lifts))) is None:
+        if (entry := self._with_plan.get((digest, lifts))) is None:
             if len(self._with_plan) >= BOOKS_MAX:
                 self._with_plan.clear()
             book = BookWithPlan(self.book, plan, lifts=lifts)
-            found = self._with_plan[digest, lifts] = book, _needs_of(book)
-        return found
+            entry = self._with_plan[digest, lifts] = book, _needs_of(book)
+        return entry
 
     def book_for(self, envelope: Envelope) -> RuleBook:
         return self._in_force(envelope)[0]
@@ -167,20 +166,20 @@ class CallRules:
         )
 
     def tracks(self, envelope: Envelope) -> bool:
-        """Whether untrusted text is labelled in the work behind a message."""
+        """Return whether untrusted text is labelled in a message's work."""
         return bool(plan_setting(envelope)) or self.book_for(envelope).tracks_untrusted
 
     def remembers(self, envelope: Envelope | None = None) -> bool:
         return (needs := self._in_force(envelope)[1]) is not None and needs.remembers
 
     def keeps_result(self, address: str, capability: str) -> bool:
-        """Whether rules remember the results of a capability."""
+        """Return whether any rule remembers the results of a capability."""
         concern = self.book.concern(self._agent(address)[0], capability, True, True)
         return self._needs is not None and self._needs.keeps_result(concern, capability)
 
     def counts(self, work: Envelope, address: str, capability: str) -> bool:
         concern = self.book_for(work).concern(self._agent(address)[0], capability, True, True)
-        return any(one.total and one.mode == "enforce" for one in (*concern.rules, *concern.exemptions))
+        return any(rule.total and rule.mode == "enforce" for rule in (*concern.rules, *concern.exemptions))
 
     async def note_refusal(self, envelope: Envelope, refusal: AIPError) -> None:
         await self.load(envelope)
@@ -207,9 +206,9 @@ class CallRules:
         concern = self._concern(envelope, callee)
         is_exposed = self._is_exposed(envelope, concern)
         rules = [
-            one
-            for one in (*concern.rules, *concern.exemptions)
-            if needs.of(one).remembers and (one.then != "allow" or is_exposed or one.total)
+            rule
+            for rule in (*concern.rules, *concern.exemptions)
+            if needs.of(rule).remembers and (rule.then != "allow" or is_exposed or rule.total)
         ]
         hears = needs.has_origins and not (concern.writes or concern.is_source) and is_typed(envelope)
         if not (rules or hears or needs.is_listed(concern, envelope.capability)):
@@ -227,7 +226,7 @@ class CallRules:
 
     def judge(self, envelope: Envelope, callee: Callee) -> bool:
         if envelope.recipient == OWN and self._agent(envelope.sender)[1]:
-            return False  # It was judged as the call of the tool.
+            return False  # The call of the tool has already been checked.
         concern = self._concern(envelope, callee)
         findings = self.findings(envelope, concern, callee)
         if findings is not NO_FINDINGS and not (callee.is_preview and findings.failure):
@@ -244,7 +243,7 @@ class CallRules:
             search = book.concern(names, SEARCH, True, False)
             concern = book.concern(names, envelope.capability, search.is_source, callee.writes)
             concern = concern._replace(
-                rules=(*concern.rules, *(one for one in search.rules if one not in concern.rules))
+                rules=(*concern.rules, *(rule for rule in search.rules if rule not in concern.rules))
             )
         return concern._replace(rules=()) if callee.has_passed_rules else concern
 
@@ -271,9 +270,11 @@ class CallRules:
         # The policy's approvers take the place of the plan's.
         if untrusted and (untrusted.then == "deny" or not (by_policy and book.holds_untrusted)):
             by_plan.append(untrusted)
-        unvouched = "; ".join(filter(None, (verdicts[one.id].note for one in rules if one.then == "allow")))
+        unvouched = "; ".join(
+            filter(None, (verdicts[rule.id].note for rule in rules if rule.then == "allow"))
+        )
         if not (callee.is_preview or self.is_rehearsed):
-            for rule in (one for one in rules if one.mode == "log"):
+            for rule in (candidate for candidate in rules if candidate.mode == "log"):
                 self._log(envelope, rule.id, rule.then, verdicts[rule.id])
             for treatment, applies in ((book.untrusted, by_policy), (book.plan_untrusted, for_plan)):
                 if applies and treatment.mode == "log" and treatment.then != "allow":
@@ -284,7 +285,7 @@ class CallRules:
             concern.writes and book.untrusted.mode != "log",
             failure or (recall.uncounted if recall else ""),
             tuple(by_plan),
-            tuple(one for one in notes.items() if one[1]),
+            tuple(note for note in notes.items() if note[1]),
         )
 
     def _is_exposed(self, envelope: Envelope, concern: Concern) -> bool:
@@ -304,17 +305,17 @@ class CallRules:
 
         needs = self._in_force(envelope)[1]
         assert needs is not None
-        scope, found = recall.scope if recall else self._scope(envelope, callee), {}
+        scope, verdicts = recall.scope if recall else self._scope(envelope, callee), {}
         for rule in rules:
             if not needs.of(rule).remembers:
-                found[rule.id] = verdict_of(rule, scope, callee.is_validated)
-            elif recall and (known := recall.verdict(rule)):
-                found[rule.id] = known
+                verdicts[rule.id] = verdict_of(rule, scope, callee.is_validated)
+            elif recall and (verdict := recall.verdict(rule)):
+                verdicts[rule.id] = verdict
             elif rule.then == "allow" and not callee.is_preview:
-                found[rule.id] = Verdict(False)
+                verdicts[rule.id] = Verdict(False)
             else:
-                found[rule.id] = Verdict(None, f"the rule {rule.name} {ONLY_CALLS}")
-        return found
+                verdicts[rule.id] = Verdict(None, f"the rule {rule.name} {ONLY_CALLS}")
+        return verdicts
 
     def _log(self, envelope: Envelope, rule: str, then: str, verdict: Verdict) -> None:
         if verdict.holds is not False:
@@ -329,7 +330,7 @@ class CallRules:
             self._note(LOGGED, envelope.sender if envelope.recipient == OWN else envelope.recipient, detail)
 
     def completed(self, decision: Decision, findings: Findings) -> Decision:
-        """The policy's decision, with what holds under any policy, and with the notes of its rules."""
+        """Return the policy's decision, extended by the rules that hold under any policy and by the rules' explanations."""
         decision = self._under_any_policy(decision, findings)
         if not (notes := dict(findings.notes)):
             return decision
@@ -339,10 +340,12 @@ class CallRules:
 
         return msgspec.structs.replace(
             decision,
-            reasons=tuple(Reason(one.rule, noted(one.rule, one.text)) for one in decision.reasons),
+            reasons=tuple(
+                Reason(reason.rule, noted(reason.rule, reason.text)) for reason in decision.reasons
+            ),
             obligations=tuple(
-                {**one, "question": noted(one["rule"], one["question"])} if is_of_rule(one) else one
-                for one in decision.obligations
+                {**duty, "question": noted(duty["rule"], duty["question"])} if is_of_rule(duty) else duty
+                for duty in decision.obligations
             ),
         )
 
@@ -350,7 +353,9 @@ class CallRules:
         if not decision.allow:
             return decision
         reasons = [
-            Reason(one.id, one.message, one.file, one.line) for one in findings.by_plan if one.then == "deny"
+            Reason(rule.id, rule.message, rule.file, rule.line)
+            for rule in findings.by_plan
+            if rule.then == "deny"
         ]
         if findings.failure:
             reasons = [Reason("rules.failed", "a rule's condition cannot be evaluated")]
@@ -373,10 +378,8 @@ class CallRules:
         facts = policy.facts(envelope, policy.clock(), is_counted=True)
 
         def input() -> Any:
-            known = policy.input(envelope, facts)
-            return msgspec.structs.replace(
-                known, conditions=dict(findings.conditions), writes=findings.writes
-            )
+            base = policy.input(envelope, facts)
+            return msgspec.structs.replace(base, conditions=dict(findings.conditions), writes=findings.writes)
 
         key = facts, findings.conditions, findings.writes
         if (decision := self._decisions.get(key)) is None:
@@ -393,7 +396,7 @@ class CallRules:
         excluded = self.excluded(envelope, decision)
         for duty in filter(is_of_rule, decision.obligations):
             if callee.demand and envelope.kind != Kind.TELL:
-                # As a capability's own approval: it shows all arguments, and one decision meets both.
+                # Treat it like a capability's own approval: it shows all arguments, and one decision satisfies both.
                 needed = Approval(
                     *duty["approvers"],
                     question=duty["question"],
@@ -405,7 +408,10 @@ class CallRules:
                 raise policy.unapproved_message(duty, envelope, excluded)
 
     def excluded(self, envelope: Envelope, decision: Decision) -> str:
-        """The requester, if a rule behind this decision excludes them. It holds for all its approvals: one may meet another."""
+        """Return the requester if a rule in this decision bars them from approving, or else "".
+
+        The exclusion applies to all the decision's approvals, since one approval may satisfy another.
+        """
         excluding = self.book_for(envelope).excluding
         excludes = any(duty.get("rule") in excluding for duty in decision.obligations)
         return self._policy.credentials.of(envelope).claims.person if excludes else ""
@@ -413,9 +419,9 @@ class CallRules:
     def check_correction(
         self, asked: Asked, arguments: Any, credential: str, tenant: str, label: str
     ) -> None:
-        """Raise `Denied` if a rule certainly denies the corrected call, so that its approver hears it at once.
+        """Raise `Denied` if a rule certainly denies the corrected call, so that its approver learns of it at once.
 
-        `label` names the rules of its plan.
+        `label` identifies the rules of the call's plan.
         """
         from aip.runtime.guard.arguments import with_defaults
 
@@ -425,7 +431,9 @@ class CallRules:
         work: dict[str, Any] = {"credential": credential, "tenant": tenant, "labels": ((PLAN_RULES, label),)}
         call = Envelope("", Kind.CALL, "", asked.address, "", b"", **work)
         rules = self.book_for(call).concern(names, asked.capability, False, False).rules
-        for rule in (one for one in rules if one.then == "deny" and one.mode == "enforce"):
+        for rule in (
+            candidate for candidate in rules if candidate.then == "deny" and candidate.mode == "enforce"
+        ):
             scope = {"args": with_defaults(arguments, asked.takes), "person": self._person(call)}
             if verdict_of(rule, scope, False).holds:
                 raise Denied(
@@ -433,17 +441,17 @@ class CallRules:
                 )
 
     def _agent(self, address: str) -> tuple[tuple[str, ...], bool]:
-        """The names of an agent, and whether it passes calls on to other people's code."""
+        """Return an agent's names, and whether it forwards calls to third-party code."""
         facts = self._known(address)
         key = address.partition("/")[0], facts
-        if (found := self._agents.get(key)) is None:
+        if (entry := self._agents.get(key)) is None:
             kind = plain_type(address)
             is_model = kind == MODEL or kind.startswith("models.")
             is_outside = kind in OUTSIDE or kind.startswith("tools.") or (facts.outside and not is_model)
             if len(self._agents) >= CACHED_MAX:
                 self._agents.clear()
-            found = self._agents[key] = (base_type(address), kind, *facts.names), is_outside
-        return found
+            entry = self._agents[key] = (base_type(address), kind, *facts.names), is_outside
+        return entry
 
     def _person(self, envelope: Envelope) -> dict[str, Any]:
         claims = self._policy.credentials.of(envelope).claims
@@ -460,7 +468,7 @@ class CallRules:
         }
 
     def on_channel(self, envelope: Envelope, leaves: bool) -> AIPError | None:
-        """The refusal of a message that no agent's turn will judge. `leaves`: its readers are outside."""
+        """Return the refusal, if any, of a message that no agent's turn will check. `leaves` means its readers are external."""
         try:
             self.judge(envelope, Callee(lambda: codec.decode(envelope.payload), writes=leaves))
         except AIPError as refusal:
@@ -469,7 +477,7 @@ class CallRules:
 
 
 def time_text(at_s: float) -> str:
-    """As `timestamp` of a condition reads it."""
+    """Format a time as the `timestamp` function of a condition expects it."""
     return datetime.fromtimestamp(at_s, UTC).isoformat()
 
 
@@ -480,13 +488,13 @@ def is_knowledge(address: str) -> bool:
 def _needs_of(book: RuleBook) -> Needs | None:
     if not book.rules:
         return None
-    from .rule_needs import Needs  # With the engine of conditions.
+    from .rule_needs import Needs  # This imports the engine for conditions.
 
     return Needs(book)
 
 
 class _UntrustedRule(Rule, frozen=True):
-    """A plan's treatment of a write after untrusted text, in the form of a rule that holds."""
+    """A plan's treatment of a write after untrusted text, expressed as a rule whose condition is true."""
 
     @property
     def id(self) -> str:
@@ -494,16 +502,16 @@ class _UntrustedRule(Rule, frozen=True):
 
 
 def _untrusted_by_plan(setting: str, book: RuleBook) -> Rule | None:
-    """The stricter of the plan's key `untrusted`, and that in its rules."""
-    own = book.plan_untrusted
+    """Return the stricter of the plan's `untrusted` key and the setting in its rules as a rule, or None if both allow."""
+    in_rules = book.plan_untrusted
     then, *approvers = setting.split() or ["allow"]
-    demands = {then, own.then if own.mode == "enforce" else "allow"}
+    demands = {then, in_rules.then if in_rules.mode == "enforce" else "allow"}
     if "deny" in demands:
         message = f"this {READ}, and its plan lets it no longer write or send"
         return _UntrustedRule(name="untrusted", capability=(), then="deny", message=message)
     if "approval" not in demands:
         return None
-    terms = own if own.then == "approval" else book.untrusted
+    terms = in_rules if in_rules.then == "approval" else book.untrusted
     return _UntrustedRule(
         name="untrusted",
         capability=(),
@@ -515,12 +523,12 @@ def _untrusted_by_plan(setting: str, book: RuleBook) -> Rule | None:
 
 
 def is_of_rule(duty: Mapping[str, Any]) -> bool:
-    """Whether an obligation is the approval of a rule, which the policy demands also after it was given."""
+    """Return whether an obligation is a rule's approval, which the policy keeps demanding even after it was given."""
     return duty.get("kind") == approval.KIND and "rule" in duty
 
 
 def is_met(duty: Mapping[str, Any], approved: Sequence[str], excluded: str = "") -> bool:
-    if excluded and {folded(one) for one in approved if not one.startswith(approval.ROLE)} == {
+    if excluded and {folded(name) for name in approved if not name.startswith(approval.ROLE)} == {
         folded(excluded)
     }:
         return False

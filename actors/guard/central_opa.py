@@ -1,4 +1,4 @@
-"""The organisation's OPA server, as `opa:` of aip.yaml names it: its client with the secret and a circuit breaker.
+"""Connects to the organisation's OPA server, which `opa:` in aip.yaml names, with its secret and a circuit breaker.
 
 A change of the file takes effect within half a second. An invalid file changes nothing. A server that cannot be reached, or
 whose authority's certificate is missing, counts as a refusal.
@@ -23,13 +23,13 @@ from aip.storage.settings import Home
 from ..records.live_settings import LOOK_EVERY_S, LiveSettings
 from .local_policy import LocalPolicy
 
-# Effects wait while the circuit is open, so it is tried again after a second, and after some seconds at most.
+# Effects wait while the circuit is open, so it is probed after one second at first, and after ten at most.
 CIRCUIT = BreakerConfig(window_calls=20, calls_min=5, open_s=1.0, open_max_s=10.0, half_open_calls=1)
 QUESTION = {"kind": "effect", "subject": {"type": "nobody"}, "target": {"type": "http"}, "capability": "get"}
 
 
 class CentralOpa:
-    """Has a policy ask the server that aip.yaml names, if any."""
+    """Makes a policy also consult the OPA server that aip.yaml names, if any."""
 
     def __init__(
         self,
@@ -38,7 +38,7 @@ class CentralOpa:
         open_secret: Callable[[str], str],
         note: Callable[[str, str, Mapping[str, Any]], None],
     ) -> None:
-        # A platform does not start on an invalid file. If the file breaks later and never named a server, there is none.
+        # A platform does not start with an invalid file. If the file breaks later and never named a server, none is used.
         self._settings = LiveSettings(home, NAME, OpaSettings(), note)
         self._policy = policy
         self._open_secret = open_secret
@@ -55,7 +55,7 @@ class CentralOpa:
             await self.ask()
 
     async def ask(self) -> None:
-        """Have the policy ask the named server from now on, or none."""
+        """Connect the policy to the currently configured server, or disconnect it if there is none."""
         settings, before = self._settings.value, self._server
         try:
             self._server = await connect_opa(settings, self._open_secret) if settings.url else None
@@ -79,7 +79,7 @@ def _refusing(why: str) -> Callable[[Input], Any]:
 
 
 async def connect_opa(settings: OpaSettings, open_secret: Callable[[str], str]) -> OpaClient:
-    """A client for the server, without a request to it."""
+    """Return a client for the server, without sending a request."""
     breaker = CircuitBreaker("opa", CIRCUIT, random.Random())
     return await connect(settings, breaker=breaker, clock=time.monotonic, secret=open_secret)
 

@@ -4,7 +4,7 @@
 
 Obligations of a decision are met here, or the message is refused:
 
-    label           the session has seen data with these labels, for good (`session_labels.py`)
+    label           the session has seen data with these labels, permanently (`session_labels.py`)
     isolation       the target's isolation was part of the input, so the decision implies it
     record_before   the effect gateway always does so
     notice          text for people; nothing to do
@@ -21,15 +21,15 @@ Changing facts are part of the input only if the active rules read them, and cos
     reputation      the upper bound of the sender's reputation with the person behind the message
     approved        who has approved; for a message by its attempt, for an effect by the run itself
 
-Rates, budgets and reputations are rounded to steps, so that otherwise equal messages share one decision.
+Rates, budgets and reputations are rounded to steps, so that otherwise equal messages share one cached decision.
 
 Rules on arguments and on untrusted text are applied by `call_rules.py`.
 
 Effects may need a decision of the organisation's OPA server too (`ask_also`), which is asked after this policy has allowed
 them.
 
-Without an active policy every message is refused. If a new version cannot be prepared, the former one stays active and the
-audit log says so.
+Without an active policy every message is refused. If a new version cannot be prepared, the old one stays active and the failure
+is audited.
 """
 
 from __future__ import annotations
@@ -98,25 +98,25 @@ from .seen_labels import SeenLabels
 if TYPE_CHECKING:
     from aip.governance.effects.gateway import Proposal, Ruling
 
-LOOK_EVERY_S = 0.2  # On the tick of the heartbeat, so that no process wakes for it.
+LOOK_EVERY_S = 0.2  # This is aligned with the heartbeat's tick, so that polling causes no extra wake-up.
 FIRST_LOOK_EVERY_S = 0.1
-FIRST_S = 60.0  # A new home may have to compare policy engines first.
-# Met by the decision itself, or by the message path.
+FIRST_S = 60.0  # The wait for a first policy. A new data directory may have to compare policy engines first.
+# These obligations are met by the decision itself, or by the message path.
 MET = frozenset({"isolation", "record_before", "notice"})
-SILENT = frozenset({"smtp", "file"})  # Connectors whose results have no text from outside.
-RULED_MAX = 4_096  # At some 500 bytes each.
+SILENT = frozenset({"smtp", "file"})  # Connectors whose results contain no external text.
+RULED_MAX = 4_096  # The most cached effect rulings, at about 500 bytes each.
 BIRTH = "aip.start"  # The request that spawns an agent; a person's agents are not its children.
-RIGHTS_MAX = 10_000  # Credentials in use, each valid for about an hour.
+RIGHTS_MAX = 10_000  # The most credentials whose rights are cached. Each is valid for about an hour.
 
 _encode = msgspec.msgpack.Encoder(order="deterministic").encode
 
 Isolation = Literal["cell", "process", "container"]
-# A person as far as the rules read them: id, roles, attributes.
+# The parts of a person that the rules read: id, roles and attributes.
 Rights = tuple[bytes, tuple[str, ...], bytes]
 Elsewhere = Callable[[Input], Awaitable[Decision]]  # The organisation's own policy.
 Budget = Callable[[str], Mapping[str, int]]  # Account -> unit -> what is left.
 Approvals = Callable[[str, str, str], Awaitable[Sequence[str]]]  # Run, attempt, digest -> who has approved.
-# Address -> what the input of a policy says of an agent besides its type.
+# Returns the policy's facts about the agent at an address, apart from its type.
 Knows = Callable[[str], AgentFacts]
 Covered = Callable[[Envelope], str]  # The level of the strictest order on a message, or `none`.
 
@@ -132,7 +132,7 @@ class Facts(NamedTuple):
     """The facts that make up the input of a message: equal facts give equal inputs."""
 
     kind: Kind
-    sender: str  # The address where the rules read it, else the type; so is the recipient.
+    sender: str  # The address if the rules read it, otherwise only the type. The same holds for `recipient`.
     sender_facts: AgentFacts
     recipient: str
     recipient_facts: AgentFacts
@@ -140,8 +140,8 @@ class Facts(NamedTuple):
     capability: str
     run: str
     tenant: str
-    data: str  # Labels of the data in the message, as they travel.
-    # All labels, if the rules read tags, since each attempt of a task has its own label.
+    data: str  # The message's data labels, in their wire form.
+    # All message labels, but only if the rules read tags, since each attempt of a task has a distinct label.
     tags: tuple[tuple[str, str], ...]
     seen: tuple[str, ...]
     isolation: Isolation
@@ -158,7 +158,7 @@ class Facts(NamedTuple):
 
 
 class LocalPolicy:
-    """`check` is part of the guard; `follow` is a task that activates new versions."""
+    """The active policy of one process. `check` is part of the guard, and `follow` is a task that activates new versions."""
 
     def __init__(
         self,
@@ -179,8 +179,8 @@ class LocalPolicy:
         self._serving = PolicyWithOwnCalls()
         self.labels = SeenLabels(SessionLabels(stores.LABELS.at(home)), clock)
         self._stamp: tuple[int, int] | None = None
-        self.credentials = credentials_of(home, epoch)  # `epoch`: the newest kill order's.
-        # By credential, project, and whether the person speaks.
+        self.credentials = credentials_of(home, epoch)  # `epoch` returns the newest kill order's epoch.
+        # Rights by credential, project, and whether the person is the direct sender.
         self._rights: dict[tuple[str, str, bool], Rights] = {}
         self._known = known
         self._budget = budget
@@ -189,7 +189,7 @@ class LocalPolicy:
         self.clock = clock
         self._rates = RateMeter()
         self._descent = SpawnCounts(stores.KILL.at(home) / "lineage")
-        # Rulings that allowed an effect without open obligations, by its facts.
+        # A cache of the rulings that allowed an effect without open obligations, keyed by the effect's facts.
         self._ruled: dict[tuple[Any, ...], Ruling] = {}
         self._elsewhere: Elsewhere | None = None
         self.number = -1
@@ -204,7 +204,7 @@ class LocalPolicy:
         self._serve_with(self._serving.reads)
 
     def _serve_with(self, reads: frozenset[tuple[str, ...]]) -> None:
-        """Note which facts the active rules read."""
+        """Record which facts the active rules read."""
         self._rights = {}
         self._reads_senders = ("subject", "address") in reads
         self._reads_recipients = ("target", "address") in reads
@@ -254,7 +254,7 @@ class LocalPolicy:
         try:
             versions = await asyncio.to_thread(rollout.load_versions, rollout.folder(self._home))
             if versions.active is not None and versions.number > self.number:
-                # A thread of a pool would keep its interpreter, which takes 6 MiB.
+                # Use a throwaway thread: a pooled thread would keep its policy interpreter, which takes 6 MiB.
                 thread = ThreadPoolExecutor(1, "aip-policy")
                 preparing = thread.submit(self._prepared, versions.active, versions.is_reference_only)
                 thread.shutdown(wait=False)
@@ -278,9 +278,8 @@ class LocalPolicy:
         bundle, certificate = rollout.load_bundle(
             rollout.folder(self._home), version, rollout.trusted_keys(self._home)
         )
-        if (
-            is_reference_only
-        ):  # Each version has met the reference engine in a child process, at its activation.
+        # Each version was already tested on the reference engine in a child process, at its activation.
+        if is_reference_only:
             return by_reference_only(bundle)
         # Activation ran the tests and compared the engines, and the certificate proves it: a cell repeats neither.
         return prepare(bundle, certificate, passed=True, try_out=lambda *_: Trial())
@@ -288,9 +287,9 @@ class LocalPolicy:
     # For the guard ---------------------------------------------------------------------------------------------------
 
     def facts(self, envelope: Envelope, now: float, is_counted: bool = False) -> tuple[Any, ...]:
-        """The fields of `Facts` as a plain tuple, since one is made for every message and mostly only looked up.
+        """Return the fields of `Facts` as a plain tuple, since one is built for every message and is mostly only a cache key.
 
-        `is_counted`: the message has passed the limits on rates before.
+        `is_counted` means that the message has already passed the rate limits.
         """
         sender, recipient, kind = envelope.sender, envelope.recipient, KINDS[envelope.kind]
         sender_type = sender.partition("/")[0]
@@ -349,17 +348,17 @@ class LocalPolicy:
         )
 
     def _is_foreign(self, envelope: Envelope) -> bool:
-        """Whether the recipient is the memory of another person than the one behind the message."""
+        """Return whether the recipient is the memory of someone other than the person behind the message."""
         owner = owner_of_memory(envelope.recipient)
         return bool(owner) and owner != person_name(self.credentials.of(envelope).claims.person)
 
     def reputation_of(self, agent: str, envelope: Envelope) -> float:
-        """The upper bound of an agent's reputation with the person behind a message; 1 without evidence."""
-        known = self._known(agent)
-        return known.reputation_with(self.credentials.of(envelope).claims.person) if known.reputation else 1.0
+        """Return the upper bound of an agent's reputation with the person behind a message, or 1 without evidence."""
+        facts = self._known(agent)
+        return facts.reputation_with(self.credentials.of(envelope).claims.person) if facts.reputation else 1.0
 
     def _rights_of(self, envelope: Envelope, spoken: bool) -> Rights:
-        """The person behind a message, as far as the active rules read them."""
+        """Return the parts of the message's person that the active rules read."""
         source = envelope.credential, envelope.tenant, spoken
         rights = self._rights.get(source)
         if rights is None:
@@ -372,7 +371,7 @@ class LocalPolicy:
         return rights
 
     def _principal(self, envelope: Envelope, spoken: bool) -> Principal:
-        """The person behind a message. Their roles count for their own requests only: agents have the rights of their type."""
+        """Return the person behind a message. Their roles count only for direct requests: agents have their type's rights."""
         claims = self.credentials.of(envelope).claims
         return Principal(
             id=spelled_in(self.members(), claims.person),
@@ -392,13 +391,13 @@ class LocalPolicy:
             children=known.children,
         )
         # The names of an agent also apply to its own actions.
-        own = known.recipient == OWN
+        is_own = known.recipient == OWN
         target = Target(
             address=envelope.recipient,
             type=base_type(envelope.recipient),
-            names=(subject.type, *subject.names) if own else known.recipient_facts.names,
+            names=(subject.type, *subject.names) if is_own else known.recipient_facts.names,
             tenant=known.tenant,
-            outside=own or known.recipient_facts.outside,
+            outside=is_own or known.recipient_facts.outside,
             foreign=known.foreign,
         )
         return from_envelope(
@@ -419,7 +418,7 @@ class LocalPolicy:
         )
 
     def left(self, account: str) -> tuple[tuple[str, int], ...]:
-        """The budget left on an account, in steps."""
+        """Return the budget left on an account, rounded down to steps."""
         if not account:
             return ()
         return tuple((unit, round_down(left)) for unit, left in sorted(self._budget(account).items()))
@@ -433,7 +432,7 @@ class LocalPolicy:
         names = proposal.kind, proposal.connector, f"effects.{proposal.connector}"
         action = action_of(getattr(wish, "__dict__", wish))
         concern = rules.book_for(work).concern(names, action, proposal.kind not in SILENT, True)
-        if proposal.approved is not None:  # Text that was read after an effect was kept has not shaped it.
+        if proposal.approved is not None:  # Text read after an effect was queued cannot have influenced it.
             concern = concern._replace(writes=False, writes_for_plan=False, is_source=False)
         ruling = await self._rule(proposal, work, rules.findings(work, concern, Callee(lambda: wish, True)))
         if ruling.allow and concern.is_source and rules.tracks(work):
@@ -441,7 +440,7 @@ class LocalPolicy:
         return replace(ruling, used=used(work.labels, _mark_of(proposal))) if ruling.approved else ruling
 
     async def _rule(self, proposal: Proposal, envelope: Envelope, findings: Findings) -> Ruling:
-        # The gateway's process has it anyway; a cell need not.
+        # Imported late: the gateway's process has this module anyway, and a cell does not need it.
         from aip.governance.effects.gateway import Ruling
 
         agent = proposal.stamp.agent
@@ -464,14 +463,14 @@ class LocalPolicy:
         if not credential.allows_connector(proposal.connector):
             why = f"{credential.claims.person} narrowed this work, and effects.{proposal.connector} is not in it"
             return Ruling(False, (why,), self.revision, id)
-        # All that the input is made of, as the guard's `facts`.
+        # The cache key contains everything that the input is built from, like the guard's `facts`.
         rights = self._rights_of(envelope, False)
-        asked = subject, names, proposal.connector, proposal.kind, action, approved, rights, findings
+        request = subject, names, proposal.connector, proposal.kind, action, approved, rights, findings
         labels = _data_of(envelope.labels), envelope.labels if self._reads_tags else ()
-        facts = (*asked, envelope.run, envelope.tenant, labels, seen, rate, left, level, second, reputation)
-        ruled = self._ruled  # Kept in a variable, since a new policy brings a new one.
-        if (known := ruled.get(facts)) is not None:
-            return Ruling(True, known.reasons, known.revision, id, approved=approved)
+        facts = (*request, envelope.run, envelope.tenant, labels, seen, rate, left, level, second, reputation)
+        ruled = self._ruled  # Keep a reference, since a new policy replaces this cache.
+        if (cached := ruled.get(facts)) is not None:
+            return Ruling(True, cached.reasons, cached.revision, id, approved=approved)
         input = from_envelope(
             envelope,
             kind="effect",
@@ -510,7 +509,7 @@ class LocalPolicy:
             allow=other.allow,
             reasons=reasons
             if other.allow
-            else tuple(f"OPA server: {format_reason(one)}" for one in other.reasons),
+            else tuple(f"OPA server: {format_reason(reason)}" for reason in other.reasons),
             obligations=(*open_duties, *self._open_duties(proposal, other, approved)),
             elsewhere={"opa_policy": other.revision, "opa_decision": other.id},
         )
@@ -518,10 +517,10 @@ class LocalPolicy:
     def _open_duties(
         self, proposal: Proposal, decision: Decision, approved: tuple[str, ...]
     ) -> tuple[Mapping[str, Any], ...]:
-        """Obligations of an allowed effect that are not met here. Raises `ApprovalNeeded`."""
+        """Return the obligations of an allowed effect that are not met here. Raises `ApprovalNeeded`."""
         envelope, left = _work_of(proposal), []
         excluded = self.rules.excluded(envelope, decision)
-        # Those of rules last: the approval of another one may meet them too.
+        # The rules' approvals come last, since another obligation's approval may satisfy them too.
         for duty in sorted(decision.obligations, key=is_of_rule) if decision.allow else ():
             if is_met(duty, approved, excluded):
                 continue
@@ -576,13 +575,13 @@ class LocalPolicy:
         )
 
     def members(self) -> Mapping[str, Sequence[str]]:
-        """Persons with their roles, if the active policy stores them as the shipped one does."""
+        """Return each person's roles, if the active policy stores them as the shipped policy does."""
         return rollout.members_in(self._serving.bundle)
 
     def data_labels(self, envelope: Envelope, more: Sequence[str]) -> Sequence[str]:
-        """Labels of the data that the session of this message has seen, after `more` were added. Raises `UsageError`."""
+        """Add `more` to the data labels of this message's session, and return all its labels. Raises `UsageError`."""
         seen = {*self.labels.of(envelope), *more}
-        if len(seen) > LABELS_MAX:  # The store would leave out the last ones.
+        if len(seen) > LABELS_MAX:  # The store would silently drop the excess labels.
             raise UsageError(
                 f"{sessions_of(envelope).own[0]} has seen data with {LABELS_MAX} labels, the limit"
             )
@@ -603,7 +602,7 @@ class LocalPolicy:
 
 
 def action_of(request: Any) -> str:
-    """The action of an effect within its connector: an HTTP method, a file mode, a command, a capability."""
+    """Return an effect's action within its connector: an HTTP method, a file mode, a command or a capability."""
     if isinstance(request, Mapping):
         for name in ("method", "mode", "command", "capability"):
             if isinstance(word := request.get(name), str):
@@ -612,13 +611,13 @@ def action_of(request: Any) -> str:
 
 
 def _work_of(proposal: Proposal) -> Envelope:
-    """The message behind an effect, in the session of the agent that asks for it."""
+    """Return the envelope for an effect, in the session of the agent that requests it."""
     stamp = proposal.stamp
     return msgspec.structs.replace(stamp.as_envelope(), chain=(*stamp.chain, stamp.agent))
 
 
 def _data_of(labels: tuple[tuple[str, str], ...]) -> str:
-    """The label that names the data in a message."""
+    """Return the value of the message label that lists its data labels."""
     data = ""
     for name, value in labels:
         if name == DATA_LABEL:
@@ -627,18 +626,18 @@ def _data_of(labels: tuple[tuple[str, str], ...]) -> str:
 
 
 def _mark_of(proposal: Proposal) -> str:
-    """The digest that a person approves for this effect."""
+    """Return the digest that a person approves for this effect."""
     stamp = proposal.stamp
     return digest(stamp.run, stamp.agent, proposal.connector, "", codec.encode(proposal.request))
 
 
 def _kill(level: str) -> Kill:
-    return Kill(level=cast(Level, level))  # One vocabulary: the ladder's.
+    return Kill(level=cast(Level, level))  # Policies and kill orders use the same level names.
 
 
 def _stamp_of(path: Path) -> tuple[int, int] | None:
     try:
-        found = path.stat()
+        status = path.stat()
     except FileNotFoundError:
         return None
-    return found.st_mtime_ns, found.st_ino
+    return status.st_mtime_ns, status.st_ino

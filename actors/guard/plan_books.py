@@ -1,8 +1,8 @@
 """Finds the rules of the plan that a message works for (`aip/governance/policy/plan_rules.py`).
 
-The label `PLAN_RULES` has a run and the digest of its rules. A process on the control node reads unknown rules from the run's
+The label `PLAN_RULES` holds a run and the digest of its rules. A process on the control node reads unknown rules from the run's
 specification. A cell may be on another node, so it asks the orchestrator before its turn begins. If an update has replaced the
-rules meanwhile, the new ones hold. A message whose rules cannot be had is refused.
+rules meanwhile, the new ones apply. A message whose rules cannot be loaded is refused.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ RUNS_MAX = 4_096  # The rules of this many runs are remembered.
 
 class PlanBooks:
     def __init__(self, home: Home) -> None:
-        self.fetch: Callable[[str], Awaitable[bytes]] | None = None  # Set in a cell. It takes a run.
+        # Fetches a run's rules. Set only in a cell.
+        self.fetch: Callable[[str], Awaitable[bytes]] | None = None
         self._home = home
         self._known: SizedCache[str, tuple[str, PlanRules]] = SizedCache(CACHED_BYTES_MAX)  # By digest.
-        self._fetched: dict[
-            str, str
-        ] = {}  # By run, the digest that came last: for work from before an update.
+        # The last digest fetched for each run, used for work that began before an update.
+        self._fetched: dict[str, str] = {}
 
     def add(self, encoded: bytes) -> tuple[str, PlanRules]:
-        found = rules_digest(encoded), decode_rules(encoded)
-        self._known.put(found[0], found, ENTRY_BYTES + len(encoded))
-        return found
+        entry = rules_digest(encoded), decode_rules(encoded)
+        self._known.put(entry[0], entry, ENTRY_BYTES + len(encoded))
+        return entry
 
     async def load(self, label: str) -> None:
         run, _, digest = label.partition(" ")
@@ -45,28 +45,28 @@ class PlanBooks:
                 del self._fetched[next(iter(self._fetched))]
 
     def get(self, label: str) -> tuple[str, PlanRules]:
-        """The digest and the rules. Raises `Unavailable` and `NotFound`."""
+        """Return the digest and the rules for a label. Raises `Unavailable` and `NotFound`."""
         run, _, digest = label.partition(" ")
-        if found := self._known.get(digest):
-            return found
+        if entry := self._known.get(digest):
+            return entry
         if self.fetch is None:
             return self.add(stored_rules(self._home, run)[1])
-        if found := self._known.get(self._fetched.get(run, "")):
-            return found
+        if entry := self._known.get(self._fetched.get(run, "")):
+            return entry
         raise Unavailable(f"the rules of the plan of {run[:80]} are not loaded", hint="try again")
 
 
 def stored_rules(home: Home, run: str) -> tuple[str, bytes]:
-    """The project of a run, and the rules that its plan has now. Raises `NotFound`."""
+    """Return a run's project and the current rules of its plan. Raises `NotFound`."""
     from ..records.run_spec import spec_version
 
-    if not RUN.match(run):  # It becomes a folder name, and comes from a cell.
+    if not RUN.match(run):  # The name comes from a cell and is used as a folder name.
         raise NotFound("there is no such run")
     return _read(home, run, spec_version(home, run))
 
 
 def current_label(home: Home, run: str) -> str:
-    """The label for work of this run that begins or goes on now; "" if it has no rules, or is no longer kept."""
+    """Return the rules label for a run's work that starts or resumes now, or "" if the run has no rules or was removed."""
     try:
         encoded = stored_rules(home, run)[1] if run else b""
     except NotFound:

@@ -44,7 +44,7 @@ RESERVED = "aip."
 OPEN = frozenset({"aip.start", "aip.describe"})
 PERSONS = frozenset({"run", "client"})  # Senders that act for a person.
 ERASE, ADMIN = "erase", "admin"
-KNOWN_MAX = 100_000  # Addresses that were found to be well-formed, with their projects.
+KNOWN_MAX = 100_000  # The most cached well-formed addresses, each with its project.
 
 Void = Callable[[Envelope, int], Killed | None]  # Whether a kill order revoked credentials of an epoch.
 
@@ -73,18 +73,18 @@ class PrincipalCheck:
 
     def peek(self, envelope: Envelope, now: float) -> Denied | Killed | None:
         sender = envelope.sender
-        theirs = self._senders.get(sender)
-        if theirs is None:
+        sender_project = self._senders.get(sender)
+        if sender_project is None:
             kind, _, key = sender.partition("/")
             if not TYPE.match(kind) or not KEY.match(key):
                 return Denied(f"the sender {sender!r} is no principal")
-            theirs = _remember(self._senders, sender)
+            sender_project = _remember(self._senders, sender)
         recipient, tenant = envelope.recipient, envelope.tenant
-        its = self._recipients.get(recipient)
-        if its is None:
-            its = _remember(self._recipients, recipient)
-        is_apart = its != tenant or (theirs and theirs != tenant)
-        if is_apart and (refusal := _refusal(envelope, theirs, its)) is not None:
+        its_project = self._recipients.get(recipient)
+        if its_project is None:
+            its_project = _remember(self._recipients, recipient)
+        is_apart = its_project != tenant or (sender_project and sender_project != tenant)
+        if is_apart and (refusal := _refusal(envelope, sender_project, its_project)) is not None:
             return refusal
         if envelope.capability.startswith(RESERVED) and envelope.capability not in OPEN:
             return Denied(f"{envelope.capability} is not for agents to call")
@@ -96,7 +96,7 @@ class PrincipalCheck:
         return None
 
     def _may_reach(self, envelope: Envelope, owner: str) -> bool:
-        """Whether a message with a valid credential, or with none, may reach a conversation of `owner`."""
+        """Return whether a message with a valid credential, or with none, may reach a conversation of `owner`."""
         claims = self._credentials.of(envelope).claims
         if owner == owner_name(claims.person):
             return True
@@ -110,7 +110,7 @@ class PrincipalCheck:
         )
 
     def _unproven(self, envelope: Envelope, now: float) -> Denied | Killed | None:
-        """The reason why the credential of this message is invalid, if it is."""
+        """Return the reason why this message's credential is invalid, or None."""
         try:
             credential = self._credentials.verify(envelope.credential)
         except CredentialInvalid as refusal:
@@ -139,7 +139,7 @@ class PrincipalCheck:
 
 
 def names_of(address: str) -> frozenset[str]:
-    """The names for an agent in `may`: its name in the plan, its type, and its class."""
+    """Return the names by which `may` can refer to an agent: its name in the plan, its type and its class."""
     return frozenset({name_in_plan(address), base_type(address), plain_type(address)} - {""})
 
 

@@ -1,11 +1,11 @@
-"""One attempt of a call, under the rules that remember (docs/guides/rules.md; `aip/governance/policy/rule_memory.py`).
+"""Evaluates stateful rules for one attempt of a call (docs/guides/rules.md; `aip/governance/policy/rule_memory.py`).
 
     fetch ──► verdicts ──► the policy, approvals ──┬─► refused
       ▲                                            └─► reserve ──► the call ──► succeeded, failed
       └──────────── another call has changed a verdict ──┘
 
-A call that is refused reserves nothing, so a large one that waits for an approval stops no small one. Rules that only log never
-stop a call, also if the memory cannot be reached. A sum that has grown beyond its approval counts as a changed verdict.
+A refused call reserves nothing, so a large call that waits for an approval blocks no small one. Log-only rules never stop a
+call, even if the memory is unreachable. A sum that has grown beyond its approved total counts as a changed verdict.
 """
 
 from __future__ import annotations
@@ -57,11 +57,10 @@ from aip.runtime.waits import CANCEL, RuleTotal
 from .rule_conditions import failed, verdict_of
 from .rule_needs import Listed, Needs, list_name
 
-AMOUNT_MAX = 10**12  # Of one call.
-VALUE_BYTES_MAX = (
-    64 * 1024
-)  # Of the arguments of an earlier call, and of its result. A condition on a larger one fails.
-KNOWN_MAX = 2_000  # Values of one result.
+AMOUNT_MAX = 10**12  # The largest amount that one call may add to a sum.
+# The limit for an earlier call's stored arguments, and for its result. A condition on a larger value fails.
+VALUE_BYTES_MAX = 64 * 1024
+KNOWN_MAX = 2_000  # The most known values remembered from one result.
 UNSEEN = "unseen"  # Marks an earlier call that may have succeeded.
 SHOWN_CHARS_MAX = 80
 _PERIODS = {"day": PER_DAY, "month": PER_MONTH, "ever": ""}
@@ -85,7 +84,7 @@ class Call(NamedTuple):
 
 
 def is_typed(envelope: Envelope) -> bool:
-    """Whether a call comes straight from a client, or through a service: not from an agent, a task or a trigger."""
+    """Return whether a call comes from a client, directly or through a service, and not from an agent, task or trigger."""
     labels = dict(envelope.labels)
     if envelope.chain or labels.keys() & {"attempt", RELAYED, CANCEL}:
         return False
@@ -96,7 +95,7 @@ def is_typed(envelope: Envelope) -> bool:
 
 
 class CallRecall:
-    """A `Recall`. `uncounted` says why the call must not start although no condition forbids it."""
+    """Implements `Recall` for one call. `uncounted` is the reason to refuse a call whose amount could not be computed."""
 
     def __init__(self, memory: Memory, needs: Needs, call: Call, rules: Sequence[Rule]) -> None:
         self._memory, self._needs, self._call, self._rules = memory, needs, call, rules
@@ -110,13 +109,13 @@ class CallRecall:
         )
         repeat = [call.callee.repeat] if call.callee.repeat else []
         self._reservation, self._attempt = digest(self._id, envelope.payload, *repeat), os.urandom(8).hex()
-        self._is_clean_up = CANCEL in dict(envelope.labels)  # It only ends work.
-        self._only_logs = all(one.mode == "log" for one in rules)
-        self._sums: dict[str, Sum] = {}  # These four by the id of a rule.
+        self._is_clean_up = CANCEL in dict(envelope.labels)  # A clean-up only ends work.
+        self._only_logs = all(rule.mode == "log" for rule in rules)
+        self._sums: dict[str, Sum] = {}  # This dict and the next three are keyed by rule id.
         self._demands: dict[str, list[Demand]] = {}
         self._lookups: dict[str, list[tuple[Listed, Lookup]]] = {}
         self._verdicts: dict[str, Verdict] = {}
-        self._approved: dict[str, int] = {}  # By the key of a sum, the most that approvers have seen.
+        self._approved: dict[str, int] = {}  # For each sum's key, the largest total that approvers have seen.
         self._recalled = Recalled({}, [], [], {})
         self._query = Query("", "", "", False, (), (), ())
 
@@ -129,17 +128,17 @@ class CallRecall:
         return bool(self._query.sums)
 
     def verdict(self, rule: Rule) -> Verdict | None:
-        """None for a rule that the policy has got since `fetch`."""
+        """Return a rule's verdict, or None if the rule was added to the policy after `fetch`."""
         return self._verdicts.get(rule.id) if rule in self._rules else None
 
     def totals(self) -> tuple[RuleTotal, ...]:
-        known = self._recalled.totals
+        totals = self._recalled.totals
         return tuple(
-            RuleTotal(rule.id, found.key, cast("Any", found.period), found.amount, known[found.key])
+            RuleTotal(rule.id, entry.key, cast("Any", entry.period), entry.amount, totals[entry.key])
             for rule in self._rules
             if (rule.then, rule.mode) == ("approval", "enforce")
-            and (found := self._sums.get(rule.id))
-            and found.key in known
+            and (entry := self._sums.get(rule.id))
+            and entry.key in totals
         )
 
     def approve_up_to(self, key: str, total: int) -> None:
@@ -152,7 +151,7 @@ class CallRecall:
         if isinstance(prompt, str) and self.scope["person"]["kind"] in ("person", ""):
             text, labels = origin.typed_text(prompt), dict(self._call.envelope.labels)
             key = turn_mark(labels["message"]) if "message" in labels else digest(text)
-            items: Items = [(TYPED, one, None) for one in labels.get(REPLACED, "").split()]
+            items: Items = [(TYPED, mark, None) for mark in labels.get(REPLACED, "").split()]
             items.append((TYPED, key, encode(text)))
             await self._change(items, conversation=conversation_name(self._tenant, session))
 
@@ -173,7 +172,7 @@ class CallRecall:
             self._call.callee.acts_once,
             tuple(dict.fromkeys(self._sums.values())),
             tuple(lookup for lookups in self._lookups.values() for _, lookup in lookups),
-            tuple({_wanted(one): None for demands in self._demands.values() for one in demands}),
+            tuple({_wanted(demand): None for demands in self._demands.values() for demand in demands}),
             self._call.callee.only_admits,
         )
         try:
@@ -181,7 +180,7 @@ class CallRecall:
         except AIPError as error:
             if not self._only_logs:
                 raise
-            self._verdicts, self._lookups = {one.id: failed(one, error) for one in self._rules}, {}
+            self._verdicts, self._lookups = {rule.id: failed(rule, error) for rule in self._rules}, {}
         else:
             self._verdicts |= self._judged(self._recalled.totals)
 
@@ -196,29 +195,28 @@ class CallRecall:
             self._demands[rule.id] = [
                 *origin.demands(rule.origin, arguments, defaults, self._needs.kinds(rule))
             ][: origin.VALUES_MAX + 1]
-        self._lookups[rule.id] = [(one, self._lookup(one)) for one in self._needs.of(rule).lists]
+        self._lookups[rule.id] = [(listed, self._lookup(listed)) for listed in self._needs.of(rule).lists]
 
     def _sum_of(self, rule: Rule) -> Sum:
         total, is_validated = rule.total, self._call.callee.is_validated
         assert total is not None
         amount = value_strictly(total.of, self.scope, is_validated=is_validated)
-        if (
-            type(amount) not in (int, float) or not 0 <= amount <= AMOUNT_MAX
-        ):  # A negative one would make room.
+        # A negative amount would lower the sum.
+        if type(amount) not in (int, float) or not 0 <= amount <= AMOUNT_MAX:
             raise UsageError(f"`{total.of}` is {amount!r:.40}, and no number from 0 to {AMOUNT_MAX:,}")
         group = {"conversation": self._conversation, "person": folded(self._person), "project": ""}
-        for text in (one for one in total.by if one not in group):
+        for text in (key for key in total.by if key not in group):
             value = value_strictly(text, self.scope, is_validated=is_validated)
             if not isinstance(value, str | int | float):
                 raise UsageError(f"`{text}` is no text and no number, so it names no sum")
-            # The tool may take `C17 ` for `c17`, and one sum for both is the safe side.
+            # The tool may treat `C17 ` as `c17`, so it is safer to count both in one sum.
             group[text] = " ".join(unicodedata.normalize("NFKC", written(value)).casefold().split())
         name = (
             self._tenant,
             sorted(rule.capability),
             total.of,
             total.per,
-            {one: group[one] for one in total.by},
+            {key: group[key] for key in total.by},
             *filter(None, [rule.plan]),
         )
         period, millionths = _PERIODS[total.per], in_millionths(amount)
@@ -227,9 +225,9 @@ class CallRecall:
 
     def _lookup(self, listed: Listed) -> Lookup:
         values = []
-        for path, given in listed.joins:
+        for path, scope_path in listed.joins:
             value: Any = self.scope
-            for name in given:
+            for name in scope_path:
                 value = value.get(name) if isinstance(value, dict) else None
             if type(value) not in (str, int, float):
                 return Lookup(list_name(listed.root, listed.tool))
@@ -237,16 +235,16 @@ class CallRecall:
         return Lookup(list_name(listed.root, listed.tool), tuple(values))
 
     def _judged(self, totals: dict[str, int]) -> dict[str, Verdict]:
-        found, verdicts = iter(self._recalled.found), {}
+        results, verdicts = iter(self._recalled.found), {}
         vouched = dict(zip(self._query.wanted, self._recalled.vouched, strict=True))
-        for rule in (one for one in self._rules if one.id in self._lookups):
+        for rule in (candidate for candidate in self._rules if candidate.id in self._lookups):
             scope, note, failure = dict(self.scope), "", None
             for listed, lookup in self._lookups[rule.id]:
-                calls = next(found)
+                calls = next(results)
                 read = scope.setdefault(listed.root, {})[listed.tool] = [
                     *map(msgspec.msgpack.decode, calls.calls)
                 ]
-                if any(UNSEEN in one for one in read):
+                if any(UNSEEN in call for call in read):
                     failure = UsageError(
                         f"AIP has not seen the result of a call of {listed.tool}: let the framework run that tool, "
                         "in a durable capability, and let it return plain data"
@@ -288,9 +286,9 @@ class CallRecall:
             await self._change(items)
             return True
         verdicts = {
-            self._needs.of(one).digest: holds
-            for one in self._rules
-            if (holds := self._verdicts[one.id].holds) is not None
+            self._needs.of(rule).digest: holds
+            for rule in self._rules
+            if (holds := self._verdicts[rule.id].holds) is not None
         }
         while True:
             actual = await self._change(
@@ -300,7 +298,7 @@ class CallRecall:
                 return True
             has_grown = any(actual[key] > most for key, most in self._approved.items())
             if has_grown or any(
-                one.holds != self._verdicts[name].holds for name, one in self._judged(actual).items()
+                verdict.holds != self._verdicts[name].holds for name, verdict in self._judged(actual).items()
             ):
                 await self._change([], Release(self._reservation, self._attempt))
                 return False
@@ -308,7 +306,7 @@ class CallRecall:
 
     async def succeeded(self, answer: bytes | None) -> None:
         call, items = self._call, Items()
-        # The call that carries it out continues this reservation.
+        # The call that performs the admitted action continues this reservation.
         more = [Wait(self._reservation, self._attempt)] if call.callee.only_admits and self._lookups else []
         if self._needs.keeps_result(call.concern, call.envelope.capability):
             results = [codec.decode(answer) if answer else None]
@@ -330,13 +328,13 @@ class CallRecall:
         more: list[Change] = []
         if self._query.sums and (not has_acted or (waits and not self._query.acts_once)):
             more.append((Wait if has_acted else Release)(self._reservation, self._attempt))
-        with suppress(AIPError):  # Then it stays counted, which is the safe side.
+        with suppress(AIPError):  # On failure the amount stays counted, which is the safe side.
             await self._change(
                 self._as_earlier(None, only_unseen=True) if self._call.callee.is_function else [], *more
             )
 
     def _as_earlier(self, entry: bytes | None, *, only_unseen: bool = False) -> Items:
-        """The same call again takes the place of the first, so a condition reads the newest result."""
+        """Return the items that record this as an earlier call. A repeat replaces the first, so conditions read the newest."""
         call = self._call
         if (name := list_name(EARLIER, call.envelope.capability)) not in self._needs.lists:
             return []
@@ -346,10 +344,10 @@ class CallRecall:
 
     def _entry(self, **more: Any) -> bytes:
         parts = {"agent": self._call.agent, "args": self.scope["args"], **more}
-        return encode({name: one for name, one in parts.items() if _fits(one)})
+        return encode({name: part for name, part in parts.items() if _fits(part)})
 
     async def _change(self, items: Items, *more: Change, conversation: str = "") -> dict[str, int] | None:
-        """None if nothing was changed."""
+        """Apply changes to the memory and return the resulting sums, or None if nothing was changed."""
         remembered = Remember(conversation or self._conversation, pseudonym(self._person), tuple(items))
         if self._is_clean_up or not (changes := [*more, remembered] if items else more):
             return None
@@ -369,18 +367,18 @@ def _wanted(demand: Demand) -> Wanted:
 
 
 def _unvouched(demands: Sequence[Demand], vouched: dict[Wanted, bool]) -> str:
-    """Why the origin of the arguments does not let a call pass; "" if it does."""
+    """Return why the origin of the arguments does not allow the call, or "" if it does."""
     if len(demands) > origin.VALUES_MAX:
         return f"it has more than {origin.VALUES_MAX} values to check"
-    for one in demands:
-        if not vouched[_wanted(one)]:
-            known = f"and is no known {' or '.join(one.kinds)}" if one.kinds else ""
-            return f"`{one.argument}` has {one.value[:SHOWN_CHARS_MAX]!r}, which the person has not typed {known}".rstrip()
-    return "" if any(one.is_whole for one in demands) else "no argument is typed by the person or known"
+    for demand in demands:
+        if not vouched[_wanted(demand)]:
+            known = f"and is no known {' or '.join(demand.kinds)}" if demand.kinds else ""
+            return f"`{demand.argument}` has {demand.value[:SHOWN_CHARS_MAX]!r}, which the person has not typed {known}".rstrip()
+    return "" if any(demand.is_whole for demand in demands) else "no argument is typed by the person or known"
 
 
 def _plain(result: Any) -> Any:
-    """A result as JSON. Most MCP tools and many functions answer with the text of an object."""
+    """Return a result as JSON data, parsing JSON text, which most MCP tools and many functions return."""
     result = codec.as_json(result)
     if isinstance(result, str) and result.lstrip().startswith(("{", "[")):
         with suppress(ValueError, RecursionError):

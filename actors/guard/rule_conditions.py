@@ -14,7 +14,8 @@ from aip.governance.policy.origin import ROLES
 from aip.governance.policy.rules import GROUPINGS, LISTS, Rule, RuleBook, Verdict, known_field
 from aip.governance.policy.spellings import texts_in
 
-SPELLINGS_MAX = 8  # Of the person's address in the arguments of one call. Each costs an evaluation.
+# The most spellings of the person's address in one call's arguments. Each costs an evaluation.
+SPELLINGS_MAX = 8
 ROOTS, REMEMBERED = ("args", "person", "now"), ("total", *LISTS)
 PERSON = ("id", "kind", "issuer", "roles", "attributes")
 HINT = (
@@ -31,7 +32,7 @@ def check_conditions(bundle: Bundle) -> None:
 
 def check_book(book: RuleBook) -> None:
     for kind, fields in book.untrusted.known.items():
-        if kind in ROLES or not all(known_field(one)[0] for one in fields):
+        if kind in ROLES or not all(known_field(field)[0] for field in fields):
             raise BundleRejected(
                 f"invalid `untrusted.known.{kind}`",
                 hint=f"use another name than {', '.join(ROLES)}, and write each field as TOOL.result.FIELD",
@@ -52,7 +53,7 @@ def _check_rule(rule: Rule, book: RuleBook) -> None:
             problem, hint="write both `total: {of: args.usd, by: person, per: day}` and `when: total > 500`"
         )
     if rule.total:
-        _names_in((rule.total.of, *(one for one in rule.total.by if one not in GROUPINGS)), ROOTS)
+        _names_in((rule.total.of, *(key for key in rule.total.by if key not in GROUPINGS)), ROOTS)
     if rule.origin is not None and rule.then != "allow":
         raise UsageError(f"`origin` has no effect with `then: {rule.then}`", hint="write `then: allow`")
     roles = (*ROLES, *book.untrusted.known)
@@ -70,9 +71,9 @@ def _check_rule(rule: Rule, book: RuleBook) -> None:
 
 
 def _names_in(texts: Iterable[str], allowed: Collection[str]) -> set[str]:
-    from aip.orchestration.conditions import compiled  # Policies without rules do without its engine.
+    from aip.orchestration.conditions import compiled  # Policies without rules do not need this engine.
 
-    paths = [one.path for text in filter(None, texts) for one in compiled(text).references]
+    paths = [reference.path for text in filter(None, texts) for reference in compiled(text).references]
     for root, *rest in paths:
         is_unknown = (root == "person" and rest and rest[0] not in PERSON) or (root in LISTS and not rest)
         if root not in allowed or is_unknown:
@@ -92,9 +93,10 @@ def failed(rule: Rule, error: AIPError) -> Verdict:
 
 
 def _applies(rule: Rule, scope: Mapping[str, Any], is_validated: bool) -> bool:
-    """Whether a rule applies, whatever capitals its conditions have in the person's address.
+    """Return whether a rule applies, regardless of how its conditions capitalise the person's address.
 
-    A spelling counts if its result differs from that of an unlisted one. Those in the arguments only make a rule stricter.
+    A spelling counts if its result differs from that of a spelling that the rule does not mention. Spellings in the arguments
+    can only make a rule stricter.
     """
     from aip.orchestration.strict_conditions import holds_strictly
 
@@ -102,13 +104,13 @@ def _applies(rule: Rule, scope: Mapping[str, Any], is_validated: bool) -> bool:
     own = person.get("id", "")
 
     def holds_for(text: str, id: str) -> bool:
-        asked = scope if id == own else {**scope, "person": {**person, "id": id}}
-        return holds_strictly(text, asked, is_validated=is_validated)
+        variables = scope if id == own else {**scope, "person": {**person, "id": id}}
+        return holds_strictly(text, variables, is_validated=is_validated)
 
     def holds(text: str, id: str) -> bool:
         ids = spellings_by(address_parts([text]), id) if "@" in id else [id]
-        found = {holds_for(text, one) for one in dict.fromkeys((id, ids[-1]))}
-        return found.pop() if len(found) == 1 else not holds_for(text, unlisted_spelling([id, *ids]))
+        results = {holds_for(text, spelling) for spelling in dict.fromkeys((id, ids[-1]))}
+        return results.pop() if len(results) == 1 else not holds_for(text, unlisted_spelling([id, *ids]))
 
     def applies(id: str) -> bool:
         conditions = (rule.when, True), (rule.unless, False)
@@ -123,11 +125,11 @@ def _applies(rule: Rule, scope: Mapping[str, Any], is_validated: bool) -> bool:
 
 
 def _spellings_in(arguments: Any, id: str) -> list[str]:
-    """The other spellings of an id that are arguments, whole or as a bare address. Raises `UsageError`."""
+    """Return the other spellings of an id that occur as arguments, in full or as a bare address. Raises `UsageError`."""
     ids = (id[: -len(text)] + text for text in texts_in(arguments) if len(text) <= len(id) and "@" in text)
-    found = sorted({one for one in ids if one != id and is_same(one, id)})
-    if len(found) > SPELLINGS_MAX:
+    spellings = sorted({spelling for spelling in ids if spelling != id and is_same(spelling, id)})
+    if len(spellings) > SPELLINGS_MAX:
         raise UsageError(
-            f"the arguments spell the person's address in {len(found):,} ways, limit {SPELLINGS_MAX}"
+            f"the arguments spell the person's address in {len(spellings):,} ways, limit {SPELLINGS_MAX}"
         )
-    return found
+    return spellings

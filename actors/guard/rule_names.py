@@ -1,4 +1,4 @@
-"""Finds the tools and arguments that rules name, and that no known agent has. A rule on a wrong name would miss silently."""
+"""Finds tools and arguments that rules name but no known agent has. A rule with a wrong name would silently never match."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from .rule_needs import Needs
 
 
 class KnownTool(NamedTuple):
-    names: tuple[str, ...]  # Of its agent.
+    names: tuple[str, ...]  # The names of the tool's agent.
     capability: str
-    described: Mapping[str, Any]  # As in a manifest.
+    described: Mapping[str, Any]  # The capability's entry in a manifest.
 
     @property
     def arguments(self) -> Mapping[str, Any] | None:
-        """Their schemas by name; None if it takes any."""
+        """Return the schemas of the arguments by name, or None if the tool accepts any arguments."""
         schema = self.described.get("input") or {}
         return None if schema.get("additionalProperties") else schema.get("properties")
 
@@ -36,30 +36,34 @@ SERVERS = "tools."
 
 
 def patterns_of(book: RuleBook) -> list[tuple[str, str]]:
-    """Each pattern of a capability, after the place that has it."""
+    """Return each capability pattern in the rules as (place where it occurs, pattern)."""
     untrusted = book.untrusted
-    listed = [(f"the rule {one.name}", one.capability) for one in book.rules]
+    listed = [(f"the rule {rule.name}", rule.capability) for rule in book.rules]
     listed += [
         (f"`untrusted.{key}`", getattr(untrusted, key)) for key in ("sources", "trusted", "writes", "reads")
     ]
     listed += [
-        (f"`untrusted.known.{kind}`", tuple(known_field(one)[0] for one in fields))
+        (f"`untrusted.known.{kind}`", tuple(known_field(field)[0] for field in fields))
         for kind, fields in untrusted.known.items()
     ]
     return [(place, pattern) for place, patterns in listed for pattern in patterns]
 
 
 def unknown_server_tools(book: RuleBook, tools: Sequence[KnownTool]) -> list[str]:
-    """The patterns that name a tool of an MCP server, and none of `tools`. Only the running server knows its tools."""
+    """Return the patterns for MCP server tools that match none of `tools`. Only a running server knows its tools."""
     return sorted(
-        {one for _, one in patterns_of(book) if one.startswith(SERVERS) and not _named(tools, [one])}
+        {
+            pattern
+            for _, pattern in patterns_of(book)
+            if pattern.startswith(SERVERS) and not _named(tools, [pattern])
+        }
     )
 
 
 def unknown_names(book: RuleBook, tools: Sequence[KnownTool], unchecked: Sequence[str] = ()) -> Iterator[str]:
-    """A warning for each name that `tools` lack. A pattern in `unchecked` gets one only if it looks like a typo."""
-    agents = [KnownAgent(one.names, (one.capability,)) for one in tools]
-    near = {one.message: f"; {one.suggestion}" for one in typos(book, agents)}
+    """Yield a warning for each name that `tools` lack. A pattern in `unchecked` is reported only if it looks like a typo."""
+    agents = [KnownAgent(tool.names, (tool.capability,)) for tool in tools]
+    near = {typo.message: f"; {typo.suggestion}" for typo in typos(book, agents)}
     needs = Needs(book)
     for place, pattern in patterns_of(book):
         known = [*tools, *PROXY_CALLS] if pattern.startswith("models.") else tools
@@ -69,36 +73,39 @@ def unknown_names(book: RuleBook, tools: Sequence[KnownTool], unchecked: Sequenc
                 yield message + near.get(message, "")
     for rule in book.rules:
         yield from _unknown_arguments(rule, _named(tools, rule.capability), dict(_arguments_of(rule)))
-        for one in needs.of(rule).lists:
-            if found := _named(tools, [one.tool]):
-                joined = {path[1]: False for path, _ in one.joins if path[0] == "args" and len(path) > 1}
-                yield from _unknown_arguments(rule, found, joined)
+        for listed in needs.of(rule).lists:
+            if matches := _named(tools, [listed.tool]):
+                joined = {path[1]: False for path, _ in listed.joins if path[0] == "args" and len(path) > 1}
+                yield from _unknown_arguments(rule, matches, joined)
             else:
-                message = f"`{one.root}.{one.tool}` of the rule {rule.name} matches no known capability"
+                message = f"`{listed.root}.{listed.tool}` of the rule {rule.name} matches no known capability"
                 yield "; ".join(
-                    filter(None, (message, nearest(one.tool, [tool.capability for tool in tools])))
+                    filter(None, (message, nearest(listed.tool, [tool.capability for tool in tools])))
                 )
 
 
 def _named(tools: Sequence[KnownTool], patterns: Sequence[str]) -> list[KnownTool]:
-    return [one for one in tools if restricts(patterns, one.names, one.capability)]
+    return [tool for tool in tools if restricts(patterns, tool.names, tool.capability)]
 
 
 def _arguments_of(rule: Rule) -> Iterator[tuple[str, bool]]:
-    """Each argument that a rule reads, and whether the rule can do without it. The later word on one counts."""
-    summed = (rule.total.of, *(one for one in rule.total.by if one not in GROUPINGS)) if rule.total else ()
+    """Yield each argument that a rule reads, and whether it is optional. The last entry for an argument wins."""
+    summed = (rule.total.of, *(key for key in rule.total.by if key not in GROUPINGS)) if rule.total else ()
     references = [
-        one for text in (rule.when, rule.unless, *summed) if text for one in compiled(text).references
+        reference
+        for text in (rule.when, rule.unless, *summed)
+        if text
+        for reference in compiled(text).references
     ]
     yield from ((name, True) for name in rule.origin or ())
-    for one in sorted(references, key=lambda one: one.tested):
-        if one.path[0] == "args" and len(one.path) > 1:
-            yield one.path[1], one.tested
+    for reference in sorted(references, key=lambda ref: ref.tested):
+        if reference.path[0] == "args" and len(reference.path) > 1:
+            yield reference.path[1], reference.tested
 
 
 def _unknown_arguments(rule: Rule, tools: Sequence[KnownTool], read: Mapping[str, bool]) -> Iterator[str]:
     for name, is_optional in read.items():
-        lacking = [one for one in tools if one.arguments is not None and name not in one.arguments]
+        lacking = [tool for tool in tools if tool.arguments is not None and name not in tool.arguments]
         if lacking and (not is_optional or len(lacking) == len(tools)):
             known = [*(lacking[0].arguments or ())]
             cure = nearest(name, known) or f"it has {', '.join(known) or 'none'}"

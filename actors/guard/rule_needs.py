@@ -1,7 +1,7 @@
 """Finds the sums and lists that the conditions of rules read from their memory.
 
-`earlier.order.exists(one, one.args.id == args.order && …)` can hold only for calls with that id. Only those are fetched, so a
-decision costs the same however long its conversation is.
+`earlier.order.exists(one, one.args.id == args.order && …)` can be true only for calls with that id. Only those calls are
+fetched, so the cost of a decision does not grow with its conversation.
 """
 
 from __future__ import annotations
@@ -26,30 +26,32 @@ class Listed(NamedTuple):
 
     root: str
     tool: str
-    # If any: only calls count that have, at the first path of a pair, the value of the second.
+    # Pairs of (path in an earlier call, path in the current scope). If there are any, only calls with equal values count.
     joins: tuple[tuple[Path, Path], ...]
 
 
 class RuleNeeds(NamedTuple):
     remembers: bool
     lists: tuple[Listed, ...]
-    digest: str  # Of all that its verdict depends on.
+    digest: str  # The digest of everything in the rule that its verdict depends on.
 
 
 class Needs:
     def __init__(self, book: RuleBook) -> None:
-        self._of = {one.id: _needs_of(one) for one in book.rules}
-        self.lists = {list_name(one.root, one.tool) for needs in self._of.values() for one in needs.lists}
-        self.has_origins = any(one.origin is not None for one in book.rules)
+        self._of = {rule.id: _needs_of(rule) for rule in book.rules}
+        self.lists = {
+            list_name(listed.root, listed.tool) for needs in self._of.values() for listed in needs.lists
+        }
+        self.has_origins = any(rule.origin is not None for rule in book.rules)
         self._kinds = tuple(book.untrusted.known), tuple(book.plan_untrusted.known)
-        self.remembers = any(one.remembers for one in self._of.values())
-        self.only_logs = all(one.mode == "log" for one in book.rules if self.of(one).remembers)
+        self.remembers = any(needs.remembers for needs in self._of.values())
+        self.only_logs = all(rule.mode == "log" for rule in book.rules if self.of(rule).remembers)
 
     def of(self, rule: Rule) -> RuleNeeds:
         return self._of[rule.id]
 
     def kinds(self, rule: Rule) -> tuple[str, ...]:
-        """The kinds of known values that count for a rule: those of its own file."""
+        """Return the kinds of known values that count for a rule, which are those defined in the rule's own file."""
         return self._kinds[bool(rule.plan)]
 
     def keeps_result(self, concern: Concern, capability: str) -> bool:
@@ -59,7 +61,7 @@ class Needs:
         return list_name(DENIED, capability) in self.lists
 
     def is_listed(self, concern: Concern, capability: str) -> bool:
-        """Whether later calls need to know of a call of this capability."""
+        """Return whether calls of this capability must be remembered for later calls."""
         return self.keeps_result(concern, capability) or self.keeps_denials(capability)
 
 
@@ -70,22 +72,24 @@ def list_name(root: str, tool: str) -> str:
 def _needs_of(rule: Rule) -> RuleNeeds:
     try:
         expressions = [compiled(text) for text in (rule.when, rule.unless) if text]
-    except AIPError:  # Each evaluation fails with this error.
+    except AIPError:  # Each evaluation will report this error.
         expressions = []
-    paths = (one.path for expression in expressions for one in expression.references)
+    paths = (reference.path for expression in expressions for reference in expression.references)
     read = Counter(path[:2] for path in paths if path[0] in LISTS and len(path) > 1)
-    joins = [join for one in expressions if one.tree for join in _joins(one.tree, frozenset())]
+    joins = [
+        join for expression in expressions if expression.tree for join in _joins(expression.tree, frozenset())
+    ]
     lists = []
     for (root, tool), count in read.items():
-        own = tuple(pair for name, pair in joins if name == (root, tool))
-        lists.append(Listed(root, tool, own if len(own) == count else ()))
+        pairs = tuple(pair for name, pair in joins if name == (root, tool))
+        lists.append(Listed(root, tool, pairs if len(pairs) == count else ()))
     parts = rule.capability, rule.when, rule.unless, msgspec.to_builtins(rule.total), rule.origin, rule.then
     remembers = bool(lists or rule.total) or rule.origin is not None
     return RuleNeeds(remembers, tuple(lists), digest(*parts, *filter(None, [rule.plan])))
 
 
 def _joins(node: Node, bound: frozenset[str]) -> Iterator[tuple[Path, tuple[Path, Path]]]:
-    """For each macro that selects calls by an argument: its list, the path in a call, and that in the scope."""
+    """Yield (list, (path in a call, path in the scope)) for each macro that selects earlier calls by an argument."""
     if node.kind == "macro":
         selects = node.name in ("exists", "exists_one", "filter")
         listed, inner = path_of(node.children[0], bound), bound | {node.variable}
@@ -105,7 +109,7 @@ def _joins(node: Node, bound: frozenset[str]) -> Iterator[tuple[Path, tuple[Path
 
 
 def _equalities(node: Node) -> Iterator[tuple[Node, ...]]:
-    """The sides of each `==` without which a condition is false."""
+    """Yield the two sides of each `==` that must hold for the condition to be true."""
     if (node.kind, node.name) == ("binary", "&&"):
         for child in node.children:
             yield from _equalities(child)

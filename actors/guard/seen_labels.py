@@ -1,4 +1,4 @@
-"""The labels of the data that the work behind a message has seen, over all of its sessions (`aip/runtime/guard/sessions.py`)."""
+"""Tracks the data labels that a message's work has seen, across all its sessions (`aip/runtime/guard/sessions.py`)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from aip.governance.session_labels import SessionLabels
 from aip.runtime.envelope import Envelope
 from aip.runtime.guard.sessions import sessions_of
 
-CACHED_MAX = 10_000  # Conversations that are at work in one process between two new labels.
+CACHED_MAX = 10_000  # The most cached conversations. Any new label clears the cache.
 
 
 class SeenLabels:
@@ -20,7 +20,7 @@ class SeenLabels:
         self._cached: dict[tuple[str, ...], tuple[str, ...]] = {}
 
     def of(self, envelope: Envelope) -> tuple[str, ...]:
-        """The sorted labels of a message's sender. Raises `Corrupt`."""
+        """Return the sorted data labels that a message's sender has seen. Raises `Corrupt`."""
         run, conversation = envelope.run, envelope.conversation
         if run and conversation in ("", run):
             return self.store.seen(run)
@@ -31,11 +31,11 @@ class SeenLabels:
             run or (envelope.chain[0] if envelope.chain else envelope.sender),
             envelope.credential,
         )
-        if (found := self._cached.get(key)) is None:
+        if (cached := self._cached.get(key)) is None:
             own, wider = sessions_of(envelope)
             labels = {label for session in (*own, *wider) for label in self.store.seen(session)}
-            found = self._cached[key] = tuple(sorted(labels))
-        return found
+            cached = self._cached[key] = tuple(sorted(labels))
+        return cached
 
     def add(self, envelope: Envelope, labels: Sequence[str]) -> None:
         """Label a message's sender, durably. Raises `Corrupt`."""
@@ -46,12 +46,12 @@ class SeenLabels:
         try:
             self.store.add(session, tuple(labels), self._clock())
         except OSError as error:
-            raise Corrupt(f"what {session} has seen cannot be kept: {error}") from error
+            raise Corrupt(f"the labels of what {session} has seen cannot be kept: {error}") from error
 
     def pass_on(self, source: str, target: str) -> None:
-        """Give one session the labels of another, whose data it is about to get."""
+        """Copy the labels of one session to another that is about to receive its data."""
         self.add_to(target, self.store.seen(source))
 
     def pass_on_common(self, sources: Iterable[str], target: str) -> None:
-        """Label a session that gets a text which all of these have. A greeting, say, owes nothing to the secrets of one."""
-        self.add_to(target, sorted(set.intersection(*(set(self.store.seen(one)) for one in sources))))
+        """Give `target` the labels common to all `sources`, which share a text. So a shared greeting inherits no secret label."""
+        self.add_to(target, sorted(set.intersection(*(set(self.store.seen(source)) for source in sources))))

@@ -1,4 +1,4 @@
-"""Labels of data travel ahead of it: a process gets what sessions on another node have seen before it reads that node's messages.
+"""Synchronises data labels between nodes: a process fetches another node's labels before it reads that node's messages.
 
 On one node all processes share the facts (`aip/governance/session_labels.py`). Between nodes each call and each answer carries
 the sender's *position*: its node, and how many facts that node knows. A receiver that has fewer of them gets the rest from that
@@ -18,7 +18,11 @@ from aip.governance.session_labels import Fact, SessionLabels
 
 
 class LabelSync:
-    """`ask` gets a node's facts after so many. `folder` is shared by this node's processes, and ends with the platform."""
+    """Keeps this process's session labels up to date with other nodes.
+
+    `ask` fetches a node's facts after a given number. `folder` is shared by this node's processes, and lasts as long as the
+    platform.
+    """
 
     def __init__(
         self,
@@ -37,7 +41,7 @@ class LabelSync:
         return self._node, self.labels.count()
 
     async def catch_up(self, position: tuple[str, int]) -> None:
-        """Return when all facts of the other side are known here. Raises what the request raises."""
+        """Fetch the other node's facts up to `position`, unless they are known. Errors of the request propagate."""
         node, count = position
         if count <= self._known.get(node, 0) or node == self._node:
             return
@@ -46,11 +50,11 @@ class LabelSync:
             self.labels.merge(await self._ask(node, known))
             self._known[node] = max(count, self._known[node])
             if self._folder is not None:
-                with suppress(OSError):  # Without it the next process only asks for more.
+                with suppress(OSError):  # Without this file the next process only fetches more facts.
                     write_private(_file(self._folder, node), str(count), replace=True, sync=False)
 
     def _reached(self, node: str) -> int:
-        """How many facts of a node some process here has merged."""
+        """Return how many of a node's facts any process on this node has merged."""
         try:
             return int(_file(self._folder, node).read_bytes()) if self._folder is not None else 0
         except (OSError, ValueError):
@@ -58,4 +62,4 @@ class LabelSync:
 
 
 def _file(folder: Path, node: str) -> Path:
-    return folder / f"labels-{node.encode().hex()}"  # The name comes from another process.
+    return folder / f"labels-{node.encode().hex()}"  # Hex-encoded, since the name comes from another process.

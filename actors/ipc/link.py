@@ -51,8 +51,9 @@ OnRefusal = Callable[[PeerNotAuthenticated], None]
 
 _HEAD = struct.Struct("<IQBB")
 REQUEST, ANSWER, FAIL, CHALLENGE, PROOF, GOAWAY = range(6)
-PACKET_BYTES_MAX = 64 * 2**20  # A frame is at most 16 MiB; more than this is not one of ours.
-LAST_ANSWERS_S = 0.05  # Enough for the ack of a frame. Requests that wait for news would take seconds.
+PACKET_BYTES_MAX = 64 * 2**20  # A frame is at most 16 MiB, so a larger packet is invalid.
+# The grace time at close: enough to acknowledge a frame, but not for long polls, which take seconds.
+LAST_ANSWERS_S = 0.05
 
 _records = msgspec.msgpack.Encoder()
 _record = msgspec.msgpack.Decoder(ErrorRecord)
@@ -60,7 +61,7 @@ VISITOR_FILE = "visitor.key"
 
 
 class _PacketProtocol(asyncio.Protocol):
-    """Packets on a byte stream. Those that are written in one turn of the loop go out in one system call."""
+    """Frames packets on a byte stream. Packets written in one iteration of the loop are sent in one system call."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
@@ -95,7 +96,7 @@ class _PacketProtocol(asyncio.Protocol):
             self.transport.abort()
 
     def write(self, request: int, verb: int, method: bytes, payload: bytes, is_alone: bool = False) -> None:
-        """Send a packet. One that `is_alone` on its connection does not wait for others."""
+        """Send a packet. If it `is_alone` on its connection, it is sent at once instead of being batched."""
         if self.transport is not None and not self.transport.is_closing():
             head = _HEAD.pack(len(method) + len(payload), request, verb, len(method))
             if not self._outgoing:
@@ -161,10 +162,10 @@ class _ServerConnection(_PacketProtocol):
                 return
             PEER.set(self._peer)  # The task below inherits it.
             self._unanswered += 1
-            # Past the loop's task factory, which is for tasks of agents (`context_propagation.py`).
+            # Bypass the loop's task factory, which is meant for agents' tasks (`context_propagation.py`).
             self._tasks.add(asyncio.Task(self._handle(request, method, payload), loop=self._loop))
         elif verb == PROOF and self._verifier is not None and self._challenge:
-            challenge, self._challenge = self._challenge, b""  # It is good for one answer.
+            challenge, self._challenge = self._challenge, b""  # A challenge is valid for one proof only.
             try:
                 self._peer = self._verifier.enter(challenge, payload)
             except PeerNotAuthenticated as refusal:
@@ -183,7 +184,7 @@ class _ServerConnection(_PacketProtocol):
             if handler is None:
                 raise NotFound(f"no method {method!r} here")
             answer = await handler(payload)
-        except Exception as error:  # noqa: BLE001 - every failure of a handler is its caller's answer
+        except Exception as error:  # noqa: BLE001 - every handler error is sent to the caller
             self.write(request, FAIL, b"", _records.encode(_record_of(error)))
         else:
             self.write(request, ANSWER, b"", answer, self._unanswered == 1)
@@ -203,7 +204,7 @@ def _record_of(error: Exception) -> ErrorRecord:
 class Endpoint:
     """A server for named methods on a Unix socket. Opening it again at the same path takes the path over.
 
-    With a `verifier`, peers have to prove their identity; `on_refusal` is called for each request that is refused without.
+    With a `verifier`, peers must prove their identity, and `on_refusal` is called for each request refused for lack of proof.
     """
 
     def __init__(
@@ -226,7 +227,7 @@ class Endpoint:
         fresh.unlink(missing_ok=True)
         loop = asyncio.get_running_loop()
         self._server = await loop.create_unix_server(lambda: _ServerConnection(self), str(fresh))
-        os.replace(fresh, path)  # At any time there is a listener: the old one or the new one.
+        os.replace(fresh, path)  # The atomic rename ensures that there is always a listener, old or new.
         self.path = path
 
     def abort(self) -> None:
@@ -237,7 +238,7 @@ class Endpoint:
             connection._abort()
 
     async def close(self) -> None:
-        """Take no more requests. Those that were read have `LAST_ANSWERS_S` to end, and are cancelled then."""
+        """Stop accepting requests. Running requests get `LAST_ANSWERS_S` to finish, and are then cancelled."""
         if self._server is not None:
             self._server.close()
         if self.path is not None:
@@ -252,11 +253,12 @@ class Endpoint:
             for task in list(self._tasks):
                 task.cancel()
             for connection in connections:
-                connection.close()  # Else the callers of cancelled requests would wait as long as this process lives.
+                # Otherwise callers of cancelled requests would wait until this process exits.
+                connection.close()
 
 
 class Connection(_PacketProtocol):
-    """The client's end of a connection. `exchange` may run many times at once. Without a `prover` its identity is a client's."""
+    """The client's end of a connection. `exchange` may run concurrently. Without a `prover` it authenticates as a client."""
 
     def __init__(self, path: Path, prover: PeerProver | None) -> None:
         super().__init__()
@@ -272,16 +274,17 @@ class Connection(_PacketProtocol):
     async def connect(cls, path: Path, prover: PeerProver | None = None) -> Connection:
         prover = prover or client_prover(path.parent)
         try:
-            _, line = await asyncio.get_running_loop().create_unix_connection(
+            _, connection = await asyncio.get_running_loop().create_unix_connection(
                 lambda: cls(path, prover), str(path)
             )
         except OSError as error:
             raise NotSent(f"{path.name}: {error.strerror or error}") from None
-        return line
+        return connection
 
     async def exchange(self, method: str, payload: bytes) -> bytes:
         if self._challenged is not None:
-            await asyncio.shield(self._challenged)  # One of many callers may be cancelled.
+            # Shielded, since any of the waiting callers may be cancelled.
+            await asyncio.shield(self._challenged)
         if self.closed:
             raise NotSent(self.path)
         self._count += 1
@@ -325,7 +328,7 @@ class Connection(_PacketProtocol):
             self.close()
 
     def _begin(self) -> None:
-        """Let requests go that have waited for the challenge, or for the end of the connection."""
+        """Release the requests that are waiting for the challenge. Also called when the connection is lost."""
         challenged, self._challenged = self._challenged, None
         if challenged is not None and not challenged.done():
             challenged.set_result(None)
@@ -339,7 +342,7 @@ class Connection(_PacketProtocol):
 
 
 def client_prover(sockets: Path) -> PeerProver | None:
-    """The proof of a client; None without a platform."""
+    """Return the prover that authenticates a client, or None if no platform has written the clients' key."""
     try:
         key = (sockets / VISITOR_FILE).read_bytes()
     except FileNotFoundError:

@@ -4,7 +4,7 @@ Every process is given the paths of the *control node*, where AIP_HOME and the j
 `on(its node)`: a folder of that node, which the node agent prepares.
 
     control node     AIP_HOME, with the sockets beside Ray's session
-    another node     AIP_NODE_ROOT or the temporary folder, with one folder for this platform and node that has home and sockets
+    another node     AIP_NODE_ROOT or the temporary folder, with one folder for this platform and node for its data and sockets
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ from aip.storage.settings import DEFAULT_LIMITS, Home, Limits
 CONTROL = "node-0"  # The control node, in kill orders, memberships and names.
 NODE_ROOT = "AIP_NODE_ROOT"
 NODE_NUMBER = "AIP_NODE_NUMBER"
-SHARES = "shares"  # In a lasting folder: the node's shares of keys.
-NAME_DIGITS = 8  # Of Ray's id of a node, enough to tell thousands apart.
+SHARES = "shares"  # The subfolder of a node's persistent folder that holds its key shares.
+NAME_DIGITS = 8  # The digits of Ray's node id used in a node's name, enough to tell thousands apart.
 
 
 @dataclass(frozen=True, slots=True)
 class NodePaths:
     platform_id: str
-    root: str  # AIP_HOME, or the folder that stands for it on this node.
+    root: str  # AIP_HOME, or the folder that replaces it on this node.
     sockets: str  # A short path: a Unix socket allows 107 bytes.
     control: str = ""  # Ray's id of the control node; empty where there is no Ray.
     node: str = CONTROL
     limits: Limits = DEFAULT_LIMITS  # From aip.yaml on the control node, when the platform started.
-    is_replicated: bool = False  # Whether the home has replicas (`aip/consensus`).
+    is_replicated: bool = False  # Whether the data directory has replicas (`aip/consensus`).
     is_embedded: bool = False  # Whether the processes are tasks of an application (`base/host.py`).
 
     @property
@@ -50,11 +50,11 @@ class NodePaths:
 
     @property
     def fence(self) -> Path:
-        """Outside of `platform`, since kill orders stay in force across restarts (semantics K4)."""
+        """Return the kill fence's folder. It is outside `platform`, since kill orders survive restarts (semantics K4)."""
         return stores.KILL.at(self.home)
 
     def on(self, ray_node: str) -> NodePaths:
-        """The paths for a process on this Ray node."""
+        """Return the paths for a process on this Ray node."""
         if not self.control or ray_node == self.control:
             return self
         name = node_name(ray_node)
@@ -63,11 +63,11 @@ class NodePaths:
         return replace(self, root=str(folder / "home"), sockets=str(folder / "s"), node=name)
 
     def make(self) -> None:
-        """Make the folder of another node, for its owner only. Raises `PlatformUnavailable` if another account has it."""
+        """Create a worker node's folder, private to its owner. Raise `PlatformUnavailable` if another account controls it."""
         folder = Path(self.sockets).parent
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        found = folder.lstat()  # Any account can create names in the temporary folder.
-        if folder.is_symlink() or found.st_uid != os.geteuid() or found.st_mode & 0o077:
+        status = folder.lstat()  # Any account can create names in the temporary folder.
+        if folder.is_symlink() or status.st_uid != os.geteuid() or status.st_mode & 0o077:
             raise PlatformUnavailable(
                 f"{folder} belongs to somebody else",
                 hint=f"remove it, or set {NODE_ROOT} to a folder of yours",
@@ -76,19 +76,19 @@ class NodePaths:
 
 
 def lasting_folders(control_home: str, folder: str = "") -> Path:
-    """The folder of a machine for what its nodes keep from one start to the next: `folder`, or beside the home's path."""
+    """Return the folder in which a machine's nodes keep data across restarts: `folder`, or one beside the data directory."""
     return Path(folder or f"{control_home}.nodes").expanduser()
 
 
 def lasting_folder(control_home: str, folder: str = "") -> Path:
-    """This node's own part of `lasting_folders`. The nodes of `aip up --nodes` share a machine, and have a number each."""
+    """Return this node's part of `lasting_folders`. The nodes of `aip up --nodes` share a machine, so each has a number."""
     return lasting_folders(control_home, folder) / os.environ.get(NODE_NUMBER, "0")
 
 
 def last_node_with(home: Home, folder: str, pattern: str) -> int:
-    """The highest number among the nodes of this machine whose lasting folder has such a path; 0 without any."""
-    nodes = (one for one in lasting_folders(str(home.root), folder).glob("*") if one.name.isdecimal())
-    return max((int(one.name) for one in nodes if any(one.glob(pattern))), default=0)
+    """Return the highest number of a local node whose persistent folder has a path matching `pattern`, or 0 if none has."""
+    nodes = (path for path in lasting_folders(str(home.root), folder).glob("*") if path.name.isdecimal())
+    return max((int(node.name) for node in nodes if any(node.glob(pattern))), default=0)
 
 
 def node_name(ray_node: str) -> str:

@@ -1,8 +1,8 @@
 """Requests from one process to another by name: over the node's socket where both are on one node, through Ray elsewhere.
 
 Every actor has a name (`checkpoint-0`, `cell-3f2a-1`, `run-r-…`), is the Ray actor of that name in namespace `aip`, and answers
-the same methods on both ways. A name outlives its process: the next incarnation of an actor opens the same socket. A
-run that shares a process has a socket too, and is reached through Ray at its host (`host_of`).
+the same methods on both paths. A name outlives its process: the next incarnation of an actor opens the same socket. A run that
+shares a process has a socket too, and is reached through Ray at its host (`host_of`).
 
     process                          node
     cells                            as the membership says; before there is one, here if their socket is here
@@ -12,8 +12,9 @@ run that shares a process has a socket too, and is reached through Ray at its ho
 Clients have no Ray. Their requests to other nodes, and requests from there to them, go through the agent of the control node
 (`relay`).
 
-Either way the peer knows which process sends the request (`aip/runtime/delivery/peer_identity.py`): a connection proves it when
-it opens, a call through Ray carries a seal. A relay can neither alter a sealed request nor send one in another name.
+Either way the peer knows which process sends the request (`aip/runtime/delivery/peer_identity.py`): a connection authenticates
+when it opens, and a call through Ray carries a signature (`seal`). A relay can neither alter a signed request nor send one
+under another name.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ from .paths import CONTROL
 if TYPE_CHECKING:
     from .label_sync import LabelSync
 
-RELAY, SIGHTINGS = "relay", "sightings"  # Of node agents.
+RELAY, SIGHTINGS = "relay", "sightings"  # These are methods of node agents.
 NAMESPACE = "aip"
 CLIENT = "client-"
 RUN, RUN_HOST = "run-", "runs-"
@@ -51,8 +52,9 @@ BACKOFF = Backoff(initial_s=0.01, max_s=0.5)
 NONCE_BYTES = 16
 HANDLES_MAX = 10_000
 RAY_ALIVE = 2  # `ActorTableData.ActorState` of Ray's gcs.proto.
-_NAME = re.compile(r"[a-z][\w.-]{0,127}\Z", re.ASCII)  # It becomes the name of a socket.
-_EXITED = re.compile(r"INTENDED_USER_EXIT.*(exit the actor|exit_actor)")  # Ray's words after `exit_actor`.
+_NAME = re.compile(r"[a-z][\w.-]{0,127}\Z", re.ASCII)  # A process name is used as a socket's file name.
+# Ray's error text after `exit_actor`.
+_EXITED = re.compile(r"INTENDED_USER_EXIT.*(exit the actor|exit_actor)")
 
 Position = tuple[str, int]  # A node, and how many facts it knows (`label_sync.py`).
 NodeOf = Callable[[str], str | None]
@@ -65,7 +67,7 @@ class NotOpen(PlatformUnavailable):
 
 
 class Relayed(msgspec.Struct, frozen=True, array_like=True):
-    """A request for a relay to carry."""
+    """A signed request that a relay forwards."""
 
     name: str
     method: str
@@ -74,7 +76,7 @@ class Relayed(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Carried(msgspec.Struct, frozen=True, array_like=True):
-    """The answer to a relayed request. Without one: whether the request was sent, and may have been handled."""
+    """The answer to a relayed request. If there is no answer, `sent` tells whether the request may have been handled."""
 
     answer: bytes | None
     sent: bool = True
@@ -84,12 +86,13 @@ _encode = msgspec.msgpack.Encoder().encode
 _relayed = msgspec.msgpack.Decoder(Relayed)
 _carried = msgspec.msgpack.Decoder(Carried)
 _served = msgspec.msgpack.Decoder(tuple[bytes, Position])
-# By name: making one is a large part of a call. As in Ray's own cache of names, each lasts until its actor's end is known.
+# Actor handles by name, cached because creating one is a large part of a call's cost. As in Ray's own name cache, a handle
+# stays until its actor is known to be dead.
 _handles: dict[str, Any] = {}
 
 
 def host_of(name: str, hosts: int) -> str:
-    """The host of the run `run-RUN`, unless that has a process of its own."""
+    """Return the name of the shared process that hosts the run `run-RUN`, unless the run has its own process."""
     return f"{RUN_HOST}{zlib.crc32(name.encode()) % hosts}"
 
 
@@ -111,14 +114,15 @@ class Peers:
         self.run_hosts = DEFAULT_LIMITS.run_hosts
         self.label_sync: LabelSync | None = None
         self.has_ray = (
-            True  # Inside an application every process is on this node, also one that has just ended.
+            # False in an embedded platform, where every process is on this node, even one that has just exited.
+            True
         )
         self._is_abandoned = False
         self._connections: dict[str, Connection] = {}
         self._opening: dict[str, asyncio.Future[Connection]] = {}
 
     async def request(self, name: str, method: str, payload: bytes = b"") -> bytes:
-        """Raises `NotSent`, `CellLost`, or the peer's own typed error."""
+        """Send a request once and return the answer. Raises `NotSent`, `CellLost`, or the peer's own typed error."""
         connection = self._connections.get(name)
         if connection is None or connection.closed:
             if not self.is_local(name):
@@ -127,16 +131,16 @@ class Peers:
         return await connection.exchange(method, payload)
 
     def is_connected(self, name: str) -> bool:
-        """Whether a connection to this process is open: it ends with the process."""
+        """Return whether a connection to this process is open. The connection closes when the process exits."""
         connection = self._connections.get(name)
         return connection is not None and not connection.closed
 
     def has_platform_ended(self) -> bool:
-        """Tell whether waiting is useless. Only a program outside of the platform outlives it."""
+        """Return whether the platform has exited, so that waiting is useless. Only an external program can outlive it."""
         return False
 
     def is_local(self, name: str) -> bool:
-        """Whether the process is on this node: then it is reached by its socket, also while it is being restarted."""
+        """Return whether the process is on this node. If so, it is reached by its socket, even during a restart."""
         if not self.has_ray:
             return True
         if name.startswith("cell-"):
@@ -147,7 +151,7 @@ class Peers:
     async def request_with_retry(
         self, name: str, method: str, payload: bytes = b"", timeout_s: float = 30.0
     ) -> bytes:
-        """Send an idempotent request, again and again while its receiver is being restarted, until the time is up."""
+        """Send an idempotent request, and retry it until the timeout while its receiver is being restarted."""
         return await self._try(name, method, payload, timeout_s, (NotSent, CellLost))
 
     async def request_at_most_once(
@@ -160,7 +164,7 @@ class Peers:
             raise PlatformUnavailable(f"{name} ended while it had the request", peer=name) from error
 
     async def flush_replicas(self) -> None:
-        """Return when a majority of the replicas has all that was written to the home, however long that takes."""
+        """Wait without limit until a majority of replicas has everything written to the data directory."""
         while True:
             try:
                 await self.request_with_retry(REPLICATOR, "flush")
@@ -177,7 +181,8 @@ class Peers:
             try:
                 return await self.request(name, method, payload)
             except again as error:
-                if not failures:  # The wait for a frozen process must leave time for its successor to start.
+                # Start the timeout only now, so that waiting for a frozen process leaves its replacement time.
+                if not failures:
                     deadline = time.monotonic() + timeout_s
                 failures += 1
                 pause_s = BACKOFF.plain_s(failures)
@@ -186,7 +191,7 @@ class Peers:
             await asyncio.sleep(pause_s)
 
     def _give_up(self, name: str, timeout_s: float, is_late: bool) -> PlatformUnavailable | None:
-        """The error after a failed attempt, or None to try again."""
+        """Return the error to raise after a failed attempt, or None to retry."""
         return (
             PlatformUnavailable(f"{name} did not answer for {timeout_s:g} s", peer=name) if is_late else None
         )
@@ -195,9 +200,9 @@ class Peers:
         self._check_not_abandoned()
         opening = self._opening.get(name)
         if opening is None:
-            # Most names never come again: each run and each client has its own.
-            self._connections = {known: one for known, one in self._connections.items() if not one.closed}
-            # A connection keeps its context, and that of a turn would keep the agent in memory.
+            # Drop closed connections. Most names never recur, since each run and each client has its own.
+            self._connections = {peer: conn for peer, conn in self._connections.items() if not conn.closed}
+            # Use an empty context: a connection keeps its context, and a turn's context would keep the agent in memory.
             opening = self._opening[name] = asyncio.create_task(
                 Connection.connect(self.socket(name), self._prover), context=Context()
             )
@@ -219,7 +224,7 @@ class Peers:
         return self._sockets / f"{name}.s"
 
     def clients(self) -> list[str]:
-        """The clients that have a socket on this node. Some may have been killed."""
+        """Return the clients that have a socket on this node. Some may have been killed."""
         return [path.stem for path in self._sockets.glob(f"{CLIENT}*.s")]
 
     # Another node ---------------------------------------------------------------------------------------------------
@@ -253,7 +258,7 @@ class Peers:
             self.forget(name)
 
     def abandon(self) -> None:
-        """Close for good, as a killed process does. A task of it that tries a further request is cancelled."""
+        """Close permanently, as a killed process does. Any task that sends a further request is cancelled."""
         self._is_abandoned = True
         self.close()
 
@@ -266,14 +271,14 @@ class Peers:
 async def through_ray(
     name: str, method: str, payload: bytes, seal: bytes, position: Position, host: str = ""
 ) -> tuple[bytes, Position]:
-    """One sealed call of an actor by name, wherever it lives. Raises `NotSent`, `CellLost`, or its own typed error."""
+    """Make one signed call to a named actor on any node. Raises `NotSent`, `CellLost`, or the actor's own typed error."""
     request = _encode((method, payload, seal, position, *([name] if host else [])))
     return _served.decode(await by_name(name, lambda actor: actor.serve_encoded.remote(request), host))
 
 
 async def by_name(name: str, ask: Callable[[Any], Awaitable[Any]], host: str = "") -> Any:
-    """The answer of an actor through Ray, or of `host` if there is none of that name. Raises as `through_ray` does."""
-    import ray  # Not at the top: a client speaks over sockets only and starts ten times faster without.
+    """Call the named Ray actor, or `host` if no actor has that name, and return its answer. Raises like `through_ray`."""
+    import ray  # Imported late: a client uses only sockets, and starts ten times faster without Ray.
 
     handle = _handles.get(name)
     if handle is None or handle._get_local_state() != RAY_ALIVE:
@@ -288,16 +293,16 @@ async def by_name(name: str, ask: Callable[[Any], Awaitable[Any]], host: str = "
         return await ask(handle)
     except ray.exceptions.RayActorError as error:
         _handles.pop(name, None)
-        # An actor that exits by itself first finishes the calls that it has begun. So it has never seen this one.
+        # An actor that exits by itself first finishes the calls that it has begun, so it never saw this call.
         raise (NotSent if _EXITED.search(str(error)) else CellLost)(name) from error
     except ray.exceptions.RayTaskError as error:
         cause = error.cause
         if isinstance(cause, NotOpen) or (
             isinstance(cause, PeerNotAuthenticated) and cause.details.get("untimely")
         ):
-            # The seal grew old on a busy machine, or a clock was set. The next attempt has a new one.
+            # The signature may have expired on a busy machine, or a clock was changed. The next attempt signs again.
             if host:
-                _handles.pop(name, None)  # The run may have got a process of its own.
+                _handles.pop(name, None)  # The run may have moved to its own process.
             raise NotSent(name) from error
         raise cause if isinstance(cause, AIPError) else from_record(to_record(cause)) from None
 
@@ -314,7 +319,7 @@ def _find_actor(name: str, host: str) -> Any:
 
 
 async def relay(peers: Peers, label_sync: LabelSync, payload: bytes) -> bytes:
-    """Carry a request between a client and another node: a method of the control node's agent."""
+    """Forward a request between a client and another node. The control node's agent serves this method."""
     request = _relayed.decode(payload)
     if not _NAME.match(request.name):
         raise UsageError(f"{request.name!r} is no process of this platform")

@@ -4,12 +4,12 @@
                                      the key derived for itself (`cell_stamp_key`)
     its link key                     derived from it: every process proves its identity with it, and verifies others
     its credential key               derived from it: credentials of persons are issued with it, and verified by cells
-    its key for MCP's request state  derived from it: the gateway's replicas seal with it what clients carry for them
+    its key for MCP's request state  derived from it: the gateway's replicas protect the state that clients carry with it
     its seed of agents' keys         derived from it: an agent's `did:key` follows from the seed and the agent's name
     AIP_HOME/platform/identity.pem   signs the tokens that prove agents to outside systems; the gateway serves its public half
     AIP_HOME/platform/issuer.pem     signs credentials and cards of agents; its public half is the platform's `did:key`.
                                      Nodes may hold it instead (`keys/`); after a recovery from them it is `issuer.key`
-    SOCKETS/visitor.key              proves clients, and is of no use for any other name
+    SOCKETS/visitor.key              authenticates clients, and is useless under any other name
 
 Another node receives the platform's key from the orchestrator (`nodes/admission.py`).
 """
@@ -45,7 +45,7 @@ IDENTITY_FILE = "identity.pem"
 
 
 def platform_key(home: Home) -> bytes:
-    """The platform's stamp key, made on first use. Raises `Denied` if others can read it."""
+    """Return the platform's stamp key, creating it on first use. Raise `Denied` if others can read it."""
     path = home.platform / KEY_FILE
     if not path.exists():
         _keep_first(path, os.urandom(KEY_BYTES))
@@ -53,7 +53,7 @@ def platform_key(home: Home) -> bytes:
 
 
 def _keep_first(path: Path, key: bytes) -> None:
-    """Write a new key, unless another process was first."""
+    """Write a new key, unless another process has already written one."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     with contextlib.suppress(FileExistsError):
         write_file(path, key, replace=False)
@@ -65,18 +65,18 @@ def read_private(path: Path) -> bytes:
             f"others can read {path}, so its signatures cannot be trusted",
             hint=f"chmod 600 {path}; if a third party may have read it, remove it instead: a new key voids its signatures",
         )
-    # The stamp key is random bytes, which may begin like a sealed file.
+    # The stamp key is random bytes, which may happen to begin like an encrypted file.
     return path.read_bytes() if path.stat().st_size == KEY_BYTES else read_file(path)
 
 
 def identity_key(home: Home) -> ec.EllipticCurvePrivateKey:
-    """The key that signs agents' tokens for outside systems, made on first use. Raises `Denied` if others can read it."""
-    # Imported late: two processes need it, and every cell imports this module.
+    """Return the key that signs agents' tokens for external systems, created on first use. Raises `Denied` if it is exposed."""
+    # Imported late: only two processes need it, but every cell imports this module.
     from cryptography.hazmat.primitives.asymmetric import ec
 
-    found = key_pair_in(home.platform / IDENTITY_FILE, lambda: ec.generate_private_key(ec.SECP256R1()))
-    assert isinstance(found, ec.EllipticCurvePrivateKey)
-    return found
+    key = key_pair_in(home.platform / IDENTITY_FILE, lambda: ec.generate_private_key(ec.SECP256R1()))
+    assert isinstance(key, ec.EllipticCurvePrivateKey)
+    return key
 
 
 def key_pair_in(
@@ -91,7 +91,7 @@ def key_pair_in(
 
 
 def is_admitted(home: Home) -> bool:
-    """Whether this node has the platform's key. The control node makes it, other nodes receive it."""
+    """Return whether this node has the platform's key. The control node creates it, and other nodes receive it."""
     return (home.platform / KEY_FILE).exists()
 
 
@@ -108,50 +108,50 @@ def forget_key(home: Home) -> None:
 
 
 def cell_stamp_key(home: Home, cell: str, generation: int, issued: int = 0) -> bytes:
-    """The key with which a cell stamps effects, issued under the kill orders of an epoch."""
+    """Return the key with which a cell signs effect stamps, issued at the kill order epoch `issued`."""
     return cell_key(platform_key(home), cell, generation, issued)
 
 
 def link_key(home: Home) -> bytes:
-    """The key from which the keys of peers are derived. It cannot stamp effects."""
+    """Return the key from which the keys of peers are derived. It cannot stamp effects."""
     return link_key_of(platform_key(home))
 
 
 def link_key_of(key: bytes) -> bytes:
-    """The link key that belongs to a platform key."""
+    """Derive the link key from a platform key."""
     return hmac.digest(key, b"aip links\x01", "sha256")
 
 
 def credentials_of(home: Home, epoch: Callable[[], int] = lambda: 0) -> Credentials:
-    """Issuer and verifier of this platform's credentials. Its key can neither stamp effects nor prove a peer."""
+    """Return the issuer and verifier of this platform's credentials. Its key cannot stamp effects or authenticate a peer."""
     key = hmac.digest(platform_key(home), b"aip credentials\x01", "sha256")
     return Credentials(key, f"user:{getpass.getuser()}", epoch)
 
 
 def request_state_key(home: Home) -> bytes:
-    """The key that seals what MCP clients carry between two requests. Every replica of the gateway has it."""
+    """Return the key that protects the state that MCP clients carry between requests. All gateway replicas share it."""
     return hmac.digest(platform_key(home), b"aip mcp request state\x01", "sha256")
 
 
 def agents_seed(home: Home) -> bytes:
-    """The seed of which agents' keys are derived (`aip.identity.did.agent_key`)."""
+    """Return the seed from which agents' keys are derived (`aip.identity.did.agent_key`)."""
     return hmac.digest(platform_key(home), b"aip agents\x01", "sha256")
 
 
 def write_client_key(sockets: Path, key: bytes) -> None:
-    """Write the clients' key beside the sockets: a program that may open these may connect as a client."""
+    """Write the clients' key beside the sockets, so that any program that may open them can connect as a client."""
     sockets.mkdir(mode=0o700, parents=True, exist_ok=True)
     path, key = sockets / VISITOR_FILE, peer_key(key, VISITOR)
-    if not path.exists() or path.read_bytes() != key:  # From an earlier platform.
+    if not path.exists() or path.read_bytes() != key:  # An earlier platform may have left another key.
         write_private(path, key, replace=True, sync=False)
 
 
 def prover_of(home: Home, peer: PeerIdentity) -> PeerProver:
-    """The proof of one of the platform's own processes."""
+    """Return the prover that authenticates one of the platform's own processes."""
     key = peer_key(link_key(home), peer)
     return PeerProver(lambda: peer, lambda _: key)
 
 
 def whole_issuer_files(home: Home) -> list[Path]:
-    """The files that have a whole issuing key. The first one counts."""
+    """Return the files that hold a complete, unshared issuing key. The first one takes precedence."""
     return [path for name in (RECOVERED_FILE, ISSUER_FILE) if (path := home.platform / name).exists()]

@@ -44,7 +44,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Request(Generic[P, R]):
-    """A declared request. On a client it is a `Call`."""
+    """A declared request. Accessed on a client instance, it yields a `Call`."""
 
     def __init__(self, declaration: Callable[..., Any], is_idempotent: bool) -> None:
         self.name = declaration.__name__
@@ -62,7 +62,7 @@ class Request(Generic[P, R]):
         return self if client is None else Call(client, self, None)
 
     def by(self, handler: Callable[P, Awaitable[R]]) -> dict[str, Handler]:
-        """The entry of a handler in the methods of an endpoint."""
+        """Return the entry for an endpoint's method table that serves this request with `handler`."""
         return {self.name: self._serving(handler)}
 
     def _serving(self, handler: Callable[..., Awaitable[Any]]) -> Handler:
@@ -84,7 +84,7 @@ class Request(Generic[P, R]):
 
     @cached_property
     def _types(self) -> tuple[Callable[[bytes], Any], dict[str, Any], Any]:
-        """The decoder of a payload, the arguments that are converted with their types, and the type of the result."""
+        """Return the payload's decoder, the types of the arguments that need conversion, and the result's type."""
         whole = self._whole
         typed = {} if whole else {name: kind for name in self._names if (kind := self._type(name)) is not Any}
         return _decoder(self._type(whole) if whole else Any), typed, self._type("return")
@@ -104,7 +104,7 @@ class Request(Generic[P, R]):
 
     @cached_property
     def _whole(self) -> str:
-        """The name of an argument that is the whole payload."""
+        """Return the name of the argument that forms the entire payload, or "" if there is none."""
         return self._names[0] if self.declaration.__code__.co_posonlyargcount else ""
 
     @cached_property
@@ -112,14 +112,14 @@ class Request(Generic[P, R]):
         return str(self.declaration.__annotations__[self._whole]) == "Encoded"
 
     def _type(self, name: str) -> Any:
-        """The type that an argument or the result is decoded as; `Any` for plain data."""
-        names = _Names(self.declaration.__globals__, self._owner.late_types)
-        kind = eval(self.declaration.__annotations__[name], {}, names)  # noqa: S307 - an annotation of ours
+        """Return the type that an argument or the result is decoded as, or `Any` for plain data."""
+        names = _AnnotationNamespace(self.declaration.__globals__, self._owner.late_types)
+        kind = eval(self.declaration.__annotations__[name], {}, names)  # noqa: S307 - evaluates only our own annotations
         return Any if _is_plain(kind) else kind
 
 
-class _Names(dict[str, Any]):
-    """The names in annotations. One that is imported only for the type checker is a `TypedDict`, or in `late_types`."""
+class _AnnotationNamespace(dict[str, Any]):
+    """The namespace for annotations. A name imported only for type checking must be a `TypedDict` or in `late_types`."""
 
     def __init__(self, module: Mapping[str, Any], late: Mapping[str, str]) -> None:
         super().__init__({**module["__builtins__"], **module})
@@ -144,7 +144,7 @@ def _decoder(kind: Any) -> Callable[[bytes], Any]:
 
 
 class Call(Generic[P, R]):
-    """A request to one process. Raises its handler's error, or `PlatformUnavailable` if the process stays away."""
+    """A request bound to one process. It raises its handler's error, or `PlatformUnavailable` if the process stays down."""
 
     __slots__ = ("_client", "_request", "_timeout_s")
 
@@ -160,14 +160,14 @@ class Call(Generic[P, R]):
         )
 
     async def once(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """One attempt, which starts no process. Raises `NotSent` or `CellLost` if the process is away."""
+        """Send the request once, without starting the process. Raises `NotSent` or `CellLost` if the process is down."""
         client, request = self._client, self._request
         return request.result(
             await client.peers.request(client.process, request.name, request.payload(args, kwargs))
         )
 
     def within(self, timeout_s: float) -> Call[P, R]:
-        """The same call, tried for this long instead of the client's time."""
+        """Return the same call with this retry timeout instead of the client's."""
         return Call(self._client, self._request, timeout_s)
 
 
@@ -192,18 +192,18 @@ def handles(request: Request[P, R]) -> Callable[[Method[S, P, R]], Method[S, P, 
 
 
 def handlers_of(*parts: object) -> dict[str, Handler]:
-    """The marked methods of these objects, as the methods of an endpoint."""
-    found: dict[str, Handler] = {}
+    """Return an endpoint's method table, built from the `@handles` methods of these objects."""
+    handlers: dict[str, Handler] = {}
     for part in parts:
         kind: type = type(part)
         for request, name in _marked(kind):
-            found |= request.by(getattr(part, name))
-    return found
+            handlers |= request.by(getattr(part, name))
+    return handlers
 
 
 @cache
 def _marked(kind: type) -> list[tuple[Request[..., Any], str]]:
-    """The requests that a class handles, each with the name of its method."""
+    """Return the requests that a class handles, each with the name of its method."""
     return [
         (request, name)
         for base in reversed(kind.__mro__)
@@ -214,10 +214,10 @@ def _marked(kind: type) -> list[tuple[Request[..., Any], str]]:
 
 
 class Client:
-    """The requests to one process. A request is tried for `timeout_s` while that process is being restarted."""
+    """The base class that declares the requests to one process. They are retried for `timeout_s` while it restarts."""
 
     process: str
-    # Modules of the structs in declarations that are too slow to import for every command, by the struct's name.
+    # Maps a struct's name in a declaration to its module, for modules too slow to import for every command.
     late_types: ClassVar[Mapping[str, str]] = {}
 
     def __init__(self, peers: Peers, process: str = "", *, timeout_s: float = TIMEOUT_S) -> None:
@@ -226,7 +226,7 @@ class Client:
         self.timeout_s = timeout_s
 
     def chosen(self, request: Request[..., Any], args: Sequence[Any]) -> Client:
-        """The client that sends a request: this one, unless its process has partitions."""
+        """Return the client that should send a request: this one, unless its process has partitions."""
         return self
 
     async def retrying(self, request: Request[..., Any], payload: bytes, timeout_s: float | None) -> bytes:

@@ -1,4 +1,4 @@
-"""Requests to the keeper, and the forms of the issuing key that are no ordinary private key."""
+"""Requests to the key keeper, and the forms of the issuing key that are not an ordinary private key."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 def with_keeper(home: Home, send: Callable[[KeeperClient], Awaitable[T]]) -> T:
-    """It blocks, and may be called on an event loop. Raises `PlatformUnavailable`, or the keeper's error."""
+    """Send a request to the keeper and block, even on an event loop. Raises `PlatformUnavailable` or the keeper's error."""
     if (platform := find(home)) is None:
         raise PlatformUnavailable(
             "this needs the nodes of a running platform, and no platform is running", hint="aip up"
@@ -32,7 +32,7 @@ def with_keeper(home: Home, send: Callable[[KeeperClient], Awaitable[T]]) -> T:
 
 
 def deal(home: Home, action: str, holders: int, without: Sequence[str], by: str) -> list[KeyRow]:
-    """Spread, refresh or replace."""
+    """Have the keeper deal key shares. `action` is "spread", "refresh" or "replace"."""
 
     def send(keeper: KeeperClient) -> Awaitable[list[KeyRow]]:
         changes = {"spread": keeper.spread, "refresh": keeper.refresh, "replace": keeper.replace}
@@ -65,7 +65,7 @@ class RecoveredKey:
 
 
 def secret_of(key: SigningKey) -> bytes:
-    """The scalar of a whole key."""
+    """Return the secret scalar of an unshared key."""
     if isinstance(key, Ed25519PrivateKey):
         return ED25519.of_seed(key.private_bytes_raw())
     assert isinstance(key, RecoveredKey)

@@ -1,8 +1,8 @@
-"""The public records of a home's shared keys, and the list of all its keys.
+"""The public records of a data directory's secret-shared keys, and the list of all its keys.
 
-keys/issuer.json      the issuing key, once it is spread. This record counts before a key file in `platform/`
-keys/home.json        the key of the home, with `at_rest: {key: nodes}`
-keys/recovery.json    the recovery key, and the owner's key of a sealed home, sealed for it
+keys/issuer.json      the issuing key, once it is spread. This record takes precedence over a key file in `platform/`
+keys/home.json        the data directory's encryption key, with `at_rest: {key: nodes}`
+keys/recovery.json    the recovery key, and the owner's encryption key, encrypted with it
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _DAMAGED = "restore that file from a backup of this data directory"
 
 class RecoveryRecord(msgspec.Struct, frozen=True):
     recovery: Recovery
-    id: str  # As a checksum: shares that are sealed for a damaged key could never be opened.
+    id: str  # The id serves as a checksum: shares encrypted for a damaged key could never be decrypted.
     owner_keys: dict[str, bytes] = {}  # By key id.
     format: Literal[1] = 1
 
@@ -55,7 +55,7 @@ class RecoveryRecord(msgspec.Struct, frozen=True):
 
 
 def record_of(home: Home, name: str) -> KeyRecord | None:
-    """Raises `Corrupt`."""
+    """Return the record of a shared key, or None. Raise `Corrupt` if its holders have not signed it."""
     path = home.root / SHARED_KEYS[name]
     record = read_json(path, KeyRecord, _DAMAGED)
     if record is not None and not record.is_confirmed():
@@ -87,7 +87,7 @@ def recovery_record(home: Home) -> RecoveryRecord | None:
 
 
 def require_recovery(home: Home) -> Recovery:
-    """Raises `UsageError`."""
+    """Return the recovery key. Raise `UsageError` if no recovery shares were dealt."""
     if (record := recovery_record(home)) is None:
         raise UsageError(
             "this data directory has no recovery shares, so a key on its nodes would be lost with them",
@@ -97,8 +97,8 @@ def require_recovery(home: Home) -> Recovery:
 
 
 def rows(home: Home, nodes: Mapping[str, Mapping[str, str]]) -> Iterator[KeyRow]:
-    """The keys that exist. `nodes` has, by key and holder, the nodes that answer. No private key is read."""
-    records, sealing, kept = records_of(home), at_rest.sealing_of(home), recovery_record(home)
+    """Yield a row for each key, without reading any private key. `nodes` has the responding nodes by key and holder."""
+    records, sealing, stored = records_of(home), at_rest.sealing_of(home), recovery_record(home)
     for name, record in records.items():
         yield shared_row(name, record, nodes.get(name, {}))
     paths = [(ISSUING, path) for path in whole_issuer_files(home)[:1] if ISSUING not in records]
@@ -106,10 +106,10 @@ def rows(home: Home, nodes: Mapping[str, Mapping[str, str]]) -> Iterator[KeyRow]
     for name, path in paths:
         yield _row(name, str(path.relative_to(home.root)), path.stat().st_mtime)
     if sealing is not None and HOME not in records:
-        recovery = kept.recovery if kept and sealing.key_id in kept.owner_keys else None
+        recovery = stored.recovery if stored and sealing.key_id in stored.owner_keys else None
         yield _row(HOME, f"secret:{sealing.key}", at_rest.record_path(home).stat().st_mtime, recovery)
-    if kept is not None:
-        yield _row("recovery", str(kept.recovery), kept.recovery.made_at_s, kept.recovery)
+    if stored is not None:
+        yield _row("recovery", str(stored.recovery), stored.recovery.made_at_s, stored.recovery)
 
 
 def shared_row(name: str, record: KeyRecord, nodes: Mapping[str, str]) -> KeyRow:
@@ -121,7 +121,9 @@ def shared_row(name: str, record: KeyRecord, nodes: Mapping[str, str]) -> KeyRow
         "epoch": committee.epoch,
         "dealt_at_s": committee.since_s,
         "need": committee.need,
-        "holders": [{"holder": one, "node": nodes.get(one)} for one in map(name_of, committee.holders)],
+        "holders": [
+            {"holder": holder, "node": nodes.get(holder)} for holder in map(name_of, committee.holders)
+        ],
         "endorsement": msgspec.json.decode(record.endorsement or "null"),
     }
 

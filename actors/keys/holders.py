@@ -1,4 +1,4 @@
-"""The holder of a node, on the folder `shares` in the node's lasting folder."""
+"""A node's holder of key shares, which are stored in `shares` in the node's persistent folder."""
 
 from __future__ import annotations
 
@@ -15,8 +15,9 @@ from aip.identity.threshold.holder import Holder, HolderFolder
 
 from ..ipc.paths import SHARES, lasting_folder
 
-STEP_WITHIN_S = 60.0  # Of a dealing: with BLS and many holders one takes seconds.
-REASONS_MAX = 10  # In one error.
+# The timeout for one step of dealing shares, which takes seconds with BLS and many holders.
+STEP_WITHIN_S = 60.0
+REASONS_MAX = 10  # The most reasons listed in one error.
 
 
 class NodeHolder:
@@ -27,7 +28,8 @@ class NodeHolder:
         self._clock = clock
         self._unseals = unseals
         self._holder: tuple[str, Holder] | None = None
-        self._thread = ThreadPoolExecutor(1, "aip-holder")  # One request at a time, also if one is cancelled.
+        # One thread serialises requests, even cancelled ones.
+        self._thread = ThreadPoolExecutor(1, "aip-holder")
 
     async def answer(self, payload: bytes) -> bytes:
         """Answer `HolderClient.holder`."""
@@ -37,7 +39,7 @@ class NodeHolder:
         folder, request = msgspec.msgpack.decode(payload, type=tuple[str, msgspec.Raw])
         path = lasting_folder(self._control_home, folder) / SHARES
         try:
-            # A holder whose folder is lost must not go on under an identity that no restart would find.
+            # If its folder is lost, a holder must not continue under an identity that a restart would not find.
             if self._holder is None or self._holder[0] != folder or not (path / "holder.key").exists():
                 holder = Holder(HolderFolder(path), self._clock, os.urandom, unseals=self._unseals)
                 self._holder = folder, holder

@@ -1,4 +1,4 @@
-"""The key that signs credentials and cards of agents: in a file of the home (`ipc/platform_keys.py`), or shared among nodes."""
+"""The key that signs credentials and agent cards. It is in a local file (`ipc/platform_keys.py`), or shared among nodes."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ if TYPE_CHECKING:
 
 
 def issuing_key(home: Home) -> SigningKey:
-    """The key that signs credentials and cards, made on first use. Raises `Denied` if others can read it."""
-    whole = whole_issuer_files(home)  # First: such a file is erased only after the record is written.
+    """Return the key that signs credentials and cards, creating it on first use. Raise `Denied` if others can read it."""
+    # List the files first: they are erased only after the record is written.
+    whole = whole_issuer_files(home)
     if is_spread(home):
         from . import client, files
 
@@ -28,7 +29,7 @@ def issuing_key(home: Home) -> SigningKey:
 
 
 def is_spread(home: Home) -> bool:
-    """Whether nodes hold the issuing key."""
+    """Return whether the issuing key is secret-shared among nodes."""
     return (home.root / SHARED_KEYS["issuing"]).exists()
 
 
@@ -42,6 +43,6 @@ def whole_issuing_key(path: Path) -> SigningKey:
             if len(secret := bytes.fromhex(read_private(path).decode())) == KEY_BYTES:
                 return RecoveredKey(secret)
         raise Corrupt(f"{path} is damaged", hint="restore it from a backup of this data directory")
-    found = key_pair_in(path, ed25519.Ed25519PrivateKey.generate)
-    assert isinstance(found, ed25519.Ed25519PrivateKey)
-    return found
+    key = key_pair_in(path, ed25519.Ed25519PrivateKey.generate)
+    assert isinstance(key, ed25519.Ed25519PrivateKey)
+    return key

@@ -1,13 +1,13 @@
-"""The keeper of a home's shared keys: finds their holders, has them sign and deal, and replaces those that are gone.
+"""The keeper of the secret-shared keys: it finds their holders, has them sign and deal shares, and replaces lost holders.
 
-It lives in the process of the audit log from its first use on, because holders demand proofs from that log. Its only state is the
-home's records. A change of a key is made in this order, so that a kill at any point loses nothing:
+It runs in the audit log's process from its first use on, because holders demand proofs from that log. Its only state is the
+records in the data directory. A key is changed in this order, so that a crash at any point loses nothing:
 
     1. all new holders have their share on disk, beside the old one
     2. the record is written, and with replicas reaches their majority
-    3. holders are shown the record, and erase the old share; a whole key is erased from the home
+    3. holders are shown the record, and erase the old share; an unshared key is erased from the data directory
 
-Each look at the holders repeats step 3.
+Each poll of the holders repeats step 3.
 """
 
 from __future__ import annotations
@@ -51,15 +51,15 @@ from .files import ISSUING
 from .holders import STEP_WITHIN_S, too_few_nodes
 from .issuing import issuing_key, whole_issuing_key
 
-LOOK_EVERY_S, LOOK_AGAIN_S = 3.0, 0.2  # The second while node agents start.
-AGENTS_WITHIN_S = 30.0  # For node agents to start.
+LOOK_EVERY_S, LOOK_AGAIN_S = 3.0, 0.2  # The polling intervals; the second applies while node agents start.
+AGENTS_WITHIN_S = 30.0  # The time that node agents get to start.
 ANSWER_WITHIN_S = 5.0
-# Remembered, so that a public card is signed and logged once, however often it is read.
+# The most cached signatures. The cache ensures that a public card is signed and logged once, however often it is read.
 SIGNATURES_MAX = 1_000
 
 
 class ProvingLog:
-    """The `Log` of a coordinator. `sync` makes all written entries durable."""
+    """Implements a coordinator's `Log` on the audit log. `sync` makes all written entries durable."""
 
     def __init__(self, writer: LogWriter, signer: Signer, sync: Callable[[], Awaitable[None]]) -> None:
         self._writer = writer
@@ -88,13 +88,15 @@ class Keeper:
         self._home = process.site.home
         self._log = log
         self._coordinator = Coordinator(self._request, os.urandom, self._report, log)
-        self._changing = asyncio.Lock()  # Held by a look at the holders, and by a whole change.
-        self._acting = asyncio.Lock()  # Held while holders sign or deal: they see checkpoints in order.
+        self._changing = asyncio.Lock()  # Held during a poll of the holders, and during an entire key change.
+        # Held while holders sign or deal, so that they see checkpoints in order.
+        self._acting = asyncio.Lock()
         self._started_at = time.monotonic()
         self._settings: tuple[str, float] | None = None  # The holders' folder, and `replace_after_s`.
-        self._records: dict[str, KeyRecord] = {}  # Those that the holders were shown last.
+        self._records: dict[str, KeyRecord] = {}  # The records that the holders were last shown.
         self._leaving: Collection[str] = ()
-        self._whole_at: dict[str, float] = {}  # By key, when it last had all holders, or a repair has failed.
+        # For each key, the last time that it had all holders or a repair was tried.
+        self._whole_at: dict[str, float] = {}
         self._signatures: dict[bytes, bytes] = {}
         self._reported: set[tuple[bytes, str]] = set()
         self._trouble = ""
@@ -116,28 +118,28 @@ class Keeper:
 
     @handles(KeeperClient.sign)
     async def _sign(self, public: bytes, document: Signable) -> bytes:
-        known = hashlib.sha256(public + document.message).digest()
-        if known in self._signatures:
-            return self._signatures[known]
+        digest = hashlib.sha256(public + document.message).digest()
+        if digest in self._signatures:
+            return self._signatures[digest]
         await self._await_holders(lambda committee: committee.need, patience_s=2 * LOOK_EVERY_S)
         async with self._acting:
-            if known not in self._signatures:
+            if digest not in self._signatures:
                 record = self._records.get(ISSUING)
                 if record is None or record.key.public != public:
                     why = self._trouble or "it was replaced just now"
                     raise PlatformUnavailable(f"the issuing key cannot sign: {why}", hint="try again")
-                self._signatures[known] = await self._coordinator.sign(record.key, document)
+                self._signatures[digest] = await self._coordinator.sign(record.key, document)
                 if len(self._signatures) > SIGNATURES_MAX:
                     del self._signatures[next(iter(self._signatures))]
-            return self._signatures[known]
+            return self._signatures[digest]
 
     async def cosign(self, note: str, size: int) -> tuple[str, Verifier] | None:
-        """The issuing key's signature line on a checkpoint, and its key as a witness. Raises `TooFewHolders`."""
+        """Return the issuing key's signature line for a checkpoint, and its witness key. Raises `TooFewHolders`."""
         if ISSUING not in self._records:
             return None
         async with self._acting:
             record = self._records.get(ISSUING)
-            if record is None or size < self._log.proved:  # Then a later checkpoint follows.
+            if record is None or size < self._log.proved:  # A later checkpoint will be cosigned instead.
                 return None
             key, at_s = record.key, int(time.time())
             signature = await self._coordinator.cosign(key, LogProof(note, str(self._log.key)), at_s)
@@ -175,17 +177,20 @@ class Keeper:
 
     def _nodes_of(self, record: KeyRecord) -> dict[str, str]:
         return {
-            name_of(one): self._coordinator.nodes[one] for one in self._coordinator.ready(record.committee)
+            name_of(holder): self._coordinator.nodes[holder]
+            for holder in self._coordinator.ready(record.committee)
         }
 
     def _staying(self, record: KeyRecord) -> int:
         return sum(node not in self._leaving for node in self._nodes_of(record).values())
 
     def _is_whole(self) -> bool:
-        return all(self._staying(one) == len(one.committee.holders) for one in self._records.values())
+        return all(
+            self._staying(record) == len(record.committee.holders) for record in self._records.values()
+        )
 
     async def _look(self, *, everywhere: bool) -> None:
-        """Find the holders, and bring them and the home to the same records."""
+        """Find the holders, and bring their records and those of the data directory up to date with each other."""
         self._settings = self._settings or (folder_of(self._home), settings_of(self._home).replace_after_s)
         records = await asyncio.to_thread(files.records_of, self._home)
         if (is_news := records != self._records) and self._process.replicas is not None:
@@ -202,13 +207,13 @@ class Keeper:
             await asyncio.to_thread(self._erase_whole_key, issuing)
 
     def _erase_whole_key(self, record: KeyRecord) -> None:
-        known = {
+        dids = {
             did_of(SpreadKey(self._home, record).public_key()),
             json.loads(record.endorsement or "{}").get("issuer"),
         }
         for path in whole_issuer_files(self._home):
-            if did_of(whole_issuing_key(path).public_key()) in known:
-                # Renamed first: a kill must leave no file of zeros under the name of a key.
+            if did_of(whole_issuing_key(path).public_key()) in dids:
+                # Rename it first: a crash must not leave a zeroed file under a key's name.
                 path.rename(path.with_name(f".{path.name}.erased"))
         for path in list(self._home.platform.glob(".issuer.*.erased")):
             shred(path)
@@ -228,12 +233,14 @@ class Keeper:
             await self._deal("refresh", name, size, (), "platform")
 
     def _candidates(self, without: Collection[str]) -> list[bytes]:
-        """Present holders come first. The control node comes last, since it has the home."""
+        """Return possible holders, best first: current holders first, and the control node last, since it has the data."""
         nodes, excluded = self._coordinator.nodes, {*without, *self._leaving}
-        present = {one for record in self._records.values() for one in record.committee.holders}
+        present = {holder for record in self._records.values() for holder in record.committee.holders}
         liars = {holder for holder, reason in self._reported if reason != DISPUTE}
-        found = [one for one, node in nodes.items() if not excluded & {node, name_of(one)}]
-        return sorted(found, key=lambda one: (one in liars, nodes[one] == CONTROL, one not in present))
+        eligible = [holder for holder, node in nodes.items() if not excluded & {node, name_of(holder)}]
+        return sorted(
+            eligible, key=lambda holder: (holder in liars, nodes[holder] == CONTROL, holder not in present)
+        )
 
     async def _request(self, node: str, request: Request) -> bytes:
         assert self._settings is not None
@@ -246,7 +253,7 @@ class Keeper:
             raise PlatformUnavailable(f"{node} does not answer") from None
 
     def _report(self, holder: bytes, fault: Fault) -> None:
-        """Enter each lie and dispute once: an entry brings a checkpoint, and with it the next signature."""
+        """Audit each lie and dispute only once, since an entry causes a checkpoint and so another signature request."""
         if (fault.is_lie or fault.reason == DISPUTE) and (holder, fault.reason) not in self._reported:
             self._reported.add((holder, fault.reason))
             detail = {"node": self._coordinator.nodes.get(holder, ""), "reason": fault.reason}
@@ -262,7 +269,7 @@ class Keeper:
         return await asyncio.shield(self._change(action, holders, without, by))
 
     async def _change(self, action: str, holders: int, without: Sequence[str], by: str) -> list[KeyRow]:
-        """Spread, refresh or replace. Returns the rows of the keys that were dealt."""
+        """Spread, refresh or replace keys, as `action` says. Return the rows of the keys that were dealt."""
         async with self._changing:
             records = files.records_of(self._home)
             if action == "spread" and ISSUING in records:
@@ -279,20 +286,24 @@ class Keeper:
                 size = holders or (len(records[name].committee.holders) if name in records else HOLDERS_MIN)
                 await self._deal(action, name, size, without, by)
             return [
-                files.shared_row(one, self._records[one], self._nodes_of(self._records[one])) for one in names
+                files.shared_row(key, self._records[key], self._nodes_of(self._records[key])) for key in names
             ]
 
     async def _find_all(self, without: Sequence[str]) -> None:
-        deadline, found = time.monotonic() + AGENTS_WITHIN_S, self._coordinator
+        deadline, coordinator = time.monotonic() + AGENTS_WITHIN_S, self._coordinator
         await self._look(everywhere=True)
-        while found.absent.keys() - set(without) and time.monotonic() < deadline:
+        while coordinator.absent.keys() - set(without) and time.monotonic() < deadline:
             await asyncio.sleep(LOOK_AGAIN_S)
             await self._look(everywhere=True)
         holders = [
-            *found.nodes,
-            *(one for record in self._records.values() for one in record.committee.holders),
+            *coordinator.nodes,
+            *(holder for record in self._records.values() for holder in record.committee.holders),
         ]
-        if unknown := set(without) - {*map(name_of, holders), *found.nodes.values(), *found.absent}:
+        if unknown := set(without) - {
+            *map(name_of, holders),
+            *coordinator.nodes.values(),
+            *coordinator.absent,
+        }:
             raise NotFound(f"there is no holder or node {min(unknown)[:80]!r}", hint="see `aip keys`")
 
     async def _deal(self, action: str, name: str, size: int, without: Collection[str], by: str) -> None:
@@ -323,13 +334,13 @@ class Keeper:
             record = replace(record, endorsement=await asyncio.to_thread(self._endorsement, record))
         async with self._acting:
             await asyncio.to_thread(files.store, self._home, name, record)
-            holders = [name_of(one) for one in record.committee.holders]
+            holders = [name_of(holder) for holder in record.committee.holders]
             detail = {"action": action, "epoch": epoch, "holders": holders, "by": by}
             self._process.feed.note("keys.dealt", name, detail)
             self._trouble = ""
             await self._look(everywhere=True)
 
     def _endorsement(self, record: KeyRecord) -> str:
-        """Have the key in force sign for its successor, as any user of that key does. It blocks."""
+        """Have the current issuing key endorse its successor, through the normal signing path. This blocks."""
         successor = did_of(SpreadKey(self._home, record).public_key())
         return json.dumps(credential.endorse(issuing_key(self._home), successor, time.time()))

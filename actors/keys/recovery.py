@@ -1,4 +1,4 @@
-"""Deals the recovery shares of a home as files, and brings its keys back with them (`aip/identity/threshold/recovery.py`)."""
+"""Writes a data directory's recovery shares as files, and recovers its keys from them (`aip/identity/threshold/recovery.py`)."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ from ..ipc.platform_keys import RECOVERED_FILE
 from . import files
 from .files import HOME, ISSUING, RecoveryRecord
 
-SHARE_BYTES_MAX = 2**20  # A share may be in a long mail.
+SHARE_BYTES_MAX = 2**20  # A share may be embedded in a long email.
 
 
 def deal_shares(
     home: Home, people: Sequence[str], need: int, folder: Path, now_s: int, record: Callable[[Recovery], None]
 ) -> tuple[Recovery, list[Path]]:
-    """Write a file for each person, call `record`, and then make theirs the home's recovery key."""
-    made, texts = recovery.deal(people, need, now_s, os.urandom)
+    """Write a share file for each person, call `record`, and then make the shared key the data directory's recovery key."""
+    key, texts = recovery.deal(people, need, now_s, os.urandom)
     if folder.resolve().is_relative_to(home.root.resolve()):
         raise UsageError(
             "shares in the data directory would be stolen or lost with it",
             hint="name another folder with --out",
         )
-    kept = _with_owner_key(home, RecoveryRecord(made, made.id))
+    stored = _with_owner_key(home, RecoveryRecord(key, key.id))
     with ExitStack() as undo:
         paths = [folder / f"{person}.share" for person in people]
         try:
@@ -49,14 +49,14 @@ def deal_shares(
             raise UsageError(
                 f"the shares cannot be written: {error}", hint="name another folder with --out"
             ) from None
-        record(made)
+        record(key)
         undo.pop_all()
-    files.write_json(home.root / RECOVERY_RECORD, kept)
-    return made, paths
+    files.write_json(home.root / RECOVERY_RECORD, stored)
+    return key, paths
 
 
 def keep_owner_key(home: Home) -> None:
-    """Make the owner's key recoverable, in a home that was sealed after its shares were dealt."""
+    """Make the owner's key recoverable, if the data directory was encrypted after its recovery shares were dealt."""
     before = files.recovery_record(home)
     if before is not None and (after := _with_owner_key(home, before)) != before:
         files.write_json(home.root / RECOVERY_RECORD, after)
@@ -66,14 +66,14 @@ def _with_owner_key(home: Home, kept: RecoveryRecord) -> RecoveryRecord:
     sealing = at_rest.sealing_of(home)
     if sealing is None or sealing.key == at_rest.NODES or sealing.key_id in kept.owner_keys:
         return kept
-    at_rest.seal_of(home, sealing)  # Raises for another key.
+    at_rest.seal_of(home, sealing)  # This raises if the key is the wrong one.
     key = at_rest.key_named(home, sealing.key).encode()
     box = sealed_box.seal(kept.recovery.public, key, os.urandom(sealed_box.KEY_BYTES))
     return RecoveryRecord(kept.recovery, kept.id, {sealing.key_id: box})
 
 
 def read_share(path: Path) -> PersonShare:
-    """Raises `NotFound` and `BadShare`."""
+    """Read a recovery share from a file. Raises `NotFound` and `BadShare`."""
     try:
         with path.open("rb") as file:
             data = file.read(SHARE_BYTES_MAX)
@@ -81,13 +81,13 @@ def read_share(path: Path) -> PersonShare:
         raise NotFound(f"{path} cannot be read: {error.strerror}") from None
     try:
         text = text_file.decoded(data)
-    except text_file.NotText:  # Marks and digits are the same in all code pages.
+    except text_file.NotText:  # A share's markers and digits are the same in all code pages.
         text = data.decode("ascii", "ignore")
     return recovery.parse(text, str(path))
 
 
 class Recovered:
-    """The keys that shares have brought back, in memory. Making it verifies all, and changes nothing."""
+    """The keys recovered from shares, held in memory. The constructor verifies them and changes nothing on disk."""
 
     def __init__(self, home: Home, shares: Sequence[PersonShare], only: str | None) -> None:
         self._home = home
@@ -99,13 +99,13 @@ class Recovered:
             if only != ISSUING:
                 raise
             self._home_key = ""
-        found = {ISSUING: self._issuing, HOME: self._home_key}
-        self.names = [name for name, key in found.items() if key and only in (None, name)]
+        keys = {ISSUING: self._issuing, HOME: self._home_key}
+        self.names = [name for name, key in keys.items() if key and only in (None, name)]
         if not self.names:
             raise NotFound(f"{home.root} has no such key to recover", hint="see `aip keys`")
 
     def restore(self, record: Callable[[], None]) -> None:
-        """Call `record`, put the issuing key whole into the home, and open the home. A repetition continues."""
+        """Call `record`, store the unshared issuing key, and decrypt the data directory. Calling it again resumes the work."""
         home = self._home
         with at_rest.using_key(home, self._home_key):
             record()
@@ -123,10 +123,10 @@ def _home_key(home: Home, shares: Sequence[PersonShare]) -> str:
         from aip.identity.threshold import bls
 
         return bls.sign(recovery.recover(record, shares), UNSEALING).hex()
-    kept = files.recovery_record(home)
-    if sealing is None or kept is None or sealing.key_id not in kept.owner_keys:
+    stored = files.recovery_record(home)
+    if sealing is None or stored is None or sealing.key_id not in stored.owner_keys:
         return ""
-    key = sealed_box.unseal(recovery.private_key(kept.recovery, shares), kept.owner_keys[sealing.key_id])
+    key = sealed_box.unseal(recovery.private_key(stored.recovery, shares), stored.owner_keys[sealing.key_id])
     if key is None:
         raise Corrupt(
             f"{home.root / RECOVERY_RECORD} is damaged",

@@ -1,4 +1,4 @@
-"""Kill orders on processes that do not obey: the last steps of the escalation.
+"""Enforces kill orders on processes that do not obey them. These are the last steps of the escalation.
 
     step                                          ends                                                  by
     the cell itself                               the covered turns                                     `aip.runtime`
@@ -14,7 +14,8 @@ does not yield, or a thread. It ends these processes:
     a plan                     its runs; cells as below
     any other target           runs of that name; cells that have a running turn, or are silent
 
-A host of many runs has no code of a plan and obeys the fence, so an order on less than its node ends it only if it is silent.
+A process that hosts many runs has no plan code and obeys the fence, so an order narrower than its node kills it only if it is
+unresponsive.
 
 A cell hosts agents of many runs; the others continue from their checkpoints. A pid on a health page counts only if that process
 descends from our own Ray (`records/processes.py`), so that a stale page never names a foreign process.
@@ -38,7 +39,7 @@ from ..records.processes import KILL_WAIT_S, owned_processes, signal_all, wait_u
 
 
 def is_covered(page: Health, target: str, runs: Collection[str] = ()) -> bool:
-    """Whether an order on `target` ends the process of this page. `runs` are those of a plan. Pure."""
+    """Return whether an order on `target` kills the process of this health page. `runs` are the runs of a targeted plan."""
     cell = page.name.startswith("cell-")
     if not cell and not page.name.startswith((RUN, RUN_HOST)):
         return False
@@ -55,7 +56,7 @@ def is_covered(page: Health, target: str, runs: Collection[str] = ()) -> bool:
 
 
 def kill_processes(home: Home, target: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Send SIGKILL, and wait. Returns the processes that got it, and those still alive after `KILL_WAIT_S`."""
+    """Send SIGKILL to a target's processes and wait. Return those signalled, and those still alive after `KILL_WAIT_S`."""
     record = read_record(home)
     if record is None:
         return (), ()
@@ -65,7 +66,7 @@ def kill_processes(home: Home, target: str) -> tuple[tuple[str, ...], tuple[str,
     doomed = {page.name: ours[page.pid] for page in pages if page.pid in ours}
     signal_all(doomed.values(), "kill")
     left = wait_until_gone([*doomed.values()], time.monotonic() + KILL_WAIT_S)
-    return tuple(doomed), tuple(name for name, one in doomed.items() if one in left)
+    return tuple(doomed), tuple(name for name, process in doomed.items() if process in left)
 
 
 class Supervisors(Protocol):
@@ -75,7 +76,7 @@ class Supervisors(Protocol):
 
 
 class RayKillFallback:
-    """Ends by `ray.kill` what a node agent could not end."""
+    """Uses `ray.kill` on processes that a node agent could not kill."""
 
     def __init__(
         self, shells: Callable[[], Iterable[Supervisors]], note: Callable[[str, str, Mapping[str, Any]], None]

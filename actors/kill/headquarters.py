@@ -1,4 +1,4 @@
-"""The line of a site to its headquarters (`aip/governance/kill/site.py`): a part of the kill switch's process."""
+"""Polls a site's headquarters for kill orders (`aip/governance/kill/site.py`). It runs in the kill switch's process."""
 
 from __future__ import annotations
 
@@ -31,14 +31,16 @@ from aip.storage.settings import Home
 
 from ..records.live_settings import LOOK_EVERY_S, LiveSettings
 
-ASK_EVERY_S = 5.0  # An order of headquarters holds here after so long, where the line is up.
+# While the connection is up, an order from headquarters takes effect here within this time.
+ASK_EVERY_S = 5.0
 ANSWER_S = 10.0
 ANSWER_BYTES_MAX = 8 * 2**20  # Some 20,000 orders.
-ANYWHERE = "0.0.0.0/0", "::/0"  # The owner has named the address, which may be in a private network.
+# Any address is allowed: the owner configured it, and it may be in a private network.
+ANYWHERE = "0.0.0.0/0", "::/0"
 
 
 class _Answer(msgspec.Struct):
-    """Of `GET /v1/kill/orders`."""
+    """The response body of `GET /v1/kill/orders`."""
 
     orders: list[KillOrder]
 
@@ -68,12 +70,12 @@ class Headquarters:
             await asyncio.sleep(LOOK_EVERY_S)
 
     def _apply(self) -> None:
-        """Have the fence follow the settings. A new site begins with all its time."""
-        settings, known = self._settings.value, self._contact
+        """Apply the settings to the fence. A newly configured site starts with its full `alone_s` period."""
+        settings, contact = self._settings.value, self._contact
         if not settings.of:
             self._store(None)
             return
-        heard_at = known.heard_at if known is not None and known.of == settings.of else time.time()
+        heard_at = contact.heard_at if contact is not None and contact.of == settings.of else time.time()
         self._store(Contact(settings.of, heard_at, int(heard_at + settings.alone_s)))
         self._ask_at = 0.0
 
@@ -99,17 +101,19 @@ class Headquarters:
         self._store(Contact(before.of, now, int(now + self._settings.value.alone_s)))
 
     async def _ask(self) -> list[KillOrder]:
-        """The orders of headquarters that are stricter than those here."""
+        """Fetch the orders of headquarters, and return those that are stricter than the local ones."""
         settings = self._settings.value
         config = WebConfig(private=ANYWHERE, ca_file=settings.ca_file, response_bytes_max=ANSWER_BYTES_MAX)
         headers = {"User-Agent": "aip-site", "Authorization": f"Bearer {self._vault.resolve(settings.key)}"}
         url = Url.of(f"{settings.of.rstrip('/')}/v1/kill/orders")
         async with asyncio.timeout(ANSWER_S):
-            found = await WebClient(config, self._vault, resolve, self._proxy).fetch(url, "GET", headers)
-        if found["status"] != 200 or not found["complete"]:
-            raise Undelivered(f"{url.shown} answers {found['status']}: {found['body'][:PROBLEM_CHARS_MAX]}")
+            response = await WebClient(config, self._vault, resolve, self._proxy).fetch(url, "GET", headers)
+        if response["status"] != 200 or not response["complete"]:
+            raise Undelivered(
+                f"{url.shown} answers {response['status']}: {response['body'][:PROBLEM_CHARS_MAX]}"
+            )
         try:
-            orders = _answer.decode(found["body"]).orders
+            orders = _answer.decode(response["body"]).orders
         except msgspec.DecodeError as error:
             raise Undelivered(f"{url.shown} answers no kill orders: {error}") from None
         standing = await asyncio.to_thread(self._fence.orders)

@@ -12,8 +12,8 @@ down.
     lease      other nodes: their orders → the fence; orders in force, and a lease of at most 2 s → the nodes
 
 These tasks do not wait for each other: a slow receiver delays no order, and a log that is down delays no notification. The
-journal keeps how far the log and the notifications have come. A change of aip.yaml takes effect within a second; an invalid
-file changes nothing. On a full disk notifications are sent all the same, and their records wait in memory.
+journal records how many orders have been audited and notified. A change of aip.yaml takes effect within a second; an invalid
+file changes nothing. On a full disk notifications are still sent, and their records wait in memory.
 """
 
 from __future__ import annotations
@@ -69,12 +69,12 @@ from ..records.live_settings import LOOK_EVERY_S as SETTINGS_EVERY_S
 from ..records.live_settings import LiveSettings
 from .headquarters import Headquarters
 
-# Reads one word of shared memory; a first notification is at most this much later than its order.
+# Each poll reads one word of shared memory. An order's first notification is delayed by at most this interval.
 LOOK_EVERY_S = 0.1
 WATCH_EVERY_S = 5.0
 _AUDITED, _PARCEL, _NOTICED, _HEARD = 1, 2, 3, 4
 ANNOUNCE_EVERY_S = 2.0
-ANNOUNCE_EVERY_S_MAX = 15.0  # Up to here, the pause is ten times as long as the reading before it.
+ANNOUNCE_EVERY_S_MAX = 15.0  # The pause is ten times the duration of the last read, up to this limit.
 
 
 class _Snapshot(msgspec.Struct, array_like=True):
@@ -85,7 +85,7 @@ class _Snapshot(msgspec.Struct, array_like=True):
 
 
 class Progress:
-    """The progress of the audit log and of notifications through the orders, with those that are still to be sent."""
+    """The kill switch's journaled state: how many orders have been audited and notified, and the unsent notifications."""
 
     def __init__(self) -> None:
         self.audited = 0
@@ -109,30 +109,31 @@ class Progress:
         )
 
     def restore(self, snapshot: bytes) -> None:
-        found = msgspec.msgpack.decode(snapshot, type=_Snapshot)
-        self.audited, self.noticed = found.audited, found.noticed
-        self.outbox = NotificationQueue.restore(found.parcels)
-        self.heard.update(found.heard)
+        state = msgspec.msgpack.decode(snapshot, type=_Snapshot)
+        self.audited, self.noticed = state.audited, state.noticed
+        self.outbox = NotificationQueue.restore(state.parcels)
+        self.heard.update(state.heard)
 
 
 class KillSwitch(Process):
     role = "kill"
-    watches_node_agent = True  # Also while the orchestrator is frozen with it.
+    watches_node_agent = True  # This works even if the orchestrator is frozen too.
 
     async def opened(self) -> None:
         storage = DiskStorage(stores.KILL.at(self.site.home), holder=f"{self.name}#{self.generation}")
         self._progress = Progress()
         self._journal = StateJournal(storage, self._progress, start_task=self.task)
         self._unwritten: list[tuple[int, bytes]] = []
-        self._noted = 0  # The last order that the feed has, which may not have reached the log.
+        # The epoch of the last order given to the audit feed, which may not be in the log yet.
+        self._noted = 0
         self._reserve = Reserve(self.site.home)
-        if self._progress.noticed < 0:  # A journal older than notifications: its orders are not sent.
+        if self._progress.noticed < 0:  # The journal predates notifications, so its orders are not sent.
             self._progress.noticed = self._progress.audited
         self._identity = self.fence.identity()
         home = self.site.home
         self._settings = LiveSettings(home, settings.NAME, KillSettings(), self.feed.note)
         self._receivers = LiveSettings(home, notify_settings.NAME, NotifySettings(), self.feed.note)
-        # Followed here for all processes that use it, since this one always runs.
+        # This process always runs, so it watches the proxy settings for all processes that use them.
         self._proxy = LiveSettings(home, PROXY, ProxySettings(), self.feed.note)
         self._headquarters = Headquarters(home, self.fence, self.feed.note)
         self._detectors = triggers.Detectors(self._settings.value.triggers)
@@ -160,10 +161,10 @@ class KillSwitch(Process):
     # Settings
 
     def _new_delivery(self) -> Delivery:
-        """Delivery to the current receivers. It begins with the notifications that wait for them."""
+        """Create a delivery to the current receivers, starting with the notifications queued for them."""
         return self._delivery_of(
             self._progress.outbox,
-            lambda records: self._keep(*((_PARCEL, encode_record(one)) for one in records)),
+            lambda records: self._keep(*((_PARCEL, encode_record(record)) for record in records)),
         )
 
     def _delivery_of(self, outbox: NotificationQueue, keep: Callable[[list[Record]], None]) -> Delivery:
@@ -193,8 +194,8 @@ class KillSwitch(Process):
                 self._announcing = self.task(self._announce())
 
     async def _announce(self) -> None:
-        chosen, known = self._receivers.value, ""
-        if all(one.events == ["kill"] for one in chosen.receivers.values()):
+        chosen, last_problem = self._receivers.value, ""
+        if all(receiver.events == ["kill"] for receiver in chosen.receivers.values()):
             return
         from .waiting_work import WaitingWork
 
@@ -210,11 +211,11 @@ class KillSwitch(Process):
             group.create_task(delivery.run())
             while True:
                 began = time.monotonic()
-                found, is_whole, problem = await work.read(lambda one: announcer.is_due(one, chosen))
-                if problem and not known:
+                waiting, is_whole, problem = await work.read(lambda item: announcer.is_due(item, chosen))
+                if problem and not last_problem:
                     self.feed.note("notify.not_read", self.name, {"error": problem[:300]})
-                known = problem
-                announcer.update(found, chosen, time.time(), is_whole=is_whole)
+                last_problem = problem
+                announcer.update(waiting, chosen, time.time(), is_whole=is_whole)
                 delivery.wake()
                 pause_s = 0.0 if problem else 10 * (time.monotonic() - began)
                 await asyncio.sleep(min(max(pause_s, ANNOUNCE_EVERY_S), ANNOUNCE_EVERY_S_MAX))
@@ -244,7 +245,7 @@ class KillSwitch(Process):
                     await self._orders_changed.wait_for(lambda: self.fence.revision() != known)
             waited_s = time.monotonic() - began_s
             grant = msgspec.structs.replace(await self._issue_lease(renewal), waited_s=waited_s)
-        if renewal.node in self._renewing:  # Else it has signed off while its last renewal waited.
+        if renewal.node in self._renewing:  # The node may have signed off while this renewal waited.
             self._nodes.store(renewal.node, renewal.census)
         return grant
 
@@ -275,8 +276,8 @@ class KillSwitch(Process):
             event = event_of(order, self._identity)
             receivers = [
                 name
-                for name, one in self._receivers.value.receivers.items()
-                if "kill" in one.events and (order.lifted or one.wants(order.level))
+                for name, receiver in self._receivers.value.receivers.items()
+                if "kill" in receiver.events and (order.lifted or receiver.wants(order.level))
             ]
             self._delivery.post(event["id"], encode(event), receivers)
             self._progress.noticed += 1
@@ -285,7 +286,7 @@ class KillSwitch(Process):
             self._orders_changed.notify_all()
 
     def _keep(self, *records: tuple[int, bytes]) -> None:
-        """Journal records now, or when there is room. After a crash before that, receivers are notified again."""
+        """Journal records now, or once the disk has room. If the process crashes first, receivers are notified again."""
         self._unwritten += records
         with contextlib.suppress(DiskFull):
             self._journal.append(*self._unwritten)
@@ -296,7 +297,8 @@ class KillSwitch(Process):
             try:
                 await self._audit()
             except AIPError:
-                if self._has_quorum:  # Else the log works, and waits for the replicas. Tried again shortly.
+                # Without a quorum the log works and only waits for replicas. This is retried shortly.
+                if self._has_quorum:
                     await self._feed(triggers.AuditAnswered(confirmed=False))
             await next_tick(LOOK_EVERY_S)
 
@@ -309,7 +311,8 @@ class KillSwitch(Process):
             kind = "kill.lifted" if order.lifted else "kill"
             detail = msgspec.to_builtins(order)
             detail["ordered_at"] = detail.pop("at")
-            if self._noted != order.epoch:  # The feed keeps a note until the log has it.
+            # Submit it only once, since the feed keeps an event until it is logged.
+            if self._noted != order.epoch:
                 dropped = self.feed.dropped
                 self.feed.note(kind, order.target, detail)
                 self._noted = order.epoch if self.feed.dropped == dropped else 0
@@ -351,12 +354,12 @@ class KillSwitch(Process):
             return  # The orchestrator is being restarted.
         nodes = {cell.cell_id: cell.node for cell in members.cells()}
         self.peers.where = nodes.get
-        found: set[str] = set()
+        open_now: set[str] = set()
         for circuits in await asyncio.gather(*map(self._circuits_of, nodes)):
-            found |= circuits
-        for circuit in sorted(found - self._open_circuits):
+            open_now |= circuits
+        for circuit in sorted(open_now - self._open_circuits):
             await self._feed(triggers.CircuitOpened(circuit))
-        self._open_circuits = found
+        self._open_circuits = open_now
 
     async def _circuits_of(self, cell: str) -> set[str]:
         try:
@@ -364,16 +367,16 @@ class KillSwitch(Process):
                 breakers = await CellClient(self.peers, cell).breakers.once()
         except (TimeoutError, AIPError, NotSent, CellLost):
             return set()  # A cell that has ended has no open circuits.
-        return {f"{cell}:{one['name']}" for one in breakers if one["state"] == "open"}
+        return {f"{cell}:{breaker['name']}" for breaker in breakers if breaker["state"] == "open"}
 
     async def _feed(self, event: triggers.Event) -> None:
         if isinstance(event, triggers.AuditAnswered) and not event.confirmed and self._reserve.is_low():
-            # New work is refused anyway, and an order would outlast the full disk.
+            # Raise no order for a full disk: new work is refused anyway, and the order would outlast the problem.
             event = triggers.AuditAnswered(confirmed=True)
         if isinstance(event, triggers.QuorumSeen):
             self._has_quorum = event.held
             if event.held and triggers.is_for_lost_quorum(self.kill_check.orders.standing.get(PLATFORM)):
-                with contextlib.suppress(NotFound):  # A person was first.
+                with contextlib.suppress(NotFound):  # A person may have lifted it first.
                     await asyncio.to_thread(
                         self.fence.lower,
                         lambda _: triggers.lift_after_quorum(self.fence.history(), time.time()),

@@ -1,8 +1,8 @@
 """Reports on kill orders: what they cannot reach, effects with an unknown outcome, and targets that do not exist.
 
-All of it is read from files, so that it works without any running process. An order on an unknown name is in force as well, for
-agents to come, but is nearly always a typing error. So the person is told of similar known names: deployed types with their
-pools and capabilities, active runs with their plans, projects and agents, nodes, and projects.
+Everything is read from files, so that it works without any running process. An order on an unknown name is in force too, for
+future agents, but is nearly always a typo. So the report suggests similar known names: deployed types with their pools and
+capabilities, active runs with their plans, projects and agents, nodes, and projects.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from ..records.run_spec import plan_name, read_spec
 
 
 def standing(home: Home) -> KillStatus:
-    """The data of `aip kill status`."""
+    """Return the data for `aip kill status`."""
     fence = operations.fence_of(home)
     orders, nodes = fence.orders(), NodeReports(stores.KILL.at(home)).nodes()
     return {
@@ -57,7 +57,7 @@ def standing(home: Home) -> KillStatus:
 
 
 def _unreachable(home: Home, nodes: Sequence[Node]) -> list[str]:
-    """Nodes and processes that do not answer. Processes of other nodes are reported by their node agents."""
+    """Return the nodes and processes that do not respond. Processes on other nodes are reported by their node agents."""
     pages = read_all(home.platform / "health") if read_record(home) is not None else []
     away = [node.name for node in nodes if not node.reachable]
     afar = [name for node in nodes if node.reachable for name in node.census.silent]
@@ -66,26 +66,26 @@ def _unreachable(home: Home, nodes: Sequence[Node]) -> list[str]:
 
 
 def behind(home: Home, target: str, ended: Collection[str], issued_at: float = math.inf) -> Reach:
-    """The report on a new order, without `ended` processes. An unreadable file is only named: the order is in force anyway."""
-    # An emergency stop does not read years of log: running effects began in the last segments.
+    """Report what a new order may not reach, ignoring `ended` processes. Unreadable files are reported, not raised."""
+    # An emergency stop must not read years of log, and running effects began in the last segments.
     segments = unarchived_segments(log_path(home.audit))
     nodes = NodeReports(stores.KILL.at(home)).nodes()
     unreachable = [name for name in _unreachable(home, nodes) if name not in ended]
-    found: Reach = {"unreachable": unreachable, "in_doubt": [], "near": None}
+    reach: Reach = {"unreachable": unreachable, "in_doubt": [], "near": None}
     try:
         rows = effects_in_doubt(entries(home.audit, segments[-1].first if segments else 0))
-        found["in_doubt"] = [row for row in rows if _touches(target, row)]
+        reach["in_doubt"] = [row for row in rows if _touches(target, row)]
     except (Corrupt, ValueError) as error:
-        found["unread"] = str(error)
+        reach["unread"] = str(error)
     try:
-        found["near"] = similar_names(home, target, issued_at)
+        reach["near"] = similar_names(home, target, issued_at)
     except (AIPError, OSError, ValueError) as error:
-        found["names_unread"] = str(error)
-    return found
+        reach["names_unread"] = str(error)
+    return reach
 
 
 def _touches(target: str, row: dict[str, Any]) -> bool:
-    """Whether this effect may belong to the target. The entry has no tenant, capability, plan, pool or node."""
+    """Return whether this effect may belong to the target. Its audit entry names no tenant, capability, plan, pool or node."""
     return (
         target == PLATFORM
         or ":" in target
@@ -94,11 +94,11 @@ def _touches(target: str, row: dict[str, Any]) -> bool:
     )
 
 
-# The newest ones, which takes about a second. With more runs than this no name is called unknown.
+# Only this many of the newest runs are read, which takes about a second. With more runs, no name is reported as unknown.
 RUNS_MAX = 10_000
-FILED_WITHIN_S = 600.0  # Between a run's end and the writing of its view.
+FILED_WITHIN_S = 600.0  # The longest delay between a run's end and the writing of its view.
 SIMILAR_MAX = 5
-SIMILARITY_MIN = 0.7  # By difflib's ratio: two wrong letters in a short name.
+SIMILARITY_MIN = 0.7  # The minimum difflib ratio, which allows two wrong letters in a short name.
 
 
 class _View(msgspec.Struct):
@@ -109,26 +109,26 @@ _view = msgspec.json.Decoder(_View)
 
 
 def similar_names(home: Home, target: str, issued_at: float = math.inf) -> list[str] | None:
-    """Known names that are similar to an unknown target; None if the target exists, or if that cannot be decided.
+    """Return known names similar to an unknown target, or None if the target exists or that cannot be decided.
 
     A run that ended after `issued_at` counts, since the order may have ended it. Raises the errors of unreadable files.
     """
     if target in (PLATFORM, DRILL) or operations.fence_of(home).follows() is not None:
         return None  # Only the control node has these files.
-    # Any key may be an agent's, since agents start when they are called.
+    # Only the type is checked: any key is valid, since agents start when they are called.
     wanted = target if target.startswith("run/") else type_of(target)
     known: set[str] = set()
-    for found in _names(home, issued_at):
-        if found is None or wanted in found:
+    for names in _names(home, issued_at):
+        if names is None or wanted in names:
             return None
-        known.update(found)
+        known.update(names)
     return most_similar(target, known)
 
 
 def most_similar(target: str, known: Iterable[str]) -> list[str]:
-    """Names that contain the target as a part, then similar names, the most similar first. Pure.
+    """Return the names that contain the target as a part, followed by similar names, the most similar first.
 
-    A kind in front is ignored: `aip kill release-gate` may mean the plan of that name.
+    A kind prefix such as `plan:` is ignored: `aip kill release-gate` may mean the plan of that name.
     """
     bare: dict[str, list[str]] = {}
     for name in sorted(known):
@@ -137,23 +137,27 @@ def most_similar(target: str, known: Iterable[str]) -> list[str]:
     typed = plain_type(target).rpartition(":")[2]
     parts = [name for name in bare if typed in name.split(".")]
     alike = difflib.get_close_matches(typed, bare, SIMILAR_MAX, SIMILARITY_MIN)
-    return [name for one in dict.fromkeys((*parts, *alike)) for name in bare[one]][:SIMILAR_MAX]
+    return [name for match in dict.fromkeys((*parts, *alike)) for name in bare[match]][:SIMILAR_MAX]
 
 
 def _names(home: Home, at: float) -> Iterator[Collection[str] | None]:
-    """All names that an order can have, in groups; None if there are too many runs to read."""
-    for known in deployed_types(stores.REGISTRY.at(home)).values():
+    """Yield all names that an order can target, in groups. Yield None if there are too many runs to read."""
+    for record in deployed_types(stores.REGISTRY.at(home)).values():
         yield {
-            *names_of(known.name),
-            f"pool:{known.pool}",
-            *(one for name in known.manifest["capabilities"] for one in capability_targets(known.name, name)),
+            *names_of(record.name),
+            f"pool:{record.pool}",
+            *(
+                target
+                for name in record.manifest["capabilities"]
+                for target in capability_targets(record.name, name)
+            ),
         }
     yield [f"node:{node.name}" for node in NodeReports(stores.KILL.at(home)).nodes()]
     yield [f"tenant:{project.name}" for project in ProjectStore(home).page().all()]
     runs = _recent_runs(home, at)
     for folder in runs[:RUNS_MAX]:
         if not _had_ended(folder, at):
-            with contextlib.suppress(NotFound):  # It is being made.
+            with contextlib.suppress(NotFound):  # The run may still be being created.
                 spec = read_spec(home, folder.name)
                 yield [f"run/{spec.run}", f"plan:{plan_name(spec)}", *spec.types]
     if len(runs) > RUNS_MAX:
@@ -161,8 +165,8 @@ def _names(home: Home, at: float) -> Iterator[Collection[str] | None]:
 
 
 def _recent_runs(home: Home, at: float) -> list[Path]:
-    """Folders of runs, newest first, among which are all that had not ended at this time."""
-    from aip.orchestration.stored_runs.catalog import (  # Imported late: a known name needs no look at runs.
+    """Return the folders of recent runs, newest first, including all runs that had not ended at time `at`."""
+    from aip.orchestration.stored_runs.catalog import (  # Imported late: a known name needs no runs.
         Ended,
         reading,
     )
@@ -171,7 +175,7 @@ def _recent_runs(home: Home, at: float) -> list[Path]:
         if catalog is None:
             return sorted(home.runs.iterdir(), reverse=True) if home.runs.is_dir() else []
         ended = catalog.ended_before(math.inf, Ended(at - FILED_WITHIN_S, "", 0), RUNS_MAX + 1)
-        names = [*catalog.open_runs(), *(one.run for one in ended)]
+        names = [*catalog.open_runs(), *(row.run for row in ended)]
     return [home.runs / name for name in sorted(names, reverse=True)]
 
 
@@ -180,4 +184,4 @@ def _had_ended(folder: Path, at: float) -> bool:
     try:
         return _view.decode(read_file(view)).state in ENDED and view.stat().st_mtime <= at
     except FileNotFoundError:
-        return False  # Written at its end.
+        return False  # The view is written only when the run ends.

@@ -19,11 +19,12 @@ from aip.storage.settings import Home
 if TYPE_CHECKING:
     from aip.results.kill import Enforced, KillReport, KillStatus, OrderView, ResetView
 
-REPLICATED_WITHIN_S = 5.0  # The order is in force meanwhile; only its report waits (semantics C6).
+# The wait for replication. It delays only the report; the order is already in force (semantics C6).
+REPLICATED_WITHIN_S = 5.0
 
 
 class KillService:
-    """Gives orders in the name of `by`, which the audit log records."""
+    """Raises and lifts kill orders in the name of `by`, which the audit log records."""
 
     def __init__(self, home: Home, by: str, clock: Callable[[], float] = time.time) -> None:
         self._home = home
@@ -52,7 +53,7 @@ class KillService:
         return {**_plain(order), **enforced, **reach}
 
     def lift(self, target: str, reason: str, operator: str) -> OrderView:
-        """Lift an order where one signature is enough: the operator's, whose key is made on first use."""
+        """Lift an order that needs only one signature. It is signed with the operator's key, which is created on first use."""
         meant = operations.meant(self._home, target)
         return _plain(operations.lift_alone(self._home, meant, reason, operator, self._clock(), by=self._by))
 
@@ -67,10 +68,10 @@ class KillService:
     def reset_of(
         self, target: str, reason: str, life_s: int = LIFE_DEFAULT_S, level: str | None = None, rate: int = 0
     ) -> ResetView:
-        """A document that lowers an order, for operators to sign."""
+        """Return a document that lowers an order, for operators to sign."""
         meant, remains = operations.meant(self._home, target), Level(level) if level else None
-        made = operations.reset_of(self._home, meant, reason, self._clock(), life_s, remains, rate)
-        plain: ResetView = msgspec.to_builtins(made)
+        document = operations.reset_of(self._home, meant, reason, self._clock(), life_s, remains, rate)
+        plain: ResetView = msgspec.to_builtins(document)
         return plain
 
     def submit_reset(self, signed: SignedReset) -> OrderView:

@@ -1,6 +1,6 @@
-"""Reads the rows of what waits for people (`aip/runtime/guard/waiting.py`), for the receivers under `notify`.
+"""Reads the work that waits for people (`aip/runtime/guard/waiting.py`), for the notification receivers under `notify`.
 
-Of many waiting messages only the new ones are read each time, and all of them every `WHOLE_EVERY_S`.
+If many messages wait, each poll reads only the new ones, and all are reread every `WHOLE_EVERY_S`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from ..clients.broker import BrokerClient
 from ..clients.orchestrator import OrchestratorClient
 from ..clients.shard import ShardClient
 
-FAILED_AGAIN_S = 3_600.0  # Further failures of one cause are news once in each such period.
+FAILED_AGAIN_S = 3_600.0  # Repeated failures with one cause are announced once per period of this length.
 PAGE = 1_000
 WHOLE_EVERY_S = 600.0
 KINDS = ("approval", "question", "login")
@@ -35,33 +35,33 @@ class WaitingWork:
         self._runs = OpenRuns(process)
         self._broker = BrokerClient(self._peers, timeout_s=ASK_S)
         self._orchestrator = OrchestratorClient(self._peers, timeout_s=ASK_S)
-        self._held: list[Waiting] = []  # Of messages: all, or those that are due.
+        self._held: list[Waiting] = []  # The waits of messages: all after a full read, otherwise those due.
         self._after, self._whole_at = "", 0.0
 
     async def read(self, is_due: Callable[[Waiting], bool]) -> tuple[list[Waiting], bool, str]:
-        """The open waits, whether they are all, and the error of a source that could not be read."""
+        """Return the open waits, whether that list is complete, and the error of any source that could not be read."""
         if time.monotonic() >= self._whole_at:
             self._held, self._after = [], ""
         is_whole, self._held = not self._after, list(filter(is_due, self._held))
-        found, problem = list[Waiting](), ""
+        waits, problem = list[Waiting](), ""
         for source in (self._of_runs, self._of_messages, self._rollbacks, self._doubts):
             try:
-                found += [one async for one in source()]
-            except Exception as error:  # noqa: BLE001 - it is audited, and must not end the kill switch's process
+                waits += [wait async for wait in source()]
+            except Exception as error:  # noqa: BLE001 - the error is audited, and must not end the kill switch's process
                 problem = f"{type(error).__name__}: {error}"
         if is_whole:
             self._whole_at = time.monotonic() + WHOLE_EVERY_S if len(self._held) > PAGE else 0.0
-        return found, is_whole and not problem, problem
+        return waits, is_whole and not problem, problem
 
     async def _of_runs(self) -> AsyncIterator[Waiting]:
-        spent = [one for one in await self._orchestrator.budgets() if one["state"] == "spent"]
+        spent = [budget for budget in await self._orchestrator.budgets() if budget["state"] == "spent"]
         for run in await self._runs.read():
             for row in waiting.of_run(run, "", lambda *_: False, ()):
                 if row["kind"] in KINDS:
                     yield _of_row(row)
-            for one in () if run["tasks"] else spent:
-                if one["run"] == run["run"]:
-                    facts = {name: one.get(name) for name in ("budget", "limit", "renews_at_s")}
+            for budget in () if run["tasks"] else spent:
+                if budget["run"] == run["run"]:
+                    facts = {name: budget.get(name) for name in ("budget", "limit", "renews_at_s")}
                     yield Waiting(
                         "budget", run["run"], run["project"] or DEFAULT, run["plan"], facts, None, facts
                     )
@@ -82,26 +82,32 @@ class WaitingWork:
                 break
         for held in self._held:
             yield held
-        for one in await self._broker.failures(Selection()):
-            facts = {"cause": one["cause"], "count": one["count"], "message": one["messages"][0]}
-            period = one["last_at"] // FAILED_AGAIN_S if one["kind"] == "failed" else None
-            id, project = waiting.of_failure(one)["id"], one["project"] or DEFAULT
-            yield Waiting(one["kind"], id, project, one["agent"], facts, None, (project, period))
+        for failure in await self._broker.failures(Selection()):
+            facts = {"cause": failure["cause"], "count": failure["count"], "message": failure["messages"][0]}
+            period = failure["last_at"] // FAILED_AGAIN_S if failure["kind"] == "failed" else None
+            id, project = waiting.of_failure(failure)["id"], failure["project"] or DEFAULT
+            yield Waiting(failure["kind"], id, project, failure["agent"], facts, None, (project, period))
 
     async def _rollbacks(self) -> AsyncIterator[Waiting]:
-        for one in await self._orchestrator.rollbacks():
-            facts = {name: one[name] for name in ("agent", "turns", "failures", "cause")}
+        for rollback in await self._orchestrator.rollbacks():
+            facts = {name: rollback[name] for name in ("agent", "turns", "failures", "cause")}
             yield Waiting(
-                "rollback", one["run"], one["project"] or DEFAULT, one["plan"], facts, None, one["at_s"]
+                "rollback",
+                rollback["run"],
+                rollback["project"] or DEFAULT,
+                rollback["plan"],
+                facts,
+                None,
+                rollback["at_s"],
             )
 
     async def _doubts(self) -> AsyncIterator[Waiting]:
-        for one in await ShardClient(self._peers, timeout_s=ASK_S).doubts():
-            yield _of_row(waiting.of_doubt(one, {}, False))
+        for doubt in await ShardClient(self._peers, timeout_s=ASK_S).doubts():
+            yield _of_row(waiting.of_doubt(doubt, {}, False))
 
 
 def _of_row(row: Mapping[str, Any]) -> Waiting:
-    """Of an agent it has the name alone: its key may be data."""
+    """Convert a row to a `Waiting`. An agent appears by name only, since its key may contain sensitive data."""
     kind, agent = waiting.kind_of(row), waiting.agent_of(row)
     work = f"{row['task']} of {row['plan']}" if row["task"] else "a message" if kind == "approval" else agent
     facts = {"requested_by": row["requested_by"] or row["sender"], "approvers": row["approvers"]}

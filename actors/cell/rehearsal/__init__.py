@@ -1,4 +1,4 @@
-"""The cell of a rehearsal. `aip/orchestration/rehearsals/__init__.py` maps the other parts."""
+"""The cell of a rehearsal. `aip/orchestration/rehearsals/__init__.py` lists the other parts of rehearsals."""
 
 from .confinement import Confinement, Rehearser
 

@@ -1,4 +1,4 @@
-"""Confines the cell of a rehearsal, and runs its turns. The whole process is confined, so no turn or task can shed that.
+"""Confines the cell of a rehearsal, and runs its turns. The whole process is confined, so no turn or task can escape.
 
 models, knowledge, skills             live, under the policy in force
 workspaces                            live, on a copy in memory of the files before the turn
@@ -100,12 +100,12 @@ from .player import RehearsalPlayer
 from .rule_history import NoMemory, RuleHistory
 from .sandbox import Rehearsed, SharedSandbox
 
-WORKSPACES_MAX = 64  # Far more than the turns that are rehearsed at a time.
-KEYS_TRIED_MAX = 1_000  # For an address in this cell.
+WORKSPACES_MAX = 64  # The most cached workspaces, far more than the turns rehearsed at a time.
+KEYS_TRIED_MAX = 1_000  # The most keys tried to find an address that maps to this cell.
 
 
 class Confinement:
-    """Takes the ports that act from a cell, and is the first check of its guard."""
+    """Replaces a cell's ports that have side effects, and acts as the first check of its guard."""
 
     name = "rehearsal"
 
@@ -176,7 +176,7 @@ class Confinement:
         resolver = _Resolver(process.peers, process.rng)
         resolver.addresses = {name: address_of(kind, run, name, 0) for name, kind in version.types.items()}
         resolver.workspaces = MemoryWorkspaces(resolver.workspaces, WORKSPACES_MAX)
-        resolver.served = served((name, one.config) for name, one in self.plan.agents.items())
+        resolver.served = served((name, agent.config) for name, agent in self.plan.agents.items())
         services = _Services(
             process.feed, resolver, ledger, None, in_force.credentials, in_force, cell.services.holds
         )
@@ -185,7 +185,7 @@ class Confinement:
 
     def _move_to_sandbox(self, pool: PoolSpec) -> None:
         names = {kind: name for name, kind in self.version.types.items()}
-        kinds = [one for one in self.cell.host.types.values() if one.code_root and one.name in names]
+        kinds = [kind for kind in self.cell.host.types.values() if kind.code_root and kind.name in names]
 
         def data() -> Path | None:
             if not pool.data:
@@ -234,9 +234,9 @@ class Confinement:
             from aip.protocols.mcp.config import ServerConfig
 
             return Terms(approval=ServerConfig.model_validate(server.config).approval_of(asked))
-        said = self.manifests.get(agent, {}).get("capabilities", {}).get(asked, {})
-        needs = Approval.from_json(said["approval"]) if said.get("approval") else None
-        return Terms(bool(said.get("durable")), bool(said.get("effect")), needs, said.get("input"))
+        spec = self.manifests.get(agent, {}).get("capabilities", {}).get(asked, {})
+        needs = Approval.from_json(spec["approval"]) if spec.get("approval") else None
+        return Terms(bool(spec.get("durable")), bool(spec.get("effect")), needs, spec.get("input"))
 
     def _today(self, address: str, asked: str) -> tuple[str, Terms]:
         name = agent_name(address)
@@ -250,7 +250,7 @@ class Confinement:
         return Past(NoMemory(), "", recorded.transcript.attempts[0].at_s)
 
     def log(self, id: str) -> Log | None:
-        """A recorded turn as it is now. The journal is read only for one that is not in its file."""
+        """Return the current log of a recorded turn. The journal is read only if the turn is not complete in its file."""
         with self._reading:
             log = self.reader.log(id, is_filed=True)
         return log if log and lifetime.has_ended(log) else transcript_reader(self.process.site.home).log(id)
@@ -300,13 +300,13 @@ class _Resolver(RegistryResolver):
         return ""  # Not refused: many agents set a timer when they start.
 
     async def store_file(self, work: Envelope, name: str, data: bytes, is_read: bool) -> None:
-        """The recorded turn has stored its attachments."""
+        """Do nothing, since the recorded turn has already stored its attachments."""
 
     async def release_events(self, work: Envelope, waits: list[tuple[str, str]]) -> None:
         """A rehearsal claims no events, and must not release those of the recorded turn."""
 
     async def resource_updated(self, uri: str) -> None:
-        """No subscriber hears of a rehearsal."""
+        """Do nothing, since subscribers are not notified of a rehearsal."""
 
 
 class _Services(TurnServices):
@@ -325,7 +325,7 @@ class _Services(TurnServices):
 
 
 class _Checkpoints(ShardCheckpoints):
-    """The shard knows only the rehearser, whose transcripts it takes."""
+    """Checkpoints for a rehearsal. Only the rehearser is activated at the shard, which stores its transcripts."""
 
     async def activate(self, agent: str, cell: str, epoch: int, force: bool) -> Activated:
         return (
@@ -335,7 +335,7 @@ class _Checkpoints(ShardCheckpoints):
         )
 
     async def save(self, agent: str, incarnation: int, state: bytes) -> None:
-        """An agent lasts for one turn."""
+        """Store nothing, since a rehearsed agent lives for one turn."""
 
     async def release(self, agent: str, incarnation: int) -> None:
         if agent.startswith(REHEARSER_TYPE):
@@ -361,7 +361,7 @@ class Rehearser(Agent):
         labels |= {lifetime.ORIGINAL: old.id, lifetime.ORIGINAL_RUN: old.run}
         keep_s = int(here.plan.labels.get(lifetime.LABEL, lifetime.KEEP_S_MAX))
         labels[lifetime.LABEL] = str(max(1, min(keep_s, int(lifetime.shown_until_s(log) - clock()))))
-        # Opened first, so that an erasure from now on finds it.
+        # Open the transcript first, so that any later erasure finds it.
         attempt, entries = await steps.open(
             Work(
                 id=id,
@@ -403,10 +403,10 @@ class Rehearser(Agent):
 
 
 async def _play(here: Confinement, turn: CellTurn, recorded: RecordedTurn) -> Course:
-    """Raises what keeps the turn from being rehearsed."""
+    """Rehearse a recorded turn and return its course. Raise an error if the turn cannot be rehearsed."""
     cell, work = here.cell, recorded.work
     order = here.process.kill_check.order_on(f"{here.plan.name}.{agent_name(work.agent)}")
-    if order is not None and order.level > Level.THROTTLE:  # People's turns pass the service under this name.
+    if order is not None and order.level > Level.THROTTLE:  # Real turns reach the service under this name.
         raise refusal(order)
     filed = here.files.read(work.id)
     if (filed is None or filed.is_erased) and not await asyncio.to_thread(here.log, work.id):
@@ -418,13 +418,15 @@ async def _play(here: Confinement, turn: CellTurn, recorded: RecordedTurn) -> Co
     if why := recorded.missing():
         raise NotReplayed(why)
     envelope = _message(here, turn, recorded)
-    # The labels of later steps come with their answers.
-    seen = {label for one in recorded.models[:1] or recorded.steps if one.ended for label in one.ended.labels}
+    # The labels of later steps arrive with their answers.
+    seen = {
+        label for step in recorded.models[:1] or recorded.steps if step.ended for label in step.ended.labels
+    }
     cell.services.seen_labels(envelope, sorted(seen))
     past = await here.past_of(recorded)
     player = here.players[envelope.recipient] = RehearsalPlayer(here, recorded, past)
     try:
-        if here.has_own_policy:  # Its rules may name the turn itself.
+        if here.has_own_policy:  # The new rules may apply to the turn itself.
             schema = here.terms_of(agent_name(work.agent), work.capability).schema
             callee = Callee(lambda: recorded.arguments, schema=schema)
             recall = await here.policy.rules.recall(envelope, callee, past.session, past)
@@ -447,7 +449,7 @@ async def _play(here: Confinement, turn: CellTurn, recorded: RecordedTurn) -> Co
 
 
 def _message(here: Confinement, turn: CellTurn, recorded: RecordedTurn) -> Envelope:
-    """The recorded call, as its person, in a session of its own. The address keeps its log lines to that person."""
+    """Rebuild the recorded call for its person, in a new session. The address restricts its log lines to that person."""
     cell, cause, work, run = turn.cell, turn.envelope, recorded.work, here.run
     name, levels = agent_name(work.agent), levels_below(work.agent)
     kind = here.version.types[name]
@@ -458,20 +460,19 @@ def _message(here: Confinement, turn: CellTurn, recorded: RecordedTurn) -> Envel
             break
     claims = Claims(
         work.person,
-        work.roles
-        or tuple(sorted(here.people.roles_of(work.person))),  # Earlier releases did not record them.
+        work.roles or tuple(sorted(here.people.roles_of(work.person))),  # Older transcripts record no roles.
         attributes_of(work.attributes),
         work.tenant,
         here.process.kill_check.epoch(),
         end_after(max(cause.deadline, cause.deadline_max)),
         paid_by=cell.services.acting_for(cause),
     )
-    kept = {
-        one: work.labels[one]
-        for one in ("conversation", "sender", "person", DATA_LABEL)
-        if one in work.labels
+    labels = {
+        label: work.labels[label]
+        for label in ("conversation", "sender", "person", DATA_LABEL)
+        if label in work.labels
     }
-    kept[BEFORE] = work.labels.get("message", "")
+    labels[BEFORE] = work.labels.get("message", "")
     return replace(
         cause,
         id=cell.new_id(),
@@ -485,5 +486,5 @@ def _message(here: Confinement, turn: CellTurn, recorded: RecordedTurn) -> Envel
         causation=cause.id,
         credential=cell.services.credentials.issue(claims),
         chain=() if levels is None else (f"{kind}/{key}",),
-        labels=tuple({**here.labels, **kept, "task": turn.labels["task"], REHEARSAL: here.side}.items()),
+        labels=tuple({**here.labels, **labels, "task": turn.labels["task"], REHEARSAL: here.side}.items()),
     )

@@ -1,4 +1,4 @@
-"""Answers the steps of a rehearsed turn: models and folders are live, and all else is judged and answered from the record."""
+"""Answers the steps of a rehearsed turn. Models and folders are live; other steps are checked and answered from the record."""
 
 from __future__ import annotations
 
@@ -59,10 +59,12 @@ class RehearsalPlayer(Player):
         self.course = Course()
         self.is_older = not recorded.transcript.attempts[0].has_frameworks
         self.ran_methods_in_place = not recorded.transcript.attempts[0].has_method_calls
-        self.cut_off: AIPError | None = None  # Says nothing of the version, though its code may catch it.
+        # An interruption that is not the version's fault, even if caught.
+        self.cut_off: AIPError | None = None
         self._version, self._recorded = version, recorded
         self._used: set[Step] = set()
-        self._schemas: dict[tuple[str, str], Any] = {}  # Of the tools of servers, whose defaults rules read.
+        # Input schemas of server tools, whose defaults the rules read.
+        self._schemas: dict[tuple[str, str], Any] = {}
 
     async def step(
         self, asked: Asked, make: Callable[[str, str], Awaitable[bytes]], check: Callable[[], None]
@@ -76,12 +78,15 @@ class RehearsalPlayer(Player):
             answer = codec.encode(lists := self._with_programs(asked, codec.decode(answer)))
             for reference, tools in lists.items():
                 server = ".".join(reference.split(".")[:2])
-                self._schemas |= {(server, name): said.get("input") for name, said in tools}
+                self._schemas |= {(server, name): spec.get("input") for name, spec in tools}
         return answer
 
     def _with_programs(self, asked: Asked, lists: dict[str, Any]) -> dict[str, Any]:
-        """Add the recorded tools of the servers that are programs. To ask one for its tools would run its code."""
-        step = next((one for one in self._recorded.steps if one.begun.name == asked.name), None)
+        """Add the recorded tools of servers that are programs, since asking such a server for its tools would run its code."""
+        step = next(
+            (past for past in self._recorded.steps if past.begun.name == asked.name),
+            None,
+        )
         recorded = codec.decode(step.ended.result or b"\x80") if step and step.ended else {}
         for reference in lists:
             if ".".join(reference.split(".")[:2]) in self._version.programs:
@@ -118,14 +123,14 @@ class RehearsalPlayer(Player):
             raise
 
     async def _answer(self, asked: Asked, check: Callable[[], None]) -> bytes | None:
-        """None for a step that is to be made."""
+        """Return the recorded answer for a step, or None if the step must run live."""
         check()
         version, recorded = self._version, self._recorded
         if asked.kind == "step":
             return self._step(asked)
         if asked.kind == "update":  # The agent of a rehearsal begins without the state that the turn had.
             left = (step for step in recorded.steps if step not in self._used and step.begun.key == asked.key)
-            return self._outcome(asked, found) if (found := next(left, None)) else None
+            return self._outcome(asked, match) if (match := next(left, None)) else None
         if asked.kind != "model":
             return await self._call(asked)
         if version.has_own_policy and (refusal := (await self._refusal(asked, Terms()))[0]):
@@ -133,22 +138,22 @@ class RehearsalPlayer(Player):
         if not version.rules_only:
             return None
         left = (
-            one
-            for one in recorded.models
-            if one not in self._used and one.begun.capability == asked.capability
+            model_step
+            for model_step in recorded.models
+            if model_step not in self._used and model_step.begun.capability == asked.capability
         )
         return self._outcome(asked, next(left, None))
 
     def _step(self, asked: Asked) -> bytes | None:
         is_question = asked.name.rpartition("/")[2].startswith("aip.question")
         if asked.is_exact and not is_question:
-            return codec.encode(0)  # The end of a sleep.
+            return codec.encode(0)  # This ends a sleep at once.
         if asked.is_own and OWN_STEP.match(asked.name):
             return None
-        found = next((one for one in self._recorded.steps if one.begun.name == asked.name), None)
-        if found is None:
+        match = next((step for step in self._recorded.steps if step.begun.name == asked.name), None)
+        if match is None:
             self.course.calls.append(Call("step", "", asked.name.rpartition("-")[0], {}, is_on_record=False))
-        return self._outcome(asked, found)
+        return self._outcome(asked, match)
 
     async def _call(self, asked: Asked) -> bytes | None:
         call = Call(
@@ -159,56 +164,61 @@ class RehearsalPlayer(Player):
             self._recorded.calls,
         )
         terms = replace(terms, schema=self._schemas.get((call.agent, call.capability), terms.schema))
-        found, is_approximate = self._record_of(call, terms)
-        then = calls[found].verdict if found else Verdict()
+        match, is_approximate = self._record_of(call, terms)
+        then = calls[match].verdict if match else Verdict()
         refusal, recall = await self._refusal(asked, terms) if asked.target else (None, None)
-        is_as_recorded = bool(found and recall and recall.has_rules) and not self._version.has_own_policy
-        if is_as_recorded:  # The same rules have judged this call, with all that they remembered.
+        is_as_recorded = bool(match and recall and recall.has_rules) and not self._version.has_own_policy
+        if is_as_recorded:  # The same rules have already judged this call, with their full memory.
             refusal = None
         now = verdict_of([to_record(refusal)] if refusal else [])
         if is_as_recorded or (refusal is None and not (asked.target and then.capability == asked.capability)):
-            now = then  # Of an effect, or of something within the tool, which does not run.
-        error = found and found.ended and found.ended.error
+            # The recorded verdict came from an effect or from inside the tool, which does not run.
+            now = then
+        error = match and match.ended and match.ended.error
         if now.name not in (then.name, "refused") and (
             then.name == "refused" or (error and error.code == ApprovalDenied.code)
         ):
-            found = None  # It was never made.
+            match = None  # The recorded call was never performed.
         is_live = self._version.is_live(asked.target, asked.capability)
-        is_approximate &= found is not None and not is_live
+        is_approximate &= match is not None and not is_live
         self.course.calls.append(
             call._replace(
-                verdict=now, is_on_record=is_live or found is not None, is_approximate=is_approximate
+                verdict=now, is_on_record=is_live or match is not None, is_approximate=is_approximate
             )
         )
         is_denied = refusal is not None and not isinstance(refusal, ApprovalNeeded)
-        if recall and (is_denied or (found and error and error.code == ApprovalDenied.code)):
+        if recall and (is_denied or (match and error and error.code == ApprovalDenied.code)):
             await recall.refused(asks=not is_denied)
         elif recall:
             await recall.reserve()
         if refusal and is_denied:
             raise refusal
-        answer = None if is_live else self._outcome(asked, found)
+        answer = None if is_live else self._outcome(asked, match)
         if recall:
             await recall.succeeded(answer)
         return answer
 
     def _record_of(self, call: Call, terms: Terms) -> tuple[Step | None, bool]:
-        """The recorded call that differs from this one in nothing but its wording, and whether it does in that."""
-        wanted, found = with_defaults(call.arguments, terms.schema), []
+        """Return the recorded call that equals this one apart from wording, and whether the wording differs."""
+        wanted, candidates = with_defaults(call.arguments, terms.schema), []
         writes = terms.effect or terms.approval is not None or call.kind in ("effect", "tell")
-        for step, one in self._recorded.calls.items():
-            if one[:3] == call[:3]:
-                given = with_defaults(one.arguments, terms.schema)
-                other = [] if given == wanted else changes(given, wanted, self._recorded.facts, writes=writes)
+        for step, recorded in self._recorded.calls.items():
+            if recorded[:3] == call[:3]:
+                arguments = with_defaults(recorded.arguments, terms.schema)
+                other = (
+                    []
+                    if arguments == wanted
+                    else changes(arguments, wanted, self._recorded.facts, writes=writes)
+                )
                 if all(change.is_wording for change in other):
-                    found.append(
-                        (bool(other), step in self._used, -len(words_in(given) & words_in(wanted)), step)
+                    candidates.append(
+                        (bool(other), step in self._used, -len(words_in(arguments) & words_in(wanted)), step)
                     )
-        best = min(found, key=lambda one: one[:3], default=None)
+        best = min(candidates, key=lambda candidate: candidate[:3], default=None)
         return (best[3], best[0]) if best else (None, False)
 
     async def _refusal(self, asked: Asked, terms: Terms) -> tuple[AIPError | None, CallRecall | None]:
-        """Judge a call by the version's rules and the capability's terms, without asking an approver."""
+        """Check a call against the version's rules and the capability's options, without asking an approver."""
         turn, policy, given = self.turn, self._version.policy, codec.decode(asked.payload)
         kind = (
             Kind.TELL
@@ -218,10 +228,10 @@ class RehearsalPlayer(Player):
             else Kind.CALL
         )
         envelope = turn.new_envelope(kind, asked.target, asked.capability, given, None, asked.key)
-        own = (
+        capabilities = (
             turn.activation.kind.load().capabilities if asked.target == turn.agent and not asked.terms else {}
         )
-        spec, needs = own.get(asked.capability), list[tuple[Approval, str]]()
+        spec, needs = capabilities.get(asked.capability), list[tuple[Approval, str]]()
         refusal = policy.check.peek(envelope, turn.cell.clock())
         if refusal and not isinstance(refusal, ApprovalNeeded):
             return refusal, None
@@ -235,7 +245,7 @@ class RehearsalPlayer(Player):
                 terms.effect,
                 bool(asked.terms),
                 True,
-                demand=lambda *one: needs.append(one),
+                demand=lambda *need: needs.append(need),
             )
             if policy.rules.remembers(envelope):
                 recall = await policy.rules.recall(envelope, callee, self._past.session, self._past)

@@ -1,6 +1,6 @@
-"""The memory of rules as it would have been before a recorded turn, had the rehearsed rules been in force.
+"""Rebuilds the rules' memory as it would have been before a recorded turn, had the rehearsed rules been in force.
 
-It is made of the calls that the earlier turns of the same run have really made. The platform's own memory is never touched.
+It is built from the calls that earlier turns of the same run actually made. The platform's own memory is never touched.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ from aip.runtime.transcripts.transcript import Step, Work
 from ...guard.call_rules import CallRules, Past
 
 TURNS_MAX = (
-    5_000  # The newest of a run. Sums begin with the oldest of them, as those of a new rule begin at zero.
+    # Only this many of a run's newest turns are read. Sums start at zero with the oldest of them, as for a new rule.
+    5_000
 )
 PAGE = 200
 HEARD = ("sender", "attempt", "message", REPLACED)  # The labels that decide whether a prompt counts as typed.
@@ -36,7 +37,7 @@ Timed = tuple[float, Change]
 
 
 class NoMemory(LocalMemory):
-    """Each call is the first. It keeps the changes that it is asked for."""
+    """A rule memory that treats every call as the first, and only collects the requested changes in a list."""
 
     def __init__(self, at_s: float = 0.0, changes: list[Timed] | None = None) -> None:
         super().__init__(lambda: at_s)
@@ -47,12 +48,15 @@ class NoMemory(LocalMemory):
 
     async def change_memory(self, tenant: str, changes: Sequence[Change]) -> dict[str, int]:
         if self._changes is not None:
-            self._changes += [(self._clock(), one) for one in changes]
+            self._changes += [(self._clock(), change) for change in changes]
         return await LocalMemory(self._clock).change_memory(tenant, changes)
 
 
 class RuleHistory:
-    """`log` reads a transcript. `today` gives the address and the terms that a recorded callee has in the rehearsed version."""
+    """Rebuilds rule memory from transcripts.
+
+    `log` reads a transcript. `today` returns the address and options that a recorded callee has in the rehearsed version.
+    """
 
     def __init__(
         self,
@@ -71,11 +75,12 @@ class RuleHistory:
             log,
             today,
         )
-        self._changes: dict[str, list[tuple[str, float, Change]]] = {}  # By run, each with its transcript.
+        # By run: (transcript id, time, change).
+        self._changes: dict[str, list[tuple[str, float, Change]]] = {}
         self._reading = asyncio.Lock()
 
     async def before(self, recorded: RecordedTurn) -> Past:
-        """The memory at the start of a turn, with its prompt."""
+        """Return the rule memory at the start of a turn, including the turn's prompt."""
         work, at_s = recorded.work, recorded.transcript.attempts[0].at_s
         async with self._reading:
             if work.run not in self._changes:
@@ -88,7 +93,7 @@ class RuleHistory:
         return past
 
     async def _of_run(self, run: str) -> list[tuple[str, float, Change]]:
-        found: list[tuple[str, float, Change]] = []
+        history: list[tuple[str, float, Change]] = []
         for id in await asyncio.to_thread(self._ids, run):
             if (log := await asyncio.to_thread(self._log, id)) is not None and not log.work.is_nested:
                 recorded, changes = RecordedTurn(log), list[Timed]()
@@ -97,16 +102,16 @@ class RuleHistory:
                     recorded, Past(NoMemory(at_s, changes), _session(log.work), at_s), counts=True
                 )
                 for step in recorded.calls:
-                    with suppress(AIPError):  # Its arguments are no longer valid.
+                    with suppress(AIPError):  # The step's arguments may no longer be valid.
                         await self._count(recorded.work, step, changes)
-                found += [(id, *one) for one in changes]
-        return sorted(found, key=lambda one: one[1])
+                history += [(id, *change) for change in changes]
+        return sorted(history, key=lambda entry: entry[1])
 
     def _ids(self, run: str) -> list[str]:
         reader, ids, before = self._reader(), list[str](), ""
         while len(ids) < TURNS_MAX:
             page = reader.transcripts(run=run, limit=PAGE, before=before)
-            ids += [one["id"] for one in page["transcripts"]]
+            ids += [row["id"] for row in page["transcripts"]]
             if not (before := page["next"] or ""):
                 break
         return ids
@@ -114,7 +119,7 @@ class RuleHistory:
     async def _hear(self, recorded: RecordedTurn, past: Past, *, counts: bool = False) -> None:
         work = recorded.work
         if not work.is_nested:
-            labels = tuple(one for one in work.labels.items() if one[0] in HEARD)
+            labels = tuple(label for label in work.labels.items() if label[0] in HEARD)
             call = self._envelope(work, work.agent, work.capability, recorded.arguments, work.id, labels)
             callee = Callee(lambda: recorded.arguments)
             if (recall := await self._rules.recall(call, callee, past.session, past)) and counts:
@@ -125,7 +130,7 @@ class RuleHistory:
         if not begun.target:
             return
         given, terms = codec.decode(begun.request), self._today(begun.target, begun.capability)[1]
-        is_function = begun.target == work.agent and terms.schema is None  # Each capability has one.
+        is_function = begun.target == work.agent and terms.schema is None  # Only functions lack a schema.
         key = f"{work.id} {begun.number}"
         call = self._envelope(work, begun.target, begun.capability, given, key, (("sender", work.agent),))
         past = Past(NoMemory(begun.at_s, changes), _session(work), begun.at_s)
@@ -159,5 +164,5 @@ class RuleHistory:
 
 
 def _session(work: Work) -> str:
-    """All tasks of a run are one conversation."""
+    """Return the session key of the work. All tasks of a run count as one conversation."""
     return work.run if "attempt" in work.labels else f"{unversioned(work.agent)} {work.person}"

@@ -1,6 +1,6 @@
-"""The agents of a rehearsal whose plan has no sandbox for them. They share one, as they would share their cell.
+"""Sandboxes the rehearsed agents that have no sandbox in their plan. They share one sandbox, as they would share a cell.
 
-So their modules are imported once, and never by the cell. Each turn still has a new agent.
+Their modules are therefore imported once, and never by the cell. Each turn still gets a new agent.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ...sandboxed import Sandboxed, host_features
 
 
 class SharedSandbox:
-    """`data` gives the folder that it gets a copy of."""
+    """The sandbox that rehearsed agents share. `data` returns the data folder to copy into it."""
 
     def __init__(self, code_root: str, data: Callable[[], Path | None]) -> None:
         self._code_root, self._data = code_root, data
@@ -39,7 +39,7 @@ class SharedSandbox:
             try:
                 await self._sandbox.load(entry, config, address, playback.IMPORT_S)
             except asyncio.CancelledError:
-                await self.close()  # Its answer would be taken for that of the next agent.
+                await self.close()  # Its late answer would be mistaken for the next agent's.
                 raise
             return self._sandbox
 
@@ -50,7 +50,7 @@ class SharedSandbox:
 
 class Rehearsed(Sandboxed):
     shared: ClassVar[SharedSandbox]
-    _is_trusted = True  # For `host_calls.py`.
+    _is_trusted = True  # `host_calls.py` reads this flag.
 
     async def on_stop(self, ctx: Context) -> None:
         if self._sandbox.alive:
