@@ -199,7 +199,7 @@ async def test_a_stream_has_every_part_of_an_answer_as_it_comes(gateway: Gateway
     assert last["status"]["state"] == "TASK_STATE_COMPLETED"
 
 
-async def test_all_watchers_see_the_same_until_a_task_is_cancelled(gateway: Gateway) -> None:
+async def test_all_subscribers_get_the_same_events_until_a_task_is_cancelled(gateway: Gateway) -> None:
     task = (
         await gateway.rpc(
             "SendMessage", message=message("wait", contextId="w"), configuration={"returnImmediately": True}
@@ -225,7 +225,7 @@ async def test_all_watchers_see_the_same_until_a_task_is_cancelled(gateway: Gate
     assert (answer.status_code, answer.json()["error"]["code"]) == (400, 400)
 
 
-async def test_tasks_are_listed_by_pages_and_nobody_elses(gateway: Gateway) -> None:
+async def test_task_list_is_paginated_and_omits_other_peoples_tasks(gateway: Gateway) -> None:
     ids = [(await gateway.task("hello", contextId="c"))["id"] for _ in range(3)]
     await gateway.task("hello", contextId="d")
     found, token = [], ""
@@ -277,7 +277,7 @@ async def test_errors_have_the_form_of_the_protocol(
     assert answer.headers["content-type"] == "application/json"
 
 
-async def test_what_comes_before_the_protocol_has_its_form_too(gateway: Gateway) -> None:
+async def test_http_level_errors_use_the_a2a_error_format(gateway: Gateway) -> None:
     http = gateway.http
     told = (await http.post("/a2a/talker/", headers={"Authorization": "Bearer x"})).json()
     assert (told["id"], told["error"]["data"][0]["reason"]) == (None, "REFUSED_KEY")
@@ -311,7 +311,7 @@ async def test_cards_are_public_for_public_types_and_say_where_they_were_read(ga
     assert (await gateway.rpc("GetExtendedAgentCard"))["name"] == "talker"
 
 
-async def test_webhooks_are_told_how_a_task_goes_on(gateway: Gateway) -> None:
+async def test_webhooks_receive_task_updates(gateway: Gateway) -> None:
     async with receiver() as (origin, heard):
         hook = {"url": origin, "token": "t", "authentication": {"scheme": "Bearer", "credentials": "c"}}
         first = {"message": message("ask me"), "configuration": {"taskPushNotificationConfig": hook}}
@@ -340,7 +340,7 @@ async def test_webhooks_are_told_how_a_task_goes_on(gateway: Gateway) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_no_request_is_a_defect_of_the_server(gateway: Gateway, seed: int) -> None:
+async def test_fuzzed_requests_cause_no_server_error(gateway: Gateway, seed: int) -> None:
     """Requests of valid parts in wrong places: each is answered, or refused in the form of the protocol."""
     rng = random.Random(seed)
     words: list[Any] = [
@@ -418,7 +418,7 @@ async def test_a_kill_order_stops_tasks(gateway: Gateway) -> None:
     assert refused["data"][0]["reason"] == "REFUSED_KILLED"
 
 
-async def test_a_key_is_good_for_its_capabilities_and_its_own_tasks(gateway: Gateway) -> None:
+async def test_a_key_is_limited_to_its_capabilities_and_its_own_tasks(gateway: Gateway) -> None:
     home = gateway.made.site.home
     record, shown = mint(DEFAULT, Role.OPERATOR, "user:eve", time.time(), may=("talker.words",))
     viewer, theirs = mint(DEFAULT, Role.VIEWER, "user:vic", time.time())
@@ -452,7 +452,7 @@ async def test_whole_numbers_keep_their_type_and_their_digits(gateway: Gateway) 
     assert (await gateway.http.post("/a2a/talker", json=call)).json()["id"] == call["id"]
 
 
-async def test_a_card_without_a_version_is_read_and_verified_by_clients_of_both(gateway: Gateway) -> None:
+async def test_an_unversioned_card_is_verified_by_0_3_and_1_0_clients(gateway: Gateway) -> None:
     for version, is_legacy in (("", False), ("1.0", False), ("0.3", True)):
         hosts = await gateway.http.get("/.well-known/agent-card.json", headers={"A2A-Version": version})
         assert ("url" in hosts.json()) == is_legacy
@@ -468,7 +468,7 @@ async def test_a_card_without_a_version_is_read_and_verified_by_clients_of_both(
     create_signature_verifier(lambda kid, jku: keys[kid], ["EdDSA"])(parse_agent_card(answer.json()))
 
 
-async def test_a_client_of_0_3_is_asked_and_gets_files_and_notifications_in_its_form(
+async def test_a_0_3_client_gets_questions_files_and_notifications_in_0_3_format(
     gateway: Gateway,
 ) -> None:
     async def rpc(method: str, **params: Any) -> Any:

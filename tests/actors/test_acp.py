@@ -269,7 +269,9 @@ async def run_refused(gateway: Gateway) -> None:
     assert refused["data"]["code"] == "refused.denied"
 
 
-async def test_a_task_is_one_thing_in_every_protocol(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_task_has_the_same_state_in_every_protocol(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Begin, watch, answer and cancel by A2A, ACP and `/v1/messages`, in random order."""
     rng = random.Random(7)
     async with opened(tmp_path, monkeypatch) as gateway:
@@ -318,7 +320,7 @@ async def test_a_task_is_one_thing_in_every_protocol(tmp_path: Path, monkeypatch
             assert await shown(id, run_id) in ("completed", "cancelled")
 
 
-async def test_the_protocols_own_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_acp_sdk_client_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("acp_sdk", reason="pip install acp-sdk==1.0.3")
     from acp_sdk.client import Client
     from acp_sdk.models import ACPError, Message, MessageAwaitResume, MessagePart, RunStatus

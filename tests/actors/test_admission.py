@@ -27,12 +27,12 @@ CONTROL, OTHER = "c" * 56, "a1b2c3d4" + "0" * 48
 NAME = "node-a1b2c3d4"
 
 
-def test_the_key_arrives_where_it_was_sealed_for() -> None:
+def test_a_node_decrypts_the_key_encrypted_for_it() -> None:
     node = JoiningNode()
     assert node.opened(seal_for_node(node.public, SECRET)) == SECRET
 
 
-def test_two_sealings_of_one_key_have_nothing_in_common() -> None:
+def test_encrypting_a_key_twice_gives_different_ciphertexts() -> None:
     node = JoiningNode()
     one, other = (seal_for_node(node.public, SECRET) for _ in range(2))
     assert one[:KEY_BYTES] != other[:KEY_BYTES]
@@ -40,13 +40,13 @@ def test_two_sealings_of_one_key_have_nothing_in_common() -> None:
     assert SECRET not in one
 
 
-def test_another_node_cannot_open_it() -> None:
+def test_another_node_cannot_decrypt_the_key() -> None:
     with pytest.raises(Denied):
         JoiningNode().opened(seal_for_node(JoiningNode().public, SECRET))
 
 
 @pytest.mark.parametrize("place", [0, KEY_BYTES, -1])
-def test_an_altered_box_is_refused(place: int) -> None:
+def test_an_altered_ciphertext_is_refused(place: int) -> None:
     node = JoiningNode()
     box = bytearray(seal_for_node(node.public, SECRET))
     box[place] ^= 1
@@ -54,7 +54,7 @@ def test_an_altered_box_is_refused(place: int) -> None:
         node.opened(bytes(box))
 
 
-def test_what_is_no_public_key_is_refused() -> None:
+def test_a_malformed_public_key_is_refused() -> None:
     with pytest.raises(Denied):
         seal_for_node(b"short", SECRET)
     with pytest.raises(Denied):
@@ -166,7 +166,7 @@ async def test_a_node_of_another_kind_is_not_asked_for_evidence(joining: Joining
         ("aip.yaml", "nodes: {confidential: {atest: rules.yaml}}", SettingsInvalid, "no setting `atest`"),
     ],
 )
-async def test_any_other_node_is_refused_and_the_reason_named(
+async def test_a_node_that_fails_attestation_is_refused_with_the_reason(
     joining: Joining, machine: SnpMachine, name: str, text: str, error: type[AIPError], message: str
 ) -> None:
     joining.write(name, text)

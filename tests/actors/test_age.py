@@ -90,7 +90,7 @@ def operations(old: Aging) -> dict[str, Callable[[], Awaitable[Any] | Any]]:
     }
 
 
-async def test_no_start_request_or_sweep_works_more_with_ten_times_the_ended_runs(
+async def test_start_request_and_sweep_costs_do_not_grow_with_ended_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "fsync", lambda _: None)
@@ -119,7 +119,7 @@ async def test_no_start_request_or_sweep_works_more_with_ten_times_the_ended_run
     assert (costs[1], snapshots[1]) == (costs[0], snapshots[0])
 
 
-async def test_the_catalog_answers_as_the_folders_do_also_after_changes_by_hand(
+async def test_the_run_catalog_matches_the_folders_after_manual_changes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with aging(tmp_path, monkeypatch) as old:
@@ -180,7 +180,7 @@ async def test_the_catalog_answers_as_the_folders_do_also_after_changes_by_hand(
         assert answers(run_list(StoredRuns(home))) == answers(by_folders)
 
 
-def test_many_memories_are_not_measured_for_each_request(
+def test_memory_disk_usage_is_cached_between_requests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now, memories = [0.0], tmp_path / "memory" / "default"

@@ -91,7 +91,7 @@ class Noted(list[str]):
         self.append(kind)
 
 
-async def test_the_next_registry_knows_the_agents_and_gives_them_time_to_be_heard(tmp_path: Path) -> None:
+async def test_a_restarted_registry_keeps_outside_agents_for_a_grace_period(tmp_path: Path) -> None:
     now, noted, types, rated = SimpleNamespace(s=0.0), Noted(), dict[str, TypeRecord](), set[str]()
 
     def opened() -> AgentDirectory:

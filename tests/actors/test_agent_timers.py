@@ -74,7 +74,7 @@ async def test_timers_are_replaced_cancelled_and_delivered_by_the_next_broker(
         {"after": 1, "key": 7},
     ],
 )
-async def test_an_unclear_time_is_refused(timer: dict[str, Any]) -> None:
+async def test_invalid_timer_options_are_refused(timer: dict[str, Any]) -> None:
     class Setter(aip.Agent):
         @aip.capability
         async def set(self, ctx: aip.Context) -> str:

@@ -75,7 +75,7 @@ def key(made: Processes, role: Role) -> dict[str, str]:
     return {"Authorization": f"Bearer {shown}"}
 
 
-async def test_strangers_see_what_is_public_and_nothing_else(
+async def test_anonymous_callers_see_only_public_agents(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with two_replicas(tmp_path, monkeypatch, "public: [echo, nobody]") as (_, (http, _two), headers):
@@ -125,7 +125,7 @@ async def test_a_call_is_one_request_of_json_rpc(tmp_path: Path, monkeypatch: py
         assert (await http.post("/anp/echo/more", json=ECHO, headers=headers)).status_code == 404
 
 
-async def test_a_signed_request_is_good_for_a_key_and_counts_once(
+async def test_a_signed_request_authenticates_and_cannot_be_replayed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     public = "http://agents.example.com"  # The address of both replicas.

@@ -68,7 +68,7 @@ def test_content_is_readable_only_with_its_holders_key(home, kind, subject, deta
     assert DIGEST not in str(Disclosure.of(home)(entry))
 
 
-def test_only_an_entry_of_an_earlier_version_counts_as_plain(home):
+def test_only_legacy_entries_count_as_plain_content(home):
     detail = {"approvals": [f"m-1:{DIGEST}"], "comment": "No."}
     assert has_plain_content("approval.decided", detail)
     assert not has_plain_content(
@@ -81,7 +81,7 @@ def test_a_refusal_names_its_rules_without_their_texts(home):
     assert (entry["detail"]["rules"], DIGEST in str(entry)) == (["limit"], False)
 
 
-def test_an_effect_ends_under_the_key_with_which_an_earlier_version_began_it(home):
+def test_an_effect_begun_by_an_earlier_version_keeps_its_key(home):
     home.audit.mkdir(exist_ok=True)
     begun = Note(1, 0.0, "effect.begun", OF_ADA, {"key": DIGEST})
     log_path(home.audit).write_bytes(AuditChain().lines(Batch("test", [begun])))
@@ -106,7 +106,7 @@ def test_a_messages_record_proves_its_content_only_with_its_salt():
     assert decode_record(kept).payload[:32] == hashlib.sha256(CREDENTIALS.salt("m-1") + b"1234").digest()
 
 
-def test_a_persons_lines_leave_a_log_whose_writer_goes_on(home):
+def test_a_persons_log_lines_are_erased_while_the_log_is_open(home):
     logs = RunLogs(home.runs, float)
     logs.append("r-3", "till/any", "", "INFO", "in her conversation", [OF_ADA])
     for person in ("user:ada", "user:bob"):
@@ -124,7 +124,7 @@ def test_a_log_line_that_was_cut_off_is_searched_too(tmp_path):
 
 
 @pytest.mark.parametrize("cut", ['{"text": "Elm Street", "pers', "+GUxtIFN0cmVldA"])
-def test_a_cut_off_line_that_may_be_the_persons_goes_whether_plain_or_sealed(tmp_path, cut):
+def test_erasure_removes_a_truncated_line_whether_plain_or_encrypted(tmp_path, cut):
     (tmp_path / "r-1").mkdir()
     (path := tmp_path / "r-1" / "log.jsonl").write_text('{"text": "stays"}\n' + cut)
     assert remove_lines(tmp_path, "r-1", lambda line: False, dry_run=True) == cut.startswith("+")

@@ -119,16 +119,14 @@ async def test_a_durable_batch_is_on_disk_and_a_checkpoint_over_it_verifies(site
     assert (site.home.root / "keys" / "audit.key").stat().st_mode & 0o777 == 0o600
 
 
-async def test_an_entry_is_signed_for_without_anybody_asking(site, start):
+async def test_entries_are_signed_automatically(site, start):
     log = await start(AuditLog, "audit")
     await append(log, batch(0, 2, durable=False))
     await until(lambda: log._writer.signed >= 2)
     assert signed_note.parse(checkpoint_path(log_path(site.home.audit)).read_text()).size >= 2
 
 
-async def test_a_disk_that_refuses_a_checkpoint_for_a_while_is_told_and_signing_goes_on(
-    site, start, monkeypatch
-):
+async def test_a_failed_checkpoint_write_is_audited_once_and_signing_resumes(site, start, monkeypatch):
     monkeypatch.setattr("aip.actors.audit.process.CHECKPOINT_EVERY_S", 0.01)
     log = await start(AuditLog, "audit")
     real, refused = log._writer.publish, []
@@ -146,7 +144,7 @@ async def test_a_disk_that_refuses_a_checkpoint_for_a_while_is_told_and_signing_
     assert [one["kind"] for one in read(log_path(site.home.audit))].count("audit.not_signed") == 1
 
 
-async def test_the_last_room_of_a_full_disk_is_for_durable_entries(site, start, monkeypatch):
+async def test_a_nearly_full_disk_accepts_only_durable_entries(site, start, monkeypatch):
     log = await start(AuditLog, "audit")
     monkeypatch.setattr(Reserve, "is_low", lambda _: True)
     with pytest.raises(DiskFull):
@@ -155,7 +153,7 @@ async def test_the_last_room_of_a_full_disk_is_for_durable_entries(site, start, 
     assert [one["kind"] for one in read(log_path(site.home.audit))].count("kind") == 3
 
 
-async def test_a_thousand_entries_do_not_wait_for_the_second(site, start, monkeypatch):
+async def test_a_thousand_entries_are_signed_before_the_interval_ends(site, start, monkeypatch):
     monkeypatch.setattr("aip.actors.audit.process.CHECKPOINT_EVERY_S", 3_600.0)
     log = await start(AuditLog, "audit")
     await append(log, batch(0, 1_000, durable=False))
@@ -168,7 +166,7 @@ def removed(folder: Path) -> bool:
     return not folder.exists()
 
 
-async def test_the_node_agent_witnesses_the_log_and_finds_one_that_was_put_back(site, start, tmp_path):
+async def test_the_node_agent_witnesses_the_log_and_detects_a_rollback(site, start, tmp_path):
     path = log_path(site.home.audit)
     log, node = await start(AuditLog, "audit"), await start(NodeAgent, "node-0")
     await append(log, batch(0, 5))
@@ -205,7 +203,7 @@ class Wire:
         return await self.nodes[name][method](payload)
 
 
-async def test_the_other_nodes_of_a_cluster_are_witnesses_too_as_long_as_they_are_heard(site, monkeypatch):
+async def test_other_nodes_are_witnesses_while_they_are_reachable(site, monkeypatch):
     monkeypatch.setattr("aip.actors.nodes.witnesses.PAUSE_S", 0.0)
     signer = signer_of(site.home.root / "keys" / "audit.key", "aip/audit", os.urandom)
     book = NodeReports(site.home.state / "kill")
@@ -237,7 +235,7 @@ async def test_the_other_nodes_of_a_cluster_are_witnesses_too_as_long_as_they_ar
     assert len(witness_verifiers(log_path(site.home.audit))) == WITNESSES_MAX + 1, "older proofs hold"
 
 
-async def test_a_log_whose_witness_is_not_there_is_written_and_signed_all_the_same(site, start):
+async def test_the_log_is_written_and_signed_without_a_witness(site, start):
     log = await start(AuditLog, "audit")
     await append(log, batch(0, 5))
     await until(lambda: log._writer.signed >= 5)
@@ -246,7 +244,7 @@ async def test_a_log_whose_witness_is_not_there_is_written_and_signed_all_the_sa
     assert not witnessed_path(log_path(site.home.audit)).exists()
 
 
-async def test_erasing_a_person_is_an_entry_and_leaves_nothing_of_them(site, start):
+async def test_erasing_a_person_is_audited_and_leaves_no_personal_data(site, start):
     log = await start(AuditLog, "audit")
     await append(log, batch(0, 1, **personal("ada", {"name": "Ada"})))
     entry = next(one for one in read(log_path(site.home.audit)) if "personal" in one["detail"])
@@ -262,9 +260,7 @@ async def test_erasing_a_person_is_an_entry_and_leaves_nothing_of_them(site, sta
     assert verify(log_path(site.home.audit)).ok
 
 
-async def test_the_messages_of_a_flush_are_kept_and_a_disk_that_refuses_them_refuses_nothing_else(
-    site, start, monkeypatch
-):
+async def test_a_failed_write_of_message_records_does_not_fail_the_flush(site, start, monkeypatch):
     log = await start(AuditLog, "audit")
     feeding = AuditFeed("cell-9#1", lambda one: append(log, one), lambda: 1.0)
 
@@ -293,7 +289,7 @@ async def test_the_messages_of_a_flush_are_kept_and_a_disk_that_refuses_them_ref
     ("text", "mib", "said"),
     [("{keep_messages_mib: 5}", 5, 0), ("{keep_messages_mib: -1}", 1024, 1), ("{", 1024, 1)],
 )
-async def test_a_setting_that_cannot_be_read_is_told_and_the_log_opens(site, start, text, mib, said):
+async def test_an_invalid_setting_is_audited_and_the_log_opens(site, start, text, mib, said):
     (site.home.root / "aip.yaml").write_text(f"audit: {text}")
     log = await start(AuditLog, "audit")
     await log.feed.flush()
@@ -334,7 +330,7 @@ async def test_sealed_segments_are_compressed_and_archived_when_asked(site, star
     assert next(read(log_path(folder)))["index"] == 0
 
 
-async def test_a_log_that_was_cut_does_not_open(site, start):
+async def test_a_truncated_log_does_not_open(site, start):
     log = await start(AuditLog, "audit")
     await append(log, batch(0, 5))
     await asked(log, "checkpoint")
@@ -345,7 +341,7 @@ async def test_a_log_that_was_cut_does_not_open(site, start):
         await start(AuditLog, "audit")
 
 
-async def test_a_disk_that_refuses_means_that_no_effect_begins(site, start, monkeypatch):
+async def test_no_effect_begins_while_the_audit_write_fails(site, start, monkeypatch):
     """`record` is what an effect waits for before it begins."""
     log = await start(AuditLog, "audit")
 
@@ -372,7 +368,7 @@ async def test_a_disk_that_refuses_means_that_no_effect_begins(site, start, monk
     assert verify(log_path(site.home.audit)).gaps == 0
 
 
-async def test_a_producer_that_sends_again_after_a_restart_is_entered_once(site, start):
+async def test_entries_resent_after_a_restart_are_deduplicated(site, start):
     log = await start(AuditLog, "audit")
     await append(log, batch(0, 5))
     await ended(log)

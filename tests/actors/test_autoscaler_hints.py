@@ -41,13 +41,13 @@ def test_a_run_that_ended_needs_nothing_and_neither_does_one_that_fits_a_cell() 
     assert needs([one], MANY, {}) == {}
 
 
-def test_cells_of_one_agent_each_and_those_of_the_control_node_are_not_asked_for() -> None:
+def test_isolated_and_control_node_cells_request_no_capacity() -> None:
     for one in (pool("process"), pool(at_control=True)):
         one.hold("r1", 1_200)
         assert needs([one], MANY, {}) == {}
 
 
-def test_agents_of_one_node_or_of_a_kind_of_node_are_not_asked_for_as_if_any_would_do() -> None:
+def test_agents_pinned_to_a_node_request_no_general_capacity() -> None:
     for place in ({"node": "edge"}, {"together": "g"}):
         one = Pool(PoolSpec("p", {}, "/code", 500, **place), now=0.0)
         one.hold("r1", 1_200)
@@ -55,7 +55,7 @@ def test_agents_of_one_node_or_of_a_kind_of_node_are_not_asked_for_as_if_any_wou
         assert needs([one], MANY, {}) == {}
 
 
-def test_who_is_next_in_line_is_asked_for() -> None:
+def test_capacity_is_requested_for_the_next_queued_run() -> None:
     assert needs([], MANY, {"r7": 2_500}) == {"r7": 2_500}
 
 
@@ -69,14 +69,14 @@ def test_a_request_is_taken_back_when_there_is_room_and_is_not_made_again() -> N
     assert ahead.wanted({"r1": 1_500}, 500, 122.0) == 0, "the other one ended"
 
 
-def test_a_long_line_doubles_a_cluster_that_can_grow_and_else_the_next_run_is_asked_for_alone() -> None:
+def test_a_long_run_queue_requests_double_capacity_then_only_the_next_run() -> None:
     ahead, line = AutoscalerHints(), {"r1": 2_500, "line/2000": 4_000}
     assert ahead.wanted(line, 2_000, 0.0) == 4_000
     assert ahead.wanted(line, 2_000, LINE_PATIENCE_S) == 2_500
     assert ahead.wanted({"r5": 4_500, "line/4000": 8_000}, 4_000, 60.0) == 8_000
 
 
-def test_a_cluster_that_cannot_grow_is_not_asked_for_ever() -> None:
+def test_an_unmet_capacity_request_expires() -> None:
     ahead = AutoscalerHints()
     assert ahead.wanted({"r1": 9_000}, 500, 0.0) == 9_000
     assert ahead.wanted({"r1": 9_000}, 500, PATIENCE_S - 1) == 9_000

@@ -23,7 +23,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Home:
 
 
 @pytest.mark.parametrize("count", [2, 20])
-def test_a_later_start_looks_at_no_transcript(
+def test_a_later_start_does_not_rescan_transcripts(
     home: Home, count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (folder := home.state / "transcripts" / "00").mkdir(parents=True)
@@ -41,7 +41,7 @@ def test_a_later_start_looks_at_no_transcript(
     assert seal_earlier_files(home) == count
 
 
-def test_a_file_that_one_start_had_to_leave_is_encrypted_by_the_next(home: Home) -> None:
+def test_a_locked_file_is_encrypted_at_the_next_start(home: Home) -> None:
     (log := home.runs / "r-1" / "log.jsonl").parent.mkdir(parents=True)
     log.write_text("{}\n")
     conversion.seal_home(home)

@@ -72,7 +72,7 @@ async def client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
         await cell.leave()
 
 
-async def test_payments_outlive_the_bank_and_are_made_once(client: Client) -> None:
+async def test_payments_survive_a_bank_restart_and_are_idempotent(client: Client) -> None:
     first = await client.pay(OWNER, ACME, 5_000_000, id="march")
     assert (first["payment"], first["account"], first["usd_micro"]) == ("march", ACME, 5_000_000)
     await client.pay(ACME, DEFAULT, 1_500_000, purpose="=1+1")
@@ -174,7 +174,7 @@ async def test_an_answer_is_paid_once_for_each_key(client: Client, shop: Callabl
     assert [(line["purpose"], line["count"]) for line in sold["lines"]] == [("default/echo", 2)]
 
 
-async def test_what_fails_or_is_given_up_costs_nothing(client: Client, shop: Callable[..., Any]) -> None:
+async def test_failed_and_cancelled_calls_cost_nothing(client: Client, shop: Callable[..., Any]) -> None:
     await client.pay(OWNER, "project:beta", 10)
     for _ in range(2):
         with pytest.raises(UnknownCapability):
@@ -194,7 +194,7 @@ async def test_what_fails_or_is_given_up_costs_nothing(client: Client, shop: Cal
     assert found["usd_micro"] == 10
 
 
-async def test_money_that_a_dead_bank_held_is_free_again(client: Client, shop: Callable[..., Any]) -> None:
+async def test_a_bank_restart_releases_held_money(client: Client, shop: Callable[..., Any]) -> None:
     await client.pay(OWNER, "project:beta", 10)
     books = client.banks[-1].books
     books.write(

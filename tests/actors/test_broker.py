@@ -45,7 +45,7 @@ async def test_a_message_is_delivered_once_for_each_key_and_its_answer_is_kept(s
     assert stored_by(sender.made.site.home, "") > 0
 
 
-async def test_a_message_that_no_agent_could_take_is_refused_at_once(sender: Sender) -> None:
+async def test_a_message_to_an_unknown_agent_or_capability_is_refused_at_once(sender: Sender) -> None:
     with pytest.raises(NotFound):
         await sender.send(f"nobody@{POOL}/1", {})
     with pytest.raises(UnknownCapability, match="ask"):
@@ -53,7 +53,7 @@ async def test_a_message_that_no_agent_could_take_is_refused_at_once(sender: Sen
     assert await sender.ask("messages") == []
 
 
-async def test_what_was_accepted_is_delivered_by_the_next_broker_and_can_be_cancelled(sender: Sender) -> None:
+async def test_accepted_messages_survive_a_broker_restart_and_can_be_cancelled(sender: Sender) -> None:
     waiting = await sender.send(WAITER, "killed", "wait")
     behind = await sender.send(WAITER, {"to": 2}, "count")
     async with asyncio.timeout(60):

@@ -128,7 +128,7 @@ async def test_a_turn_passes_only_its_persons_partition_once_the_client_knows_it
         await of(scene, "user:cy").chat.download(link)
 
 
-async def test_a_partition_refuses_what_is_not_its_own(scene: Scene) -> None:
+async def test_a_partition_refuses_requests_meant_for_another_partition(scene: Scene) -> None:
     await divide(scene, 3)
     peers, ada = scene.sender.cell.peers, ["", "user:ada", ""]
     for request in (*partitions.OF_FIRST, *partitions.MERGED):
@@ -170,7 +170,7 @@ async def test_approvers_see_and_decide_the_waits_of_all_partitions(scene: Scene
             await broker.message(id, tenant)
 
 
-async def test_no_answer_lacks_the_part_of_a_partition_that_is_away(
+async def test_requests_that_need_an_unavailable_partition_fail(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     broker = await divide(scene, 3)
@@ -226,7 +226,7 @@ async def test_an_outside_event_wakes_a_turn_of_another_partition(
     assert Model.requests[-1][-1] == ("tool", "7")
 
 
-async def test_the_timers_of_a_conversation_keep_it_and_go_with_it(scene: Scene) -> None:
+async def test_timers_keep_a_conversation_alive_and_are_deleted_with_it(scene: Scene) -> None:
     broker, bob, old = await divide(scene, 3), of(scene, "user:bob"), Aging(scene.sender)
     Model.script.append([("remind", {})])
     with_timer = await bob.talk("Remind me", "Sure")
@@ -243,7 +243,7 @@ async def test_the_timers_of_a_conversation_keep_it_and_go_with_it(scene: Scene)
     old.kill()
 
 
-async def test_a_timer_that_a_turn_sets_during_the_deletion_goes_before_the_conversation(
+async def test_a_timer_set_during_deletion_is_removed_before_the_conversation(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     broker, bob = await divide(scene, 3), of(scene, "user:bob")
@@ -348,7 +348,7 @@ async def finish(scene: Scene, broker: BrokerClient, held: dict[str, Json]) -> N
 
 
 @pytest.mark.parametrize("counts", [(3,), (4, 2), (3, 1)])
-async def test_conversations_move_with_all_that_waits_when_the_number_changes(
+async def test_conversations_and_pending_work_move_when_the_partition_count_changes(
     scene: Scene, counts: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rebalance, "BATCH_BYTES", 5_000)
@@ -370,7 +370,7 @@ class Crash(Exception):
     pass
 
 
-async def test_a_move_that_crashes_again_and_again_with_other_numbers_loses_and_doubles_nothing(
+async def test_repeated_crashes_during_rebalancing_lose_and_duplicate_nothing(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rebalance, "BATCH_BYTES", 1)

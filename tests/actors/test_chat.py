@@ -177,7 +177,7 @@ def told(events: list[Json]) -> str:
     )
 
 
-async def test_an_agent_remembers_a_conversation_and_tells_of_its_calls_and_cost(scene: Scene) -> None:
+async def test_an_agent_remembers_a_conversation_and_reports_tool_calls_and_cost(scene: Scene) -> None:
     assert [one["agent"] for one in await scene.chat.agents()] == ["brief", "desk", "parrot"]
     Model.script += [["I look. ", ("order", {"id": "A17"})], [("order", {"id": "B4"})], ["Two ", "lamps."]]
     first = await scene.send("Where are\nmy orders?")
@@ -289,7 +289,7 @@ async def test_a_stopped_turn_is_cleaned_up_before_the_next_unless_that_waits(
     assert (clean_up["state"], Desk.paid) == (("scheduled", []) if pause_s else ("done", [2]))
 
 
-async def test_a_reader_who_leaves_cancels_nothing_and_a_stop_does(scene: Scene) -> None:
+async def test_a_reader_disconnect_does_not_cancel_a_turn_but_stop_does(scene: Scene) -> None:
     Model.script += [["Once ", more := asyncio.Event(), "upon a time."], ["Twice ", asyncio.Event()]]
     turn = await scene.send("A story")
     cursor = (await scene.first(turn))["cursor"]
@@ -332,7 +332,9 @@ async def test_errors_in_the_middle_of_an_answer_are_typed(scene: Scene) -> None
     assert Model.requests[-1] == [("user", "Again")]
 
 
-async def test_a_whole_history_goes_on_with_its_conversation_and_an_edited_one_branches(scene: Scene) -> None:
+async def test_an_unchanged_history_continues_its_conversation_and_an_edited_one_branches(
+    scene: Scene,
+) -> None:
     def history(*texts: str) -> list[Json]:
         return [{"role": ("user", "assistant")[place % 2], "content": one} for place, one in enumerate(texts)]
 
@@ -401,7 +403,9 @@ async def test_bad_input_and_limits_have_their_errors(scene: Scene, monkeypatch:
     assert (await scene.first(turn))["text"] == "Hm"
 
 
-async def test_people_list_rename_and_delete_their_own_over_http(scene: Scene, tmp_path: Path) -> None:
+async def test_people_list_rename_and_delete_their_conversations_over_http(
+    scene: Scene, tmp_path: Path
+) -> None:
     http, home = scene.http, scene.sender.made.site.home
     kept = await scene.talk("Keep this", "Kept.")
     Model.script += [[("order", {"id": "a secret"})], ["Hush."]]

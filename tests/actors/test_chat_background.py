@@ -47,7 +47,7 @@ async def texts(scene: Scene, turn: Json, last: int = 50) -> list[str]:
     ]
 
 
-async def test_outcomes_join_the_conversation_in_the_order_in_which_they_come(scene: Scene) -> None:
+async def test_approval_outcomes_join_the_conversation_in_arrival_order(scene: Scene) -> None:
     first = await refund(scene, 1)
     await scene.talk("Open?", "At nine.", first)
     assert read() == ["Refund 1", None, NO_RESULT_YET, WAITS, "Open?"]
@@ -74,7 +74,7 @@ async def test_outcomes_join_the_conversation_in_the_order_in_which_they_come(sc
     assert (await texts(scene, first, last=1), Desk.paid) == (["Thanks", "Gladly."], [1])
 
 
-async def test_a_question_holds_up_later_messages_and_no_approved_turn(scene: Scene) -> None:
+async def test_a_question_blocks_later_messages_but_not_an_approved_turn(scene: Scene) -> None:
     first = await refund(scene, 1)
     Model.script.append([("colour", {})])
     await scene.read(await scene.send("Paint it", first))
@@ -85,7 +85,7 @@ async def test_a_question_holds_up_later_messages_and_no_approved_turn(scene: Sc
     assert end["notice"].endswith("waits for your answer to its question.")
 
 
-async def test_a_request_outlasts_hang_ups_and_later_edits_but_not_its_own_edit(scene: Scene) -> None:
+async def test_an_approval_request_survives_disconnects_and_edits_of_later_turns(scene: Scene) -> None:
     start = await scene.talk("a", "A")
     waiting = await refund(scene, 1, start)
     for prompt in ("b", "edited"):

@@ -29,7 +29,7 @@ def read() -> list[str]:
     return [text for _, text in Model.requests[-1]]
 
 
-async def test_an_edit_withdraws_approvals_and_tells_what_was_done(scene: Scene) -> None:
+async def test_an_edit_withdraws_approvals_and_reports_completed_actions(scene: Scene) -> None:
     first = await scene.talk("a", "A")
     Model.script += [[("refund", {"usd": 1})], [("refund", {"usd": 2})]]
     old = await scene.send("my secret", first)
@@ -54,7 +54,7 @@ async def test_an_edit_withdraws_approvals_and_tells_what_was_done(scene: Scene)
     ]
 
 
-async def test_a_history_is_found_though_it_is_shortened_and_only_for_its_user(scene: Scene) -> None:
+async def test_a_shortened_history_matches_only_its_users_conversation(scene: Scene) -> None:
     async def of(*texts: str, user: str = "u1") -> str:
         return (
             await scene.talk(texts[-1], f"{texts[-1].upper()} and more", **shown(*texts[:-1], user=user))
@@ -84,7 +84,7 @@ async def test_requests_with_the_same_examples_do_not_replace_each_other(scene: 
     assert len({one["conversation"] for one in turns}) == 3
 
 
-async def test_a_turn_that_is_left_stops_unless_it_has_a_reader(
+async def test_an_abandoned_turn_stops_unless_it_has_a_reader(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Model.script += [["Once ", more := asyncio.Event(), "upon"], ["Twice ", asyncio.Event()]]
@@ -133,7 +133,7 @@ async def test_no_tool_runs_before_the_log_has_its_call(
     assert not results
 
 
-async def test_a_new_message_lets_an_effect_end_that_has_begun(
+async def test_a_new_message_lets_a_started_effect_finish(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun, ends = asyncio.Event(), asyncio.Event()
@@ -162,7 +162,9 @@ async def test_a_stopped_turn_keeps_the_result_of_the_faster_call(scene: Scene) 
     assert read()[2:4] == [CUT_OFF, "A17 is a lamp"]
 
 
-async def test_a_key_outlives_the_message_of_its_turn(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_idempotency_key_outlives_the_message_of_its_turn(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(messages, "ANSWERED_BYTES_MAX", 0)
     first = await scene.talk("a", "A", key="k")
     await scene.talk("b", "B")
@@ -171,7 +173,7 @@ async def test_a_key_outlives_the_message_of_its_turn(scene: Scene, monkeypatch:
     assert (again["turn"], (await scene.read(again))[-1]["answer"]) == (first["turn"], "A")
 
 
-async def test_a_late_turn_writes_what_an_early_one_does_and_its_transcript_is_whole(scene: Scene) -> None:
+async def test_bytes_written_per_turn_stay_constant_and_the_transcript_is_complete(scene: Scene) -> None:
     home, turn, sizes = scene.sender.made.site.home, None, []
     for number in range(1, 41):
         Model.script.append([("order", {"id": secrets.token_hex(100)})])

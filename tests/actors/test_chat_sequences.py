@@ -191,7 +191,7 @@ async def play(scene: Scene, seed: int) -> World:
 @pytest.mark.parametrize(
     "first", [0, *(pytest.param(n, marks=pytest.mark.nightly) for n in range(10, 300, 10))]
 )
-async def test_no_act_is_forgotten_or_repeated(scene: Scene, first: int) -> None:
+async def test_no_action_is_lost_or_repeated_in_random_chat_sequences(scene: Scene, first: int) -> None:
     acts = 0
     for seed in range(first, first + 10):
         world = await play(scene, seed)

@@ -96,7 +96,7 @@ async def test_a_cell_cannot_have_agents_forgotten(shard: Shard) -> None:
     assert shard.states() == set(KEYS)
 
 
-async def test_erasing_a_person_reaches_sleeping_conversations(shard: Shard) -> None:
+async def test_erasing_a_person_covers_passivated_conversations(shard: Shard) -> None:
     assert await shard.ask("erase_conversations", {"person": ADA, "tenant": "", "by": "user:root"}) == [2, 0]
     stored = b"".join(path.read_bytes() for path in (shard.site.home.state / "checkpoint-0").iterdir())
     assert {name for name in KEYS if f"state of {name}".encode() in stored} == {"run", "other"}

@@ -44,7 +44,7 @@ async def joined(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
         await cell.leave()
 
 
-async def test_a_client_hears_the_progress_of_each_call(client: ClientCell) -> None:
+async def test_a_client_receives_the_progress_of_each_call(client: ClientCell) -> None:
     heard: list[tuple[float | None, str]] = []
 
     def hear(fraction: float | None, text: str) -> None:
@@ -55,7 +55,7 @@ async def test_a_client_hears_the_progress_of_each_call(client: ClientCell) -> N
     assert heard == [(0.0, "0"), (0.5, "1")] * 2
 
 
-async def test_a_call_ends_at_the_agent_with_the_task_that_made_it(client: ClientCell) -> None:
+async def test_cancelling_the_calling_task_cancels_the_agents_turn(client: ClientCell) -> None:
     call = asyncio.ensure_future(client.call(WAITER, "wait", {"name": "given up"}, 60.0))
     await client.call(f"waiter@{POOL}/live.2", "count", {"to": 1}, 10.0)  # By now the other one has begun.
     call.cancel()

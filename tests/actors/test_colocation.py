@@ -63,19 +63,19 @@ def test_the_plans_own_agents_are_one_group_and_records_stay_where_they_are(tmp_
         (("a",), "a", True, "b", None),  # The node was lost, and the death of its cells is not all told yet.
     ],
 )
-def test_a_cell_goes_where_the_others_are(
+def test_a_cell_is_placed_on_the_node_of_its_group(
     inhabited: tuple[str, ...], last: str, is_kept: bool, living: str, node: str | None
 ) -> None:
     assert place(inhabited, last, is_kept, {name: {} for name in living}) == node
 
 
-def test_the_node_that_is_looked_for_has_room_for_all_that_a_run_begins_with() -> None:
+def test_required_node_resources_cover_all_initial_agents_of_a_run() -> None:
     assert room(USES, 500) == {"agent_slots": 102, "CPU": 1.0}
     edge = PoolSpec("e", {}, "/code", 100, node="edge", memory_bytes=9)
     assert room([PoolUse(edge, {}, warm=tuple("abc" * 50))], 500) == {"edge_slots": 200, "memory": 18}
 
 
-def test_on_a_laptop_there_is_nothing_to_look_for() -> None:
+def test_a_single_node_with_room_is_chosen_directly() -> None:
     laptop = {"node-0": {"Resources": {"agent_slots": 100_000.0, "CPU": 2.0}}}
     assert only(laptop, room(USES, 500)) == "node-0"
     assert only({"node-0": {"Resources": {"CPU": 2.0}}}, room(USES, 500)) is None, (
@@ -100,7 +100,7 @@ class Cluster:
         return self.living
 
 
-async def test_a_group_stays_while_runs_are_at_work_and_moves_as_one() -> None:
+async def test_a_group_stays_during_runs_and_moves_together() -> None:
     cluster, pools, moves = Cluster("a"), [Pool(SHARED, 0.0), Pool(APART, 0.0)], list[tuple[str, str]]()
     together = Colocation(cluster, lambda: pools, lambda *move: moves.append(move), 500)  # type: ignore[arg-type]
 
@@ -124,7 +124,7 @@ async def test_a_group_stays_while_runs_are_at_work_and_moves_as_one() -> None:
 EDGE = PoolUse(PoolSpec("one", {}, "/code", 500, node="edge"), {})
 
 
-def test_a_kind_of_node_that_cannot_come_is_refused_with_the_way_to_get_one() -> None:
+def test_an_unavailable_node_kind_is_refused_with_a_hint() -> None:
     with pytest.raises(NoSuchNode, match="writer: there is no node of the kind edge") as told:
         refuse_unplaceable(run(EDGE), [{"agent_slots": 2_000}], 500)
     assert '{"edge_slots": 500}' in str(told.value.hint)
@@ -134,7 +134,7 @@ def test_a_kind_of_node_that_cannot_come_is_refused_with_the_way_to_get_one() ->
     refuse_unplaceable(run(EDGE), None, 500)  # Nobody can tell.
 
 
-def test_more_than_the_largest_node_has_is_refused() -> None:
+def test_a_group_larger_than_the_largest_node_is_refused() -> None:
     with pytest.raises(NoSuchNode, match="want 500 slots on one node, and the largest has 200") as told:
         refuse_unplaceable(run(EDGE), [{"edge_slots": 200}, {"edge_slots": 100}], 500)
     assert told.value.hint == "lower their `density`"
@@ -145,7 +145,7 @@ def test_more_than_the_largest_node_has_is_refused() -> None:
     refuse_unplaceable(run(*USES), [], 500)  # Ordinary nodes can be added at any time.
 
 
-def test_what_can_come_is_what_the_autoscaler_was_told() -> None:
+def test_possible_nodes_are_read_from_the_autoscaler_config() -> None:
     types = {
         "head": {"resources": {"control": 1}, "max_workers": 0},
         "edge": {"resources": {"edge_slots": 500}, "max_workers": 2},

@@ -110,7 +110,7 @@ def test_admins_and_the_owner_of_the_platform_may_erase_its_memory() -> None:
     assert refusal(HERS, "user:eve", Role.ADMIN, capability="erase") is not None
 
 
-def test_a_client_that_names_no_agent_gets_its_own_if_the_type_keeps_a_conversation() -> None:
+def test_an_unaddressed_call_to_a_conversational_type_gets_a_personal_agent() -> None:
     shared, personal = (
         TypeRecord(f"talker@{POOL}", POOL, said, 0.0) for said in ({}, {"keeps_conversation": True})
     )
@@ -118,7 +118,7 @@ def test_a_client_that_names_no_agent_gets_its_own_if_the_type_keeps_a_conversat
     assert conversation_owner(unnamed_agent(caller("user:ada"), personal)) == "user:ada"
 
 
-def test_log_lines_of_work_for_a_conversation_are_its_persons(tmp_path: Path) -> None:
+def test_conversation_log_lines_are_visible_only_to_their_person(tmp_path: Path) -> None:
     home = Home(tmp_path)
     logs = RunLogs(home.runs, time.time)
     for text, agent, chain in (
@@ -223,7 +223,7 @@ async def test_queues_and_topics_under_v1_have_the_limits_of_those_under_acp(
         assert (await http.get("/v1/subscriptions?topic=topic/news")).json() == []
 
 
-async def test_no_route_takes_another_person_to_a_conversation(
+async def test_no_route_exposes_a_conversation_to_another_person(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with gateway(tmp_path, monkeypatch) as (made, http):

@@ -73,7 +73,9 @@ def test_an_old_copy_leaves_the_token_of_the_next_platform(home: Home, running: 
     assert not (copy.platform / "token").exists()
 
 
-def test_a_link_to_a_home_is_that_home(home: Home, running: PlatformRecord, tmp_path: Path) -> None:
+def test_a_symlinked_data_directory_finds_the_same_platform(
+    home: Home, running: PlatformRecord, tmp_path: Path
+) -> None:
     (tmp_path / "link").symlink_to(home.root)
     link = Home(tmp_path / "link")
     assert launcher.find(link) == running

@@ -36,7 +36,7 @@ async def two_cells(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIte
         yield made
 
 
-async def test_asking_ten_thousand_agents_of_one_type(one_cell: Processes) -> None:
+async def test_cost_of_asking_ten_thousand_agents_is_bounded(one_cell: Processes) -> None:
     await one_cell.run(f"  ask: {{agent: asker, capability: ask, with: {{count: {AGENTS}}}}}")
     costs = one_cell.costs
     assert costs["decisions"] <= DECISIONS_MAX
@@ -67,7 +67,7 @@ def fan() -> str:
 @pytest.mark.parametrize(
     ("plan", "messages"), [(chain(), TASKS + 20), (fan(), TASKS / 5)], ids=["chain", "fan"]
 )
-async def test_a_plan_of_a_thousand_tasks_that_do_nothing(
+async def test_cost_of_a_thousand_empty_tasks_is_bounded(
     one_cell: Processes, plan: str, messages: int
 ) -> None:
     run = await one_cell.run(plan)
@@ -81,7 +81,7 @@ async def test_a_plan_of_a_thousand_tasks_that_do_nothing(
     assert costs["ray"] == 0
 
 
-async def test_a_watcher_pauses_by_the_cost_of_a_view_and_has_the_end_at_once(
+async def test_view_updates_are_throttled_but_the_final_view_is_immediate(
     one_cell: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("aip.actors.runs.run.VIEW_PAUSE_TIMES", 1e9)
@@ -89,7 +89,7 @@ async def test_a_watcher_pauses_by_the_cost_of_a_view_and_has_the_end_at_once(
     assert 2 <= one_cell.costs["view"] <= 3, "the first, perhaps one while it closes, and the last"
 
 
-async def test_calls_between_two_cells(two_cells: Processes) -> None:
+async def test_cost_of_calls_between_two_cells_is_bounded(two_cells: Processes) -> None:
     await two_cells.run(f"  ask: {{agent: asker, capability: ask_elsewhere, with: {{count: {CALLS}}}}}")
     costs = two_cells.costs
     assert costs["decisions"] <= DECISIONS_MAX
@@ -97,7 +97,9 @@ async def test_calls_between_two_cells(two_cells: Processes) -> None:
     assert costs["ray"] == 0
 
 
-async def test_the_same_ask_through_the_gateway(one_cell: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cost_of_calls_through_the_gateway_is_bounded(
+    one_cell: Processes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     costs = one_cell.costs
     async with one_cell.gateway(monkeypatch) as http:
         costs.clear()
@@ -110,7 +112,9 @@ async def test_the_same_ask_through_the_gateway(one_cell: Processes, monkeypatch
         assert costs["ray"] == 0
 
 
-async def test_messages_that_are_sent_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_messages_share_requests_and_fsyncs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with sending(tmp_path, monkeypatch) as sender:
         costs = sender.made.costs
 
@@ -138,7 +142,7 @@ async def test_messages_that_are_sent_at_once(tmp_path: Path, monkeypatch: pytes
         assert await in_order() == list(range(MESSAGES))
 
 
-async def test_a_series_of_messages_is_guarded_one_by_one_and_shares_the_rest(
+async def test_batched_messages_are_guarded_individually_and_share_common_fields(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with sending(tmp_path, monkeypatch) as sender:

@@ -110,7 +110,7 @@ async def test_a_message_leaves_after_its_record_is_on_disk(
         assert durable[0] >= 2, "the request and its pre-prepare"
 
 
-async def test_without_a_quorum_the_error_names_the_missing(
+async def test_without_a_quorum_the_error_names_the_missing_members(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client_module, "AGREED_WITHIN_S", 0.2)

@@ -61,12 +61,12 @@ def an_earlier_run(home: Home, run: str, text: str = PLAN, slower: float = 1.0, 
     return folder
 
 
-def test_what_a_task_took_is_what_it_weighs(home: Home) -> None:
+def test_a_tasks_weight_is_its_earlier_duration(home: Home) -> None:
     an_earlier_run(home, "r-1")
     assert History(home).weights("r-2", plan_of(PLAN), {}) == (pytest.approx(TOOK_S), {})
 
 
-def test_an_edited_plan_keeps_what_its_agents_were_measured_at(home: Home) -> None:
+def test_an_edited_plan_keeps_the_measured_durations_of_its_agents(home: Home) -> None:
     an_earlier_run(home, "r-1")
     edited = PLAN.replace("  long:", "  renamed:") + "  more: {agent: a, capability: short, needs: [short]}\n"
     found, _ = History(home).weights("r-2", plan_of(edited), {})
@@ -74,7 +74,7 @@ def test_an_edited_plan_keeps_what_its_agents_were_measured_at(home: Home) -> No
 
 
 @pytest.mark.parametrize("ended", [True, False])
-def test_where_there_is_no_history_nothing_is_weighed(ended: bool, home: Home) -> None:
+def test_tasks_have_no_weights_without_earlier_runs(ended: bool, home: Home) -> None:
     assert History(home).weights("r-2", plan_of(PLAN), {}) == (None, {})
     an_earlier_run(home, "r-1", PLAN.replace("name: p", "name: other"), ended=ended)
     an_earlier_run(home, "r-2")  # Itself, at work or brought back.
@@ -90,7 +90,7 @@ def test_only_the_newest_runs_count(home: Home) -> None:
     assert found == pytest.approx(TOOK_S)
 
 
-def test_no_more_runs_are_looked_at_than_a_start_may_wait_for(home: Home) -> None:
+def test_the_number_of_earlier_runs_scanned_is_limited(home: Home) -> None:
     an_earlier_run(home, "r-000")
     for number in range(1, LOOKED_AT_MAX):
         (home.runs / f"r-{number:03}").mkdir()
@@ -101,7 +101,7 @@ def test_no_more_runs_are_looked_at_than_a_start_may_wait_for(home: Home) -> Non
     assert History(home).weights("r-x", plan_of(PLAN), {})[0] is None
 
 
-def test_a_run_that_cannot_be_read_is_left_out_and_told(home: Home) -> None:
+def test_an_unreadable_run_is_skipped_and_reported(home: Home) -> None:
     an_earlier_run(home, "r-1")
     broken = an_earlier_run(home, "r-2")
     segment = next(path for path in (broken / "journal").iterdir() if path.stat().st_size > 200)
@@ -115,7 +115,7 @@ def test_a_run_that_cannot_be_read_is_left_out_and_told(home: Home) -> None:
 
 
 @pytest.mark.parametrize("other", [None, {"short": 9.0, "long": 1.0}, {"short": 1.0, "long": 9.0}])
-def test_a_journal_folds_to_the_same_run_whatever_the_weights_are_by_then(
+def test_journal_replay_is_independent_of_task_weights(
     other: dict[str, float] | None,
 ) -> None:
     text = PLAN.replace("tasks:", "limits: {concurrency: 1}\ntasks:")

@@ -148,7 +148,7 @@ async def one(tmp_path: Path) -> AsyncIterator[Platform]:
             yield made
 
 
-async def test_an_effect_is_done_once_and_stands_in_the_log_before_and_after(one: Platform) -> None:
+async def test_an_effect_runs_once_and_is_audited_before_and_after(one: Platform) -> None:
     assert await one.effect("a.txt", key="k") == {"path": "a.txt", "bytes": 1}
     assert await one.effect("a.txt", key="k") == {"path": "a.txt", "bytes": 1}
     assert (one.root / "a.txt").read_text() == "x"
@@ -157,7 +157,7 @@ async def test_an_effect_is_done_once_and_stands_in_the_log_before_and_after(one
         await one.effect("b.txt", key="k")
 
 
-async def test_effects_at_once_share_fsyncs_and_are_refused_one_by_one(one: Platform) -> None:
+async def test_concurrent_effects_share_fsyncs_and_are_refused_individually(one: Platform) -> None:
     before = one.shard._journal.syncs
     found = await asyncio.gather(
         *(one.effect(f"{n}", incarnation=7 if n % 10 == 3 else 1) for n in range(40)), return_exceptions=True
@@ -169,7 +169,7 @@ async def test_effects_at_once_share_fsyncs_and_are_refused_one_by_one(one: Plat
     assert one.shard._journal.syncs - before < 36, "each would need two of its own"
 
 
-async def test_an_effect_that_is_twice_in_a_message_is_granted_once_and_what_was_done_stays_done(
+async def test_a_duplicate_intent_in_a_batch_is_granted_once_and_done_is_final(
     one: Platform,
 ) -> None:
     call = one.gateway.peers.request
@@ -185,7 +185,7 @@ async def test_an_effect_that_is_twice_in_a_message_is_granted_once_and_what_was
     assert await begun(intent) == ["done"]
 
 
-async def test_a_crash_between_the_intents_and_the_effects_leaves_each_in_doubt_and_nothing_else(
+async def test_a_crash_after_recording_intents_leaves_only_those_effects_in_doubt(
     one: Platform, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """E3. The first gateway stands still where its group is durable and no effect has begun; a second one takes its place."""
@@ -224,7 +224,7 @@ async def test_errors_arrive_typed(one: Platform) -> None:
 
 
 @pytest.mark.parametrize("target", ["platform", "run/r-1", "writer", AGENT])
-async def test_an_order_on_the_fence_stops_effects_with_no_kill_switch_alive(
+async def test_a_stored_kill_order_stops_effects_without_the_kill_switch_process(
     one: Platform, target: str
 ) -> None:
     await one.effect("before")
@@ -234,7 +234,7 @@ async def test_an_order_on_the_fence_stops_effects_with_no_kill_switch_alive(
     assert [path.name for path in one.root.iterdir()] == ["before"]
 
 
-async def test_an_order_written_by_another_while_the_effect_prepares_is_seen_at_the_commit(
+async def test_a_kill_order_raised_during_preparation_stops_the_commit(
     one: Platform,
 ) -> None:
     record = one.gateway.feed.record
@@ -249,7 +249,7 @@ async def test_an_order_written_by_another_while_the_effect_prepares_is_seen_at_
     assert list(one.root.iterdir()) == []
 
 
-async def test_a_stamp_of_nobody_does_nothing(one: Platform) -> None:
+async def test_an_invalid_stamp_performs_no_effect(one: Platform) -> None:
     request = encode({"path": "a", "text": "x", "mode": "create"})
     stamp = one.stamp(request)
     with pytest.raises(StampInvalid):
@@ -260,7 +260,7 @@ async def test_a_stamp_of_nobody_does_nothing(one: Platform) -> None:
     assert [path.name for path in one.root.iterdir()] == ["a"]
 
 
-async def test_what_a_dead_gateway_left_open_is_in_doubt_at_the_next(tmp_path: Path) -> None:
+async def test_an_unfinished_effect_is_in_doubt_after_a_gateway_restart(tmp_path: Path) -> None:
     with tempfile.TemporaryDirectory() as sockets:
         async with platform(tmp_path, sockets) as made:
             intent = (AGENT, 1, "reports:k", False, "")
@@ -270,7 +270,7 @@ async def test_what_a_dead_gateway_left_open_is_in_doubt_at_the_next(tmp_path: P
             assert list(made.root.iterdir()) == []
 
 
-async def test_other_connectors_are_taken_whole_or_not_at_all(one: Platform) -> None:
+async def test_reloading_connectors_is_atomic(one: Platform) -> None:
     call = one.gateway.peers.request
     path = Path(one.site.root) / "effects.yaml"
     path.write_text("connectors: {x: {connector: nonsense}}")
@@ -311,19 +311,19 @@ async def test_a_cell_stamps_for_the_agents_it_holds_and_no_others(one: Platform
 
 
 @pytest.mark.parametrize("run", ["", "r-2", "../runs/r-1", ".", "r-1/"])
-async def test_a_run_that_nobody_submitted_grants_nothing(one: Platform, run: str) -> None:
+async def test_an_unknown_run_grants_no_effects(one: Platform, run: str) -> None:
     with pytest.raises((NotGranted, NotFound)):
         await one.effect("a", run=run)
     assert list(one.root.iterdir()) == []
 
 
-async def test_what_the_plan_does_not_grant_is_refused_and_stands_in_the_log(one: Platform) -> None:
+async def test_an_effect_not_granted_by_the_plan_is_refused_and_audited(one: Platform) -> None:
     with pytest.raises(NotGranted, match="they have: nothing, others, reports"):
         await one.effect("a", connector="ledgers")
     assert await one.kinds() == ["effect.refused"]
 
 
-async def test_a_file_that_cannot_be_taken_is_the_answer_to_every_effect_until_one_can(
+async def test_an_invalid_connector_file_fails_every_effect_until_it_is_fixed(
     tmp_path: Path,
 ) -> None:
     with tempfile.TemporaryDirectory() as sockets:
@@ -336,7 +336,9 @@ async def test_a_file_that_cannot_be_taken_is_the_answer_to_every_effect_until_o
             assert await made.effect("a") == {"path": "a", "bytes": 1}
 
 
-async def test_what_a_revoked_key_stamped_is_refused_also_when_the_order_is_lowered(one: Platform) -> None:
+async def test_stamps_issued_before_a_revocation_stay_refused_after_the_order_is_lowered(
+    one: Platform,
+) -> None:
     fence = Fence(one.site.fence)
     await one.effect("before")
     fence.write(KillOrder("writer", time.time(), "user:ada", "stolen", level=Level.REVOKE))
@@ -409,7 +411,7 @@ async def opa_server(decided: list[dict[str, Any]]) -> AsyncIterator[int]:
         await task
 
 
-async def test_an_effect_needs_the_word_of_the_organisation_s_opa_server_too(
+async def test_an_effect_also_needs_permission_from_the_external_opa_server(
     one: Platform, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """E8."""

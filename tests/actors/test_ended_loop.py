@@ -26,7 +26,7 @@ def stop() -> None:
 
 @pytest.mark.parametrize("new_loop", [uvloop.new_event_loop, asyncio.new_event_loop])
 @pytest.mark.parametrize("end", [leave, stop])
-def test_the_loop_goes_on(
+def test_the_event_loop_continues_after_a_callback_ends_it(
     tmp_path: Path, new_loop: Callable[[], asyncio.AbstractEventLoop], end: Callable[[], None]
 ) -> None:
     loop = new_loop()

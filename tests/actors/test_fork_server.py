@@ -88,7 +88,7 @@ def test_ray_and_the_actors_are_imported_already(server: Server) -> None:
     assert output.split()[2 : 2 + len(wanted)] == wanted
 
 
-def test_libraries_that_a_plan_may_bring_itself_are_not(server: Server) -> None:
+def test_libraries_that_a_plan_may_bring_are_not_preloaded(server: Server) -> None:
     _, output = server.run("describe", "httpx2", "jwt", "cronsim", "h11", FORKED="yes")
     assert output.split()[2:] == ["1", "True", "1"]
 

@@ -75,9 +75,7 @@ class Watcher:
         (replace(SERVICE, working_on="r-1"), stopped, 25),
     ],
 )
-def test_only_silence_by_its_own_fault_ends_a_process(
-    pulse: Pulse, doing: Doing, ended_at_s: int | None
-) -> None:
+def test_only_a_really_frozen_process_is_killed(pulse: Pulse, doing: Doing, ended_at_s: int | None) -> None:
     watcher = Watcher(doing)
     assert next((at_s for at_s in range(3_600) if watcher.finds(pulse, at_s)), None) == ended_at_s
 
@@ -87,13 +85,13 @@ def test_a_pause_of_the_whole_machine_ends_no_process() -> None:
     assert not any(watcher.finds(BROKER, at_s) for at_s in (0, 1, 86_400, 86_401, 86_402))
 
 
-def test_every_beat_and_every_successor_begins_the_count_anew() -> None:
+def test_a_heartbeat_or_a_new_pid_resets_the_freeze_timer() -> None:
     watcher = Watcher(stopped)
     assert not any(watcher.finds(replace(BROKER, beat_ns=at_s // 20), at_s) for at_s in range(100))
     assert not any(watcher.finds(replace(STARTING, pid=at_s // 20), at_s) for at_s in range(100, 200))
 
 
-def test_the_kernel_is_not_asked_about_a_process_that_beats() -> None:
+def test_the_kernel_is_not_asked_about_a_process_with_a_heartbeat() -> None:
     watcher = Watcher(stopped)
     assert not any(watcher.finds(replace(BROKER, beat_ns=at_s), at_s) for at_s in range(100))
     assert watcher.asked == 0
@@ -170,9 +168,7 @@ async def test_a_successor_ends_a_former_owner_that_still_lives(tmp_path: Path, 
     assert [(one.pid, one.is_starting) for one in read_pulses(tmp_path)] == [(os.getpid(), True)]
 
 
-async def test_a_program_that_has_got_the_pid_of_a_former_owner_is_left_alone(
-    tmp_path: Path, start: Start
-) -> None:
+async def test_an_unrelated_process_with_a_reused_pid_is_not_killed(tmp_path: Path, start: Start) -> None:
     stranger, page = start(""), HealthPage(tmp_path, "broker")
     (pulse,) = read_pulses(tmp_path)
     page._words[9] = pulse.birth - 1
@@ -182,7 +178,7 @@ async def test_a_program_that_has_got_the_pid_of_a_former_owner_is_left_alone(
     assert stranger.wait(120) == -signal.SIGTERM
 
 
-def test_a_starting_process_is_in_no_report_of_silent_ones(tmp_path: Path) -> None:
+def test_a_starting_process_is_not_reported_as_silent(tmp_path: Path) -> None:
     HealthPage(tmp_path, "cell-a-0").claim()
     assert (read_all(tmp_path), frozen.silent_processes(tmp_path)) == ([], {})
 

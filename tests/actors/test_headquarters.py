@@ -75,7 +75,7 @@ def order(target: str, level: Level = Level.TERMINATE, **more: Any) -> KillOrder
     return KillOrder(target, 1.0, "user:ada", "test", level=level, **more)
 
 
-async def test_orders_of_headquarters_hold_here_and_only_the_site_lifts_them(
+async def test_kill_orders_from_headquarters_apply_and_only_the_site_lifts_them(
     switch: KillSwitch,
     hq: Served,
 ) -> None:
@@ -101,7 +101,7 @@ async def test_orders_of_headquarters_hold_here_and_only_the_site_lifts_them(
     assert not switch.fence.orders().standing
 
 
-async def test_effects_of_a_site_end_when_it_is_alone_for_too_long_and_go_on_when_the_line_is_back(
+async def test_a_site_stops_effects_after_a_long_disconnect_and_resumes_on_reconnect(
     switch: KillSwitch,
     hq: Served,
 ) -> None:

@@ -12,7 +12,7 @@ import pytest
 from aip.actors.records.health import HealthPage, read_all
 
 
-def test_a_page_says_what_was_written(tmp_path):
+def test_a_health_page_round_trips(tmp_path):
     page = HealthPage(tmp_path, "cell-1")
     assert page.read() is None
     page.write(3, 10, 2, 5, 1)
@@ -46,7 +46,7 @@ def test_a_reader_never_sees_half_a_page(tmp_path):
         writer.join()
 
 
-def test_a_reader_does_not_bring_back_the_page_of_a_process_that_has_just_left(
+def test_reading_does_not_recreate_the_health_page_of_an_ended_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patch:

@@ -41,7 +41,7 @@ def test_small_holds_do_not_starve_a_large_one(ledger: RunLedger) -> None:
     assert ask(ledger, "b", 10) == "refused"
 
 
-def test_no_hold_waits_for_its_caller_or_behind_those_that_do(ledger: RunLedger) -> None:
+def test_a_nested_hold_never_waits_for_its_caller(ledger: RunLedger) -> None:
     assert [ask(ledger, "parent", 60), ask(ledger, "other", 50)] == ["held", "waits"]
     assert [ask(ledger, "large", 50, "parent"), ask(ledger, "small", 40, "parent")] == ["refused", "held"]
     assert ask(ledger, "other", 50) == "waits"
@@ -55,7 +55,7 @@ def test_the_waiting_holds_of_a_lost_cell_cost_nothing(ledger: RunLedger) -> Non
     assert (ask(ledger, "b", 60), ledger.spent()) == ("held", {})
 
 
-async def test_a_wait_ends_if_no_hold_moves(ledger: RunLedger, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_stalled_hold_is_refused(ledger: RunLedger, monkeypatch: pytest.MonkeyPatch) -> None:
     assert [ask(ledger, "a", 60), ask(ledger, "b", 60)] == ["held", "waits"]
     monkeypatch.setattr(hold_queue, "STALLED_S", -1)
     monkeypatch.setattr(hold_queue, "NEWS_S", 0)

@@ -70,7 +70,7 @@ def is_void(issuer: Issuer, document: Any) -> bool:
     return is_revoked(found, issuer.issuers, NOW, read)
 
 
-def test_issuing_and_revoking_are_audit_entries_first(issuer: Issuer) -> None:
+def test_issuing_and_revoking_fail_if_they_cannot_be_audited(issuer: Issuer) -> None:
     """I1."""
 
     def fail(changes: Any) -> None:
@@ -111,7 +111,7 @@ def test_a_kill_order_of_revoke_makes_credentials_void_for_good(
     assert not is_void(issuer, issue(issuer))
 
 
-def test_a_card_tells_what_the_registry_knows(home: Home, issuer: Issuer) -> None:
+def test_a_card_lists_registry_data_and_is_verifiable(home: Home, issuer: Issuer) -> None:
     made, revoked = issue(issuer, kind=Kind.CAPABILITY), issue(issuer)
     issuer.revoke(revoked, lambda changes: None)
     issue(issuer, "greeter/bob")
@@ -136,7 +136,7 @@ def test_agents_keep_their_credentials_when_their_code_changes(home: Home, issue
     assert issuer.card("greeter/ada")["credentials"] == [made]
 
 
-def test_a_credential_tells_a_reputation_as_strangers_see_it(home: Home, issuer: Issuer) -> None:
+def test_a_reputation_credential_contains_the_public_score(home: Home, issuer: Issuer) -> None:
     with pytest.raises(NotFound, match="nothing is known"):
         issue(issuer, kind=Kind.REPUTATION)
     journal = Journal(DiskStorage(home.state / "reputation", "a test"), form=REPUTATION_FORM)
@@ -153,7 +153,7 @@ def test_a_credential_tells_a_reputation_as_strangers_see_it(home: Home, issuer:
     assert said["score"]["mean"] == 0.75
 
 
-def test_an_agent_of_no_type_gets_no_credential(issuer: Issuer) -> None:
+def test_an_agent_of_an_unknown_type_gets_no_credential(issuer: Issuer) -> None:
     with pytest.raises(NotFound):
         issue(issuer, "clerk/ada")
     with pytest.raises(NotFound, match="issued no credential"):
@@ -173,7 +173,7 @@ def test_only_the_subject_can_present_a_credential(home: Home, tmp_path: Path, i
             other.present(document, "https://there.example")
 
 
-def test_several_can_issue_at_once(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_credentials_can_be_issued_concurrently(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(issuing, "SNAPSHOT_RECORDS", 5)
     with ThreadPoolExecutor(4) as threads:
         made = list(threads.map(lambda _: issue(Issuer(home, clock=lambda: NOW)), range(12)))
@@ -182,7 +182,7 @@ def test_several_can_issue_at_once(home: Home, monkeypatch: pytest.MonkeyPatch) 
     assert len({one["credentialStatus"]["statusListIndex"] for one in found}) == len(made) == 12
 
 
-def test_a_cell_never_loads_what_derives_keys() -> None:
+def test_a_cell_does_not_import_the_did_module() -> None:
     code = "import sys, aip.actors.cell.process; print([name for name in sys.modules if name == 'aip.identity.did'])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"

@@ -118,7 +118,7 @@ async def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         yield made
 
 
-async def test_what_was_sold_without_a_line_is_sent_in_order_by_the_next_broker(shop: Shop) -> None:
+async def test_effects_queued_offline_are_sent_in_order_after_a_broker_restart(shop: Shop) -> None:
     assert [await shop.sell(number) for number in range(5)] == [{"kept": True}] * 5
     listed = await shop.sender.ask("messages")
     assert {(one["sender"], one["recipient"]) for one in listed} == {(AGENT, "effects/sales")}
@@ -153,13 +153,13 @@ async def test_kept_effects_wait_for_the_lift_of_a_kill_order(shop: Shop) -> Non
     assert shop.bodies == [b"0", b"1"]
 
 
-async def test_an_answer_that_an_agent_asks_for_is_not_kept(shop: Shop) -> None:
+async def test_a_get_request_is_not_queued_while_offline(shop: Shop) -> None:
     with pytest.raises(Exception, match="cannot be reached"):
         await shop.sell(1, "GET")
     assert await shop.sender.ask("messages") == []
 
 
-async def test_only_the_effect_gateway_has_effects_kept(shop: Shop) -> None:
+async def test_only_the_effect_gateway_may_queue_effects(shop: Shop) -> None:
     with pytest.raises(SenderNotAllowed):
         await peers_as(shop.site, CELL).request("broker", "keep", encode([]))
     stamp = Stamp(CELL, 1, AGENT, 1, "m-1", 0, 0.0, "1", "sales", "k", 0.0)
@@ -191,7 +191,7 @@ async def test_outcomes_of_kept_effects_go_to_the_ledger_together(
     assert (costs["begin_soon"], costs["end_soon"]) == (5, 1)
 
 
-async def test_a_kept_effect_waits_as_long_as_its_receiver_has_asked_for(shop: Shop) -> None:
+async def test_a_queued_effect_honours_retry_after(shop: Shop) -> None:
     shop.refusals = 1
     await shop.line_up()
     assert await shop.sell(1) == {"kept": True}

@@ -42,7 +42,7 @@ class Looking(KillSwitch):
         self.fed.append(event)
 
 
-async def test_an_open_circuit_on_another_node_is_told_to_the_detectors_once() -> None:
+async def test_an_open_circuit_on_another_node_is_reported_to_detectors_once() -> None:
     switch = Looking()
     await switch._observe_circuits()
     await switch._observe_circuits()

@@ -38,9 +38,9 @@ MEMBERS = Membership(
         ("capability:greet", {"a", "b", "c"}),
     ],
 )
-def test_a_cell_may_be_at_work_for_what_its_pool_can_host(target: str, pools: set[str]) -> None:
+def test_a_kill_target_matches_the_pools_that_can_host_it(target: str, pools: set[str]) -> None:
     assert {pool for pool in "abc" if may_host(pool, target, MEMBERS)} == pools
 
 
-def test_where_nobody_can_say_what_a_pool_hosts_it_may_host_anything() -> None:
+def test_without_membership_a_pool_matches_any_kill_target() -> None:
     assert may_host("a", "nobody/here", None)

@@ -24,7 +24,7 @@ class Root:
         )
 
 
-async def test_what_outlived_sigkill_is_ended_by_ray_and_its_successor_is_not() -> None:
+async def test_ray_kills_a_process_that_survived_sigkill_but_not_its_successor() -> None:
     root = Root()
     await root.resort.outlived("cell-a-0", 6)
     assert root.noted == []

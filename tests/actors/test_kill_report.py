@@ -57,7 +57,7 @@ def home(tmp_path: Path) -> Home:
         *("capability:text", "capability:text.review"),
     ],
 )
-def test_what_has_the_name_is_found(target: str, home: Home) -> None:
+def test_an_existing_target_gets_no_suggestions(target: str, home: Home) -> None:
     assert similar_names(home, target) is None
 
 
@@ -73,12 +73,12 @@ def test_what_has_the_name_is_found(target: str, home: Home) -> None:
         ("capability:text.reviews", "capability:text.review"),
     ],
 )
-def test_of_what_nothing_has_the_names_near_it_are_told(target: str, nearest: str, home: Home) -> None:
+def test_an_unknown_target_gets_similar_names(target: str, nearest: str, home: Home) -> None:
     assert (similar_names(home, target) or [""])[0] == nearest
 
 
 @pytest.mark.parametrize("target", ["gone", "plan:survey", f"run/{OLD}"])
-def test_what_has_ended_is_not_there(target: str, home: Home) -> None:
+def test_an_ended_target_counts_as_not_found(target: str, home: Home) -> None:
     assert similar_names(home, target) == []
 
 
@@ -88,7 +88,7 @@ def test_a_run_that_ended_after_the_order_is_found(home: Home) -> None:
     assert similar_names(home, "plan:survey", ended_at + 1) == []
 
 
-def test_nothing_is_said_that_may_be_wrong(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_names_are_suggested_from_incomplete_data(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kill_report, "RUNS_MAX", 1)
     assert similar_names(home, "nobody") is None, "there are more runs than were looked at"
     monkeypatch.undo()

@@ -64,7 +64,7 @@ async def listener() -> tuple[asyncio.Server, list[str]]:
     return await asyncio.start_server(serve, "127.0.0.1", 0), heard
 
 
-async def test_receivers_and_signatures_are_those_that_the_file_names_now(
+async def test_receivers_and_required_signatures_follow_the_settings_file(
     switch: KillSwitch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """K8."""
@@ -105,7 +105,7 @@ async def test_receivers_and_signatures_are_those_that_the_file_names_now(
         server.close()
 
 
-async def test_on_a_full_disk_an_order_is_told_at_once_and_audited_once_when_there_is_room(
+async def test_on_a_full_disk_an_order_notifies_at_once_and_is_audited_later(
     switch: KillSwitch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """F3."""
@@ -142,7 +142,7 @@ async def test_on_a_full_disk_an_order_is_told_at_once_and_audited_once_when_the
     server.close()
 
 
-async def test_a_node_that_signs_off_while_its_renewal_waits_is_not_missed(switch: KillSwitch) -> None:
+async def test_a_node_that_leaves_during_lease_renewal_is_not_reported_missing(switch: KillSwitch) -> None:
     renewal, reports = Renewal("node-a", "its fence", 0, wait_s=0.0), NodeReports(switch.site.fence)
     await switch._lease(renewal)
     await asyncio.gather(switch._lease(renewal), switch._forget_node("node-a"))

@@ -73,11 +73,11 @@ def test_an_agent_is_known_by_its_class_and_its_name_in_the_plan(
     assert (known.names, known.outside) == (names, outside)
 
 
-def test_nobody_gets_a_name_by_writing_to_an_address_that_has_it(tmp_path: Path) -> None:
+def test_an_address_does_not_give_an_agent_a_policy_name(tmp_path: Path) -> None:
     assert Told(tmp_path).known("writer", called="critic").names == ("llm-agent",)
 
 
-def test_what_a_project_calls_its_agents_is_a_name_in_that_project_only(tmp_path: Path) -> None:
+def test_agent_names_are_scoped_to_their_project(tmp_path: Path) -> None:
     assert Told(tmp_path, "acme").known("writer").names == ("llm-agent@acme", "writer@acme")
 
 
@@ -96,5 +96,5 @@ def test_what_a_project_calls_its_agents_is_a_name_in_that_project_only(tmp_path
         ("http://[::1", False),
     ],
 )
-def test_only_what_leads_to_this_machine_for_certain_is_here(url: str, here: bool) -> None:
+def test_only_unambiguously_local_urls_count_as_local(url: str, here: bool) -> None:
     assert is_here(url) is here

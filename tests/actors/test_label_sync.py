@@ -36,7 +36,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         labels.close()
 
 
-async def test_what_a_session_saw_on_one_node_is_known_where_its_next_message_arrives(
+async def test_session_labels_reach_the_node_that_receives_a_message(
     cluster: Cluster,
 ) -> None:
     """N2."""
@@ -45,14 +45,14 @@ async def test_what_a_session_saw_on_one_node_is_known_where_its_next_message_ar
     assert cluster.labels["b"].seen("r-1") == ("secret",)
 
 
-async def test_it_goes_on_with_whoever_passes_the_data_on(cluster: Cluster) -> None:
+async def test_session_labels_propagate_transitively(cluster: Cluster) -> None:
     cluster.labels["a"].add("r-1", ("secret",), 1.0)
     await cluster.send("a", "b")
     await cluster.send("b", "c")
     assert cluster.labels["c"].seen("r-1") == ("secret",)
 
 
-async def test_nobody_asks_where_there_is_no_news(cluster: Cluster) -> None:
+async def test_labels_are_fetched_only_when_there_are_new_ones(cluster: Cluster) -> None:
     await cluster.send("a", "b")
     cluster.labels["a"].add("r-1", ("secret", "personal"), 1.0)
     for _ in range(3):
@@ -60,7 +60,7 @@ async def test_nobody_asks_where_there_is_no_news(cluster: Cluster) -> None:
     assert cluster.asked == 1
 
 
-async def test_two_nodes_that_tell_each_other_the_same_come_to_rest(cluster: Cluster) -> None:
+async def test_label_sync_between_two_nodes_converges(cluster: Cluster) -> None:
     cluster.labels["a"].add("r-1", ("secret",), 1.0)
     for sender, receiver in [("a", "b"), ("b", "a")] * 3:
         await cluster.send(sender, receiver)
@@ -68,7 +68,7 @@ async def test_two_nodes_that_tell_each_other_the_same_come_to_rest(cluster: Clu
     assert cluster.labels["a"].count() == cluster.labels["b"].count() == 1
 
 
-def test_forgotten_sessions_leave_the_others_and_the_positions_of_nodes_as_they_were(tmp_path: Path) -> None:
+def test_forgetting_sessions_preserves_other_sessions_and_sync_positions(tmp_path: Path) -> None:
     one, other = SessionLabels(tmp_path), SessionLabels(tmp_path)
     for session in ("gone", "kept", "gone too", "kept too"):
         one.add(session, ("secret",), 0.0)

@@ -81,14 +81,14 @@ def wait_for(look: Callable[[], Any], timeout_s: float = 60.0) -> Any:
 # The record
 
 
-def test_the_record_survives_a_round_trip_and_nobody_else_can_read_it(home: Home) -> None:
+def test_the_platform_record_round_trips_and_is_owner_only(home: Home) -> None:
     record = a_platform(home, dashboard_url="http://127.0.0.1:8265", pid=17)
     assert read_record(home) == record
     assert stat.S_IMODE(record_path(home).stat().st_mode) == 0o600
     assert stat.S_IMODE(home.platform.stat().st_mode) == 0o700
 
 
-def test_a_platform_folder_that_was_open_is_closed_before_a_token_is_put_there(home: Home) -> None:
+def test_the_platform_folder_is_made_owner_only_before_a_token_is_written(home: Home) -> None:
     home.platform.mkdir(parents=True, mode=0o777)
     home.platform.chmod(0o777)
     with locked(home):
@@ -104,14 +104,14 @@ def test_a_damaged_record_is_reported_and_not_guessed_at(home: Home, text: str) 
     assert str(record_path(home)) in caught.value.hint
 
 
-def test_no_record_no_platform(home: Home) -> None:
+def test_without_a_record_no_platform_is_found(home: Home) -> None:
     assert launcher.find(home) is None
     assert processes.process_costs(home) == []
     assert launcher.stop(home) == processes.Stopped(None)
     assert not home.root.exists(), "looking must not leave traces"
 
 
-def test_a_pid_that_another_process_has_now_is_not_taken_for_the_platform(home: Home) -> None:
+def test_a_reused_pid_is_not_mistaken_for_the_platform(home: Home) -> None:
     a_platform(home, pid=os.getpid())
     assert launcher.find(home) is None
 
@@ -165,7 +165,7 @@ def test_the_head_inherits_no_ray_setting_of_the_caller(home: Home) -> None:
     assert environment["PATH"] == "/bin"
 
 
-def test_the_head_has_one_heap_unless_the_caller_says_otherwise(home: Home) -> None:
+def test_the_head_uses_one_malloc_arena_by_default(home: Home) -> None:
     for inherited, heaps in (({}, "1"), ({"MALLOC_ARENA_MAX": "4"}, "4")):
         environment = ray_head.head_environment(home, a_platform(home), ray_head.LaunchOptions(), inherited)
         assert environment["MALLOC_ARENA_MAX"] == heaps
@@ -274,16 +274,14 @@ def test_importing_the_launcher_does_not_import_ray() -> None:
         ([], ("tool ?", False)),
     ],
 )
-def test_every_process_has_a_role_that_a_person_can_read(
-    command: list[str], expected: tuple[str, bool]
-) -> None:
+def test_every_process_has_a_readable_role(command: list[str], expected: tuple[str, bool]) -> None:
     assert processes.role(command) == expected
 
 
 # Versions
 
 
-def test_a_client_of_another_version_is_told_so(home: Home) -> None:
+def test_a_client_version_mismatch_raises(home: Home) -> None:
     check_client_version(a_platform(home, versions=versions_here() | {"Python": "3.12.0"}))
     check_client_version(a_platform(home))
     with pytest.raises(PlatformUnavailable, match=r"it has AIP 0\.0\.1, here is "):
@@ -291,7 +289,7 @@ def test_a_client_of_another_version_is_told_so(home: Home) -> None:
 
 
 @pytest.mark.parametrize("name", ["Ray", "Python"])
-def test_another_ray_or_python_is_named_before_ray_refuses_it(name: str) -> None:
+def test_a_ray_or_python_version_mismatch_is_named(name: str) -> None:
     theirs = versions_of_ray(sys.executable)
     check_ray_version(theirs, "")
     with pytest.raises(PlatformUnavailable, match=rf"it has {name} 1\.2\.3, here is {theirs[name]}"):
@@ -324,19 +322,19 @@ def test_the_token_is_the_one_that_the_running_ray_was_given(tmp_path: Path) -> 
 @pytest.mark.parametrize(
     "of_ray", [{"RAY_AUTH_MODE": "disabled", "RAY_AUTH_TOKEN": "t"}, SECURED | {"HOME": "/x"}]
 )
-def test_a_ray_that_lets_everybody_in_is_not_joined(of_ray: dict[str, str]) -> None:
+def test_a_ray_cluster_without_authentication_is_not_joined(of_ray: dict[str, str]) -> None:
     with pytest.raises(PlatformUnavailable) as caught:
         external_ray.token_of(of_ray, {})
     assert "ray get-auth-token --generate" in caught.value.hint
 
 
 @pytest.mark.parametrize("address", ["6379", "http://head", "ray://head:x", ":6379"])
-def test_what_is_no_address_is_said_to_be_none(address: str) -> None:
+def test_an_invalid_ray_address_is_a_usage_error(address: str) -> None:
     with pytest.raises(UsageError, match="not an address"):
         external_ray.find_raylet(address)
 
 
-def test_a_guest_has_the_settings_of_the_ray_that_it_joined_and_owns_nothing_of_it(home: Home) -> None:
+def test_a_platform_on_an_external_ray_uses_its_settings_and_owns_none_of_its_processes(home: Home) -> None:
     record = a_platform(
         home, pid=os.getpid(), host_node_id="ab" * 28, node_ip="10.0.0.7", tls={"RAY_USE_TLS": "1"}
     )
@@ -413,7 +411,7 @@ def test_after_kill_9_of_the_head_an_orphan_without_the_marker_is_known_by_its_s
     assert names(processes.owned_processes(tree.record)) == {"301", "302", "303"}
 
 
-def test_stop_ends_the_tree_and_its_files_and_nobody_else(
+def test_stop_removes_only_the_platforms_processes_and_files(
     home: Home, tree: Tree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # This head does not end its children, so the half of the grace period that it gets for that is skipped.
@@ -449,7 +447,7 @@ def a_log(home: Home) -> None:
     writer.close()
 
 
-def test_what_the_audit_log_heard_in_its_last_moments_is_signed_for(home: Home) -> None:
+def test_stop_signs_the_last_audit_entries(home: Home) -> None:
     a_platform(home)
     a_log(home)
     assert launcher.stop(home).unsigned == ""
@@ -458,7 +456,7 @@ def test_what_the_audit_log_heard_in_its_last_moments_is_signed_for(home: Home) 
     assert signed.size == 10
 
 
-def test_an_audit_log_that_was_harmed_is_not_signed_and_the_platform_ends_all_the_same(home: Home) -> None:
+def test_a_damaged_audit_log_is_not_signed_and_stop_still_succeeds(home: Home) -> None:
     a_platform(home)
     a_log(home)
     log = log_path(home.audit)
@@ -468,7 +466,7 @@ def test_an_audit_log_that_was_harmed_is_not_signed_and_the_platform_ends_all_th
     assert "the tail was cut" in stopped.unsigned
 
 
-def test_a_process_that_ignores_a_polite_end_is_killed_and_named(home: Home) -> None:
+def test_a_process_that_ignores_sigterm_is_killed_and_reported(home: Home) -> None:
     record = a_platform(home)
     head = subprocess.Popen(
         ["sh", "-c", "trap '' TERM; echo; while :; do sleep 0.05; done"],
@@ -486,7 +484,7 @@ def test_a_process_that_ignores_a_polite_end_is_killed_and_named(home: Home) -> 
     assert stopped.left == ()
 
 
-def test_what_a_process_costs_is_read_from_the_process(home: Home, tree: Tree) -> None:
+def test_process_costs_report_memory_and_cpu(home: Home, tree: Tree) -> None:
     uses = processes.process_costs(home)
     assert uses[0].pid == tree.head.pid
     assert uses[0].role == "head"
@@ -536,7 +534,7 @@ HEALTHY = doctor.Facts(
 )
 
 
-def test_a_home_is_on_the_nearest_mount_behind_its_links(
+def test_file_system_detection_follows_symlinks_to_the_nearest_mount(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     share = tmp_path.resolve() / "share"
@@ -548,7 +546,7 @@ def test_a_home_is_on_the_nearest_mount_behind_its_links(
     assert doctor.file_system_of(tmp_path / "shared") == "ext4"
 
 
-def test_a_healthy_machine_has_nothing_to_complain_of() -> None:
+def test_a_healthy_machine_passes_all_doctor_checks() -> None:
     assert {finding.status for finding in doctor.examine(HEALTHY)} == {doctor.Status.OK}
 
 
@@ -612,7 +610,7 @@ def test_each_trouble_is_found_by_its_own_check_and_comes_with_a_hint(
     assert troubled[0].hint
 
 
-def test_the_doctor_names_each_wall_of_a_sandbox_that_is_missing_and_why() -> None:
+def test_the_doctor_names_each_missing_sandbox_feature_and_why() -> None:
     one_less = HostFeatures(
         frozenset(HostFeature) - {HostFeature.USER}, why={HostFeature.USER: "EPERM from unshare"}
     )
@@ -622,13 +620,13 @@ def test_the_doctor_names_each_wall_of_a_sandbox_that_is_missing_and_why() -> No
     assert "AppArmor" in told.hint
 
 
-def test_a_second_wall_that_nobody_demands_may_be_missing() -> None:
+def test_missing_landlock_is_reported_as_ok() -> None:
     without = HostFeatures(frozenset(HostFeature) - {HostFeature.LANDLOCK}, user="user namespace")
     (told,) = (f for f in doctor.examine(replace(HEALTHY, sandbox=without)) if f.check == "sandbox")
     assert (told.status, "no landlock" in told.text) == (doctor.Status.OK, True)
 
 
-def test_who_names_images_is_told_what_runs_them_and_nobody_needs_it() -> None:
+def test_the_doctor_reports_podman_as_optional() -> None:
     texts = {
         has: next(f.text for f in doctor.examine(replace(HEALTHY, podman=has)) if f.check == "images")
         for has in (None, Podman("5.0.0", "crun"))
@@ -639,7 +637,7 @@ def test_who_names_images_is_told_what_runs_them_and_nobody_needs_it() -> None:
     ]
 
 
-def test_other_rays_are_told_of_and_not_complained_of() -> None:
+def test_other_ray_nodes_are_reported_as_ok() -> None:
     finding = doctor.examine(replace(HEALTHY, other_rays=2))[-1]
     assert finding.status is doctor.Status.OK
     assert "2 other Ray nodes" in finding.text

@@ -79,7 +79,7 @@ async def two(tmp_path: Path) -> AsyncIterator[TwoNodes]:
             await agent.endpoint.close()
 
 
-async def test_a_node_that_hears_nothing_stops_its_effects_by_itself_and_goes_on_when_it_hears_again(
+async def test_a_disconnected_node_stops_effects_and_catches_up_on_reconnect(
     two: TwoNodes,
 ) -> None:
     assert isinstance(two.refusal(), LeaseLapsed), "nothing was granted yet"
@@ -94,7 +94,7 @@ async def test_a_node_that_hears_nothing_stops_its_effects_by_itself_and_goes_on
     await until(lambda: isinstance(two.refusal(), Killed))
 
 
-async def test_the_book_has_what_a_node_last_said_and_forgets_who_said_good_bye(two: TwoNodes) -> None:
+async def test_node_reports_keep_the_latest_status_and_drop_departed_nodes(two: TwoNodes) -> None:
     two.switch.write(KillOrder("greeter", time.time(), "user:ada", "seen", level=Level.PAUSE))
     await until(lambda: [one.census.epoch for one in two.book.nodes()] == [1])
     (node,) = two.book.nodes()
@@ -104,7 +104,7 @@ async def test_the_book_has_what_a_node_last_said_and_forgets_who_said_good_bye(
     assert two.book.nodes() == []
 
 
-async def test_what_stands_on_one_node_stands_on_the_other_whoever_raised_it(two: TwoNodes) -> None:
+async def test_kill_orders_propagate_in_both_directions_between_nodes(two: TwoNodes) -> None:
     two.node.write(KillOrder("greeter", time.time(), "user:eve", "seen here", level=Level.PAUSE))
     two.switch.write(KillOrder("asker", time.time(), "user:ada", "seen there", level=Level.LOCKDOWN))
     await until(lambda: two.node.orders().standing.keys() == two.switch.orders().standing.keys() != set())

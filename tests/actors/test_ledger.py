@@ -97,7 +97,7 @@ async def desk(tmp_path):
     await made.driver.journal.close()
 
 
-async def test_one_person_cannot_spend_the_day_and_each_period_begins_anew(desk):
+async def test_a_person_cannot_spend_the_whole_daily_budget_and_periods_reset(desk):
     assert await desk.spend("ada", 50) is None
     assert desk.shown("state") == ["ok", "ok", "low"]
     assert await desk.spend("ada", 11) == "per_person.per_day"
@@ -129,7 +129,7 @@ async def test_a_hold_outlasts_a_restart_and_counts_in_the_period_that_granted_i
     assert (desk.shown("spent"), desk.shown("reserved")) == ([0, 7, None], [0, 0, None])
 
 
-async def test_the_hold_of_a_lost_cell_is_charged_but_not_its_question_for_a_limit(desk):
+async def test_a_lost_cells_hold_is_charged_but_not_its_unpriced_hold(desk):
     await desk.cell.hold(ACCOUNT, {"tokens": 60, "usd_micro": 5}, "ada")
     await desk.cell.hold(ACCOUNT, {"usd_micro": UNPRICED_USD_MICRO}, "ada")
     desk.cells.clear()
@@ -153,7 +153,7 @@ async def test_a_persons_calls_wait_for_each_other_but_not_for_their_caller(desk
     assert (desk.shown("spent")[0], desk.shown("state")) == (12, ["ok"] * 3)
 
 
-async def test_a_cost_counts_once_and_an_erasure_takes_the_name_but_renews_no_budget(desk):
+async def test_erasure_removes_the_name_from_the_ledger_but_does_not_reset_the_budget(desk):
     desk.cell.count("", "user:Ashley", Charge("large", 1, 2, 70), "r-1")
     await desk.spend("user:Ashley", 60)
     await desk.keeper._erase("ashley", None)
@@ -224,7 +224,7 @@ def test_a_call_costs_the_same_with_ten_times_the_people_and_days():
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-async def test_the_former_journals_are_taken_over_once(tmp_path, monkeypatch, is_killed):
+async def test_legacy_journals_are_migrated_once(tmp_path, monkeypatch, is_killed):
     home, now = Home(tmp_path), time.time()
     shutil.copytree(Path(__file__).parents[1] / "storage" / "journals" / "proxy-1", home.state / "proxy")
     called = Journal(DiskStorage(home.state / "called", "an earlier version"))
@@ -259,6 +259,6 @@ async def test_the_former_journals_are_taken_over_once(tmp_path, monkeypatch, is
         "[]",
     ],
 )
-def test_a_limit_that_would_not_be_obeyed_is_refused(budget):
+def test_an_unenforceable_budget_limit_is_refused(budget):
     with pytest.raises(PlanInvalid, match=r"limits\.budget"):
         parse((SOURCE % budget).encode(), "plan.yaml")

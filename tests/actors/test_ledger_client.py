@@ -58,7 +58,7 @@ async def test_a_lease_is_filled_before_it_is_empty():
     assert run.ledger.spent() == {"messages": 5_000}
 
 
-async def test_a_ledger_that_is_away_is_asked_again_by_who_needs_it():
+async def test_an_unavailable_ledger_is_retried_on_the_next_spend():
     run = Run(1_000)
     paying = ledger_client(run)
     await paying.fill(ACCOUNT, ONE)
@@ -71,7 +71,7 @@ async def test_a_ledger_that_is_away_is_asked_again_by_who_needs_it():
     await paying.spend(ACCOUNT, ONE)
 
 
-async def test_drawing_ahead_spends_no_more_than_there_is():
+async def test_prefetching_leases_never_exceeds_the_budget():
     run = Run(500)
     paying = ledger_client(run)
     spent = 0

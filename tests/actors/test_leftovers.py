@@ -14,7 +14,7 @@ from aip.actors.records.health import HealthPage, read_all
 from aip.actors.root.leftovers import remove_leftovers
 
 
-def test_only_processes_that_live_or_come_again_keep_their_page_and_socket(
+def test_only_live_or_restarting_processes_keep_their_health_page_and_socket(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     health, sockets = tmp_path / "health", tmp_path / "sockets"
@@ -38,7 +38,7 @@ def test_only_processes_that_live_or_come_again_keep_their_page_and_socket(
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc keeps and returns the holes")
-def test_the_holes_between_small_records_go_back_to_the_system() -> None:
+def test_fragmented_free_memory_is_returned_to_the_system() -> None:
     program = """
 from aip.base.system import release_free_memory, resident_bytes
 pairs = [(bytearray(100_000), bytearray(10_000)) for _ in range(500)]

@@ -52,7 +52,7 @@ async def endpoint(tmp_path):
     await server.close()
 
 
-async def test_a_lone_request_leaves_at_once_and_those_behind_it_together(endpoint, tmp_path):
+async def test_the_first_request_is_written_at_once_and_later_ones_are_batched(endpoint, tmp_path):
     line = await Connection.connect(tmp_path / "a.s")
     await line.exchange("echo", b"")
     line.transport = Mock(wraps=line.transport)
@@ -64,7 +64,7 @@ async def test_a_lone_request_leaves_at_once_and_those_behind_it_together(endpoi
     line.close()
 
 
-async def test_many_requests_on_one_line_are_answered_each_by_its_own(endpoint, tmp_path):
+async def test_concurrent_requests_on_one_connection_get_their_own_responses(endpoint, tmp_path):
     line = await Connection.connect(tmp_path / "a.s")
     payloads = [b"x" * n for n in (0, 1, 70_000, 3_000_000)]
     assert await asyncio.gather(*(line.exchange("echo", p) for p in payloads)) == payloads
@@ -78,7 +78,7 @@ async def test_many_requests_on_one_line_are_answered_each_by_its_own(endpoint, 
     line.close()
 
 
-async def test_errors_arrive_as_what_they_are(endpoint, tmp_path):
+async def test_errors_keep_their_type_across_a_connection(endpoint, tmp_path):
     line = await Connection.connect(tmp_path / "a.s")
     with pytest.raises(NotFound) as caught:
         await line.exchange("wrong", b"")
@@ -88,7 +88,7 @@ async def test_errors_arrive_as_what_they_are(endpoint, tmp_path):
     line.close()
 
 
-async def test_nobody_there_is_not_sent_and_a_break_is_lost(endpoint, tmp_path):
+async def test_a_missing_peer_raises_not_sent_and_a_broken_connection_cell_lost(endpoint, tmp_path):
     with pytest.raises(NotSent):
         await Connection.connect(tmp_path / "nobody.s")
     line = await Connection.connect(tmp_path / "a.s")
@@ -101,7 +101,7 @@ async def test_nobody_there_is_not_sent_and_a_break_is_lost(endpoint, tmp_path):
         await line.exchange("echo", b"")
 
 
-async def test_an_endpoint_that_closes_answers_what_it_has_read_and_later_requests_are_not_sent(tmp_path):
+async def test_a_closing_endpoint_answers_requests_already_read_and_rejects_later_ones(tmp_path):
     reached, may_answer = asyncio.Event(), asyncio.Event()
 
     async def held(payload: bytes) -> bytes:
@@ -123,7 +123,7 @@ async def test_an_endpoint_that_closes_answers_what_it_has_read_and_later_reques
     assert line.transport.is_closing()
 
 
-async def test_a_packet_too_large_to_be_ours_ends_the_line(endpoint, tmp_path):
+async def test_an_oversized_packet_closes_the_connection(endpoint, tmp_path):
     reader, writer = await asyncio.open_unix_connection(str(tmp_path / "a.s"))
     writer.write(struct.pack("<IQBB", PACKET_BYTES_MAX + 1, 1, 0, 0))
     challenge = await asyncio.wait_for(
@@ -170,7 +170,7 @@ async def test_peers_keep_neither_ended_connections_nor_the_context_of_a_caller(
             await asyncio.sleep(0.01)
 
 
-async def test_insist_waits_for_a_peer_that_is_coming_back_and_gives_up_in_time(tmp_path):
+async def test_request_with_retry_waits_for_a_restarting_peer_and_times_out(tmp_path):
     peers = Peers(tmp_path)
     waiting = asyncio.ensure_future(peers.request_with_retry("late", "echo", b"x", timeout_s=10))
     await asyncio.sleep(0.1)
@@ -225,7 +225,7 @@ async def test_clients_authenticate_with_the_key_beside_the_sockets(guarded, tmp
     peers.close()
 
 
-async def test_a_forged_proof_fails_every_request_and_is_told_to_the_process(guarded, tmp_path):
+async def test_a_forged_proof_fails_every_request_and_is_reported(guarded, tmp_path):
     line = await Connection.connect(tmp_path / "a.s", prover("cell-1", key=bytes(32)))
     for _ in range(2):
         with pytest.raises(PeerNotAuthenticated, match="cell-1#1 does not verify"):
@@ -234,7 +234,7 @@ async def test_a_forged_proof_fails_every_request_and_is_told_to_the_process(gua
     line.close()
 
 
-async def test_a_line_of_a_cell_that_was_replaced_falls_silent(guarded, tmp_path):
+async def test_the_connection_of_a_replaced_cell_is_refused(guarded, tmp_path):
     old = await Connection.connect(tmp_path / "a.s", prover("cell-1", 1))
     assert await old.exchange("whoami", b"") == b"cell-1#1"
     new = await Connection.connect(tmp_path / "a.s", prover("cell-1", 2))
@@ -246,7 +246,7 @@ async def test_a_line_of_a_cell_that_was_replaced_falls_silent(guarded, tmp_path
     new.close()
 
 
-async def test_a_challenge_is_good_for_one_answer(guarded, tmp_path):
+async def test_a_challenge_allows_one_authentication_attempt(guarded, tmp_path):
     """A client gets one attempt to authenticate, and cannot change its identity afterwards."""
     reader, writer = await asyncio.open_unix_connection(str(tmp_path / "a.s"))
     head = struct.Struct("<IQBB")
@@ -262,7 +262,7 @@ async def test_a_challenge_is_good_for_one_answer(guarded, tmp_path):
     writer.close()
 
 
-async def test_calls_that_wait_for_the_challenge_learn_that_the_line_broke(tmp_path):
+async def test_calls_awaiting_the_challenge_raise_not_sent_when_the_connection_breaks(tmp_path):
     ends = []
 
     async def silent(reader, writer):
@@ -299,7 +299,7 @@ async def test_an_actor_on_another_node_is_looked_up_once_until_its_end_is_known
         await by_name("cell-a-0", lambda _: echo(b"1"))
 
 
-async def test_a_new_orchestrator_tells_the_living_clients_of_the_last_one(tmp_path):
+async def test_a_restarted_orchestrator_publishes_to_existing_clients(tmp_path):
     heard = []
 
     async def membership(payload: bytes) -> bytes:

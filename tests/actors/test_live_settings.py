@@ -26,7 +26,7 @@ def follow(tmp_path, notes):
     return begin
 
 
-def test_the_file_is_followed_and_a_broken_one_leaves_what_held(tmp_path, follow, notes):
+def test_settings_reload_and_a_broken_file_keeps_the_last_valid_values(tmp_path, follow, notes):
     file = tmp_path / "aip.yaml"
     live = follow()
     assert (live.value, notes) == (KillSettings(), [])
@@ -47,7 +47,7 @@ def test_the_file_is_followed_and_a_broken_one_leaves_what_held(tmp_path, follow
     assert live.value == KillSettings()
 
 
-def test_where_the_file_could_never_be_read_the_safe_side_holds(tmp_path, follow):
+def test_a_file_that_was_never_valid_gives_strict_defaults(tmp_path, follow):
     (tmp_path / "aip.yaml").write_text("kill: [")
     live = follow()
     assert live.value == STRICT
@@ -56,12 +56,12 @@ def test_where_the_file_could_never_be_read_the_safe_side_holds(tmp_path, follow
     assert live.value == KillSettings()
 
 
-def test_another_sections_mistake_holds_nothing_up(tmp_path, follow):
+def test_an_error_in_another_section_is_ignored(tmp_path, follow):
     (tmp_path / "aip.yaml").write_text("audit: {keep_messages_mib: -1}\nkill: {reset_signers: 4}")
     assert follow().value.reset_signers == 4
 
 
-def test_the_audit_log_hears_of_a_receiver_but_not_its_address(tmp_path, notes):
+def test_a_receiver_change_is_audited_without_its_url(tmp_path, notes):
     from aip.governance.notify.settings import NotifySettings
 
     live = LiveSettings(Home(tmp_path), "notify", NotifySettings(), lambda *note: notes.append(repr(note)))

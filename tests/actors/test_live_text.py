@@ -84,7 +84,7 @@ async def ask(scene: Scene, *steps: Any) -> Json:
     return await scene.send("A story", agent="shop.desk")
 
 
-async def test_ten_times_the_pieces_cost_the_control_processes_no_more(
+async def test_control_process_requests_do_not_grow_with_text_chunks(
     shop: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     exchange, counts = Connection.exchange, Counter[tuple[str, str]]()
@@ -151,7 +151,7 @@ async def test_one_turn_needs_few_frames_and_requests(shop: Scene, monkeypatch: 
     assert journal_syncs.call_count <= 2, "the broker syncs the accepted turn and the finished one"
 
 
-async def test_a_cell_on_another_node_gathers_the_pieces_of_text(shop: Scene) -> None:
+async def test_a_cell_on_another_node_batches_text_chunks(shop: Scene) -> None:
     (process,) = shop.sender.made.cell_processes()
     frames = process.cell.router.frames
     frames.text_gather_s, frames.flush_s = 3_600.0, 0.0
@@ -313,9 +313,7 @@ async def test_an_agent_gets_every_piece_of_the_streams_that_it_reads(
     assert told(await scene.read(await scene.send("a b c"))) == "<a!><b!><c!>[end done]"
 
 
-async def test_many_waiting_readers_get_no_more_empty_answers_than_the_limit(
-    scene: Scene, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_empty_poll_responses_are_rate_limited(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chat, "WAIT_S", 0.001)
     monkeypatch.setattr(live_turns, "EMPTY_ANSWERS_PER_S", 50)
     readers, answers, loop = 20, Counter[int](), asyncio.get_running_loop()

@@ -26,7 +26,7 @@ def test_a_client_does_not_wait_for_a_run_of_a_platform_that_has_ended(tmp_path:
     assert "r-1 continues" in raised.value.hint
 
 
-def test_changes_of_a_run_go_on_while_it_waits_and_after_its_end(
+def test_watching_changes_continues_while_a_run_is_held_and_after_it_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     home = Home(tmp_path)

@@ -23,7 +23,7 @@ def page(name: str, turns: int = 0, beat_age_s: float = 0.1, blocked_by: str = "
         ("greeter/ada", {"cell-a-1", "cell-b-0"}),
     ],
 )
-def test_what_is_ended_for_which_target(target, ended):
+def test_each_kill_target_covers_the_right_processes(target, ended):
     pages = [
         page("cell-a-0"),
         page("cell-a-1", turns=1),
@@ -43,7 +43,7 @@ def test_a_host_of_runs_is_ended_for_one_run_only_if_it_is_silent():
     assert kill_enforcement.is_covered(page("runs-0", beat_age_s=9.0), "run/r-1")
 
 
-def test_a_page_that_outlived_its_platform_names_nobody(tmp_path):
+def test_a_stale_health_page_causes_no_kill(tmp_path):
     """This very process, under the name of a cell: without a platform of ours there is no proof, and nothing is signalled."""
     home = Home(tmp_path)
     HealthPage(home.platform / "health", "cell-a-0").write(1, 1, 1, 0, 0)

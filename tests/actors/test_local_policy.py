@@ -113,7 +113,7 @@ def passes(policy: LocalPolicy, now: float = 0.0, **changes: Any) -> bool:
 # Which policy is in force ---------------------------------------------------------------------------------------------
 
 
-def test_before_the_first_policy_nothing_passes(policy: LocalPolicy) -> None:
+def test_every_message_is_refused_before_the_first_policy(policy: LocalPolicy) -> None:
     refusal = policy.check.peek(CALL, 0.0)
     assert refusal is not None
     assert "no policy is in force" in refusal.message
@@ -128,7 +128,7 @@ async def test_a_process_waits_for_the_first_policy_of_a_new_home(policy: LocalP
     assert passes(policy)
 
 
-async def test_a_home_that_never_gets_one_is_no_platform(
+async def test_opening_fails_if_no_policy_comes_into_force(
     policy: LocalPolicy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(local_policy, "FIRST_S", 0.0)
@@ -136,7 +136,7 @@ async def test_a_home_that_never_gets_one_is_no_platform(
         await policy.open()
 
 
-async def test_another_policy_decides_the_very_next_message(policy: LocalPolicy, home: Home) -> None:
+async def test_a_new_policy_applies_to_the_next_message(policy: LocalPolicy, home: Home) -> None:
     await serving(policy, home, YES)
     assert passes(policy)
     assert passes(policy)
@@ -144,7 +144,7 @@ async def test_another_policy_decides_the_very_next_message(policy: LocalPolicy,
     assert not passes(policy)
 
 
-async def test_a_version_that_cannot_be_prepared_leaves_the_one_before_and_is_said(
+async def test_an_invalid_policy_version_is_audited_and_the_previous_one_stays(
     policy: LocalPolicy, home: Home, notes: Notes
 ) -> None:
     await serving(policy, home, YES)
@@ -173,16 +173,14 @@ def asked(policy: LocalPolicy, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     return inputs
 
 
-async def test_agents_of_the_same_types_are_decided_about_once(
-    policy: LocalPolicy, home: Home, asked: list[Any]
-) -> None:
+async def test_decisions_are_cached_per_agent_type(policy: LocalPolicy, home: Home, asked: list[Any]) -> None:
     await serving(policy, home, YES)
     for number in range(5):
         assert passes(policy, id=f"m-{number}", sender=f"asker@0123456789ab/{number}")
     assert len(asked) == 1
 
 
-async def test_where_rules_read_addresses_each_pair_is_decided_about(
+async def test_decisions_are_cached_per_address_when_rules_read_addresses(
     policy: LocalPolicy, home: Home, asked: list[Any]
 ) -> None:
     await serving(policy, home, '{"allow": endswith(input.subject.address, "/a")}')
@@ -194,7 +192,7 @@ async def test_where_rules_read_addresses_each_pair_is_decided_about(
     ]
 
 
-async def test_only_the_address_that_rules_read_makes_a_difference(
+async def test_only_addresses_that_rules_read_are_in_the_cache_key(
     policy: LocalPolicy, home: Home, asked: list[Any]
 ) -> None:
     await serving(policy, home, '{"allow": startswith(input.subject.address, "asker@")}')
@@ -229,7 +227,7 @@ def effect(number: int, connector: str = "sink", request: Any = None, **changes:
     return Proposal(connector, "http", request or {"method": "POST"}, "", stamp.key, stamp)
 
 
-async def test_effects_that_differ_in_nothing_rules_may_read_are_decided_once(
+async def test_effects_with_the_same_policy_input_are_decided_once(
     policy: LocalPolicy, home: Home, asked: list[Any]
 ) -> None:
     await serving(policy, home, YES)
@@ -252,20 +250,20 @@ async def test_effects_that_differ_in_nothing_rules_may_read_are_decided_once(
 @pytest.mark.parametrize(
     ("left", "allowed"), [((), True), ((("usd_micro", 1_000),), True), ((("usd_micro", 500),), False)]
 )
-async def test_an_effect_is_decided_with_what_is_left_on_its_account(
+async def test_effect_policies_see_the_remaining_budget(
     policy: LocalPolicy, home: Home, left: Any, allowed: bool
 ) -> None:
     await serving(policy, home, '{"allow": object.get(input.budget, "usd_micro", 1000) >= 1000}')
     assert (await policy.rule(effect(1, left=left))).allow is allowed
 
 
-async def test_an_effect_is_decided_by_the_name_of_who_asks(policy: LocalPolicy, home: Home) -> None:
+async def test_effect_policies_see_the_callers_names(policy: LocalPolicy, home: Home) -> None:
     await serving(policy, home, '{"allow": "writer" in input.subject.names}')
     assert (await policy.rule(effect(1, names=("llm-agent", "writer")))).allow
     assert not (await policy.rule(effect(1, names=("llm-agent", "critic")))).allow
 
 
-async def test_who_else_decides_is_asked_about_every_effect_that_is_allowed_here_and_told_all(
+async def test_an_external_policy_is_asked_about_every_locally_allowed_effect(
     policy: LocalPolicy, home: Home
 ) -> None:
     told: list[Any] = []
@@ -315,7 +313,7 @@ async def test_a_policy_on_the_search_covers_the_other_ways_to_read_knowledge(
     assert passes(policy, capability="open_page")
 
 
-async def test_an_effect_that_obliges_to_a_label_is_decided_and_labelled_every_time(
+async def test_an_effect_with_a_label_obligation_is_decided_and_labelled_every_time(
     policy: LocalPolicy, home: Home, asked: list[Any]
 ) -> None:
     await serving(policy, home, '{"allow": true, "obligations": [{"kind": "label", "labels": ["seen"]}]}')
@@ -368,7 +366,7 @@ async def test_an_obligation_that_this_version_does_not_know_refuses_every_time(
     assert [passes(policy) for _ in range(3)] == [met] * 3
 
 
-async def test_a_session_that_reads_secrets_has_seen_them_and_so_has_the_next_one(
+async def test_a_label_obligation_labels_each_session_despite_caching(
     policy: LocalPolicy, home: Home
 ) -> None:
     await serving(policy, home, '{"allow": true, "obligations": [{"kind": "label", "labels": ["secret"]}]}')
@@ -378,9 +376,7 @@ async def test_a_session_that_reads_secrets_has_seen_them_and_so_has_the_next_on
     assert policy.labels.store.seen("r-3") == ()
 
 
-async def test_after_a_secret_was_seen_what_passed_before_is_decided_anew(
-    policy: LocalPolicy, home: Home
-) -> None:
+async def test_a_new_session_label_invalidates_cached_decisions(policy: LocalPolicy, home: Home) -> None:
     await serving(policy, home, '{"allow": count(input.session.labels) == 0}')
     assert passes(policy)
     policy.labels.add_to("r-1", ("secret",))
@@ -388,7 +384,7 @@ async def test_after_a_secret_was_seen_what_passed_before_is_decided_anew(
     assert passes(policy, run="r-2")
 
 
-async def test_what_a_session_has_seen_and_nobody_can_read_refuses(policy: LocalPolicy, home: Home) -> None:
+async def test_unreadable_session_labels_refuse_the_message(policy: LocalPolicy, home: Home) -> None:
     await serving(policy, home, YES)
     policy.labels.add_to("r-1", ("secret",))
     (home.state / "sessions" / "labels.jsonl").write_text("not a fact\n" * 9)
@@ -409,7 +405,7 @@ async def test_an_agent_that_sends_too_much_is_refused_until_the_next_second(
     assert passes(policy, 2.0)
 
 
-async def test_rates_are_told_in_steps_so_that_few_messages_are_decided_anew(
+async def test_rates_are_bucketed_so_that_decisions_stay_cached(
     policy: LocalPolicy, home: Home, asked: list[Any]
 ) -> None:
     await serving(policy, home, '{"allow": object.get(input.rates, input.kind, 0) <= 5000}')
@@ -419,7 +415,7 @@ async def test_rates_are_told_in_steps_so_that_few_messages_are_decided_anew(
     ]  # fmt: skip
 
 
-async def test_what_no_rule_reads_is_not_even_counted(
+async def test_inputs_that_no_rule_reads_do_not_invalidate_the_cache(
     policy: LocalPolicy, home: Home, asked: list[Any]
 ) -> None:
     await serving(policy, home, YES)
@@ -430,7 +426,7 @@ async def test_what_no_rule_reads_is_not_even_counted(
 @pytest.mark.parametrize(
     ("left", "allowed"), [(None, True), (2_000, True), (1_000, True), (999, False), (-1, False)]
 )
-async def test_what_is_left_on_the_account_is_told(home: Home, left: int | None, allowed: bool) -> None:
+async def test_policy_input_has_the_remaining_budget(home: Home, left: int | None, allowed: bool) -> None:
     accounts = {} if left is None else {"r-1/t": {"usd_micro": left}}
     policy = LocalPolicy(home, Notes(), lambda _: "cell", budget=lambda account: accounts.get(account, {}))
     await serving(policy, home, '{"allow": object.get(input.budget, "usd_micro", 1000) >= 1000}')
@@ -439,7 +435,7 @@ async def test_what_is_left_on_the_account_is_told(home: Home, left: int | None,
     policy.close()
 
 
-async def test_the_reputation_of_the_sender_with_the_person_is_told(home: Home) -> None:
+async def test_policy_input_has_the_senders_reputation_with_the_person(home: Home) -> None:
     placement = Placement(Membership(1))
     policy = LocalPolicy(home, Notes(), lambda _: "cell", known=placement.known)
     await serving(policy, home, '{"allow": input.reputation >= 0.5}')
@@ -454,7 +450,7 @@ async def test_the_reputation_of_the_sender_with_the_person_is_told(home: Home) 
     policy.close()
 
 
-async def test_agents_of_equal_reputation_are_decided_about_once(home: Home) -> None:
+async def test_agents_of_equal_reputation_share_a_cached_decision(home: Home) -> None:
     placement = Placement(Membership(1))
     policy = LocalPolicy(home, Notes(), lambda _: "cell", known=placement.known)
     await serving(policy, home, '{"allow": input.reputation >= 0.5}')
@@ -468,13 +464,13 @@ async def test_agents_of_equal_reputation_are_decided_about_once(home: Home) -> 
     policy.close()
 
 
-async def test_an_effect_is_decided_by_the_reputation_of_who_asks(policy: LocalPolicy, home: Home) -> None:
+async def test_effect_policies_see_the_callers_reputation(policy: LocalPolicy, home: Home) -> None:
     await serving(policy, home, '{"allow": input.reputation >= 0.5}')
     assert (await policy.rule(effect(1))).allow
     assert not (await policy.rule(effect(1, reputation=0.45))).allow
 
 
-async def test_the_order_that_covers_a_message_is_told(home: Home) -> None:
+async def test_policy_input_has_the_kill_level(home: Home) -> None:
     level = "none"
     policy = LocalPolicy(home, Notes(), lambda _: "cell", level=lambda _: level)
     await serving(policy, home, '{"allow": input.kill.level != "pause"}')
@@ -484,17 +480,21 @@ async def test_the_order_that_covers_a_message_is_told(home: Home) -> None:
     policy.close()
 
 
-def test_the_levels_of_the_input_are_those_of_the_ladder() -> None:
+def test_policy_input_levels_match_the_kill_levels() -> None:
     assert get_args(Level) == ("none", *map(str, LEVEL_RULES))
 
 
-async def test_time_is_told_by_the_second(policy: LocalPolicy, home: Home, asked: list[Any]) -> None:
+async def test_policy_input_has_the_time_in_whole_seconds(
+    policy: LocalPolicy, home: Home, asked: list[Any]
+) -> None:
     await serving(policy, home, '{"allow": input.now_s < 100}')
     assert [passes(policy, now) for now in (98.0, 98.9, 99.9, 100.0)] == [True, True, True, False]
     assert [input.now_s for input in asked] == [98, 99, 100]
 
 
-async def test_a_spawn_is_told_with_its_family(policy: LocalPolicy, home: Home, asked: list[Any]) -> None:
+async def test_policy_input_of_a_spawn_has_depth_and_children(
+    policy: LocalPolicy, home: Home, asked: list[Any]
+) -> None:
     await serving(policy, home, '{"allow": input.subject.depth + input.subject.children < 3}')
     family = Lineage(home.state / "kill" / "lineage", "cell-0")
     family.record_spawn("asker@0123456789ab/root", CALL.sender)
@@ -509,7 +509,7 @@ async def test_a_spawn_is_told_with_its_family(policy: LocalPolicy, home: Home, 
 @pytest.mark.parametrize(
     ("sender", "allowed"), [("run/r-1", True), ("client/c-1", True), ("asker@0123456789ab/run", False)]
 )
-async def test_a_person_s_own_words_are_an_operator_s_and_an_agent_s_are_not(
+async def test_clients_have_the_operator_role_and_agents_do_not(
     policy: LocalPolicy, home: Home, sender: str, allowed: bool
 ) -> None:
     await serving(policy, home, '{"allow": "operator" in input.principal.roles}')
@@ -521,7 +521,7 @@ def credential(policy: LocalPolicy, person: str, role: Role = Role.OPERATOR, **a
     return policy.credentials.issue(claims)
 
 
-async def test_a_person_s_name_and_attributes_go_along_and_their_roles_do_not(
+async def test_a_persons_name_and_attributes_propagate_but_roles_do_not(
     policy: LocalPolicy, home: Home, asked: list[Any]
 ) -> None:
     await serving(policy, home, '{"allow": input.principal.id != ""}')
@@ -535,9 +535,7 @@ async def test_a_person_s_name_and_attributes_go_along_and_their_roles_do_not(
     ]
 
 
-async def test_ten_thousand_callers_of_one_role_are_decided_about_once(
-    policy: LocalPolicy, home: Home
-) -> None:
+async def test_ten_thousand_callers_of_one_role_share_one_decision(policy: LocalPolicy, home: Home) -> None:
     """By the shipped rules, under which an operator may call and a viewer may not."""
     strict = rollout.read(rollout.shipped(), rollout.shipped() / "strict" / "config.json")
     bring(home, dict(strict.files))
@@ -589,7 +587,7 @@ def approved(refusal: ApprovalNeeded) -> tuple[tuple[str, str], ...]:
     return (*PAID.labels, (APPROVED, label([Grant(digest, "user:eve"), Grant(digest, "role:editor")])))
 
 
-async def test_what_needs_a_person_is_refused_with_what_a_run_has_to_ask(
+async def test_a_message_that_needs_approval_is_refused_with_the_approval_request(
     policy: LocalPolicy, home: Home
 ) -> None:
     await asking(policy, home)
@@ -605,7 +603,7 @@ async def test_what_needs_a_person_is_refused_with_what_a_run_has_to_ask(
     assert (refusal.details["revision"], refusal.details["input"]["capability"]) == ("r1", "pay")
 
 
-async def test_a_yes_covers_that_message_and_no_other(policy: LocalPolicy, home: Home) -> None:
+async def test_an_approval_covers_only_its_message(policy: LocalPolicy, home: Home) -> None:
     await asking(policy, home)
     labels = approved(refusal_of(policy))
     for replica in "01":  # The plan's agent, whichever replica of it asks the next time.
@@ -641,7 +639,7 @@ async def test_outside_of_a_run_the_refusal_has_its_question_too(policy: LocalPo
         ('{"kind": "approval", "approvers": ["user:eve"], "scope": "ever"}', "Invalid enum value"),
     ],
 )
-async def test_an_approval_that_nobody_could_give_refuses_for_good(
+async def test_an_impossible_approval_obligation_is_a_denial(
     policy: LocalPolicy, home: Home, duty: str, why: str
 ) -> None:
     await asking(policy, home, f'{{"allow": true, "obligations": [{duty}]}}')
@@ -650,16 +648,14 @@ async def test_an_approval_that_nobody_could_give_refuses_for_good(
     assert why in refusal.message
 
 
-async def test_a_policy_that_asks_the_same_person_again_does_not_ask_for_ever(
-    policy: LocalPolicy, home: Home
-) -> None:
+async def test_a_policy_that_repeats_a_granted_approval_is_a_denial(policy: LocalPolicy, home: Home) -> None:
     await asking(policy, home, ALWAYS_ASKS)
     refusal = policy.check.peek(msgspec.structs.replace(PAID, labels=approved(refusal_of(policy))), 0.0)
     assert isinstance(refusal, PolicyDenied)
     assert "role:editor has already approved this" in refusal.message
 
 
-def test_an_approval_that_nobody_has_the_role_for_fails_the_attempt_at_once() -> None:
+def test_an_approval_for_an_unassigned_role_fails_the_attempt_at_once() -> None:
     def asks(*approvers: str) -> ApprovalNeeded:
         asked = {"run": "r-1", "digest": "d", "question": "May it?", "approvers": approvers}
         return ApprovalNeeded("ask", approval=asked)
@@ -675,7 +671,7 @@ def test_an_approval_that_nobody_has_the_role_for_fails_the_attempt_at_once() ->
     assert refuse_unanswerable(of_policy, "r-1", roles, owner_stands_in=True).code == "policy.approval"
 
 
-async def test_before_an_effect_the_run_itself_is_asked_who_has_approved(home: Home) -> None:
+async def test_effect_approvals_are_verified_with_the_run(home: Home) -> None:
     """Approvals in a message are claims of its cell, and effects cannot be undone, so the run's process is asked."""
     known: dict[tuple[str, str, str], list[str]] = {}
 
@@ -703,7 +699,7 @@ async def test_before_an_effect_the_run_itself_is_asked_who_has_approved(home: H
     policy.close()
 
 
-def test_a_person_is_told_first_that_not_all_is_shown() -> None:
+def test_a_truncated_approval_text_starts_with_a_truncation_notice() -> None:
     told = approval.describe_effect("r-1", "bank@0123456789ab/r-1.bank.0", "POST", {"a": "x" * 2_000})
     assert told.startswith("bank wants to POST: 2009 characters, of which only the first 800 are shown: {")
     assert len(told) < 1_000
@@ -712,7 +708,7 @@ def test_a_person_is_told_first_that_not_all_is_shown() -> None:
 # Memories -------------------------------------------------------------------------------------------------------------
 
 
-async def test_in_a_project_a_persons_memory_is_theirs(policy: LocalPolicy, home: Home) -> None:
+async def test_in_a_project_only_its_person_reaches_a_memory(policy: LocalPolicy, home: Home) -> None:
     laptop = rollout.read(rollout.shipped())
     place = rollout.folder(home)
     rollout.save_versions(
@@ -756,7 +752,7 @@ async def test_labels_that_an_agent_adds_stay_with_the_run(policy: LocalPolicy, 
         'startswith(input.principal.id, "user:Ada")',
     ],
 )
-async def test_rego_finds_an_address_whatever_its_capitals(
+async def test_rego_denies_an_email_address_case_insensitively(
     policy: LocalPolicy, home: Home, condition: str
 ) -> None:
     await serving(policy, home, f'{{"allow": ({condition}) == false, "of": "user:ada.lane@example.test"}}')
@@ -764,7 +760,7 @@ async def test_rego_finds_an_address_whatever_its_capitals(
         assert passes(policy, credential=credential(policy, f"user:{person}@example.test")) is allowed
 
 
-async def test_rego_allows_an_address_whatever_its_capitals(policy: LocalPolicy, home: Home) -> None:
+async def test_rego_allows_an_email_address_case_insensitively(policy: LocalPolicy, home: Home) -> None:
     await serving(policy, home, '{"allow": input.principal.id == "user:Ada@example.test"}')
     for person, allowed in (("bob", False), ("ada", True), ("ADA", True)):
         assert passes(policy, credential=credential(policy, f"user:{person}@example.test")) is allowed

@@ -47,7 +47,7 @@ def events(answer: httpx2.Response) -> list[dict[str, Any]]:
     return [json.loads(line.removeprefix("data:")) for line in lines if line.startswith("data:")]
 
 
-async def test_a_call_without_news_starts_no_task_of_the_protocol(
+async def test_a_call_without_progress_starts_no_sdk_task(
     platform: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The SDK has two for each other request, which take a quarter of the gateway's time."""
@@ -80,7 +80,7 @@ async def test_a_client_that_wants_progress_gets_it_before_the_answer(
         assert result["result"]["structuredContent"] == {"result": 3}
 
 
-async def test_an_answer_that_is_long_in_coming_keeps_its_connection_open(
+async def test_a_slow_response_keeps_its_connection_open_with_pings(
     platform: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(late_answer, "PING_EVERY_S", 0.01)

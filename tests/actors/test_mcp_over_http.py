@@ -112,7 +112,7 @@ async def test_a_session_of_an_older_client_goes_on_at_any_replica(
                 assert (answer.status_code, answer.json()["jsonrpc"]) == (404, "2.0")
 
 
-async def test_whatever_is_wrong_with_a_request_is_said_in_json_rpc(
+async def test_request_errors_are_returned_as_json_rpc(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with two_replicas(tmp_path, monkeypatch) as (_, (url, _), key), httpx2.AsyncClient() as http:

@@ -26,7 +26,7 @@ class Slow(aip.Agent):
         await asyncio.sleep(seconds)
 
 
-async def test_a_cell_tells_its_agents_its_turns_and_how_long_they_took() -> None:
+async def test_cell_metrics_report_agents_turns_and_durations() -> None:
     async with aip.testing.platform(Slow) as platform:
         (cell,) = platform.cells.values()
 
@@ -84,7 +84,7 @@ def meter(node: NodeAgent) -> MetricsReporter:
 
 
 @pytest.mark.parametrize("trouble", [NotSent("node-7"), CellLost("node-7"), AIPError("not now")])
-async def test_a_report_that_nobody_took_is_told_with_the_next_one(
+async def test_an_undelivered_metrics_report_is_merged_into_the_next(
     meter: MetricsReporter, node: NodeAgent, trouble: Exception
 ) -> None:
     lost: Any = meter._process.feed.on_note
@@ -98,7 +98,7 @@ async def test_a_report_that_nobody_took_is_told_with_the_next_one(
     assert node.lost == 2
 
 
-async def test_a_frozen_node_agent_holds_nobody_up_and_hears_nothing_twice(
+async def test_a_frozen_node_agent_neither_blocks_reporting_nor_gets_duplicates(
     meter: MetricsReporter, node: NodeAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(metrics, "TELL_TIMEOUT_S", 0.01)

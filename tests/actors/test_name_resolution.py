@@ -50,26 +50,26 @@ TYPES = [  # The oldest first, as the registry has them.
         ("writer", f"llm-agent.99999999@{OWN}"),
     ],
 )
-def test_a_name_leads_to_the_newest_type_that_is_called_so(name: str, found: str) -> None:
+def test_a_name_resolves_to_the_newest_type(name: str, found: str) -> None:
     assert resolve(f"{name}/ada", TYPES) == f"{found}/ada"
 
 
-def test_an_agent_that_was_moved_into_a_sandbox_is_not_answered_for_by_its_old_version() -> None:
+def test_a_sandboxed_version_replaces_the_old_version_in_name_resolution() -> None:
     types = [deployed("greeter", OLD), deployed("greeter.11111111", BOX)]
     assert resolve_type("greeter", types, "") == f"greeter.11111111@{BOX}"
 
 
-def test_a_configured_one_does_not_take_the_place_of_the_plain_one() -> None:
+def test_a_configured_type_does_not_shadow_the_plain_type() -> None:
     types = [deployed("greeter", OLD), deployed("greeter.11111111", NEW)]
     assert resolve_type("greeter", types, "") == f"greeter@{OLD}"
 
 
-def test_several_of_a_class_are_named_for_whoever_must_choose() -> None:
+def test_an_ambiguous_name_error_lists_the_candidates() -> None:
     with pytest.raises(UsageError, match=r"left or twin\.66666666, right or twin\.77777777"):
         resolve("twin/ada", TYPES)
 
 
-def test_projects_have_names_of_their_own_and_the_owner_reaches_them_after_his() -> None:
+def test_names_are_scoped_by_project_and_the_owner_falls_back_to_other_projects() -> None:
     assert resolve_type("greeter", TYPES, "acme") == f"greeter.aaaaaaaa@{ACME}"
     with pytest.raises(NotFound):
         resolve_type("host", TYPES, "acme")
@@ -83,7 +83,7 @@ def test_projects_have_names_of_their_own_and_the_owner_reaches_them_after_his()
     name=st.sampled_from(["greeter", "guard", "clerk", "twin", "writer", "llm-agent", "left", "x"]),
     project=st.sampled_from(["", "acme"]),
 )
-def test_whatever_is_deployed_the_answer_is_one_of_the_project(
+def test_a_name_never_resolves_to_another_project(
     types: list[dict[str, Any]], name: str, project: str
 ) -> None:
     try:
@@ -110,7 +110,7 @@ RECORDED = [
 ]
 
 
-def test_a_list_of_agents_has_the_newest_version_of_what_was_deployed_by_itself() -> None:
+def test_the_agent_list_has_the_newest_version_of_each_standalone_type() -> None:
     assert {name: one.name for name, one in current_types(RECORDED).items()} == {
         "greeter": f"greeter@{V2}",
         "clerk": f"clerk.5e6f7a8b@{V1}",

@@ -82,7 +82,7 @@ def test_another_plan_of_the_folder_does_not_take_the_name(deployed: Deployer) -
     assert one.startswith("greeter@")
 
 
-def test_of_several_at_once_one_has_the_name(tmp_path: Path) -> None:
+def test_only_one_concurrent_claim_of_a_type_name_succeeds(tmp_path: Path) -> None:
     code = Code("c0de", tmp_path / "c0de")
     uses = [f"module{number}:Greeter" for number in range(16)]
     with ThreadPoolExecutor(16) as threads:

@@ -60,7 +60,7 @@ def nodes(*names: str, kind: str = "agent") -> dict[str, Any]:
         ({"command": ["git"]}, False, False),
     ],
 )
-def test_calls_leave_from_another_node_only_where_they_work_alike(
+def test_only_portable_model_configurations_run_on_other_nodes(
     config: Any, on_other_host: bool, on_same_host: bool
 ) -> None:
     assert [bool(portable_types(own(**config), same)) for same in (False, True)] == [

@@ -33,7 +33,7 @@ async def an_hour_ahead(question: bytes) -> bytes:
     return signed_time(link_key_of(KEY), question, time.time_ns() + int(HOUR_S * 1e9))
 
 
-async def test_every_process_of_the_node_has_the_platforms_time(site: NodePaths) -> None:
+async def test_every_process_of_a_node_uses_the_platform_clock(site: NodePaths) -> None:
     site.make()
     earlier = clock_of(site)  # A cell that is there before its agent is.
     one = ClockSync(site, link_key_of(KEY), an_hour_ahead)
@@ -43,7 +43,7 @@ async def test_every_process_of_the_node_has_the_platforms_time(site: NodePaths)
     assert one.ahead_s() == pytest.approx(-HOUR_S, abs=60)
 
 
-async def test_a_clock_that_is_off_is_noted_once_and_once_when_it_is_right(
+async def test_clock_skew_and_its_recovery_are_each_audited_once(
     site: NodePaths, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     site.make()
@@ -82,7 +82,7 @@ async def test_a_node_that_cannot_learn_the_time_is_not_admitted(
     assert is_admitted(agent.site.home)
 
 
-async def test_a_renewal_that_is_refused_has_the_time_asked_for(
+async def test_a_refused_lease_renewal_triggers_a_clock_sync(
     site: NodePaths, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The control node's clock was set: until the others follow, it takes their seals for untimely."""

@@ -73,7 +73,7 @@ def test_a_secret_of_the_control_node_is_found_and_travels_sealed(control: Contr
     assert VALUE.encode() not in control.answers[0]
 
 
-async def test_it_is_found_from_an_event_loop_too(control: ControlNode) -> None:
+async def test_a_secret_resolves_inside_an_event_loop(control: ControlNode) -> None:
     assert secret.resolve("secret:DOOR") == VALUE
 
 
@@ -85,12 +85,12 @@ def test_the_environment_of_the_agent_comes_first(
     assert control.answers == []
 
 
-def test_a_missing_secret_is_named_with_the_places_of_the_control_node(control: ControlNode) -> None:
+def test_a_missing_secret_error_names_the_control_nodes_paths(control: ControlNode) -> None:
     with pytest.raises(NotFound, match=r"no secret GATE: .*/home/secrets/GATE"):
         secret.resolve("secret:GATE")
 
 
-def test_a_control_node_that_restarts_is_waited_for_and_a_lost_one_named(
+def test_secret_lookup_waits_for_a_restarting_control_node_then_times_out(
     control: ControlNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     control.is_away = 1

@@ -53,7 +53,7 @@ def pair(tmp_path: Path) -> Pair:
     return Pair(tmp_path)
 
 
-async def test_the_policy_in_force_comes_over_and_the_next_one_too(pair: Pair) -> None:
+async def test_the_active_policy_and_its_updates_sync_to_a_node(pair: Pair) -> None:
     """N3."""
     first, _ = rollout.activate(pair.control, rollout.shipped())
     await pair.client.sync()
@@ -66,7 +66,7 @@ async def test_the_policy_in_force_comes_over_and_the_next_one_too(pair: Pair) -
     assert rollout.load_versions(there).active == second != first
 
 
-async def test_a_platform_that_trusts_nobody_trusts_nobody_elsewhere(pair: Pair) -> None:
+async def test_an_empty_trust_folder_syncs_to_a_node(pair: Pair) -> None:
     await pair.client.sync()
     assert rollout.trusted_keys(pair.node) is None
     (rollout.folder(pair.control) / "trust").mkdir(parents=True)
@@ -74,7 +74,7 @@ async def test_a_platform_that_trusts_nobody_trusts_nobody_elsewhere(pair: Pair)
     assert rollout.trusted_keys(pair.node) is not None
 
 
-async def test_spawns_are_known_on_every_node_under_the_name_of_their_own(pair: Pair) -> None:
+async def test_spawn_records_sync_between_nodes_once(pair: Pair) -> None:
     """N4."""
     Lineage(lineage_of(pair.control), "cell-a-0").record_spawn("x@1/a", "x@1/b")
     Lineage(lineage_of(pair.node), "cell-a-1").record_spawn("x@1/b", "x@1/c")
@@ -87,7 +87,7 @@ async def test_spawns_are_known_on_every_node_under_the_name_of_their_own(pair: 
     assert pair.spawns_heard == 1, "what is known is not news"
 
 
-async def test_what_agents_say_on_a_node_is_in_their_runs_log_once(pair: Pair) -> None:
+async def test_log_lines_from_another_node_reach_the_run_log_once(pair: Pair) -> None:
     """N5."""
     for home in (pair.control, pair.node):
         log_path(home.runs, "r-1").parent.mkdir(parents=True)
@@ -115,7 +115,7 @@ async def test_code_is_fetched_whole_and_once(pair: Pair) -> None:
         await pair.client.code("../../etc")
 
 
-def test_a_node_writes_nowhere_but_where_its_lines_belong(pair: Pair) -> None:
+def test_sync_refuses_path_traversal(pair: Pair) -> None:
     with pytest.raises(UsageError):
         pair.server.answer(SyncRequest("node-1", spawns=(Piece("../../fence", 0, b"x y\n"),)))
     with pytest.raises(UsageError):
@@ -124,7 +124,7 @@ def test_a_node_writes_nowhere_but_where_its_lines_belong(pair: Pair) -> None:
         pair.server.answer(SyncRequest("node-1", logs=(Piece("../x/log.jsonl", 0, b"{}\n"),)))
 
 
-def test_a_file_that_began_anew_is_brought_from_its_beginning(tmp_path: Path) -> None:
+def test_a_truncated_file_is_synced_from_its_beginning(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(b"1 2\n")
     assert appended(tmp_path, {"a": 4_000}) == [Piece("a", 0, b"1 2\n")]
     assert appended(tmp_path, {"a": 4}) == []

@@ -71,7 +71,7 @@ class Cell:
             return NAME
 
 
-async def test_an_agent_comes_with_the_first_cell_and_goes_some_time_after_the_last(cluster: Cluster) -> None:
+async def test_a_node_agent_starts_with_the_first_cell_and_lingers_after_the_last(cluster: Cluster) -> None:
     assert cluster.update(CONTROL, OTHER) == {}, "nobody lives there"
     await cluster.nodes.admit_cell(Cell())
     assert cluster.update(CONTROL, OTHER) == {NAME: ChildState.STARTING}
@@ -82,7 +82,7 @@ async def test_an_agent_comes_with_the_first_cell_and_goes_some_time_after_the_l
     assert cluster.update(CONTROL, OTHER, after_s=2) == {}
 
 
-async def test_a_cell_that_never_comes_up_keeps_no_node(cluster: Cluster) -> None:
+async def test_a_cell_that_never_starts_does_not_keep_its_node(cluster: Cluster) -> None:
     await cluster.nodes.admit_cell(Cell())
     assert cluster.update(CONTROL, OTHER)
     cluster.update(CONTROL, OTHER, after_s=ADMITTED_WITHIN_S - 1)
@@ -96,7 +96,7 @@ async def test_an_agent_that_ended_is_started_again_while_it_is_needed(cluster: 
     assert cluster.update(CONTROL, OTHER) == {NAME: ChildState.STARTING}
 
 
-async def test_a_lost_node_has_none_and_that_is_said(cluster: Cluster) -> None:
+async def test_a_lost_node_loses_its_node_agent_and_is_audited(cluster: Cluster) -> None:
     cluster.cells.add(NAME)
     cluster.update(CONTROL, OTHER)
     assert cluster.update(CONTROL) == {}
@@ -107,7 +107,7 @@ async def test_a_lost_node_has_none_and_that_is_said(cluster: Cluster) -> None:
     ("reason", "has_cell", "kind"),
     [(1, False, "node.left"), (4, False, "node.left"), (2, False, "node.lost"), (1, True, "node.lost")],
 )
-async def test_only_an_empty_node_that_was_ended_on_purpose_has_left(
+async def test_only_an_empty_node_ended_on_purpose_is_audited_as_left(
     cluster: Cluster, reason: int, has_cell: bool, kind: str
 ) -> None:
     cluster.cells.add(NAME)
@@ -121,12 +121,12 @@ async def test_only_an_empty_node_that_was_ended_on_purpose_has_left(
     assert cluster.notes[2:] == [kind]
 
 
-async def test_agents_that_outlived_a_root_are_taken_back(cluster: Cluster) -> None:
+async def test_node_agents_are_adopted_after_an_orchestrator_restart(cluster: Cluster) -> None:
     cluster.nodes.adopt(["audit", NAME])
     assert cluster.update(CONTROL, OTHER) == {NAME: ChildState.STARTING}
 
 
-async def test_a_node_that_says_it_goes_is_given_no_time_after_its_last_cell(cluster: Cluster) -> None:
+async def test_a_draining_nodes_agent_ends_right_after_its_last_cell(cluster: Cluster) -> None:
     cluster.cells.add(NAME)
     goes = {OTHER: int((time.time() + 30) * 1_000)}
     assert cluster.update(CONTROL, OTHER, draining=goes) == {NAME: ChildState.STARTING}
@@ -139,6 +139,6 @@ async def test_a_node_that_says_it_goes_is_given_no_time_after_its_last_cell(clu
     assert cluster.nodes.leaving == {}
 
 
-async def test_a_node_without_a_deadline_waits_as_long_as_it_takes(cluster: Cluster) -> None:
+async def test_a_draining_node_without_a_deadline_waits_indefinitely(cluster: Cluster) -> None:
     cluster.update(CONTROL, OTHER, draining={OTHER: 0, CONTROL: 0})
     assert cluster.nodes.leaving == {NAME: math.inf}, "the control node's agents have no other"

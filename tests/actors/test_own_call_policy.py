@@ -46,21 +46,21 @@ async def strict(folder: Path, **changes):
     policy.close()
 
 
-async def test_it_needs_no_grant_for_itself_and_one_for_another_of_its_type(tmp_path: Path) -> None:
+async def test_an_agent_needs_no_grant_to_call_itself_but_needs_one_for_a_peer(tmp_path: Path) -> None:
     async with strict(tmp_path) as p:
         assert await p.call("clerk/a", "work") == "sent"
         with pytest.raises(PolicyDenied, match="no rule lets"):
             await p.call("clerk/a", "work", other="clerk/b")
 
 
-async def test_a_rule_that_denies_it_holds(tmp_path: Path) -> None:
+async def test_a_deny_rule_applies_to_a_self_call(tmp_path: Path) -> None:
     required = [{"types": ["clerk"], "capabilities": ["wire"], "attributes": {"desk": "treasury"}}]
     async with strict(tmp_path, attributes=STRICT["attributes"] | {"required": required}) as p:
         with pytest.raises(PolicyDenied, match="requires desk"):
             await p.call("clerk/a", "work")
 
 
-async def test_an_approval_is_demanded_without_a_grant_too(tmp_path: Path) -> None:
+async def test_an_approval_rule_applies_to_a_self_call(tmp_path: Path) -> None:
     demand = STRICT["approvals"][0] | {"kinds": ["call"], "types": ["clerk"], "capabilities": ["wire"]}
     async with strict(tmp_path, approvals=[demand]) as p:
         with pytest.raises(ApprovalNeeded, match="role:editor"):
@@ -70,7 +70,7 @@ async def test_an_approval_is_demanded_without_a_grant_too(tmp_path: Path) -> No
 @pytest.mark.parametrize(
     ("condition", "allowed"), [('input.capability == "ask"', True), ('input.capability != "wire"', False)]
 )
-def test_a_policy_without_reasons_is_asked_whether_it_means_this_capability(
+def test_a_self_call_under_a_policy_without_reasons_is_decided_per_capability(
     tmp_path: Path, condition: str, allowed: bool
 ) -> None:
     rules = f'package aip\ndefault allow := false\nallow if {condition}\ndecision := {{"allow": allow}}\n'

@@ -88,7 +88,7 @@ def granting(config: Mapping[str, Any], **changes: Any) -> dict[str, Any]:
     return {**copy.deepcopy(dict(config)), **changes}
 
 
-async def test_a_laptop_s_effect_is_recorded_with_the_policy_that_allowed_it(tmp_path: Path) -> None:
+async def test_an_effect_is_audited_with_the_policy_revision_that_allowed_it(tmp_path: Path) -> None:
     async with governed(tmp_path, LAPTOP) as p:
         assert await p.call("diarist/a", "write", line="x") == 1
         ((agent, begun),) = p.audit.of("effect.begun")
@@ -97,7 +97,7 @@ async def test_a_laptop_s_effect_is_recorded_with_the_policy_that_allowed_it(tmp
         assert begun["decision"]
 
 
-async def test_after_a_secret_was_read_an_effect_runs_only_where_the_catalogue_says_so(
+async def test_after_reading_a_secret_only_catalogued_effects_run(
     tmp_path: Path,
 ) -> None:
     async with governed(tmp_path, LAPTOP, lambda _: AgentFacts()) as p:
@@ -119,7 +119,7 @@ async def test_after_a_secret_was_read_an_effect_runs_only_where_the_catalogue_s
         assert await p.call("diarist/a", "write", line="1234") == 1
 
 
-async def test_under_strict_an_effect_runs_for_those_who_were_granted_it_by_name(tmp_path: Path) -> None:
+async def test_the_strict_policy_allows_effects_only_to_agents_granted_by_name(tmp_path: Path) -> None:
     """E5′."""
     anyone = [{"kinds": ["call"], "types": ["diarist"], "capabilities": ["write"]}]
     roles = {
@@ -151,7 +151,7 @@ async def test_an_effect_does_not_begin_on_a_budget_that_is_nearly_gone(tmp_path
         assert [detail["effect"] for _, detail in p.audit.of("effect.refused")] == ["diary.append"]
 
 
-async def test_a_person_approves_of_one_effect_and_no_other_key(tmp_path: Path) -> None:
+async def test_an_effect_approval_covers_only_its_idempotency_key(tmp_path: Path) -> None:
     demand = {
         "kinds": ["effect"], "types": ["own"], "capabilities": ["diary.*"], "approvers": ["user:ada"],
         "question": "May it?", "expires": "1h", "scope": "once",

@@ -122,7 +122,7 @@ async def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
             await cell.leave()
 
 
-async def test_a_stranger_pays_and_has_his_answer(shop: Shop) -> None:
+async def test_an_anonymous_caller_pays_and_gets_the_answer(shop: Shop) -> None:
     asked = await shop.call()
     assert (asked.status_code, asked.json()["code"]) == (402, "refused.payment")
     (terms,) = decoded(asked.headers[REQUIRED])["accepts"]
@@ -175,7 +175,7 @@ async def test_an_answer_that_the_gateway_did_not_send_can_be_fetched(
     assert shop.moved() == (2_000, 2_000)
 
 
-async def test_what_is_underpaid_forged_or_expired_moves_nothing(shop: Shop) -> None:
+async def test_underpaid_forged_or_expired_payments_move_no_money(shop: Shop) -> None:
     terms = await shop.terms()
     forged = decoded(ADA.pay(terms))
     forged["payload"]["signature"] = decoded(BOB.pay(terms))["payload"]["signature"]
@@ -198,7 +198,7 @@ async def test_what_is_underpaid_forged_or_expired_moves_nothing(shop: Shop) -> 
     assert shop.moved() == (0, 0)
 
 
-async def test_a_price_that_was_raised_is_asked_for_anew(shop: Shop) -> None:
+async def test_a_raised_price_requires_a_new_payment(shop: Shop) -> None:
     payment = ADA.pay(await shop.terms())
     with ProjectStore(shop.made.site.home).changed(lambda changes: None) as page:
         offers = {"echo": Offer("echo", "echo", 3_000, anyone=True)}
@@ -209,14 +209,14 @@ async def test_a_price_that_was_raised_is_asked_for_anew(shop: Shop) -> None:
     assert (await shop.call(ADA.pay(refused.headers[REQUIRED]))).json()["usd_micro"] == 3_000
 
 
-async def test_what_is_not_for_anyone_needs_a_key(shop: Shop) -> None:
+async def test_non_public_offers_need_a_key(shop: Shop) -> None:
     for path in ("/v1/offers/default/inside", "/v1/offers/default/none", "/v1/types"):
         assert (await shop.call(path=path)).status_code in (401, 405)
     wrong = await shop.http.post(ECHO, json={}, headers={"Authorization": "Bearer aip_0_0"})
     assert wrong.status_code == 401
 
 
-async def test_unpaid_requests_count_as_those_of_strangers(
+async def test_unpaid_requests_count_toward_the_anonymous_rate_limit(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = time.monotonic()
@@ -230,14 +230,14 @@ async def test_unpaid_requests_count_as_those_of_strangers(
     assert (await shop.call(ADA.pay(terms))).status_code == 429
 
 
-async def test_a_call_that_fails_leaves_the_payment_good(shop: Shop) -> None:
+async def test_a_failed_call_leaves_the_payment_usable(shop: Shop) -> None:
     payment = ADA.pay(await shop.terms())
     assert (await shop.call(payment, "/v1/offers/default/fail")).status_code == 404
     assert shop.moved() == (0, 0)
     assert (await shop.call(payment)).status_code == 200
 
 
-async def test_who_hangs_up_before_the_answer_pays_nothing(shop: Shop) -> None:
+async def test_a_client_that_disconnects_before_the_answer_pays_nothing(shop: Shop) -> None:
     terms = await shop.terms("/v1/offers/default/wait")
     headers = {SIGNATURE: ADA.pay(terms)}
     waiting = asyncio.ensure_future(
@@ -268,7 +268,7 @@ LIES: dict[str, Callable[[], Answer]] = {
 
 
 @pytest.mark.parametrize("lie", LIES)
-async def test_a_facilitator_that_lies_when_it_verifies_moves_nothing(shop: Shop, lie: str) -> None:
+async def test_an_invalid_verify_response_moves_no_money(shop: Shop, lie: str) -> None:
     payment = ADA.pay(await shop.terms())
     shop.facilitator.instead["verify"] = lambda _: LIES[lie]()
     refused = await shop.call(payment)
@@ -298,7 +298,7 @@ async def test_a_settlement_without_an_answer_is_in_doubt_until_it_is_paid(shop:
     assert (shop.moved(), await shop.doubts()) == ((2_000, 2_000), [])
 
 
-async def test_a_slow_facilitator_is_given_up(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_slow_facilitator_times_out(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "VERIFY_S", 0.05)
 
     def slowly(_: Any) -> None:
@@ -309,7 +309,7 @@ async def test_a_slow_facilitator_is_given_up(shop: Shop, monkeypatch: pytest.Mo
     assert "within 0.05 s" in refused.json()["detail"]
 
 
-async def test_the_bank_logs_in_at_the_facilitator_as_aip_yaml_says_now(shop: Shop) -> None:
+async def test_the_bank_authenticates_to_the_facilitator_with_current_settings(shop: Shop) -> None:
     shop.facilitator.needs = "Bearer open-sesame"
     payment, home = ADA.pay(await shop.terms()), shop.made.site.home
     refused = await shop.call(payment)
@@ -337,7 +337,7 @@ async def test_a_facilitator_that_refuses_to_settle_ends_the_sale(shop: Shop, st
     assert (await shop.doubts(), shop.moved()) == ([], (0, 0))
 
 
-async def test_a_doubt_outlives_the_bank_which_asks_again(shop: Shop) -> None:
+async def test_an_in_doubt_settlement_is_retried_after_a_bank_restart(shop: Shop) -> None:
     payment = ADA.pay(await shop.terms())
     shop.facilitator.instead["settle"] = lambda _: (500, b"")
     assert (await shop.call(payment)).status_code == 503
@@ -353,7 +353,9 @@ async def test_a_doubt_outlives_the_bank_which_asks_again(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("is_paid", [True, False])
-async def test_a_refusal_after_a_doubt_proves_nothing_so_the_owner_decides(shop: Shop, is_paid: bool) -> None:
+async def test_the_owner_resolves_a_settlement_refused_after_being_in_doubt(
+    shop: Shop, is_paid: bool
+) -> None:
     def lost(body: Any) -> Answer:
         """The first request is settled, and its answer lost. Then the signature is used."""
         shop.facilitator.settle(body)

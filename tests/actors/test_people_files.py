@@ -14,7 +14,7 @@ ADA = "client/user:ada"
 CHAT, FORK = (Chat(ADA, id, "a", f"a/user:ada+{id * 32}", "", 0.0, 0.0, False) for id in "12")
 
 
-async def test_a_sweep_leaves_what_a_conversation_a_day_or_open_work_holds(tmp_path):
+async def test_a_sweep_keeps_files_that_are_recent_or_still_referenced(tmp_path):
     now = time.time()
     kept = files.PeopleFiles(tmp_path, lambda: now)
     _, called, said = stored = [File(name, name) for name in ("unsent", "called", "said")]

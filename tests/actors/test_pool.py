@@ -31,7 +31,7 @@ def test_a_pool_that_is_declared_has_one_cell_warm() -> None:
     assert one.wanted == {"cell-p-0"}
 
 
-def test_of_agents_in_processes_of_their_own_the_warm_ones_live_and_the_others_wait_for_mail() -> None:
+def test_isolated_agents_start_if_warm_and_otherwise_at_their_first_message() -> None:
     one = pool("process")
     one.want((ADA, BOB), (ADA,), 1.0)
     assert one.wanted == {one.pins[ADA]}
@@ -40,7 +40,7 @@ def test_of_agents_in_processes_of_their_own_the_warm_ones_live_and_the_others_w
     assert not one.wake(BOB, 3.0), "it is on its way already"
 
 
-def test_the_cell_of_one_agent_has_the_same_name_under_the_next_root_and_takes_nobody_else() -> None:
+def test_a_dedicated_cell_has_a_stable_name_and_one_slot() -> None:
     one, next_one = pool("process"), pool("process")
     for each in (one, next_one):
         each.want((ADA, BOB), (), 1.0)
@@ -50,7 +50,7 @@ def test_the_cell_of_one_agent_has_the_same_name_under_the_next_root_and_takes_n
     assert one.slots("cell-p-0") == one.spec.density
 
 
-def test_cells_are_added_as_agents_come_and_never_above_the_machine() -> None:
+def test_cells_are_added_with_load_up_to_the_machines_limit() -> None:
     one = pool(density=10)
     one.want((), (), 0.0)
     for agents, cells in ((10, 1), (11, 2), (25, 3), (5, 3), (1_000, CELLS_MAX)):
@@ -76,7 +76,7 @@ def owners(one: Pool) -> set[str | None]:
     return {placement.locate(f"writer.1/{number}") for number in range(200)}
 
 
-def test_a_cell_that_was_too_many_for_a_while_gives_up_its_agents_first_and_then_ends() -> None:
+def test_a_surplus_cell_is_drained_and_then_ended() -> None:
     one = grown("a", "a", "b")
     one.load = dict.fromkeys(one.load, 4)
     for now in (0.0, SPARE_S - 1):
@@ -91,7 +91,7 @@ def test_a_cell_that_was_too_many_for_a_while_gives_up_its_agents_first_and_then
     assert one.wanted == {"cell-p-0", "cell-p-1"}
 
 
-def test_one_that_is_being_drained_is_the_first_to_be_taken_back() -> None:
+def test_a_draining_cell_is_reused_before_a_new_one_starts() -> None:
     one = grown("a", "b")
     one.load = {"cell-p-0": 4, "cell-p-1": 2}
     one.resize(0.0, 100)
@@ -104,7 +104,7 @@ def test_one_that_is_being_drained_is_the_first_to_be_taken_back() -> None:
     assert one.wanted == {"cell-p-0", "cell-p-1", "cell-p-2"}
 
 
-def test_a_busy_cell_whose_node_goes_is_drained_once_another_is_there() -> None:
+def test_a_busy_cell_on_a_leaving_node_is_drained_once_its_replacement_is_up() -> None:
     one = grown("a", "b")
     assert one.replace_cells_on({"b": 100.0}, 0.0)
     assert one.wanted == {"cell-p-0", "cell-p-1", "cell-p-2"}
@@ -136,7 +136,7 @@ def test_a_cell_whose_successor_is_late_ends_before_its_node_does() -> None:
     assert Placement(membership(1, {"p": one}, {})).locate(ADA) is None, "new calls wait with their senders"
 
 
-def test_an_agent_with_a_cell_of_its_own_has_the_next_one_before_it_leaves_this_one() -> None:
+def test_a_dedicated_cell_is_replaced_before_its_agent_moves() -> None:
     one = pool("process")
     one.want((ADA, BOB), (ADA,), 0.0)
     first = one.pins[ADA]
@@ -164,7 +164,7 @@ def test_an_agent_with_a_cell_of_its_own_has_the_next_one_before_it_leaves_this_
     assert one.wanted == set(), "a run that ends meanwhile leaves nothing that is on its way"
 
 
-def test_a_cell_that_dies_while_it_is_drained_is_not_missed() -> None:
+def test_a_cell_that_dies_while_draining_is_not_replaced() -> None:
     one = grown("a", "b")
     one.draining.add("cell-p-1")
     one.left("cell-p-1", everybody)
@@ -179,7 +179,7 @@ def test_full_cells_stay() -> None:
     assert not one.draining
 
 
-def test_a_pool_that_nobody_uses_keeps_its_cells_for_a_while_and_then_none() -> None:
+def test_an_unused_pool_releases_its_cells_after_the_idle_time() -> None:
     one = pool()
     one.want((), (), 0.0)
     one.runs.add("r1")
@@ -190,7 +190,7 @@ def test_a_pool_that_nobody_uses_keeps_its_cells_for_a_while_and_then_none() -> 
     assert one.wanted == set()
 
 
-def test_the_ends_of_runs_that_never_held_a_pool_do_not_keep_its_cells() -> None:
+def test_unrelated_runs_do_not_reset_a_pools_idle_time() -> None:
     one = pool()
     one.want((), (), 0.0)
     one.release("another", IDLE_S, nobody)
@@ -198,7 +198,7 @@ def test_the_ends_of_runs_that_never_held_a_pool_do_not_keep_its_cells() -> None
     assert one.wanted == set()
 
 
-def test_a_cell_that_mail_waits_for_may_take_its_time_to_start() -> None:
+def test_a_cell_with_waiting_messages_gets_time_to_start() -> None:
     one = pool()
     assert one.wake("writer.1/any", 0.0)
     for now in (IDLE_S + 1, CELL_START_S):
@@ -215,7 +215,7 @@ def test_a_cell_that_never_starts_is_given_up() -> None:
     assert one.resize(CELL_START_S + IDLE_S + 1, CELLS_MAX)
 
 
-def test_nobody_fetches_a_machine_for_a_run_that_is_over() -> None:
+def test_an_ended_run_stops_waiting_for_its_cell_to_start() -> None:
     one = pool()
     one.hold("r1", 1)
     one.want((), (), 0.0)
@@ -224,7 +224,7 @@ def test_nobody_fetches_a_machine_for_a_run_that_is_over() -> None:
     assert one.resize(IDLE_S + 2, CELLS_MAX)
 
 
-def test_a_new_root_leaves_cells_that_are_starting_the_time_they_need() -> None:
+def test_adopted_cells_get_time_to_start() -> None:
     one = pool()
     one.adopt(["cell-p-0"], 0.0)
     assert not one.resize(IDLE_S + 1, CELLS_MAX)
@@ -237,7 +237,7 @@ def test_agents_that_live_keep_a_pool_without_a_run() -> None:
     assert not one.resize(IDLE_S * 5, CELLS_MAX)
 
 
-def test_a_run_that_is_over_gives_up_the_cells_of_its_agents_and_no_others() -> None:
+def test_an_ended_run_releases_only_its_own_dedicated_cells() -> None:
     one = pool("process")
     other = "writer.1/r2.ada"
     one.want((ADA, BOB, other), (ADA, other), 1.0)
@@ -264,7 +264,7 @@ def test_the_pin_of_a_cell_that_ended_stays_while_its_agents_run_goes_on() -> No
     assert one.pins == {}
 
 
-def test_in_the_membership_a_pinned_agent_finds_its_cell_and_all_others_the_shared_ones() -> None:
+def test_pinned_agents_are_placed_in_their_cell_and_others_in_shared_cells() -> None:
     one = pool("process")
     one.want((ADA,), (ADA,), 1.0)
     one.joined(one.pins[ADA], "node-0", 3)
@@ -277,7 +277,7 @@ def test_in_the_membership_a_pinned_agent_finds_its_cell_and_all_others_the_shar
     assert {placed.locate(f"writer.1/r1.x{n}") for n in range(20)} == {"cell-p-0"}
 
 
-def test_the_run_of_an_agent_is_in_its_address_where_it_has_one() -> None:
+def test_the_run_id_is_parsed_from_an_agents_address() -> None:
     assert run_of(ADA) == "r1"
     assert run_of("writer.1/r1") == ""
 
@@ -292,7 +292,7 @@ def test_a_pool_that_names_no_density_goes_by_the_platforms_limits():
     assert one.resize(7.1, CELLS_MAX), "its cells leave"
 
 
-def test_where_cells_want_more_slots_than_there_are_the_pool_that_was_idle_longest_gives_way() -> None:
+def test_the_longest_idle_pool_is_evicted_when_slots_run_out() -> None:
     """As after two edits of one agent on a node with room for two cells."""
     pools = [pool(density=10) for _ in range(3)]
     for number, one in enumerate(pools):

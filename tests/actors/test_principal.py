@@ -25,7 +25,7 @@ def refusal(envelope, void=lambda envelope, issued: None, now=NOW):
     return PrincipalCheck(CREDENTIALS, void).peek(envelope, now)
 
 
-def test_a_credential_counts_until_it_expires():
+def test_a_credential_is_valid_until_it_expires():
     credential = CREDENTIALS.issue(ADA)
     assert refusal(message(credential)) is None
     expired = refusal(message(credential), now=NOW + 61)
@@ -33,7 +33,7 @@ def test_a_credential_counts_until_it_expires():
     assert "user:ada expired 1 s ago" in expired.message
 
 
-def test_a_credential_counts_in_its_project_only():
+def test_a_credential_is_valid_only_in_its_project():
     north = CREDENTIALS.issue(msgspec.structs.replace(ADA, project="north"))
     assert isinstance(refusal(message(north)), OtherProject)
 
@@ -43,7 +43,7 @@ def test_a_credential_of_another_platform_is_refused():
     assert isinstance(refusal(message(other)), CredentialInvalid)
 
 
-def test_an_order_makes_void_what_was_issued_before_it():
+def test_a_revoke_order_voids_earlier_credentials():
     """K10."""
 
     def void(envelope, issued):
@@ -55,7 +55,7 @@ def test_an_order_makes_void_what_was_issued_before_it():
     assert refusal(message(""), void) is None  # The owner's own: there is nothing to revoke.
 
 
-def test_a_task_s_limit_is_for_what_agents_ask_for():
+def test_a_tasks_may_condition_limits_calls_by_agents():
     narrow = CREDENTIALS.issue(ADA, [condition(MAY, ["tools.git.git_log"])])
     assert refusal(message(narrow)) is None
     assert refusal(message(narrow, HISTORIAN, GIT, "git_log")) is None
@@ -65,7 +65,7 @@ def test_a_task_s_limit_is_for_what_agents_ask_for():
     assert "may not ask" in refused.message
 
 
-def test_a_key_s_limit_is_for_what_its_person_asks_for():
+def test_a_keys_call_condition_limits_calls_by_its_person():
     narrow = CREDENTIALS.issue(ADA, [condition(CALL, ["historian.ask"])])
     assert refusal(message(narrow)) is None
     assert refusal(message(narrow, HISTORIAN, GIT, "git_log")) is None
@@ -73,6 +73,6 @@ def test_a_key_s_limit_is_for_what_its_person_asks_for():
 
 
 @pytest.mark.parametrize("name", ["historian", "llm-agent", "llm-agent.1a2b3c4d"])
-def test_an_agent_is_named_as_its_plan_its_class_or_its_type_calls_it(name):
+def test_a_condition_matches_an_agents_plan_class_or_type_name(name):
     narrow = CREDENTIALS.issue(ADA, [condition(CALL, [f"{name}.ask"])])
     assert refusal(message(narrow)) is None

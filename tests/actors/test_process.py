@@ -22,7 +22,7 @@ class Probe(Process):
         self.door_at_begin = self.peers.socket(self.name).exists()
 
 
-async def test_nobody_sends_before_an_answer_could_reach_it(tmp_path: Path) -> None:
+async def test_a_process_listens_after_restore_and_before_begin(tmp_path: Path) -> None:
     with tempfile.TemporaryDirectory() as sockets:  # A socket's path must be short.
         site = NodePaths("p", str(tmp_path), sockets)
         site.home.make()

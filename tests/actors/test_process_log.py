@@ -60,7 +60,7 @@ def test_an_error_outside_of_any_turn_has_its_traceback_and_is_said_once(stderr:
     assert line["error"].endswith("ValueError: no page")
 
 
-def test_what_is_below_a_warning_is_not_for_this_log(stderr: io.StringIO) -> None:
+def test_messages_below_warning_are_not_logged(stderr: io.StringIO) -> None:
     log_as_json(process("cell-a-0", "cell"))
     logging.getLogger("aip.agent").info("nothing to see")
     assert lines(stderr) == []

@@ -83,7 +83,7 @@ def home(tmp_path: Path) -> Home:
     return home
 
 
-async def test_calls_and_runs_spend_one_money_and_neither_takes_what_the_other_has(home: Home) -> None:
+async def test_calls_and_runs_share_one_daily_quota(home: Home) -> None:
     """B8."""
     root = Root(home, Quota(usd_a_day=10 * USD))
     await root.submit("r-1", 6 * USD)
@@ -118,7 +118,7 @@ async def test_a_call_in_flight_counts_in_full_after_a_restart_and_a_free_one_no
     assert (await after.use())["usd_a_day"] == 4 * USD
 
 
-async def test_what_a_dead_cell_had_drawn_is_spent_and_a_new_root_knows_what_was_settled(home: Home) -> None:
+async def test_a_dead_cells_lease_counts_as_spent_and_survives_an_orchestrator_restart(home: Home) -> None:
     root = Root(home, Quota(usd_a_day=10 * USD))
     paying = root.ledger_client()
     await paying.spend(ACCOUNT, {"usd_micro": 2 * USD})
@@ -140,7 +140,7 @@ async def test_only_its_own_cells_spend_the_money_of_a_project(home: Home) -> No
         PEER.reset(token)
 
 
-async def test_agents_that_calls_wake_live_within_the_quota(
+async def test_agents_activated_by_calls_count_toward_the_quota(
     home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("aip.actors.clients.quota.AGENTS_LEFT_WITHIN_S", 0.0)
@@ -172,7 +172,7 @@ async def test_agents_that_calls_wake_live_within_the_quota(
         await root.submit("r-2", 0)
 
 
-async def test_mail_wakes_no_cell_that_a_project_has_no_slots_for(home: Home) -> None:
+async def test_a_message_starts_no_cell_beyond_the_projects_slot_quota(home: Home) -> None:
     root = Root(home, Quota(slots=3))
     other = Pool(PoolSpec("acme.2", {"reader@acme.2": "agents:Reader"}, "", density=2), 0.0)
     await root.tenancy.check_cell(root.pool, "writer@acme.1/any")  # There is one.
@@ -181,7 +181,7 @@ async def test_mail_wakes_no_cell_that_a_project_has_no_slots_for(home: Home) ->
         await root.tenancy.check_cell(other, "reader@acme.2/any")
 
 
-async def test_idle_cells_give_way_to_edited_code_and_are_not_in_use(home: Home) -> None:
+async def test_idle_cells_are_evicted_for_edited_code_and_do_not_count_as_used(home: Home) -> None:
     root = Root(home, Quota(slots=2))
     await root.submit("r-1", 0)
     root.pool.hold("r-1", 1)
@@ -203,7 +203,7 @@ async def test_idle_cells_give_way_to_edited_code_and_are_not_in_use(home: Home)
 
 
 @pytest.mark.parametrize("lag", ["the run's end", "the cell's load"])
-async def test_an_edited_plan_waits_for_what_an_ended_run_still_takes(
+async def test_an_edited_plan_waits_for_an_ended_run_to_release_its_slots(
     home: Home, lag: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("aip.actors.root.project_quotas.ENDS_WITHIN_S", 0.0)
@@ -228,7 +228,7 @@ async def test_a_part_of_a_calls_budget_is_within_the_quota(home: Home) -> None:
     await paying.spend(f"{ACCOUNT}/draft", {"usd_micro": 10})
 
 
-async def test_an_idle_cell_stays_warm_while_nobody_wants_its_slots(home: Home) -> None:
+async def test_an_idle_cell_stays_warm_while_its_slots_are_not_needed(home: Home) -> None:
     root = Root(home, Quota(slots=2))
     assert (await root.use())["slots"] == 0
     root.tenancy.make_room()

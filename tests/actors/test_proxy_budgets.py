@@ -67,7 +67,7 @@ async def test_a_hold_is_settled_once_across_a_restart(root):
             root.start()
 
 
-async def test_calls_wait_for_the_room_that_others_have_reserved(root):
+async def test_calls_wait_for_budget_reserved_by_other_calls(root):
     async def call():
         hold = await root.budget.hold({"tokens": 6})
         await asyncio.sleep(0)
@@ -96,7 +96,7 @@ async def test_calls_at_the_same_time_share_one_request(root, calls):
     assert root.requests == 1
 
 
-async def test_a_transcript_stores_each_message_once_and_goes_on_in_another_when_full(monkeypatch):
+async def test_a_transcript_stores_each_message_once_and_rolls_over_when_full(monkeypatch):
     monkeypatch.setattr(proxy_transcript, "STEPS_MAX", 3)
     steps = MemorySteps()
     transcript = proxy_transcript.ProxyTranscript(
@@ -120,7 +120,7 @@ async def test_a_transcript_stores_each_message_once_and_goes_on_in_another_when
     )
 
 
-async def test_a_tool_waits_for_its_record_and_a_model_does_not(monkeypatch):
+async def test_a_tool_call_waits_for_its_record_and_a_model_call_does_not(monkeypatch):
     """X4."""
     steps, written = MemorySteps(), asyncio.Event()
     work = Work(id="", agent="guard.x/1", capability="run")

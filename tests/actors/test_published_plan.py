@@ -46,7 +46,7 @@ def test_inputs_are_the_arguments_of_a_tool() -> None:
 
 
 @pytest.mark.parametrize("name", ["aip.start", "a" * 55])
-def test_a_name_that_no_agent_can_have_is_refused(name: str) -> None:
+def test_an_invalid_agent_name_cannot_be_published(name: str) -> None:
     with pytest.raises(UsageError, match="cannot be published"):
         _check_name(name)
 
@@ -72,14 +72,14 @@ GATE = {"task": "ok", "question": "Ship?"}
         ({}, [], (0.0, "run r-1: 0 of 0 tasks")),
     ],
 )
-def test_progress_says_what_a_run_does(
+def test_progress_describes_the_runs_tasks_and_gates(
     tasks: dict[str, Any], gates: list[dict[str, Any]], told: tuple[float, str]
 ) -> None:
     assert progress({"run": "r-1", "tasks": tasks, "gates": gates}) == told
 
 
 @pytest.mark.parametrize(("remaining_s", "acts"), [(60.0, [("r-1", "cancel")]), (0.0, [])])
-async def test_during_its_submission_a_run_ends_with_its_caller_and_outlasts_a_deadline(
+async def test_a_run_being_submitted_is_cancelled_with_its_caller_but_not_by_a_deadline(
     remaining_s: float, acts: list[tuple[str, str]]
 ) -> None:
     submitting, accepted = asyncio.Event(), asyncio.Event()

@@ -72,9 +72,7 @@ async def test_consumers_wait_for_messages_and_their_leases_outlive_the_broker(
         assert [one["message"] for one in taken] == sent[2:], "the other one is due after a pause"
 
 
-async def test_a_kill_order_reaches_what_waits_in_a_queue(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_kill_order_refuses_queued_messages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with sending(tmp_path, monkeypatch) as sender:
         home = sender.made.site.home
         with pytest.raises(UsageError):

@@ -94,7 +94,7 @@ async def test_a_full_disk_refuses_calls_and_messages_until_the_first_one_after_
     await world.readiness.ready()
 
 
-async def test_an_accepted_message_waits_for_room_without_a_failed_attempt(world: World) -> None:
+async def test_an_accepted_message_waits_for_disk_space_without_a_failed_attempt(world: World) -> None:
     await world.sender.until(await world.sender.send(ECHO, {"n": 1}, "echo"), "done")
     broker = world.sender.brokers[-1]
     checked = await broker.store.admitted([world.sender.cell.new_message(ECHO, {}, "echo", by="user:ada")])
@@ -106,7 +106,7 @@ async def test_an_accepted_message_waits_for_room_without_a_failed_attempt(world
     assert (await world.sender.until(str(id), "done"))["failures"] == 0
 
 
-async def test_calls_wait_for_an_audit_log_that_restarts_within_their_time(world: World) -> None:
+async def test_calls_wait_for_a_restarting_audit_log_until_their_deadline(world: World) -> None:
     world.end_audit_log()
     with pytest.raises(DeadlineExceeded):
         await world.echo(timeout_s=0.05)

@@ -73,7 +73,7 @@ def run(tmp_path: Path) -> Submitted:
     return Submitted(tmp_path)
 
 
-def test_its_agents_are_made_anew_and_keep_their_names_in_the_run(run: Submitted) -> None:
+def test_new_code_gives_a_run_new_agent_types_under_the_same_names(run: Submitted) -> None:
     """A6″."""
     assert run.given("write") is None, "the code is the same"
     run.edit(CODE.replace("return text", "return text.upper()"))
@@ -111,14 +111,14 @@ def problems(caught: pytest.ExceptionInfo[PlanInvalid]) -> str:
         (CODE.replace("def write", "def compose"), "write"),
     ],
 )
-def test_a_capability_that_takes_other_arguments_is_named(run: Submitted, edited: str, named: str) -> None:
+def test_a_changed_capability_signature_is_reported(run: Submitted, edited: str, named: str) -> None:
     run.edit(edited)
     with pytest.raises(PlanInvalid) as caught:
         run.given("write")
     assert named in problems(caught)
 
 
-def test_what_has_finished_may_have_changed_unless_it_runs_again(run: Submitted) -> None:
+def test_a_finished_tasks_signature_may_change_unless_it_runs_again(run: Submitted) -> None:
     run.edit(CODE.replace("def read(self)", "def read(self, file: int = 0)"))
     assert run.given("write") is not None
     run.edit(CODE.replace("text: str) -> str", "text: int) -> int"))
@@ -127,7 +127,7 @@ def test_what_has_finished_may_have_changed_unless_it_runs_again(run: Submitted)
         run.given("read", write="succeeded")
 
 
-def test_a_task_that_is_gone_is_named(run: Submitted) -> None:
+def test_a_removed_pending_task_is_reported(run: Submitted) -> None:
     run.edit(PLAN.replace("  write:", "  send:"), "plan.yaml")
     with pytest.raises(UsageError, match=r"plan\.yaml lacks tasks that have yet to run: write"):
         run.given("write")
@@ -147,7 +147,7 @@ def test_a_task_that_is_gone_is_named(run: Submitted) -> None:
         (PLAN + "limits: {budget: {tokens: 5}}", "submitted: limits$"),
     ],
 )
-def test_an_edit_of_the_plan_is_refused_by_its_key(run: Submitted, edited: str, named: str) -> None:
+def test_a_plan_edit_is_refused_naming_the_changed_key(run: Submitted, edited: str, named: str) -> None:
     """A6″."""
     run.edit(edited, "plan.yaml")
     for again in ("write", ""):
@@ -170,7 +170,7 @@ def test_a_task_that_cannot_be_retried_changes_nothing(run: Submitted) -> None:
     assert run.given("send") is None
 
 
-def test_nothing_is_changed_under_an_attempt_nor_without_a_folder(run: Submitted) -> None:
+def test_new_code_is_refused_during_an_attempt_or_without_a_source_folder(run: Submitted) -> None:
     with pytest.raises(UsageError, match="has 2 running attempts"):
         run.given(in_flight=2)
     write_spec(run.home, msgspec.structs.replace(run.spec, code_from=""))

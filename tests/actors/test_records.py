@@ -76,7 +76,7 @@ async def asked(capability: str, kind: str = "records", /, **arguments: Any) -> 
         return await p.call(f"{kind}/any", capability, **arguments)
 
 
-async def test_an_agent_is_told_how_its_own_run_went(home: Home) -> None:
+async def test_an_agent_reads_the_history_of_its_own_run(home: Home) -> None:
     a_run(home, RUN)
     in_the_log(home)
     told = await asked("run.history")
@@ -91,7 +91,7 @@ async def test_an_agent_is_told_how_its_own_run_went(home: Home) -> None:
     assert "details" not in error, "they hold what the agent was given"
 
 
-async def test_of_the_log_it_is_told_what_is_about_its_run_and_the_ends_of_its_processes(home: Home) -> None:
+async def test_run_history_has_the_audit_entries_of_the_run_and_its_process_exits(home: Home) -> None:
     a_run(home, RUN)
     in_the_log(
         home,
@@ -111,7 +111,7 @@ async def test_of_the_log_it_is_told_what_is_about_its_run_and_the_ends_of_its_p
 
 
 @pytest.mark.parametrize("limit", ["TASKS_BYTES_MAX", "ENTRIES_BYTES_MAX"])
-async def test_what_is_too_much_for_a_message_is_left_out_and_said(
+async def test_oversized_run_history_is_truncated_and_marked_incomplete(
     home: Home, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
     a_run(home, RUN)
@@ -124,7 +124,7 @@ async def test_what_is_too_much_for_a_message_is_left_out_and_said(
     assert kept.popitem()[1] == 2
 
 
-async def test_another_project_s_run_is_a_run_that_does_not_exist(home: Home) -> None:
+async def test_another_projects_run_is_not_found(home: Home) -> None:
     a_run(home, "r-ours")
     a_run(home, "r-acme", "acme")
     in_the_log(home)
@@ -147,7 +147,7 @@ async def test_another_project_s_run_is_a_run_that_does_not_exist(home: Home) ->
     assert await asked("run.states", acme, runs=runs) == {"r-acme": "failed"}
 
 
-async def test_a_question_that_names_no_run_is_asked_back(home: Home) -> None:
+async def test_a_missing_run_or_too_many_runs_are_refused(home: Home) -> None:
     async with platform(configured(Records, "records")) as p:
         with pytest.raises(UsageError, match="no run is named"):
             await p.call("records/any", "run.history", fields={"run": ""})

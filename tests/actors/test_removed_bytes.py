@@ -142,7 +142,7 @@ async def old(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
         yield made
 
 
-async def test_states_leave_all_their_pages_and_a_key_its_journal(
+async def test_removing_a_run_purges_its_state_pages_and_idempotency_key(
     old: Aging, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(agent_store, "DISSOLVED_BYTES_MAX", 1)  # One page for each compaction.
@@ -162,7 +162,7 @@ async def test_states_leave_all_their_pages_and_a_key_its_journal(
     assert (files_with(old.home), old.has_state(staying)) == (set(), True)
 
 
-async def test_a_young_artifact_and_a_purge_on_a_full_disk_are_finished_without_a_sweep(
+async def test_deferred_artifact_removal_and_purge_finish_without_a_sweep(
     old: Aging, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def full() -> None:

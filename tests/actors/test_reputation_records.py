@@ -54,7 +54,7 @@ async def test_a_run_reports_once_and_its_journal_says_the_same(one_cell: Proces
     assert registry._records.known.snapshot() == before
 
 
-async def test_a_run_speaks_for_itself_only(one_cell: Processes) -> None:
+async def test_a_process_cannot_report_evidence_for_another_run(one_cell: Processes) -> None:
     cell = next(one for one in one_cell._opened if isinstance(one, CellProcess))
     payload = msgspec.msgpack.encode({"evidence": bad()})
     with pytest.raises(AIPError, match="may not report for the run r-1"):
@@ -73,7 +73,7 @@ async def test_reputations_reach_cells_with_their_heartbeats(
     assert cell.placement.known(f"{ECHO}/r-01jd5x0000abcdefgh.echo.0").reputation_with(OWNER) == 0.3
 
 
-async def test_calls_by_capability_ask_the_registry_once_in_a_while(one_cell: Processes) -> None:
+async def test_registry_lookups_by_capability_are_cached(one_cell: Processes) -> None:
     cell = next(one for one in one_cell._opened if isinstance(one, CellProcess))
     resolver = RegistryResolver(cell.peers, random.Random(1))
     one_cell.costs.clear()
@@ -126,7 +126,7 @@ async def test_records_are_there_after_a_restart(tmp_path: Path) -> None:
     await again.close()
 
 
-def test_runs_that_cannot_be_read_say_nothing(tmp_path: Path) -> None:
+def test_unreadable_runs_give_no_evidence(tmp_path: Path) -> None:
     home = Home(tmp_path)
     place = home.runs / "r-1"
     place.mkdir(parents=True)

@@ -78,7 +78,7 @@ async def shop():
         peers.close()
 
 
-async def test_structs_arrive_as_declared_and_defaults_are_the_handlers(shop):
+async def test_structs_arrive_typed_and_handler_defaults_apply(shop):
     tea = Order("tea", Size.SMALL)
     assert await shop.order(tea) == (tea, 7)
     assert await shop.order(count=2, order=tea) == await shop.order.once(tea, 2) == (tea, 2)
@@ -90,7 +90,7 @@ async def test_a_typed_dict_keeps_keys_that_its_declaration_lacks(shop):
     assert await shop.orders([Order("tea", Size.SMALL)]) == {"count": 1, "newer": True}
 
 
-async def test_the_wire_has_a_map_or_the_single_value_or_the_bytes(shop):
+async def test_arguments_are_encoded_as_a_map_a_single_value_or_raw_bytes(shop):
     async def raw(method, value):
         return msgspec.msgpack.decode(await shop.peers.request("shop", method, msgspec.msgpack.encode(value)))
 

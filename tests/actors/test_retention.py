@@ -166,7 +166,7 @@ async def test_nothing_is_deleted_while_the_audit_log_is_away(
 # What goes
 
 
-async def test_a_dry_run_changes_nothing_and_says_what_then_goes(old: Aging) -> None:
+async def test_a_dry_run_changes_nothing_and_lists_the_removals(old: Aging) -> None:
     run = a_run(old.home, results=[b"report"], pools=[await old.deploy(1)])
     agent, before = old.give_state(f"clerk@{POOL}/{run}.clerk.0"), files_of(old.home, *DATA)
     labels = SessionLabels(old.home.state / "sessions")
@@ -190,7 +190,7 @@ async def test_a_dry_run_changes_nothing_and_says_what_then_goes(old: Aging) -> 
     assert has_ended(old.home, run)
 
 
-async def test_a_run_goes_with_the_runs_that_it_has_started(old: Aging) -> None:
+async def test_removing_a_run_removes_its_child_runs(old: Aging) -> None:
     parent, other = a_run(old.home, 0), a_run(old.home, 0)
     child = a_run(old.home, 0, submitted_by=f"run/{parent}")
     grandchild = a_run(old.home, 0, submitted_by=f"run/{child}")
@@ -243,7 +243,9 @@ async def test_the_money_of_a_removed_run_counts_for_the_rest_of_its_day(
 
 
 @pytest.mark.parametrize("loss", ["", "missing", "damaged", "older", "missing during a retry"])
-async def test_a_key_holds_as_long_as_its_run_whatever_happens_to_the_catalog(old: Aging, loss: str) -> None:
+async def test_an_idempotency_key_lasts_as_long_as_its_run_despite_catalog_loss(
+    old: Aging, loss: str
+) -> None:
     path = old.home.root / FILE
     await old.keeper.catch_up()
     old.kill()
@@ -300,7 +302,7 @@ async def test_the_agents_of_an_ended_service_are_forgotten_once_no_message_can_
 # Code
 
 
-async def test_code_stays_while_anything_can_still_need_it(old: Aging) -> None:
+async def test_code_is_kept_while_it_is_referenced(old: Aging) -> None:
     """H4."""
     uses = (
         "ended run",
@@ -350,7 +352,7 @@ async def test_code_stays_while_anything_can_still_need_it(old: Aging) -> None:
     ("state", "updated_s_ago", "stays"),
     [("serving", 60, True), ("serving", 7_200, False), ("cancelled", 60, False)],
 )
-async def test_the_version_before_an_update_goes_with_its_documents_once_no_rollback_can_come(
+async def test_the_previous_version_and_its_documents_are_removed_once_rollback_is_impossible(
     old: Aging, state: str, updated_s_ago: float, stays: bool
 ) -> None:
     before, now = await old.deploy(1), await old.deploy(2)
@@ -397,7 +399,7 @@ async def test_code_that_is_submitted_again_during_a_sweep_stays(
     assert (Path(pool.code_root) / "agents.py").is_file()
 
 
-async def test_no_code_goes_while_an_open_run_cannot_be_read(old: Aging) -> None:
+async def test_no_code_is_removed_while_an_open_run_is_unreadable(old: Aging) -> None:
     pool = await old.deploy(1)
     run = a_run(old.home, state="held", pools=[pool])
     (old.home.runs / run / "spec.msgpack").write_bytes(b"\xc1")

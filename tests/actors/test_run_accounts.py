@@ -107,7 +107,7 @@ async def run(request, tmp_path):
     await run.driver.journal.close()
 
 
-async def test_a_call_takes_two_requests_and_counts_at_once_and_once(run: Run) -> None:
+async def test_a_call_takes_two_requests_and_is_charged_immediately_and_once(run: Run) -> None:
     await run.call(90, 10)
     await run.call(90, 10)
     assert (run.requests, run.state.spent) == (4, tokens(20))
@@ -115,7 +115,7 @@ async def test_a_call_takes_two_requests_and_counts_at_once_and_once(run: Run) -
     assert (run.state.spent, run.state.tasks["ask"].spent) == (tokens(20), tokens(20))
 
 
-async def test_a_call_that_outlives_the_runs_process_keeps_its_room_and_costs_what_it_reports(
+async def test_a_calls_hold_survives_a_run_restart_and_settles_at_the_reported_cost(
     run: Run,
 ) -> None:
     await run.call(50, 10)
@@ -151,7 +151,7 @@ async def test_a_call_that_ends_between_two_attempts_counts_once_and_survives_a_
     assert run.accounts.spent_by(run.dispatch) == {}
 
 
-async def test_the_unused_part_of_a_lease_is_room_for_a_call(run: Run) -> None:
+async def test_the_unused_part_of_a_lease_is_available_to_a_call(run: Run) -> None:
     await run.cell.spend(ACCOUNT, tokens(10))
     await run.call(90, 3)
     run.end_attempt()

@@ -22,7 +22,7 @@ def test_tasks_without_a_budget_of_their_own_share_the_plans():
     assert drawn(ledger, "r/b", "c2", 60).refusal.code == "refused.budget"
 
 
-def test_what_a_task_has_reserved_nobody_else_spends():
+def test_a_tasks_reserved_budget_is_unavailable_to_other_tasks():
     ledger = RunLedger("r", 1, {"tokens": 100}, {})
     ledger.begin("r/own", 1, {"tokens": 70})
     ledger.begin("r/other", 1, {})
@@ -32,7 +32,7 @@ def test_what_a_task_has_reserved_nobody_else_spends():
     ledger.end("r/own")
 
 
-def test_what_a_task_did_not_spend_of_its_own_is_the_plans_again():
+def test_a_tasks_unspent_budget_returns_to_the_plan():
     ledger = RunLedger("r", 1, {"tokens": 100}, {})
     ledger.begin("r/own", 1, {"tokens": 70})
     grant = drawn(ledger, "r/own", "c1", 10)
@@ -77,7 +77,7 @@ def test_limits_may_be_raised_and_an_unknown_account_is_named():
         drawn(ledger, "r/ghost", "c1", 1)
 
 
-def test_a_part_of_a_task_is_held_to_its_own_limit_and_to_what_is_above_it():
+def test_a_sub_budget_is_bound_by_its_own_and_its_parents_limits():
     for own in ({"tokens": 100}, {}):
         ledger = RunLedger("r-1", 1, {"tokens": 100}, {})
         ledger.begin("r-1/plan", 1, own)
@@ -90,7 +90,7 @@ def test_a_part_of_a_task_is_held_to_its_own_limit_and_to_what_is_above_it():
         assert drawn(ledger, "r-1/plan", "cell-1#1", 51).refusal
 
 
-def test_what_parts_spend_is_news_of_their_task_and_a_part_of_nothing_is_refused():
+def test_sub_budget_spending_is_charged_to_its_task_and_needs_a_parent():
     ledger = RunLedger("r-1", 1, {"tokens": 100}, {})
     with pytest.raises(NotFound):
         ledger.split("r-1/plan", "r-1/plan/draft", {"tokens": 1})
@@ -101,7 +101,7 @@ def test_what_parts_spend_is_news_of_their_task_and_a_part_of_nothing_is_refused
     assert ledger.newly_spent("r-1/plan") == {"tokens": 7}
 
 
-def test_a_service_forgets_the_oldest_parts_of_its_budget_and_nothing_that_they_have_spent():
+def test_a_service_evicts_old_sub_budgets_but_keeps_their_spending():
     ledger = RunLedger("r-1", 1, {"tokens": 1_000}, {})
     ledger.begin("r-1/helper", 0, {})
     for call in range(100):

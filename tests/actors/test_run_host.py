@@ -126,7 +126,7 @@ async def test_a_second_start_adopts_the_run_and_an_old_generation_cannot_stop_i
     assert await hosting.client.has("r-1")
 
 
-async def test_a_watcher_learns_that_its_run_has_left(hosting):
+async def test_a_watcher_gets_cell_lost_when_its_run_stops(hosting):
     await hosting.start("r-1", GATE)
     run = RunClient(hosting.peers, "r-1")
     watching = asyncio.ensure_future(run.view.once((await run.view())["version"], 30.0))
@@ -136,7 +136,7 @@ async def test_a_watcher_learns_that_its_run_has_left(hosting):
         await watching
 
 
-async def test_a_run_that_reports_its_rest_takes_no_decision_that_would_stay_without_effect(hosting):
+async def test_a_run_that_is_passivating_refuses_decisions(hosting):
     await hosting.start("r-1", GATE)
     run, reported = hosting.host.runs["r-1"], asyncio.Event()
 

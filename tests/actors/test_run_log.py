@@ -64,7 +64,7 @@ def logged(runs: Path, run: str) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("how", SAID)
-def test_a_runs_log_has_what_it_says_by(
+def test_a_runs_log_captures_every_kind_of_output(
     how: str, scenes: tuple[dict[str, list[dict[str, Any]]], str]
 ) -> None:
     for run, lines in scenes[0].items():
@@ -72,12 +72,12 @@ def test_a_runs_log_has_what_it_says_by(
         assert (found["agent"], found["task"]) == (f"agent/{run}", f"task-{run}")
 
 
-def test_no_run_has_a_word_of_another(scenes: tuple[dict[str, list[dict[str, Any]]], str]) -> None:
+def test_no_run_log_has_output_of_another_run(scenes: tuple[dict[str, list[dict[str, Any]]], str]) -> None:
     for run, other in (RUNS, RUNS[::-1]):
         assert not [line for line in scenes[0][run] if other in line["text"] or "garbage" in line["text"]]
 
 
-def test_what_is_said_outside_a_run_stays_with_the_process(
+def test_output_outside_a_run_goes_to_the_process_log(
     scenes: tuple[dict[str, list[dict[str, Any]]], str],
 ) -> None:
     assert scenes[1].splitlines() == ["of no run", "program of no run"]
@@ -98,7 +98,7 @@ def test_lines_come_whole_however_two_runs_interleave_their_parts(
         assert lines == [line for line in whole.split("\n") if line]
 
 
-def test_a_line_without_end_is_cut_and_half_lines_are_bounded(
+def test_overlong_lines_are_cut_and_partial_lines_are_bounded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log, "PARTIAL_LINES_MAX", 2)
@@ -114,7 +114,7 @@ def test_a_carriage_return_begins_a_line_anew() -> None:
     assert [as_shown(line) for line in ("a\rb", "a\r", "\r1\r2\r", "a")] == ["b", "a", "2", "a"]
 
 
-def test_a_turn_that_works_keeps_its_half_line(tmp_path: Path) -> None:
+def test_an_active_turn_keeps_its_partial_line(tmp_path: Path) -> None:
     turn = Turn("r-a")
     turns["r-a"] = turn
     assert not log.is_over(turn)

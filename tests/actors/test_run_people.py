@@ -50,12 +50,12 @@ def test_a_member_has_the_role_that_the_project_gives_now(home):
     assert claims(run.credential(time.time() + 60)).roles == ()
 
 
-def test_who_came_with_a_key_keeps_its_role(home):
+def test_a_submitter_with_a_key_keeps_the_keys_role(home):
     run = people(home, msgspec.structs.replace(SPEC, submitter=Submitter("user:zoe", "operator")))
     assert claims(run.credential(0.0)).roles == ("operator", "viewer")
 
 
-def test_a_run_from_the_command_line_needs_no_credential_but_where_its_task_is_limited(home):
+def test_a_command_line_run_needs_a_credential_only_for_limited_tasks(home):
     own = people(home, msgspec.structs.replace(SPEC, project=""))
     assert own.credential(0.0) == ""
     limited = CREDENTIALS.verify(own.credential(0.0, ["tools.git.*"]))
@@ -63,7 +63,7 @@ def test_a_run_from_the_command_line_needs_no_credential_but_where_its_task_is_l
     assert not limited.allows(["desk"], "ask", by_agent=True)
 
 
-def test_a_run_from_before_specifications_named_people_is_by_an_operator(home):
+def test_a_legacy_run_without_a_submitter_has_the_operator_role(home):
     assert claims(people(home).credential(0.0)).roles == ("operator", "viewer")
     write_spec(home, SPEC)
     child = msgspec.structs.replace(SPEC, run="r-2", submitted_by="run/r-1")

@@ -44,7 +44,7 @@ async def test_a_run_waits_for_its_turn_unless_it_needs_no_slots(home: Home) -> 
     assert started[3:] == ["a-3"]
 
 
-async def test_a_root_that_comes_back_starts_what_had_begun_and_lets_the_others_wait_on(home: Home) -> None:
+async def test_a_restarted_orchestrator_resumes_started_runs_and_keeps_others_queued(home: Home) -> None:
     started: list[str] = []
 
     async def start(run: str) -> None:
@@ -60,7 +60,7 @@ async def test_a_root_that_comes_back_starts_what_had_begun_and_lets_the_others_
     assert started == ["r-2", "r-1"]
 
 
-async def test_a_run_that_goes_on_waits_in_the_same_line_and_keeps_its_place_while_it_is_asked_for(
+async def test_a_resumed_run_joins_the_queue_and_keeps_its_place_while_claimed(
     home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started: list[str] = []
@@ -93,6 +93,6 @@ async def test_a_run_that_goes_on_waits_in_the_same_line_and_keeps_its_place_whi
     assert turns.short == {}, "nobody asked again"
 
 
-def test_agents_on_nodes_of_a_kind_take_no_slots_that_others_wait_for() -> None:
+def test_agents_on_special_nodes_need_no_ordinary_slots() -> None:
     demand = Demand(3, 501, None, {"p": (2, 500), "at-the-edge": (1, 1)}, ("at-the-edge",))
     assert (demand.ordinary().slots, demand.ordinary().rooms) == (500, {"p": (2, 500)})

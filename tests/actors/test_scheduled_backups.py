@@ -73,7 +73,7 @@ def schedule(tmp_path: Path) -> Schedule:
     return Schedule(tmp_path)
 
 
-async def test_backups_follow_the_schedule_across_restarts_and_only_their_own_oldest_go(
+async def test_scheduled_backups_survive_restarts_and_prune_only_their_own_files(
     schedule: Schedule,
 ) -> None:
     assert await schedule.after(0) == []
@@ -97,7 +97,7 @@ async def test_backups_follow_the_schedule_across_restarts_and_only_their_own_ol
     assert (all(map(Path.exists, others)), draft.exists()) == (True, False)
 
 
-async def test_a_failing_command_gets_the_same_file_again_and_pushes_no_backup_out(
+async def test_a_failing_backup_command_is_retried_with_the_same_file_and_prunes_nothing(
     schedule: Schedule, tmp_path: Path
 ) -> None:
     target = tmp_path / "far away; {x}"
@@ -131,7 +131,7 @@ async def test_a_command_that_hangs_or_is_missing_is_a_failure(schedule: Schedul
 @pytest.mark.parametrize(
     ("folder", "problem"), [("unmounted/aip", "mount its disk"), ("home/old", "inside the data directory")]
 )
-async def test_an_unfit_folder_is_reported_and_not_made(
+async def test_an_unusable_backup_folder_is_reported_and_not_created(
     schedule: Schedule, tmp_path: Path, folder: str, problem: str
 ) -> None:
     schedule.set(folder=str(tmp_path / folder))
@@ -179,7 +179,7 @@ def test_a_damaged_record_counts_as_no_backup(tmp_path_factory: pytest.TempPathF
     assert backup_status(home, BackupSettings(folder="/b"), NOON_S).age_s is None
 
 
-def test_the_doctor_knows_the_age_of_a_backup_by_hand(schedule: Schedule, tmp_path: Path) -> None:
+def test_the_doctor_reports_the_age_of_a_manual_backup(schedule: Schedule, tmp_path: Path) -> None:
     assert check_backups(Home(tmp_path / "new"), time.time()).is_ok
     assert check_backups(schedule.home, time.time())[:2] == (
         "there is no backup, and none is scheduled",

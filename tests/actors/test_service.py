@@ -49,7 +49,7 @@ SPEC = RunSpec(
 
 
 @pytest.mark.parametrize("key", ["ada", "user:ada", "a.b.0", "ada=40example.org", "0"])
-def test_each_key_is_an_agent_of_the_run_with_its_name_in_the_plan_and_a_memory_of_its_own(key: str) -> None:
+def test_each_key_of_a_service_is_an_agent_with_its_own_memory(key: str) -> None:
     address = check_address(f"{KIND}/{served_key(RUN, 'helper', key)}")
     assert name_in_plan(address) == name_of(address.partition("/")[2], RUN) == "helper"
     assert not is_standing(address)
@@ -84,7 +84,7 @@ def test_the_address_of_a_service_is_the_same_in_each_of_its_runs() -> None:
     assert service_pool(msgspec.structs.replace(SPEC, serves=())) is None
 
 
-def test_a_name_belongs_to_one_of_a_project() -> None:
+def test_a_service_name_is_unique_within_a_project() -> None:
     taken = ["desk.helper.1a2b3c4d@de77679eac68"]
     refuse_taken(["desk.other@ca4934e256eb", "desk.helper@acme.ca4934e256eb"], taken)
     with pytest.raises(UsageError, match=r"there is an agent 'desk\.helper' already"):
@@ -102,7 +102,7 @@ def people(tmp_path, submitter=None):
     return RunPeople(Home(tmp_path), spec, CREDENTIALS, dict, lambda: 5)
 
 
-def test_a_call_goes_on_for_the_person_who_made_it(tmp_path) -> None:
+def test_a_service_forwards_a_call_with_the_callers_identity(tmp_path) -> None:
     run, bob = people(tmp_path), Claims("user:bob", ("viewer",), expires_at=time.time() + 60)
     assert run.for_caller("", 0.0) == ""
     plain = CREDENTIALS.issue(bob)
@@ -147,7 +147,7 @@ async def test_the_agents_of_a_cell_share_one_request_for_addresses(agents: int)
     assert len(processes.asked) == 3  # With those that bring the run back.
 
 
-async def test_who_needs_a_run_that_rests_has_the_root_bring_it_back() -> None:
+async def test_a_client_can_reactivate_a_passivated_run() -> None:
     processes = Processes()
     assert await RunClient(processes, RUN, brings_back=True).addresses() == {
         "helper": ("helper/r.helper.0", 3)
@@ -259,7 +259,7 @@ async def test_a_question_reaches_the_caller_and_its_answer_the_agent() -> None:
         assert await p.call("desk.clerk/ada", "colour") == "blue"
 
 
-async def test_a_caller_who_leaves_cancels_the_work() -> None:
+async def test_a_caller_that_times_out_cancels_the_work() -> None:
     async with served() as (p, run):
         Clerk.begun.clear()
         with pytest.raises(DeadlineExceeded):
@@ -271,7 +271,7 @@ async def test_a_caller_who_leaves_cancels_the_work() -> None:
         assert run.charged == ["clerk"]
 
 
-async def test_a_spent_budget_names_the_cure() -> None:
+async def test_a_spent_budget_error_suggests_aip_resume() -> None:
     async with served() as (p, _):
         with pytest.raises(BudgetExceeded) as spent:
             await p.call("desk.clerk/ada", "overspend")

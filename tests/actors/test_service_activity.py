@@ -96,7 +96,7 @@ def test_each_turn_counts_once_in_the_interval_of_its_end(tmp_path: Path) -> Non
         activity(home, RUN, T0, "1y")
 
 
-def test_ten_times_as_many_turns_cost_as_many_reads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reads_do_not_grow_with_the_number_of_turns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service_activity, "READ_MAX", 150)
     monkeypatch.setattr(index, "ROWS_AT_ONCE", 64)
     reads, read, rows = Counter[str](), TranscriptFiles.read, index._rows

@@ -49,7 +49,7 @@ def visit(table: CheckpointTable, address: str, word: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_each_agent_keeps_its_state_by_its_name_whatever_types_come_and_go(seed: int) -> None:
+def test_each_agent_keeps_its_state_by_name_across_type_changes(seed: int) -> None:
     """Agents share types, swap them, return to earlier ones, leave the plan and come back."""
     rng, table = random.Random(seed), CheckpointTable()
     kinds = [f"clerk.{number:08}@{OLD}" for number in range(5)]
@@ -66,7 +66,7 @@ def test_each_agent_keeps_its_state_by_its_name_whatever_types_come_and_go(seed:
         assert all(len(older) <= VERSIONS_KEPT for older in known.earlier.values())
 
 
-def test_spawned_agents_and_those_of_code_from_before_the_first_update_go_on() -> None:
+def test_spawned_agents_and_agents_of_the_first_version_keep_their_state() -> None:
     first, second, third = (f"clerk@{digit * 12}" for digit in "123")
     table, key = CheckpointTable(), served_key(RUN, "a", "ada")
     visit(table, f"{first}/{key}", b"own ")
@@ -121,7 +121,7 @@ def test_a_tool_server_starts_again_only_if_its_own_file_was_edited(tmp_path: Pa
     assert list(edited_tool_servers(home, same, edited)) == [f"t/{RUN}.tools.shop.0"]
 
 
-async def test_a_grant_that_an_update_takes_back_ends_also_for_the_older_type(tmp_path: Path) -> None:
+async def test_a_grant_revoked_by_an_update_also_ends_for_the_older_type(tmp_path: Path) -> None:
     def granting(kind: str, effects: str) -> RunSpec:
         agents = f"agents: {{a: {{use: 'agents:A', effects: [{effects}]}}}}"
         source = f"apiVersion: aip/v1\nkind: Plan\nmetadata: {{name: desk}}\n{agents}"

@@ -80,7 +80,7 @@ def home(tmp_path: Path) -> Home:
     return Home(tmp_path)
 
 
-async def test_the_highest_bid_starts_and_pays_the_next_one_for_the_time_that_it_took(home: Home) -> None:
+async def test_the_highest_bid_starts_and_pays_the_second_price_for_its_time(home: Home) -> None:
     """P4."""
     bank = Bank(a=USD, b=USD, c=USD)
     platform = Platform(home, bank, 1)
@@ -102,7 +102,7 @@ async def test_the_highest_bid_starts_and_pays_the_next_one_for_the_time_that_it
     assert platform.started == ["r-2", "r-3"]
 
 
-async def test_runs_without_a_bid_start_as_before_where_nobody_bids(home: Home) -> None:
+async def test_runs_without_a_bid_start_normally_when_there_are_no_bids(home: Home) -> None:
     platform = Platform(home, Bank(), 1)
     for run in ("r-1", "r-2", "r-3"):
         await platform.submit(run, "a")
@@ -120,7 +120,7 @@ async def test_runs_without_a_bid_start_as_before_where_nobody_bids(home: Home) 
     assert platform.started[4:] == ["r-4", "r-5"]
 
 
-async def test_a_restarted_orchestrator_lets_runs_go_on_at_their_price_and_charges_those_that_ended(
+async def test_a_restarted_orchestrator_keeps_slot_prices_and_charges_ended_runs(
     home: Home,
 ) -> None:
     bank = Bank(a=USD, b=USD, c=USD)
@@ -144,7 +144,7 @@ async def test_a_restarted_orchestrator_lets_runs_go_on_at_their_price_and_charg
     assert bank.balance("slots:gpu") == 150_000, "half an hour of r-1, once"
 
 
-async def test_a_run_that_rested_goes_on_at_the_price_of_then(home: Home) -> None:
+async def test_a_passivated_run_resumes_at_the_current_price(home: Home) -> None:
     bank = Bank(a=USD, b=USD)
     platform = Platform(home, bank, 1)
     await platform.submit("r-1", "a", 400_000)

@@ -10,7 +10,7 @@ from aip.runtime import spending
 from aip.runtime.spending import DAY_S, DAYS_MAX, Charge, Spending
 
 
-def test_a_report_has_each_day_and_only_what_was_asked_for() -> None:
+def test_a_spending_report_covers_only_the_requested_days_and_project() -> None:
     sums = Spending()
     midnight = T0 - T0 % DAY_S
     for person, model, usd_micro, at_s in [
@@ -37,7 +37,9 @@ def test_a_report_has_each_day_and_only_what_was_asked_for() -> None:
             sums.report("", T0, days)
 
 
-def test_old_days_leave_and_too_many_rows_cost_names_but_no_money(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_old_days_expire_and_the_row_limit_drops_names_but_keeps_totals(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(spending, "ROWS_MAX", 120)
     sums = Spending()
     for day in range(100):
@@ -49,6 +51,6 @@ def test_old_days_leave_and_too_many_rows_cost_names_but_no_money(monkeypatch: p
     assert len(sums.report("", T0 + 99 * DAY_S, 1)["people"]) == 5
 
 
-def test_a_usage_that_is_no_plausible_number_cannot_break_a_snapshot() -> None:
+def test_implausible_usage_numbers_are_clamped() -> None:
     usage = {"input_tokens": "many", "output_tokens": -4, "usd_micro": 2**64 - 1}
     assert Charge.of("large", usage) == Charge("large", 0, 0, spending.AMOUNT_MAX)

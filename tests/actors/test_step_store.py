@@ -61,7 +61,7 @@ async def test_entries_and_attempts_survive_a_restart(shard: Shard) -> None:
         await shard.steps.append(A.id, 1, 2, entry("late"), "running")
 
 
-async def test_filed_work_takes_no_memory_and_comes_back_with_only_its_new_entries(shard: Shard) -> None:
+async def test_archived_work_takes_no_memory_and_reloads_only_new_entries(shard: Shard) -> None:
     await shard.attempt(A, "Elm Street", "waiting")
     await shard.attempt(B, state="running")
     await shard.after(0)
@@ -76,7 +76,7 @@ async def test_filed_work_takes_no_memory_and_comes_back_with_only_its_new_entri
 
 
 @pytest.mark.parametrize("cut", ["index", "file", "record"])
-async def test_a_crash_while_work_is_filed_loses_and_doubles_nothing(shard: Shard, cut: str) -> None:
+async def test_a_crash_during_archiving_loses_and_duplicates_nothing(shard: Shard, cut: str) -> None:
     await shard.attempt(A, state="waiting")
     await shard.store.file()
     await shard.attempt(A)
@@ -111,7 +111,7 @@ async def test_large_entries_stay_out_of_the_journal_and_come_back_in_pages(
     assert shard.requests == 3
 
 
-async def test_a_large_entry_that_a_crash_kept_from_its_log_leaves_with_the_work(shard: Shard) -> None:
+async def test_a_large_entry_orphaned_by_a_crash_is_removed_with_its_work(shard: Shard) -> None:
     await shard.steps.open(A)
     put = shard.store.files.put_large
     shard.store.files.put_large = lambda *given: (put(*given), no_room())  # type: ignore[method-assign]
@@ -142,7 +142,7 @@ async def test_a_full_disk_refuses_a_step_and_keeps_all_others(shard: Shard) -> 
     assert (len(await shard.attempt(A)), await shard.attempt(B)) == (2, [])
 
 
-async def test_a_row_that_a_full_disk_has_torn_hides_no_other(shard: Shard) -> None:
+async def test_a_torn_index_row_hides_no_other_row(shard: Shard) -> None:
     await shard.attempt(A)
     await shard.store.file()
     for path in shard.store.files.folder.glob("due/*/*"):
@@ -172,7 +172,7 @@ async def test_a_damaged_file_stops_its_own_work_alone(shard: Shard) -> None:
         await shard.steps.open(lost)
 
 
-async def test_a_step_costs_one_write_and_no_fsync_and_filing_two_fsyncs(
+async def test_a_step_costs_one_write_and_archiving_two_fsyncs(
     shard: Shard, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def journaled_bytes() -> int:
@@ -258,7 +258,7 @@ async def test_work_stays_in_the_journal_if_a_shared_sync_fails(shard: Shard, fa
     assert (shard.store.table.logs, len(shard.listed(limit=50))) == ({}, len(many))
 
 
-async def test_a_busy_store_gathers_ended_work_for_a_limited_time(shard: Shard) -> None:
+async def test_a_busy_store_batches_ended_work_for_a_limited_time(shard: Shard) -> None:
     async def waiting_after(name: str, pause_s: float) -> int:
         if name:
             await shard.attempt(work(name))
@@ -272,7 +272,7 @@ async def test_a_busy_store_gathers_ended_work_for_a_limited_time(shard: Shard) 
     assert await waiting_after("after the clock was set back", -3_600) == 0
 
 
-async def test_new_work_gets_its_first_entry_with_its_opening(shard: Shard) -> None:
+async def test_opening_new_work_stores_its_first_entry_in_one_request(shard: Shard) -> None:
     assert await shard.steps.open(A, entry("one")) == (1, [entry("one")])
     assert shard.requests == 1
     shard.restart()
@@ -299,7 +299,7 @@ async def test_entries_of_one_message_share_a_write_and_have_their_own_answers(
     assert (await shard.steps.open(A))[1] == [entry(str(number)) for number in range(51)]
 
 
-async def test_a_home_that_is_sealed_while_work_is_filed_has_no_open_transcript(
+async def test_encrypting_during_archiving_leaves_no_plaintext_transcript(
     shard: Shard, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def seal_meanwhile(*given: Any, sync: bool) -> None:
@@ -317,7 +317,7 @@ async def test_a_home_that_is_sealed_while_work_is_filed_has_no_open_transcript(
     assert b"Elm Street" not in shard.store.files.path(A.id).read_bytes()
 
 
-async def test_transcripts_are_sealed_and_opened_with_their_home(
+async def test_transcripts_are_encrypted_and_decrypted_with_the_data_directory(
     shard: Shard, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def prompts() -> list[str]:

@@ -88,7 +88,7 @@ def test_a_wrong_filter_is_refused(shard: Shard, wrong: dict[str, Any]) -> None:
         (Viewer("acme", "user:ada", is_admin=True), "", ""),
     ],
 )
-async def test_each_viewer_gets_what_their_name_and_role_allow(
+async def test_transcript_access_depends_on_the_viewers_name_and_role(
     shard: Shard, viewer: Viewer | None, listed: str, read: str
 ) -> None:
     works = {
@@ -142,7 +142,7 @@ async def test_a_conversation_is_read_by_its_person_alone_over_http(
         assert (await http.get("/v1/transcripts?limit=0")).status_code == 400
 
 
-async def test_a_message_leads_to_ones_own_work_for_it(shard: Shard) -> None:
+async def test_the_message_filter_finds_only_the_viewers_own_work(shard: Shard) -> None:
     first, second = work("first"), work("second")
     for one, message in ((first, "m-1"), (second, "m-2")):
         one.labels["message"] = message

@@ -57,7 +57,7 @@ async def test_a_transcript_is_shown_for_its_time_and_then_removed(
     assert (shard.files(), shard.on_disk("user:ada")) == ([], False)
 
 
-async def test_work_that_has_waited_has_its_time_from_its_end(shard: Shard) -> None:
+async def test_retention_starts_when_the_work_ends(shard: Shard) -> None:
     early, late = work("early"), work("late")
     await shard.attempt(early, "Elm Street", "waiting")
     await shard.attempt(late, "Oak Street", "failed")
@@ -109,14 +109,14 @@ async def test_the_work_of_a_task_stays_while_its_run_lasts_and_ends_with_it(sha
     assert not shard.on_disk("Oak Street")
 
 
-async def test_the_end_of_the_platform_removes_what_ended_runs_left(shard: Shard) -> None:
+async def test_shutdown_removes_the_unretained_transcripts_of_ended_runs(shard: Shard) -> None:
     await shard.attempt(work("off", keep="off", run=RUN), "Elm Street")
     shard.run_is("succeeded")
     await shard.store.close()
     assert not shard.on_disk("Elm Street")
 
 
-async def test_a_message_to_an_agent_of_a_run_has_the_time_of_its_plan_and_the_privacy_of_its_sender(
+async def test_a_message_to_a_runs_agent_gets_the_plans_retention_and_the_senders_privacy(
     shard: Shard,
 ) -> None:
     plan = (
@@ -167,7 +167,7 @@ async def test_an_erasure_reaches_the_transcripts_that_a_damaged_index_lacks(sha
 
 
 @pytest.mark.parametrize("cut", ["remove", "write", "_leave", "_compact", "keep_only"])
-async def test_a_repetition_completes_an_erasure_that_was_cut_off(shard: Shard, cut: str) -> None:
+async def test_repeating_an_interrupted_erasure_completes_it(shard: Shard, cut: str) -> None:
     await some_of_ada(shard)
     store = shard.store
     setattr(next(one for one in (store, store.files, store.files.index) if hasattr(one, cut)), cut, no_room)
@@ -214,7 +214,7 @@ async def test_audit_erase_removes_transcripts_without_a_platform_and_a_dry_run_
     assert noted["detail"].keys() == {"transcripts", "by"}
 
 
-async def test_no_request_sweep_or_start_reads_more_when_ten_times_as_many_are_kept(
+async def test_request_sweep_and_start_costs_do_not_grow_with_stored_transcripts(
     tmp_path: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("os.fsync", lambda _: None)
@@ -247,7 +247,7 @@ async def test_no_request_sweep_or_start_reads_more_when_ten_times_as_many_are_k
     assert counts[0] == counts[1]
 
 
-async def test_a_removed_run_takes_its_transcripts_but_those_that_are_wanted_or_may_go_on(
+async def test_removing_a_run_removes_its_transcripts_unless_retained_or_resumable(
     shard: Shard,
 ) -> None:
     plain, wanted = work("plain", task="a"), work("wanted", task="b", keep=str(400 * DAY_S))
@@ -267,7 +267,7 @@ async def test_a_removed_run_takes_its_transcripts_but_those_that_are_wanted_or_
     [(OTHER_RUN, "", ["Original"]), (RUN, "", []), (RUN, str(400 * DAY_S), ["Original", "Copy"])],
 )
 @pytest.mark.parametrize("is_filed", [False, True])
-async def test_a_rehearsed_answer_goes_with_its_rehearsal_and_with_its_original(
+async def test_a_rehearsed_answer_is_removed_with_its_rehearsal_or_its_original(
     shard: Shard, removed: str, keep: str, left: list[str], is_filed: bool
 ) -> None:
     original = work("original", task="a", keep=keep)

@@ -65,7 +65,7 @@ def test_arguments_that_cannot_be_shown_have_an_empty_preview() -> None:
     assert preview(Transcript([Attempt(0, "clerk/a", "m-1", arguments=b"\x91" * 600 + b"\x01")])) == ""
 
 
-def test_a_search_has_all_its_words_in_what_this_turn_said() -> None:
+def test_a_search_matches_all_words_within_the_turns_own_text() -> None:
     said = Transcript(turn({"prompt": 'Müller, "Hauptstraße" 請求書', "history": ["earlier"]}))
     for found in ("MU\u0308LLER", '"hauptstrasse"', "請求", "moment 4711 lookup", "keyerror", "sorry"):
         assert has_words(said, words_of(found)), found
@@ -73,7 +73,7 @@ def test_a_search_has_all_its_words_in_what_this_turn_said() -> None:
         assert not has_words(said, words_of(missed)), missed
 
 
-async def test_a_failed_tool_is_marked_and_its_line_needs_the_right_to_runs(shard: Shard) -> None:
+async def test_a_failed_tool_is_marked_and_its_source_line_needs_access_to_runs(shard: Shard) -> None:
     broken, asking = work("broken", run=RUN), work("asking", person="user:bob")
     for one, error, state in (
         (broken, BUG, "succeeded"),
@@ -99,7 +99,7 @@ async def test_a_failed_tool_is_marked_and_its_line_needs_the_right_to_runs(shar
 
 
 @pytest.mark.parametrize("total", [12, 120])
-async def test_a_page_reads_as_many_files_however_many_there_are(
+async def test_files_read_per_page_are_bounded(
     shard: Shard, monkeypatch: pytest.MonkeyPatch, total: int
 ) -> None:
     monkeypatch.setattr("os.fsync", lambda _: None)

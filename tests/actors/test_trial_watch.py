@@ -84,7 +84,7 @@ class World:
         return str(asyncio.run(self.watch.trial(NEW))["state"])
 
 
-def test_a_version_that_fails_one_turn_in_five_goes_back_early() -> None:
+def test_a_canary_that_fails_one_turn_in_five_is_rolled_back_early() -> None:
     world = World()
     world.cells = {NEW: tally(50, 10), OLD: tally(500, 2)}
     assert world.look(5.0) == "watched", "there is a look every 10 s"
@@ -96,7 +96,7 @@ def test_a_version_that_fails_one_turn_in_five_goes_back_early() -> None:
 
 
 @pytest.mark.parametrize(("turns", "state", "share"), [(99, "stays", 10), (100, "all", 100)])
-def test_at_its_end_a_good_version_gets_all_agents_if_it_had_enough_turns(
+def test_a_good_canary_is_promoted_at_its_end_if_it_had_enough_turns(
     turns: int, state: str, share: int
 ) -> None:
     world = World()
@@ -107,7 +107,7 @@ def test_at_its_end_a_good_version_gets_all_agents_if_it_had_enough_turns(
     assert world.look(200.0) == state
 
 
-def test_what_was_counted_survives_a_crash_of_the_watch_and_of_the_cells() -> None:
+def test_canary_counts_survive_crashes_of_the_watch_and_of_cells() -> None:
     world = World()
     world.cells = {NEW: tally(150), OLD: tally(900)}
     world.look(11.0)
@@ -120,7 +120,7 @@ def test_what_was_counted_survives_a_crash_of_the_watch_and_of_the_cells() -> No
     assert world.look(100.0) == "all"
 
 
-def test_a_cell_that_ends_in_good_order_reports_once_more_and_once_only() -> None:
+def test_a_cell_that_ends_cleanly_sends_its_final_counts_once() -> None:
     world = World()
     world.cells = {NEW: tally(40), OLD: tally(900)}
     world.look(11.0)
@@ -133,7 +133,7 @@ def test_a_cell_that_ends_in_good_order_reports_once_more_and_once_only() -> Non
     assert asyncio.run(world.watch.trial(NEW))["new"] == {"turns": 65, "failures": 0}
 
 
-def test_a_person_may_decide_first() -> None:
+def test_a_manual_rollback_preempts_the_canary_verdict() -> None:
     world = World()
     world.cells = {NEW: tally(50, 10), OLD: tally(500)}
 

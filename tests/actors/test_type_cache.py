@@ -11,7 +11,7 @@ from aip.actors.broker.guard import TypeCache
 
 
 @pytest.mark.parametrize("count", [100, 1_000])
-async def test_requests_that_come_during_a_read_share_the_next_and_go_on_together(count):
+async def test_requests_during_a_read_share_the_next_read(count):
     cache, reads, rounds = TypeCache(None), [], 0
 
     async def manifests():

@@ -29,7 +29,7 @@ def found(folder: Path, files: dict[str, str]) -> list[tuple[str, str, int]]:
         ("class A:\n rate = 1\n def pay(self):\n  return rate", "rate", 4),
     ],
 )
-def test_a_name_that_nothing_defines_is_found(tmp_path: Path, source: str, name: str, line: int) -> None:
+def test_an_undefined_name_is_found(tmp_path: Path, source: str, name: str, line: int) -> None:
     assert found(tmp_path, {"agents.py": source}) == [("agents.py", name, line)]
 
 
@@ -55,7 +55,7 @@ def test_a_name_that_nothing_defines_is_found(tmp_path: Path, source: str, name:
         "(" * 10_000,
     ],
 )
-def test_code_that_may_run_is_left_alone(tmp_path: Path, source: str) -> None:
+def test_valid_code_is_not_flagged(tmp_path: Path, source: str) -> None:
     assert found(tmp_path, {"agents.py": source}) == []
 
 

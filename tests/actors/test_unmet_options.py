@@ -13,7 +13,7 @@ from aip.actors.records.platform import PlatformRecord
 from aip.errors import UsageError
 
 
-def test_options_that_only_a_start_obeys_are_refused_unless_they_hold(tmp_path: Path) -> None:
+def test_start_options_are_refused_unless_the_running_platform_matches(tmp_path: Path) -> None:
     plain = PlatformRecord("p", "127.0.0.1:1", "", 1, 0.0, str(tmp_path))
     refuse_unmet(plain, LaunchOptions(), False)
     with pytest.raises(UsageError, match="when it starts: --dashboard, --nodes, --idle-stop"):

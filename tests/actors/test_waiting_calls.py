@@ -146,7 +146,7 @@ async def test_the_policy_asks_once_for_a_message_of_a_person_an_agent_or_a_call
         assert (await sender.until(id, "done"))["answer"] == 7
 
 
-async def test_the_effect_gateway_asks_the_broker_for_the_approvals_of_a_message(
+async def test_the_effect_gateway_verifies_a_messages_approvals_with_the_broker(
     sender: Sender, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen: list[Any] = []
@@ -176,7 +176,7 @@ async def test_the_effect_gateway_asks_the_broker_for_the_approvals_of_a_message
     ("capability", "arguments", "answer"),
     [("refund", {"usd": 80.0}, "paid 80.0"), ("settle", {"amounts": [80.0]}, ["paid 80.0"])],
 )
-async def test_a_call_goes_on_after_the_decision_and_its_repetition_gets_the_outcome(
+async def test_a_call_continues_after_approval_and_a_retry_gets_its_outcome(
     sender: Sender, capability: str, arguments: dict[str, Any], answer: Any
 ) -> None:
     """Q11."""
@@ -278,6 +278,6 @@ def test_a_service_passes_on_the_approvals_of_a_message_only(
 
 
 @pytest.mark.parametrize(("caller", "service"), [("deny", "approval"), ("approval", "deny")])
-def test_the_stricter_untrusted_of_a_caller_and_a_service_holds(caller: str, service: str) -> None:
+def test_the_stricter_untrusted_mode_of_caller_and_service_applies(caller: str, service: str) -> None:
     call = Envelope("1", Kind.CALL, "a/1", "b/1", "ask", b"", labels=(("aip.untrusted", caller),))
     assert ("aip.untrusted", "deny") in passed_labels(call, {"aip.untrusted": service}, "helper")

@@ -9,17 +9,17 @@ from types import SimpleNamespace
 from aip.actors.cell.watchdog import Hold, Watchdog
 
 
-def test_who_is_found_on_a_silent_loop_has_held_it_since_the_last_beat() -> None:
+def test_blocking_time_is_measured_from_the_last_heartbeat() -> None:
     hold = Hold()
     assert [hold.seen("x/1", now, 10.0) for now in (10.5, 11.0, 40.0)] == [0.5, 1.0, 30.0]
 
 
-def test_of_many_short_turns_none_is_blamed() -> None:
+def test_many_short_turns_are_not_reported_as_blocking() -> None:
     hold = Hold()
     assert max(hold.seen(f"x/{number}", 10.5 + number / 10, 10.0) for number in range(400)) == 0.5
 
 
-def test_a_loop_that_came_round_begins_anew() -> None:
+def test_blocking_time_resets_when_the_loop_advances() -> None:
     hold = Hold()
     hold.seen("x/1", 40.0, 10.0)
     hold.let_go()

@@ -116,7 +116,7 @@ async def until(condition: Callable[[], Any]) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_a_url_that_asks_for_a_pause_gets_no_request_about_any_message_until_then(
+async def test_retry_after_pauses_all_requests_to_that_webhook_url(
     tmp_path: Path,
 ) -> None:
     home, queue, records = Home(tmp_path), NotificationQueue(), list[Record]()

@@ -25,7 +25,7 @@ class Adder(aip.Agent):
 
 @each_api
 @pytest.mark.parametrize("framework", FRAMEWORKS, ids=str)
-async def test_a_framework_brings_the_reasoning_back(framework: Any, api: str) -> None:
+async def test_a_framework_sends_reasoning_back_unchanged(framework: Any, api: str) -> None:
     fake = FAKES[api](*SUMS)
     with scripted(fake) as server:
         async with platform(framework.kind(tools=["adder.add"]), Adder, model(server, api=api)) as p:
@@ -36,7 +36,7 @@ async def test_a_framework_brings_the_reasoning_back(framework: Any, api: str) -
 
 
 @each_api
-async def test_a_thread_keeps_the_reasoning_over_the_death_of_its_cell(api: str) -> None:
+async def test_a_thread_keeps_reasoning_across_a_cell_crash(api: str) -> None:
     asked = {"input": {"messages": [{"role": "user", "content": "add them"}]}, "thread": "sums"}
     fake = FAKES[api](*SUMS)
     with scripted(fake) as server:

@@ -69,7 +69,7 @@ class Asking(aip.Agent):
 
 
 @pytest.mark.parametrize("framework", FRAMEWORKS, ids=str)
-async def test_a_reader_gets_only_the_rest_after_a_question(framework: Any) -> None:
+async def test_a_reader_gets_only_new_events_after_a_question(framework: Any) -> None:
     script = Say("First this. ", calls=(find("X"),)), Say("Now that. ", calls=(find("Y"),)), Say("Done")
     kinds = framework.kind(tools=["library.book.find"]), configured(Asking, "library")
 

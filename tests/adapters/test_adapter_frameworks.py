@@ -35,7 +35,7 @@ class Book(pydantic.BaseModel):
 # pydantic-ai ----------------------------------------------------------------------------------------------------------
 
 
-async def test_an_output_type_of_pydantic_ai_is_what_the_ask_answers_with() -> None:
+async def test_ask_returns_the_pydantic_ai_output_type() -> None:
     kind = adapter.agent_of(pydantic_ai.Agent(name="reader", output_type=Book))
     answer = Say(calls=(("final_result", {"title": "Omoo", "year": 1847}),))
     with scripted(answer) as server:
@@ -54,7 +54,7 @@ async def test_native_output_of_pydantic_ai_is_held_to_its_schema_by_the_model_a
     assert "response_format" in server.requests[0]
 
 
-async def test_a_model_that_never_gives_the_output_type_has_misbehaved() -> None:
+async def test_a_model_that_never_gives_the_output_type_raises_misbehaved() -> None:
     kind = adapter.agent_of(pydantic_ai.Agent(name="reader", output_type=Book))
     with scripted(Say("no")) as server:
         async with platform(kind, model(server)) as p:
@@ -77,7 +77,7 @@ async def test_own_tools_have_the_context_as_their_dependencies() -> None:
     assert results(server.requests[1]) == ["1851"]
 
 
-async def test_other_dependencies_are_made_of_the_context_or_refused() -> None:
+async def test_other_dependencies_are_built_from_the_context_or_refused() -> None:
     agent: Any = pydantic_ai.Agent(name="reader", deps_type=str)
 
     @agent.instructions
@@ -112,14 +112,14 @@ def with_own_model(tokens: int, **prices: int) -> type[aip.Agent]:
     return adapter.agent_of(agent, model=None, own_model=OwnModel(tokens=tokens, **prices))
 
 
-async def test_what_a_model_of_its_own_has_used_is_charged_after_the_run() -> None:
+async def test_usage_of_an_agents_own_model_is_charged_after_the_run() -> None:
     kind = with_own_model(1_000, input_price=1_000_000, output_price=2_000_000)
     async with platform(kind, budget={"tokens": 1_000, "usd_micro": 2_000}) as p:
         assert await p.call("reader/a", "ask", prompt="x") == "yes"
         assert (p.spent["tokens"], p.spent["usd_micro"]) == (110, 120)
 
 
-async def test_a_run_that_its_account_has_no_room_for_does_not_begin() -> None:
+async def test_a_run_does_not_begin_without_enough_budget() -> None:
     async with platform(with_own_model(1_000), budget={"tokens": 999}) as p:
         with pytest.raises(BudgetExceeded):
             await p.call("reader/a", "ask", prompt="x")
@@ -132,7 +132,7 @@ async def test_a_model_of_its_own_without_prices_is_refused_where_money_is_limit
             await p.call("reader/a", "ask", prompt="x")
 
 
-async def test_a_run_that_says_nothing_of_its_cost_is_charged_in_full() -> None:
+async def test_a_run_without_reported_usage_is_charged_its_full_reservation() -> None:
     def broken(messages: Any, info: Any) -> ModelResponse:
         raise ValueError("the provider is away")
 
@@ -147,7 +147,7 @@ async def test_a_run_that_says_nothing_of_its_cost_is_charged_in_full() -> None:
 # The OpenAI Agents SDK ------------------------------------------------------------------------------------------------
 
 
-async def test_an_output_type_of_the_sdk_is_what_the_ask_answers_with() -> None:
+async def test_ask_returns_the_agents_sdk_output_type() -> None:
     kind = openai_agents.agent_of(agents.Agent(name="reader", output_type=Book))
     with scripted(Say('{"title": "Omoo", "year": 1847}')) as server:
         async with platform(kind, model(server)) as p:
@@ -155,7 +155,7 @@ async def test_an_output_type_of_the_sdk_is_what_the_ask_answers_with() -> None:
     assert server.requests[0]["response_format"]["json_schema"]["schema"]["required"] == ["title", "year"]
 
 
-async def test_an_agent_that_is_handed_over_to_asks_the_plans_model_too() -> None:
+async def test_a_handoff_target_also_uses_the_plans_model() -> None:
     poet = agents.Agent(name="poet", instructions="You rhyme.")
     kind = openai_agents.agent_of(agents.Agent(name="reader", handoffs=[poet]))
     with scripted(Say(calls=(("transfer_to_poet", {}),)), Say("a rhyme")) as server:
@@ -206,7 +206,7 @@ two = openai_agents.agent_of(
 
 
 @pytest.mark.parametrize("name", ["one", "two"])
-async def test_an_own_tool_that_fails_is_the_authors_error_at_the_authors_line(
+async def test_a_failing_tool_reports_the_authors_source_line(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "agents_of_mine.py").write_text(OWN)
@@ -220,6 +220,6 @@ async def test_an_own_tool_that_fails_is_the_authors_error_at_the_authors_line(
     assert caught.value.details["location"] == "agents_of_mine.py:6"
 
 
-def test_there_is_no_context_where_no_agent_works() -> None:
+def test_current_context_raises_outside_a_turn() -> None:
     with pytest.raises(UsageError, match="while no agent is answering"):
         current_context()

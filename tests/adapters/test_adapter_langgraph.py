@@ -92,7 +92,7 @@ async def test_a_step_that_was_done_before_the_cell_died_is_not_done_again() -> 
         await lost.stop()
 
 
-async def test_a_task_that_was_done_before_the_cell_died_answers_and_does_nothing() -> None:
+async def test_a_task_finished_before_a_cell_crash_returns_its_stored_answer() -> None:
     async with platform(Stepper) as p:
         given = {"input": {"notes": ["zero"]}, "thread": "diary", "fields": TASK}
         answer = await p.call("stepper/a", "invoke", **given)
@@ -102,7 +102,7 @@ async def test_a_task_that_was_done_before_the_cell_died_answers_and_does_nothin
         await lost.stop()
 
 
-async def test_a_thread_that_is_named_remembers_and_one_that_is_not_forgets() -> None:
+async def test_only_a_named_thread_keeps_its_state() -> None:
     async with platform(Stepper) as p:
         for thread, lengths in (("diary", [2, 4]), ("", [2, 2])):
             for length in lengths:
@@ -132,7 +132,7 @@ async def test_a_thread_moves_with_its_agent_to_another_cell() -> None:
 # A person in the middle -----------------------------------------------------------------------------------------------
 
 
-async def test_a_graph_that_waits_for_a_person_says_what_it_asks_and_goes_on_with_the_answer() -> None:
+async def test_an_interrupted_graph_returns_its_question_and_resumes_with_the_answer() -> None:
     async with platform(Asker) as p:
         waits = await p.call("asker/a", "invoke", input={"notes": []}, fields=TASK)
         assert [asked["value"] for asked in waits["interrupts"]] == [{"publish": ["first"]}]
@@ -156,7 +156,7 @@ async def test_an_answer_that_is_sent_twice_by_one_task_answers_one_question() -
         await lost.stop()
 
 
-async def test_an_answer_that_nobody_waits_for_is_refused() -> None:
+async def test_resuming_a_thread_that_is_not_waiting_is_refused() -> None:
     async with platform(Stepper) as p:
         with pytest.raises(UsageError, match="does not wait"):
             await p.call("stepper/a", "resume", thread="diary", answer="yes")
@@ -209,7 +209,7 @@ def look(at: str) -> str:
         (None, None),
     ],
 )
-async def test_a_choice_of_tools_in_langchains_words_reaches_the_endpoint(choice: Any, sent: Any) -> None:
+async def test_langchain_tool_choice_reaches_the_endpoint(choice: Any, sent: Any) -> None:
     async def think(state: Notes) -> dict[str, Any]:
         asked = langgraph.plan_model().bind_tools([look], tool_choice=choice)
         return {"notes": [str((await asked.ainvoke("x")).content)]}
@@ -231,7 +231,7 @@ async def test_a_synchronous_node_asks_the_plans_model_from_its_thread() -> None
     assert server.requests[0]["response_format"]["json_schema"]["schema"]["required"] == ["title", "year"]
 
 
-async def test_a_thread_that_waits_for_a_model_is_let_go_with_its_turn() -> None:
+async def test_cancelling_a_turn_releases_a_thread_waiting_for_a_model() -> None:
     kind = langgraph.agent_of(chain(thinks_in_a_thread), name="thinker")
     with scripted(Stall()) as server:
         async with platform(kind, model(server)) as p:
@@ -253,7 +253,7 @@ async def test_a_node_that_would_block_its_cell_is_told_to_await() -> None:
                 await p.call("thinker/a", "invoke", input={"notes": []})
 
 
-async def test_a_stream_tells_nodes_as_they_end_and_the_outcome_last() -> None:
+async def test_a_stream_yields_node_updates_and_then_the_output() -> None:
     async with platform(Stepper) as p:
         parts = [part async for part in p.stream("stepper/a", "stream", input={"notes": []})]
     assert parts[:-1] == [
@@ -263,7 +263,7 @@ async def test_a_stream_tells_nodes_as_they_end_and_the_outcome_last() -> None:
     assert parts[-1]["output"] == {"notes": ["first", "second"]}
 
 
-async def test_whoever_waits_for_a_graph_hears_which_node_it_is_at() -> None:
+async def test_progress_reports_the_current_graph_node() -> None:
     heard: list[str] = []
     async with platform(Stepper) as p:
         await p.watch("stepper/a", "invoke", lambda fraction, text: heard.append(text), input={"notes": []})
@@ -295,7 +295,7 @@ graph = langgraph.agent_of(StateGraph(MessagesState).add_sequence([think]).add_e
 """
 
 
-async def test_a_node_that_fails_is_the_authors_error_at_the_authors_line(
+async def test_a_failing_node_reports_the_authors_source_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "graphs_of_mine.py").write_text(OWN)
@@ -308,7 +308,7 @@ async def test_a_node_that_fails_is_the_authors_error_at_the_authors_line(
     assert caught.value.details["location"] == "graphs_of_mine.py:6"
 
 
-async def test_a_checkpointer_of_the_authors_own_stays() -> None:
+async def test_a_custom_checkpointer_is_kept() -> None:
     saver = InMemorySaver()
     kind = langgraph.agent_of(chain(first, second, checkpointer=saver), name="stepper")
     async with platform(kind) as p:
@@ -316,7 +316,7 @@ async def test_a_checkpointer_of_the_authors_own_stays() -> None:
     assert saver.get({"configurable": {"thread_id": "diary"}}) is not None
 
 
-def test_what_is_no_graph_is_refused_where_it_is_written() -> None:
+def test_an_uncompiled_graph_is_refused() -> None:
     with pytest.raises(UsageError, match="takes a compiled graph, not StateGraph"):
         langgraph.agent_of(StateGraph(Notes))
 
@@ -338,7 +338,7 @@ def test_the_threads_used_last_are_kept(names: list[int]) -> None:
     assert kept == latest[::-1]
 
 
-def test_a_large_thread_pushes_older_ones_out_and_is_never_pushed_out_itself() -> None:
+def test_a_large_thread_evicts_older_threads_but_not_itself() -> None:
     threads = Threads()
     for name in ("old", "new"):
         threads.of(name)[""] = record(5 * 2**20)

@@ -31,7 +31,7 @@ class Adder(aip.Agent):
 
 @each_vendor
 @each_framework
-async def test_a_framework_brings_back_what_it_does_not_know(framework: Any, vendor: Vendor) -> None:
+async def test_a_framework_sends_unknown_vendor_fields_back(framework: Any, vendor: Vendor) -> None:
     with scripted(endpoint(vendor)) as server:
         async with platform(framework.kind(tools=["adder.add"]), Adder, model(server)) as p:
             assert await p.call("reader/a", "ask", prompt="add them") == "3 30"
@@ -40,7 +40,7 @@ async def test_a_framework_brings_back_what_it_does_not_know(framework: Any, ven
 
 
 @each_vendor
-async def test_a_thread_keeps_it_over_the_death_of_its_cell(vendor: Vendor) -> None:
+async def test_a_thread_keeps_vendor_fields_across_a_cell_crash(vendor: Vendor) -> None:
     asked = {"input": {"messages": [{"role": "user", "content": "add them"}]}, "thread": "sums"}
     with scripted(endpoint(vendor)) as server:
         async with platform(LangGraph().kind(tools=["adder.add"]), Adder, model(server)) as p:
@@ -60,7 +60,7 @@ calls = st.lists(st.tuples(st.sampled_from(["a", "b"]), own), min_size=1, max_si
 
 
 @given(own, calls)
-def test_whatever_a_framework_drops_is_put_back(
+def test_vendor_fields_dropped_by_a_framework_are_restored(
     fields: dict[str, str], wanted: list[tuple[str, dict[str, str]]]
 ) -> None:
     function = {"name": "add", "arguments": "{}"}

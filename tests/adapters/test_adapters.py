@@ -31,7 +31,7 @@ each_framework = pytest.mark.parametrize("framework", FRAMEWORKS, ids=str)
 
 
 @each_framework
-async def test_it_answers_with_the_model_of_the_plan(framework: Any) -> None:
+async def test_a_framework_agent_uses_the_plans_model(framework: Any) -> None:
     with scripted(Say("Paris")) as server:
         async with platform(framework.kind(tools=()), model(server)) as p:
             assert await p.call("reader/a", "ask", prompt="Capital of France?") == "Paris"
@@ -44,7 +44,7 @@ async def test_it_answers_with_the_model_of_the_plan(framework: Any) -> None:
 
 
 @each_framework
-async def test_its_tools_are_capabilities_of_other_agents_called_through_the_guard(framework: Any) -> None:
+async def test_tools_are_other_agents_capabilities_called_through_the_guard(framework: Any) -> None:
     with scripted(Say(calls=(find("Moby Dick"),)), Say("1851")) as server:
         async with platform(framework.kind(), Library, model(server), budget={"tokens": 10_000}) as p:
             assert await p.call("reader/a", "ask", prompt="When?") == "1851"
@@ -81,7 +81,7 @@ async def test_a_denial_goes_back_to_the_model_as_text(framework: Any) -> None:
 
 
 @each_framework
-async def test_arguments_that_a_tool_does_not_take_go_back_too(framework: Any) -> None:
+async def test_invalid_tool_arguments_are_reported_to_the_model(framework: Any) -> None:
     with scripted(Say(calls=(("book_find", {"name": "X"}),)), Say("well")) as server:
         async with platform(framework.kind(), Library, model(server)) as p:
             assert await p.call("reader/a", "ask", prompt="x") == "well"
@@ -90,7 +90,7 @@ async def test_arguments_that_a_tool_does_not_take_go_back_too(framework: Any) -
 
 
 @each_framework
-async def test_a_stream_tells_texts_as_they_are_written_and_ends_with_the_answer(framework: Any) -> None:
+async def test_a_stream_yields_text_deltas_and_ends_with_the_answer(framework: Any) -> None:
     with scripted(Say(calls=(find("X"),)), Say("it is found")) as server:
         async with platform(framework.kind(), Library, model(server)) as p:
             parts = [part async for part in p.stream("reader/a", "ask_stream", prompt="x")]
@@ -99,7 +99,7 @@ async def test_a_stream_tells_texts_as_they_are_written_and_ends_with_the_answer
 
 
 @each_framework
-async def test_a_reader_who_leaves_a_stream_closes_the_connection_to_the_model(framework: Any) -> None:
+async def test_closing_a_stream_closes_the_connection_to_the_model(framework: Any) -> None:
     with scripted(Stall("one two three")) as server:
         async with platform(framework.kind(tools=()), model(server)) as p:
             parts: Any = p.stream("reader/a", "ask_stream", prompt="x")
@@ -135,7 +135,7 @@ async def test_a_deadline_reaches_into_a_tool(framework: Any) -> None:
 
 
 @each_framework
-async def test_the_budget_ends_it_between_two_questions_to_the_model(framework: Any) -> None:
+async def test_a_spent_budget_stops_the_agent_between_model_calls(framework: Any) -> None:
     dear = {"prompt_tokens": 3_000, "completion_tokens": 99}
     with scripted(Say(calls=(find("X"),), usage=dear), Say("no")) as server:
         async with platform(framework.kind(), Library, model(server), budget={"tokens": 3_500}) as p:
@@ -146,7 +146,7 @@ async def test_the_budget_ends_it_between_two_questions_to_the_model(framework: 
 
 
 @each_framework
-async def test_a_tool_that_the_budget_does_not_pay_for_ends_it_whatever_the_framework_catches(
+async def test_a_tool_call_over_budget_stops_the_agent_even_if_the_framework_catches_it(
     framework: Any,
 ) -> None:
     with scripted(Say(calls=(find("X"),)), Say("free after all")) as server:
@@ -166,7 +166,7 @@ class Warden:
 
 
 @each_framework
-async def test_a_kill_ends_it_and_is_not_told_to_the_model(framework: Any) -> None:
+async def test_a_kill_order_stops_the_agent_and_is_not_shown_to_the_model(framework: Any) -> None:
     with scripted(Say(calls=(find("X"),)), Say("never mind")) as server:
         async with platform(framework.kind(), Library, model(server), checks=[Warden()]) as p:
             with pytest.raises(Killed, match="the library is closed"):
@@ -175,7 +175,7 @@ async def test_a_kill_ends_it_and_is_not_told_to_the_model(framework: Any) -> No
 
 
 @each_framework
-async def test_it_stays_within_a_budget_of_its_own(framework: Any) -> None:
+async def test_an_agent_stays_within_its_own_budget(framework: Any) -> None:
     dear = {"prompt_tokens": 3_000, "completion_tokens": 99}
     kind = configured(framework.kind(), budget={"tokens": 3_500})
     with scripted(Say(calls=(find("X"),), usage=dear), Say("no")) as server:
@@ -200,7 +200,7 @@ async def test_a_model_that_always_finds_another_call_runs_out_of_steps(framewor
 @pytest.mark.parametrize(
     ("entry", "error"), [(Status(429), RateLimited), (Raw(b"\x00"), Garbage)], ids=["429", "garbage"]
 )
-async def test_what_the_endpoint_does_wrong_comes_out_as_the_model_agent_says_it(
+async def test_endpoint_errors_surface_as_the_model_agents_errors(
     framework: Any, entry: Any, error: type[Exception]
 ) -> None:
     with scripted(entry) as server:
@@ -228,7 +228,7 @@ async def test_a_plan_may_say_which_model_and_which_tools(framework: Any) -> Non
 
 
 @each_framework
-async def test_a_capability_of_whoever_has_it_is_a_tool_too(framework: Any) -> None:
+async def test_a_tool_can_be_selected_by_capability(framework: Any) -> None:
     with scripted(Say(calls=(find("Omoo"),)), Say("1847")) as server:
         kind = configured(framework.kind(), tools=["capability:book.find"])
         async with platform(kind, Library, model(server)) as p:
@@ -259,7 +259,7 @@ async def test_a_tool_that_was_injected_is_never_called(framework: Any, injected
         ({"steps": 3}, InvalidPayload, "steps"),
     ],
 )
-async def test_a_wrong_configuration_is_told_before_a_model_is_paid(
+async def test_a_wrong_configuration_fails_before_any_model_call(
     framework: Any, config: Any, error: type[Exception], says: str
 ) -> None:
     with scripted(Say("x")) as server:
@@ -270,7 +270,7 @@ async def test_a_wrong_configuration_is_told_before_a_model_is_paid(
 
 
 @each_framework
-def test_what_agent_of_is_told_wrongly_is_refused_where_it_is_written(framework: Any) -> None:
+def test_agent_of_refuses_invalid_options(framework: Any) -> None:
     with pytest.raises(UsageError, match="is not a tool"):
         framework.kind(tools=["not a tool"])
     with pytest.raises(UsageError, match="steps_max=0"):

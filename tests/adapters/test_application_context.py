@@ -119,7 +119,7 @@ async def test_a_change_that_cannot_be_restored_stops_the_work(make: Any, tmp_pa
 
 
 @pytest.mark.parametrize("file", [":memory:", "shop.db"])
-async def test_rows_of_a_database_in_memory_are_not_lost_unnoticed(file: str, tmp_path: Path) -> None:
+async def test_an_in_memory_database_in_the_context_is_not_lost_silently(file: str, tmp_path: Path) -> None:
     opened = []
 
     class Books:
@@ -158,7 +158,7 @@ def test_an_object_in_place_of_a_function_is_refused(make: Any) -> None:
         make(context=Wallet("everybody"))
 
 
-async def test_an_output_validator_and_a_test_for_approval_run_once() -> None:
+async def test_an_output_validator_and_an_approval_predicate_run_once() -> None:
     seen: list[str] = []
 
     def refund(order: str) -> str:
@@ -307,7 +307,7 @@ async def test_a_replay_restores_what_other_code_within_a_step_has_changed(holde
         assert await p.call("app/a", "durable") == ["A1"]
 
 
-def test_a_package_that_pip_has_put_into_any_folder_is_not_the_authors(
+def test_a_pip_installed_package_in_any_folder_is_not_author_code(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("vendored_db", "own_shop", "vendored_db-1.0.dist-info"):
@@ -319,7 +319,7 @@ def test_a_package_that_pip_has_put_into_any_folder_is_not_the_authors(
 
 
 @pytest.mark.parametrize("is_written", [False, True])
-def test_a_record_names_a_neighbour_that_has_ended_and_may_not_be_written(is_written: bool) -> None:
+def test_a_context_change_by_an_unrecorded_concurrent_step_raises_steps_diverged(is_written: bool) -> None:
     first, wallet = ContextChanges(), Wallet("ann")
     reads, pays = (first.begin(name, [wallet], None) for name in ("reads", "pays"))
     wallet.usd -= 30

@@ -153,7 +153,7 @@ async def test_a_failure_is_an_error_and_its_retry_has_spans_of_its_own() -> Non
     assert paths() >= Counter(["app!", "app!/outer!", "app!/outer!/read", "app!/app!", "app!/app"])
 
 
-async def test_the_sampler_of_the_application_holds() -> None:
+async def test_the_applications_sampler_is_respected() -> None:
     async def program(_: Any) -> bool:
         return (
             TracerProvider(DEFAULT_OFF, shutdown_on_exit=False)

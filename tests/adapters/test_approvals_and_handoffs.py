@@ -69,7 +69,7 @@ async def test_the_caller_gives_the_result_of_a_deferred_call() -> None:
     assert results(talk.requests[-1]) == ["paid in cash"]
 
 
-async def test_the_authors_own_handler_decides_first() -> None:
+async def test_a_custom_deferred_call_handler_decides_first() -> None:
     own: Any = HandleDeferredToolCalls(lambda _, asked: asked.build_results(approve_all=True))
     async with chat(agent_of(pydantic_ai.Agent(tools=[APPROVED], capabilities=[own]))) as talk:
         await talk.say("do: refund=A")
@@ -150,6 +150,6 @@ SEARCHER = agents.Agent("searcher", tools=[agents.FileSearchTool(["store"])])
         (agent_of(pydantic_ai.Agent(tools=[APPROVED]), **OWN), "refund needs a person"),
     ],
 )
-def test_what_cannot_work_is_refused_by_the_check_of_a_plan(kind: Any, why: str) -> None:
+def test_unsupported_framework_agents_fail_the_plan_check(kind: Any, why: str) -> None:
     with pytest.raises(UsageError, match=why):
         kind.check_framework_agent()

@@ -189,7 +189,7 @@ def read(request: dict[str, Any]) -> list[Any]:
 
 @each_kind
 @pytest.mark.parametrize("scenario", SCENARIOS)
-async def test_the_model_reads_and_the_tools_do_the_same(kind: str, scenario: str) -> None:
+async def test_model_requests_and_tool_calls_match_the_bare_framework(kind: str, scenario: str) -> None:
     def answer(request: dict[str, Any]) -> Reply:
         said = wanted(request)
         say = Say(said) if isinstance(said, str) else Say(calls=tuple(said), first_call=len(results(request)))
@@ -219,7 +219,7 @@ async def test_no_tool_runs_under_tool_choice_none_even_if_the_model_calls_one(k
 
 
 @each_kind
-async def test_a_result_is_told_while_another_call_still_runs(kind: str) -> None:
+async def test_a_tool_result_is_streamed_while_another_call_still_runs(kind: str) -> None:
     async with chat(KINDS[kind][0]) as talk, asyncio.timeout(20):
         async for part in talk.platform.stream(
             AGENT, "ask_stream", prompt="do: book=slow+book=A", history=[]
@@ -261,7 +261,7 @@ def within(size_bytes: int, think: Any) -> Any:
 
 
 @each_kind
-async def test_a_chat_outgrows_its_window_and_goes_on(kind: str) -> None:
+async def test_a_chat_continues_after_exceeding_the_context_window(kind: str) -> None:
     async with chat(KINDS[kind][0], *[within(12_000, obedient)] * 100) as talk:
         await talk.say("I am Ada.")
         await talk.say("do: book=large")
@@ -273,7 +273,7 @@ async def test_a_chat_outgrows_its_window_and_goes_on(kind: str) -> None:
 
 
 @each_kind
-async def test_the_model_reads_on_in_a_cut_result(kind: str) -> None:
+async def test_the_model_can_page_through_a_truncated_result(kind: str) -> None:
     def reader(request: dict[str, Any]) -> Any:
         if not (said := results(request)):
             return tool_call("book", order="large")
@@ -287,7 +287,7 @@ async def test_the_model_reads_on_in_a_cut_result(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", list(KINDS)[:3])
-async def test_the_loop_of_a_message_goes_on_in_a_new_attempt_before_its_time_is_over(
+async def test_an_agent_loop_continues_in_a_new_attempt_before_its_deadline(
     kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def late(request: dict[str, Any]) -> Any:

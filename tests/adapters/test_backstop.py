@@ -179,7 +179,7 @@ async def test_a_connection_that_was_opened_before_the_turn_is_checked(vendor):
     assert len(vendor.lines) == 6
 
 
-async def test_an_open_websocket_takes_no_message_from_a_turn(vendor):
+async def test_an_open_websocket_refuses_a_message_from_a_turn(vendor):
     messages = []
 
     async def keep(connection):
@@ -262,7 +262,7 @@ async def test_a_request_goes_out_under_its_own_reservation_of_the_whole_budget(
     assert len(vendor.lines) == 1
 
 
-def test_vendors_are_told_from_their_neighbours(vendor):
+def test_vendor_hosts_are_distinguished_from_similar_hosts(vendor):
     hosts = [urlsplit(provider.base_url).hostname for provider in PROVIDERS.values() if provider.key]
     hosts += [
         "API.OpenAI.com.",

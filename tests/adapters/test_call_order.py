@@ -39,7 +39,9 @@ def shop(kind: str, folder: Path, **options: Any) -> Any:
 
 
 @pytest.mark.parametrize("capability", ["durable", "plain"])
-async def test_later_calls_wait_with_it(kind: str, capability: str, tmp_path: Path) -> None:
+async def test_later_calls_wait_behind_a_call_that_needs_approval(
+    kind: str, capability: str, tmp_path: Path
+) -> None:
     async with shop(kind, tmp_path) as p:
         with pytest.raises(ApprovalNeeded) as caught:
             await p.call("app/a", capability)
@@ -48,7 +50,7 @@ async def test_later_calls_wait_with_it(kind: str, capability: str, tmp_path: Pa
 
 
 @pytest.mark.parametrize("denied", ["", "B", "D"])
-async def test_they_run_in_their_order_after_the_decision(kind: str, denied: str, tmp_path: Path) -> None:
+async def test_calls_run_in_order_after_the_approval_decision(kind: str, denied: str, tmp_path: Path) -> None:
     def approver(asked: Any) -> bool:
         return f'"{denied}"' not in "".join(asked.pieces)
 

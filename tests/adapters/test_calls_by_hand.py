@@ -147,7 +147,7 @@ def beside(how: str, carry_out: Any = carried_out) -> Any:
 
 
 @pytest.mark.parametrize("how", ["own node", "last node"])
-async def test_a_rule_holds_for_a_node_that_cannot_pass_a_call_on(how: str, tmp_path: Path) -> None:
+async def test_a_rule_applies_to_a_node_that_cannot_forward_a_call(how: str, tmp_path: Path) -> None:
     (tmp_path / "rules.yaml").write_text("rules: [{capability: pay, then: deny}]")
     async with shop(beside(how), policy=tmp_path) as p:
         with pytest.raises(Denied):
@@ -170,7 +170,7 @@ async def test_a_rule_holds_for_a_node_that_cannot_pass_a_call_on(how: str, tmp_
     ],
 )
 @pytest.mark.parametrize("how", ["same node", "may pass on"])
-async def test_a_rule_holds_for_a_node_that_has_the_means_to_carry_out_a_call(
+async def test_a_rule_applies_to_a_node_that_can_execute_a_call_itself(
     how: str, carry_out: Any, tmp_path: Path
 ) -> None:
     (tmp_path / "rules.yaml").write_text("rules: [{capability: pay, then: deny}]")
@@ -196,13 +196,13 @@ async def test_the_model_reads_the_denial_of_a_call_that_a_node_passes_on(how: s
 
 @pytest.mark.parametrize("capability", ["durable", "plain"])
 @pytest.mark.parametrize("how", ["own node", "review"])
-async def test_an_allowed_call_passes_such_a_node(how: str, capability: str) -> None:
+async def test_an_allowed_call_passes_a_node_that_executes_calls_itself(how: str, capability: str) -> None:
     async with shop(beside(how), ungoverned="refuse", repeat_framework_tools=[]) as p:
         assert (await p.call("app/a", capability))[2] == "paid"
     assert ledger == [("pay", "A")]
 
 
-async def test_a_call_by_a_way_that_the_code_does_not_show_is_ungoverned() -> None:
+async def test_a_call_that_code_analysis_cannot_see_is_ungoverned() -> None:
     async with shop(beside("same node", of_a_library)) as p:
         await p.call("app/a", "durable")
         assert reported(p) == [("tool pay", "node think has answered its call, and not the `ToolNode`")]
@@ -237,7 +237,7 @@ async def test_a_rule_holds_for_a_node_that_is_given_the_bare_function(way: str,
     assert ledger == []
 
 
-async def test_a_node_that_returns_all_messages_answers_no_call_anew(tmp_path: Path) -> None:
+async def test_a_node_that_returns_all_messages_repeats_no_tool_call(tmp_path: Path) -> None:
     class State(MessagesState):
         last_call: Any
 

@@ -38,7 +38,7 @@ USAGE = {"input_tokens": 12, "output_tokens": 5, "tokens": 17, "usd_micro": 22, 
         ({"response_format": {"type": "json_schema", "json_schema": {"schema": SCHEMA}}}, {"schema": SCHEMA}),
     ],
 )
-def test_what_the_model_of_a_plan_can_do_is_passed_on(body: dict[str, Any], more: dict[str, Any]) -> None:
+def test_supported_settings_are_passed_to_the_model(body: dict[str, Any], more: dict[str, Any]) -> None:
     assert arguments_of({"messages": MESSAGES, **body}) == {"messages": MESSAGES, **more}
 
 
@@ -53,7 +53,7 @@ def test_what_the_model_of_a_plan_can_do_is_passed_on(body: dict[str, Any], more
         ({"response_format": {"type": "grammar"}}, "grammar"),
     ],
 )
-def test_what_it_cannot_do_is_refused_by_its_name(body: dict[str, Any], says: str) -> None:
+def test_unsupported_settings_are_refused_by_name(body: dict[str, Any], says: str) -> None:
     with pytest.raises(InvalidPayload, match=says):
         arguments_of({"messages": MESSAGES, **body})
 
@@ -75,7 +75,7 @@ answers = st.fixed_dictionaries(
 
 
 @given(answers, st.lists(st.text(min_size=1), max_size=3))
-def test_an_answer_reads_the_same_whole_and_in_parts(answer: dict[str, Any], texts: list[str]) -> None:
+def test_streamed_and_whole_answers_are_equal(answer: dict[str, Any], texts: list[str]) -> None:
     answer = {**distinct(answer, []), "text": "".join(texts)}
     whole = read_answer(json.dumps(completion(answer, "m")).encode())
     assembly = StreamedAnswer()

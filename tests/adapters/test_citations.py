@@ -239,7 +239,7 @@ async def test_an_option_that_the_search_lacks_is_refused(
 
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)
-async def test_a_search_stays_with_its_own_client_if_the_usual_model_has_none(
+async def test_a_search_uses_its_own_client_if_the_default_model_cannot_search(
     framework: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agents.models.openai_provider._http_client", None)  # It would outlive this loop.
@@ -269,7 +269,9 @@ THINKING = {"thinking": {"type": "enabled", "budget_tokens": 2000}, "max_tokens"
         ),
     ],
 )
-async def test_the_thinking_of_a_model_is_obeyed(name: str, options: Any, api: str, sent: Any) -> None:
+async def test_a_models_thinking_settings_reach_the_endpoint(
+    name: str, options: Any, api: str, sent: Any
+) -> None:
     with scripted(Say("done") if api == "chat" else FAKES[api](Say("done"))) as server:
         async with platform(Program, model(server, api=api, max_output_tokens=4000)) as p:
             assert await p.call("program/a", "tuned", name=name, options=options) == "done"
@@ -277,7 +279,7 @@ async def test_the_thinking_of_a_model_is_obeyed(name: str, options: Any, api: s
 
 
 @pytest.mark.parametrize(("options", "named"), [({"top_k": 5}, "top_k"), (THINKING, "thinking of 2000")])
-async def test_a_setting_of_a_model_that_cannot_be_obeyed_is_refused(options: Any, named: str) -> None:
+async def test_an_unsupported_model_setting_is_refused(options: Any, named: str) -> None:
     with scripted() as server:
         async with platform(Program, model(server, serves=["*"])) as p:
             with pytest.raises(AIPError, match=named):
@@ -285,7 +287,7 @@ async def test_a_setting_of_a_model_that_cannot_be_obeyed_is_refused(options: An
     assert server.requests == []
 
 
-async def test_the_reasoning_of_the_plan_goes_before_a_number_of_tokens() -> None:
+async def test_the_plans_reasoning_effort_overrides_a_thinking_budget() -> None:
     with scripted(Say("done")) as server:
         async with platform(Program, model(server, reasoning="low")) as p:
             await p.call("program/a", "tuned", name=CLAUDE, options=THINKING)
@@ -297,7 +299,7 @@ LOOKING = (Say(calls=(("look", {"word": "rain"}),)), Say("It rains."))
 
 @pytest.mark.parametrize("version", [None, "v1"])
 @pytest.mark.parametrize("streamed", [False, True])
-async def test_a_model_of_responses_gives_blocks(streamed: bool, version: str | None) -> None:
+async def test_a_responses_api_model_returns_content_blocks(streamed: bool, version: str | None) -> None:
     call = "tool_call" if version else "function_call"
     with scripted(*LOOKING) as server:
         async with platform(Program, model(server)) as p:
@@ -306,7 +308,7 @@ async def test_a_model_of_responses_gives_blocks(streamed: bool, version: str | 
 
 
 @pytest.mark.parametrize("version", [None, "v1"])
-async def test_blocks_go_back_as_a_plain_message(version: str | None) -> None:
+async def test_content_blocks_are_sent_back_as_a_plain_message(version: str | None) -> None:
     with scripted(*LOOKING) as server:
         async with platform(Program, model(server)) as p:
             assert await p.call("program/a", "looped", version=version) == "It rains."

@@ -82,7 +82,7 @@ async def test_a_balance_that_the_tool_has_saved_stops_nothing():
     assert (store.paid, store.usd) == ([30, 20, 10], 40)
 
 
-async def test_a_shared_list_is_neither_recorded_nor_kept_for_another_chat():
+async def test_a_shared_list_is_neither_recorded_nor_kept_for_another_persons_chat():
     async with desk(
         tool_call("report", text="diagnosis"), tool_call("report", text="lamp"), tool_call("spend", usd=1)
     ) as p:
@@ -181,12 +181,12 @@ async def test_a_replay_stops_if_it_adds_the_question_to_its_own_history_again(v
     assert store.paid == []
 
 
-def test_a_declared_service_is_not_looked_at():
+def test_a_declared_service_is_left_out_of_context_snapshots():
     (picture,) = context_snapshots.snapshots([Deps(db=[1, 2, 3])], {})
     assert list(picture.items) == ["usd", "tickets"]
 
 
-def test_an_unchanged_catalogue_gets_no_nodes():
+def test_an_unchanged_large_container_is_not_expanded_in_the_snapshot():
     context = {"catalogue": [{"usd": number} for number in range(5_000)]}
     changes = ContextChanges()
     call = changes.begin("price", [context], None)

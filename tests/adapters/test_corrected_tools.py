@@ -52,7 +52,7 @@ async def test_a_tool_runs_with_the_correction_that_has_passed_the_rules(kind, t
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_misspelt_name_does_not_let_the_original_amount_pass(kind, tmp_path):
+async def test_a_correction_with_a_misspelt_argument_is_refused(kind, tmp_path):
     (tmp_path / "rules.yaml").write_text(RULES)
     model = ScriptedModel("writer", [tool_call("pay", usd=80)], "done")
     async with platform(

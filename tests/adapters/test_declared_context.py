@@ -203,7 +203,7 @@ async def test_a_tool_that_has_raised_is_not_repeated(run, tmp_path):
 
 
 @pytest.mark.parametrize(("listed", "paid"), [(None, [70]), (["refund"], [70, 70])])
-async def test_the_retry_of_failed_work_holds_a_raised_tool_unless_it_is_listed(listed, paid, tmp_path):
+async def test_a_retry_leaves_a_tool_that_raised_in_doubt_unless_it_is_repeatable(listed, paid, tmp_path):
     script, fields = [tool_call("refund", usd=70)] * 2, {"idempotency_key": "work"}
     async with shop(lambda ctx: with_pydantic(None), tmp_path, *script, repeat_framework_tools=listed) as p:
         with pytest.raises(AIPError, match="bounced") as first:
@@ -222,7 +222,7 @@ async def test_check_replay_warns_of_a_change_outside_the_context_and_the_world(
             await p.check_replay("app/a", "durable")
 
 
-async def test_check_replay_takes_a_held_tool_for_safe(tmp_path):
+async def test_check_replay_accepts_a_tool_that_would_be_held_in_doubt(tmp_path):
     async def research() -> str:
         return (await pydantic_ai.Agent("openai:gpt-4o").run("Look it up.")).output
 
@@ -257,7 +257,7 @@ async def add(ctx: pydantic_ai.RunContext[Chat]) -> str:
     return "added"
 
 
-async def test_only_kept_fields_last_and_they_survive_the_move_from_v1():
+async def test_only_kept_fields_persist_and_they_survive_migration_from_v1():
     agent = pydantic_ai.Agent(deps_type=Chat, tools=[add])
     address, table = f"shop/{conversation_key('user:test', 'one')}", None
     for version in ("aip/v1", "aip/v2", "aip/v2"):

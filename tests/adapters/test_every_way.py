@@ -108,7 +108,7 @@ async def test_no_method_of_an_sdk_reaches_its_vendor(vendor, package):
     assert counts[True] > len(found) / 4
 
 
-async def test_no_other_way_of_a_framework_reaches_a_vendor(vendor, monkeypatch):
+async def test_no_other_framework_api_reaches_a_vendor(vendor, monkeypatch):
     for variable in VARIABLES:
         monkeypatch.setenv(variable, vendor.url)
     for name in ("OPENAI", "ANTHROPIC", "GOOGLE"):

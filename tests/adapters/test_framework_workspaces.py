@@ -164,7 +164,7 @@ async def test_a_crash_while_a_deep_agent_stores_its_history_is_survived(number:
     assert history.count("Go on") == 1
 
 
-def test_a_compiled_graph_without_a_way_to_the_workspace_is_refused() -> None:
+def test_a_compiled_graph_that_cannot_take_workspace_tools_is_refused() -> None:
     @tool
     async def count() -> Any:
         """Count the files."""
@@ -181,7 +181,7 @@ def test_a_compiled_graph_without_a_way_to_the_workspace_is_refused() -> None:
             adapted(graph).check_framework_agent()
 
 
-async def test_so_it_is_by_the_setting_of_a_plan() -> None:
+async def test_a_graph_that_cannot_take_workspace_tools_is_refused_if_the_plan_enables_them() -> None:
     kind = configured(adapted(react(plan_model(), []), workspace=False), "reader", {"workspace": True})
     async with platform(kind, following()) as p:
         with pytest.raises(aip.AIPError, match="cannot be given the tools"):
@@ -205,7 +205,9 @@ async def test_a_deep_agent_totals_an_attachment_without_an_approval(tmp_path: P
     assert (written, shared) == ("Updated file /workspace/sum.py", aip.File("total.txt", "9\n").link)
 
 
-async def test_on_another_backend_its_tools_still_need_that_approval(tmp_path: Path) -> None:
+async def test_deepagents_tools_on_another_backend_need_approval_after_untrusted_input(
+    tmp_path: Path,
+) -> None:
     (tmp_path / "rules.yaml").write_text("untrusted: approval")
     model = following(execute("true"), tool_call("write_file", file_path="/kept/a", content="a"))
     graph = deep(CompositeBackend(WorkspaceBackend(), {"/kept/": StateBackend()}))
@@ -237,7 +239,7 @@ def test_only_the_tools_of_deepagents_on_the_backend_itself_count_as_no_effects(
 
 
 @each_deep
-async def test_its_file_tools_agree_on_paths_and_a_large_result_is_read_back(kind: Any) -> None:
+async def test_deepagents_file_tools_agree_on_paths_and_a_large_result_is_read_back(kind: Any) -> None:
     def read_back(request: dict[str, Any]) -> Any:
         path = "/large_tool_results/" + results(request)[-1].partition("/large_tool_results/")[2].split()[0]
         return tool_call("read_file", file_path=path, offset=29_999, limit=1)
@@ -263,7 +265,7 @@ async def test_its_file_tools_agree_on_paths_and_a_large_result_is_read_back(kin
     assert last.endswith("\n30000")
 
 
-async def test_a_picture_follows_the_results_and_other_bytes_are_left_to_a_command() -> None:
+async def test_a_picture_is_shown_and_other_binary_files_need_a_command() -> None:
     gif = base64.b64decode("R0lGODlhAQABAAAAACwAAAAAAQABAAACAkQBADs=")
     model = following(
         execute(r"printf '\377' > b.xlsx"),
@@ -278,7 +280,7 @@ async def test_a_picture_follows_the_results_and_other_bytes_are_left_to_a_comma
 
 
 @pytest.mark.parametrize("capability", ["ls", "aip-workspace.run"])
-async def test_a_rule_refuses_by_either_name_and_the_model_reads_that(
+async def test_a_deny_rule_matches_either_tool_name_and_the_model_sees_the_refusal(
     capability: str, tmp_path: Path
 ) -> None:
     (tmp_path / "rules.yaml").write_text(f"rules: [{{capability: {capability}, then: deny}}]")
@@ -303,7 +305,7 @@ async def test_an_approval_of_a_command_is_waited_for(kind: Any, tmp_path: Path)
 
 @each_deep
 @pytest.mark.parametrize("error", [Killed, BudgetExceeded])
-async def test_an_error_that_ends_the_turn_passes_a_tool_that_catches_all(kind: Any, error: Any) -> None:
+async def test_a_turn_ending_error_propagates_through_a_catch_all_tool(kind: Any, error: Any) -> None:
     model = following(tool_call("glob", pattern="*"))
     async with platform(kind(), model, budget={"workspace_s": 0} if error is BudgetExceeded else None) as p:
         if error is Killed:
@@ -314,7 +316,7 @@ async def test_an_error_that_ends_the_turn_passes_a_tool_that_catches_all(kind: 
 
 
 @pytest.mark.parametrize("kind", [adapted, own])
-async def test_without_the_setting_the_error_names_it(kind: Any) -> None:
+async def test_a_missing_workspace_error_names_the_setting(kind: Any) -> None:
     async with platform(kind(workspace=False), following(execute("true"))) as p:
         with pytest.raises(UsageError, match="has no workspace") as caught:
             await p.call("reader/a", "ask", prompt="Go")

@@ -124,7 +124,7 @@ async def test_a_setting_that_the_plans_model_lacks_keeps_the_own_client(
 
 @pytest.mark.parametrize(("serves", "ungoverned"), [(["gpt-4o"], "allow"), ([], "refuse")])
 @pytest.mark.parametrize("program", PROGRAMS)
-async def test_a_plan_that_insists_fails_the_request(
+async def test_an_unsupported_setting_fails_if_the_plan_forbids_the_own_client(
     vendor: Server, program: Any, serves: list[str], ungoverned: Any
 ) -> None:
     settings, api = SETTINGS["presence_penalty"]
@@ -137,7 +137,7 @@ async def test_a_plan_that_insists_fails_the_request(
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-async def test_only_a_wrong_request_gives_way(vendor: Server, program: Any) -> None:
+async def test_only_an_invalid_request_falls_back_to_the_own_client(vendor: Server, program: Any) -> None:
     """A key that is refused, a filter and a spent account must not send the prompt to another endpoint."""
     app = running(lambda _: program({}, False))
     for answer in (Status(401), Status(402), Status(400, message="rejected by our safety system")):

@@ -73,7 +73,7 @@ async def with_langchain(_: Any) -> Any:
     ("listed", "restarts", "outcome"),
     [([], True, "stops"), (["take"], True, "warns"), (None, True, "warns"), ([], False, "goes on")],
 )
-async def test_a_replay_in_another_process_says_what_is_lost(
+async def test_a_replay_in_another_process_reports_lost_global_changes(
     program: Any,
     listed: list[str] | None,
     restarts: bool,
@@ -150,7 +150,9 @@ class Shop:
         (asks_settings, [], []),
     ],
 )
-def test_only_changes_of_data_count(code: Any, roots: list[Any], changed: list[str]) -> None:
+def test_only_data_changes_to_global_variables_are_detected(
+    code: Any, roots: list[Any], changed: list[str]
+) -> None:
     watched = WatchedVariables([code], ContextChanges().begin("call", roots, None))
     code()
     assert watched.changed() == changed

@@ -81,7 +81,7 @@ GRAPHS = {
 
 
 @pytest.mark.parametrize("name", GRAPHS)
-async def test_state_lasts_as_in_a_thread(name: str) -> None:
+async def test_graph_state_persists_across_turns_as_in_a_thread(name: str) -> None:
     alone = GRAPHS[name]().copy({"checkpointer": InMemorySaver()})
     async with chat(agent_of(GRAPHS[name]())) as talk:
         for prompt in ("lamp", "mug", "mug", "pen"):
@@ -179,7 +179,7 @@ async def test_calls_of_one_tool_node_get_their_own_answers_and_run_once(wrapped
     assert sorted(done) == sorted([("slow", ""), *zip(talk.questions, "xyz", strict=True)])
 
 
-async def test_the_ask_of_a_message_puts_its_interrupt_as_a_question() -> None:
+async def test_an_interrupt_in_a_durable_message_becomes_a_question() -> None:
     async with chat(agent_of(line(lambda _: says(interrupt("Really?"))))) as talk:
         with pytest.raises(InputNeeded, match="Really"):
             await talk.platform.call(

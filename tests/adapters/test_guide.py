@@ -98,7 +98,7 @@ async def test_a_request_of_the_sdk_is_served_or_refused(shown: Shown) -> None:
         (["search", "refund"], True, 1),
     ],
 )
-async def test_the_rules_of_the_page_spare_approvals_until_a_search(
+async def test_the_guides_rules_need_no_approval_until_a_search(
     tools: list[str], has_rules: bool, approved: int, tmp_path: Path
 ) -> None:
     (rules,) = re.findall(r"```yaml\n(untrusted:\n.*?)^```", GUIDE.read_text("utf-8"), re.M | re.S)

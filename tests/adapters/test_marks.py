@@ -13,7 +13,7 @@ pytestmark = pytest.mark.parametrize("framework", FRAMEWORKS, ids=str)
 GREETED = [{"role": "assistant", "content": "A17 is late."}]
 
 
-async def test_a_cut_answer_says_so(framework):
+async def test_a_truncated_answer_is_marked(framework):
     with scripted(Say("It is 1", finish="length")) as server:
         async with platform(framework.kind(), Library, model(server)) as p:
             answer = await p.call("reader/a", "ask", prompt="How much?")

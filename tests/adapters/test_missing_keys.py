@@ -92,7 +92,7 @@ def loads(tmp_path: Path, program: str) -> None:
     assert done.returncode == 0, done.stderr
 
 
-def test_a_program_loads_without_keys_and_a_later_real_one_counts(tmp_path: Path) -> None:
+def test_a_program_loads_without_keys_and_uses_a_key_set_later(tmp_path: Path) -> None:
     loads(tmp_path, PROGRAM)
 
 

@@ -87,7 +87,9 @@ async def test_each_name_reaches_its_model(framework: str) -> None:
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 @pytest.mark.parametrize("serves", [[], ["small-*"]])
-async def test_a_private_model_goes_elsewhere_only_by_a_pattern(framework: str, serves: list[str]) -> None:
+async def test_a_private_model_is_rerouted_only_by_a_serves_pattern(
+    framework: str, serves: list[str]
+) -> None:
     usage = {"tokens": 2, "input_tokens": 1, "output_tokens": 1}
     reply = completion({"text": "private", "tool_calls": [], "finish": "stop", "usage": usage}, "small-1")
     with scripted(Reply(reply)) as private, scripted(Say("cloud")) as cloud:
@@ -109,7 +111,7 @@ async def test_a_private_model_of_the_plan_is_governed(framework: str) -> None:
 
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)
-async def test_waiting_work_chooses_as_before_the_plan_has_changed(framework: str) -> None:
+async def test_waiting_work_keeps_its_model_choice_after_a_plan_change(framework: str) -> None:
     writer, quick = saying("writer"), saying("quick")
     async with platform(Program, writer, quick) as p:
         work = {"framework": framework, "fields": {"idempotency_key": "work"}}
@@ -135,26 +137,26 @@ async def test_waiting_work_chooses_as_before_the_plan_has_changed(framework: st
         (["writer"], {"of_framework": True, "needs_search": True}, ""),
     ],
 )
-async def test_the_usual_model_answers_a_framework(
+async def test_the_default_model_answers_a_framework(
     models: list[str], options: dict[str, Any], found: str
 ) -> None:
     async with platform(Program, *map(saying, models)) as p:
         assert await p.call("program/a", "chosen", name="gpt-4o", options=options) == found
 
 
-async def test_the_usual_model_answers_a_search_if_it_may() -> None:
+async def test_the_default_model_answers_a_search_if_allowed() -> None:
     async with platform(Program, saying("writer", web_search=True)) as p:
         options = {"of_framework": True, "needs_search": True}
         assert await p.call("program/a", "chosen", name="gpt-4o", options=options) == "writer"
 
 
-async def test_work_that_is_not_durable_has_no_usual_model() -> None:
+async def test_non_durable_work_has_no_default_model() -> None:
     async with platform(Program, saying("writer"), saying("quick", serves=["o3"])) as p:
         assert await p.call("program/a", "chosen_in_passing", name="gpt-4o") == ""
         assert await p.call("program/a", "chosen_in_passing", name="o3") == "quick"
 
 
-async def test_the_agents_within_an_adapted_one_have_its_model_unless_another_serves_them() -> None:
+async def test_nested_agents_use_the_outer_agents_model_unless_another_serves_them() -> None:
     @agents.function_tool
     async def consult() -> str:
         return f"{await asked('pydantic-ai', 'gpt-4o')} {await asked('langchain', 'o3')}"
@@ -166,9 +168,7 @@ async def test_the_agents_within_an_adapted_one_have_its_model_unless_another_se
         assert await p.call("desk/a", "ask", prompt="Hi") == "judge quick"
 
 
-def test_code_that_demands_a_key_at_its_import_gets_the_cure(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_code_that_needs_a_key_at_import_gets_a_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "demands_key.py").write_text("import os\nKEY = os.environ['SHOP_API_KEY']\n")
     monkeypatch.syspath_prepend(tmp_path)
     with pytest.raises(UserError) as raised:

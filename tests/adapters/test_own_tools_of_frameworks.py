@@ -85,7 +85,7 @@ async def test_a_call_is_a_message_and_its_result_reaches_the_model(framework: s
 
 @each_framework
 @pytest.mark.parametrize("name", ["wire", "refund"])
-async def test_a_kill_order_on_its_name_holds(framework: str, name: str) -> None:
+async def test_a_kill_order_on_a_tool_name_stops_the_tool(framework: str, name: str) -> None:
     with scripted(in_turn(name, "A")) as server:
         async with platform(clerk(framework), model(server)) as p:
             p.kill(f"capability:{name}")

@@ -114,7 +114,7 @@ async def test_a_model_that_rejects_the_probe_is_up() -> None:
     "details",
     [{"restarts": "app@older"}, {"callee": 7}, {"callee": ["x" * 5_000, "chat"]}, {"wanted": "all"}],
 )
-async def test_other_code_and_a_cause_that_cannot_be_read_start_at_once(details: Any) -> None:
+async def test_other_code_and_an_unreadable_cause_skip_the_probe(details: Any) -> None:
     async with platform(running(asks), model := Model()) as p:
         error = await attempt(p, "plain")
         error.details.update(details)

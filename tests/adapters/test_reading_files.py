@@ -94,7 +94,7 @@ def png(name: str, side: int) -> aip.File:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_each_long_file_is_begun_and_the_model_reads_on(kind: str) -> None:
+async def test_each_long_file_is_truncated_and_the_model_can_read_the_rest(kind: str) -> None:
     calls = [tool_call("list_documents"), tool_call("search_knowledge", query="fee", file="old.txt")]
 
     def opens(request: dict[str, Any]) -> Any:
@@ -185,7 +185,7 @@ async def test_a_scan_of_knowledge_is_shown_when_it_is_opened(tmp_path: Any) -> 
     assert (len(pictures(requests[-1])), json.loads(results(requests[-1])[0])["pages"]) == (1, 2)
 
 
-async def test_a_blind_model_and_the_person_are_told_of_a_scan() -> None:
+async def test_a_text_only_model_and_the_person_are_told_of_an_omitted_scan() -> None:
     def blind(request: dict[str, Any]) -> Any:
         return Rejected("text only", status=400) if pictures(request) else "Done."
 
@@ -223,7 +223,7 @@ async def test_a_tools_screenshot_that_is_refused_is_scaled() -> None:
 
 
 @pytest.mark.parametrize("has_knowledge", [False, True])
-async def test_a_graph_that_has_waited_since_before_these_tools_gets_its_recorded_answer(
+async def test_a_graph_recorded_before_the_file_tools_replays_its_answer(
     has_knowledge: bool, tmp_path: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def graph(model: Any, tools: Any) -> Any:

@@ -17,7 +17,7 @@ ROOT = Path(__file__).parents[2]
 RULES = ROOT / "examples" / "refund" / "rules.yaml"
 
 
-async def test_the_rule_holds_for_the_agent_of_five_lines(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_readme_rule_applies_to_the_readme_agent(monkeypatch: pytest.MonkeyPatch) -> None:
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     assert f"```yaml\n{RULES.read_text(encoding='utf-8')}```" in readme
     paid = []

@@ -69,7 +69,7 @@ async def add_ten_later(till: Till) -> None:
     till.total += 10
 
 
-async def test_a_tool_that_changes_nothing_may_end_while_a_neighbour_changes_the_context() -> None:
+async def test_a_read_only_tool_may_end_while_a_concurrent_tool_changes_the_context() -> None:
     async def reads(till: Till) -> None:
         await till.ctx.sleep("1h")
         await till.one.wait()
@@ -86,7 +86,7 @@ async def test_a_tool_that_changes_nothing_may_end_while_a_neighbour_changes_the
 
 
 @pytest.mark.parametrize("busy_s", [0, 1])
-async def test_a_tool_goes_on_only_when_its_neighbour_is_back_at_its_wait(
+async def test_a_tool_resumes_only_when_its_concurrent_tool_is_back_at_its_wait(
     busy_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sequencer, "PATIENCE_S", 0.25)
@@ -114,7 +114,7 @@ async def test_a_tool_with_tasks_of_its_own_is_not_blamed_while_it_waits() -> No
     assert await total_after(waits, adds, add_ten_later) == 11
 
 
-async def test_a_change_before_a_wait_stops_the_work_if_a_neighbour_has_recorded_it() -> None:
+async def test_a_change_before_a_wait_stops_the_work_if_a_concurrent_tool_recorded_it() -> None:
     async def early(till: Till) -> None:
         till.total += 1
         await till.ctx.sleep("1h")
@@ -158,7 +158,7 @@ async def test_a_repeated_change_must_keep_its_order_with_the_record_of_an_inner
 
 
 @pytest.mark.parametrize("is_repeated", [False, True])
-def test_a_record_without_positions_still_names_its_neighbours(is_repeated: bool) -> None:
+def test_a_record_without_positions_still_names_its_concurrent_calls(is_repeated: bool) -> None:
     first, totals = ContextChanges(), {"usd": 0}
     _, pays = (first.begin(name, [totals], None) for name in ("waits", "pays"))
     totals["usd"] += 30

@@ -272,7 +272,7 @@ async def test_each_crash_asks_anew_and_a_call_that_did_not_happen_runs() -> Non
 
 
 @pytest.mark.parametrize("kind", ["pydantic", "by-hand", "own loop"])
-async def test_without_the_key_each_repeat_is_in_the_audit_log(kind: str) -> None:
+async def test_without_repeat_framework_tools_each_repeat_is_audited(kind: str) -> None:
     repeats = 0
     for writes in range(1_000):
         ledger.clear()

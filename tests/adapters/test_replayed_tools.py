@@ -66,7 +66,7 @@ async def test_the_exception_of_a_tool_is_replayed_to_its_framework() -> None:
     assert model.requests[2]["messages"][:3] == model.requests[1]["messages"]
 
 
-async def test_tools_that_wait_for_each_other_do_not_keep_an_approval_back(monkeypatch) -> None:
+async def test_tools_that_wait_for_each_other_do_not_delay_an_approval(monkeypatch) -> None:
     monkeypatch.setattr(sequencer, "PATIENCE_S", 0.1)
     lock = asyncio.Lock()
 
@@ -81,7 +81,7 @@ async def test_tools_that_wait_for_each_other_do_not_keep_an_approval_back(monke
         assert len(p.approvals) == 2
 
 
-async def test_a_tool_of_a_graph_is_not_cut_off_by_its_neighbour_s_approval() -> None:
+async def test_a_graph_tool_is_not_interrupted_by_a_concurrent_tools_approval() -> None:
     ends = []
 
     async def label() -> str:

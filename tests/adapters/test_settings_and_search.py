@@ -110,7 +110,7 @@ async def test_the_settings_of_a_program_reach_the_endpoint(framework: str, api:
     assert {name: server.requests[0].get(name) for name in SENT[api]} == SENT[api]
 
 
-async def test_the_values_of_the_plan_go_first() -> None:
+async def test_the_plans_settings_override_the_programs() -> None:
     plan = {"top_p": 0.1, "reasoning": "high", "extra_body": {"text": {"verbosity": "high"}}}
     body = await sent(
         "responses", plan, settings={"top_p": 0.5, "reasoning_effort": "low", "verbosity": "low"}
@@ -141,7 +141,7 @@ async def test_each_api_gets_the_settings_that_only_it_has() -> None:
         ("responses", {"web_search": {"type": "code_interpreter"}}, "`type`"),
     ],
 )
-async def test_what_cannot_be_obeyed_is_refused_by_name(api: str, arguments: Any, named: str) -> None:
+async def test_unsupported_settings_are_refused_by_name(api: str, arguments: Any, named: str) -> None:
     with endpoint(api) as server:
         async with platform(model(server, api=api, web_search=True), budget={}) as p:
             with pytest.raises(AIPError, match=named):
@@ -200,7 +200,7 @@ USAGE = {"usage": {"input_tokens": 50_000, "output_tokens": 10}}
 
 
 @pytest.mark.parametrize("api", list(SEARCHED))
-async def test_what_a_search_has_read_is_charged_and_the_conversation_goes_on(api: str) -> None:
+async def test_search_tokens_are_charged_and_the_conversation_continues(api: str) -> None:
     with scripted(Reply(SEARCHED[api] | USAGE), FAKES[api](Say("done"))) as server:
         async with platform(model(server, api=api, web_search=True), budget={}) as p:
             first = await p.call("models.writer/a", "chat", messages=HI, web_search={})

@@ -152,14 +152,14 @@ def test_a_sorted_copy_of_a_map_keeps_its_order(version):
     assert list(Attempt(version, Store({BOB: 1, ADA: 2})).restore(record).rows) == [ADA, BOB]
 
 
-def test_a_replay_does_not_remove_what_others_have_added_to_lasting_data():
+def test_a_replay_keeps_what_other_work_added_to_shared_data():
     record = Attempt("aip/v1", Store([BOB])).record(append)
     assert Attempt("aip/v1", Store([BOB, ADA, "Cy's"])).restore(record).rows == [BOB, ADA, "Cy's"]
     with pytest.raises(StepsDiverged, match="other work has added to that"):
         Attempt("aip/v1", Store([BOB, "Cy's"])).restore(record)
 
 
-def test_a_lasting_list_with_only_ones_own_items_is_restored_whole():
+def test_a_long_lived_list_with_only_the_turns_own_items_is_restored_whole():
     store = Store([])
     records = [Attempt("aip/v1", store).record(append) for _ in range(2)]
     assert Attempt("aip/v1", Store([])).restore(records[1]).rows == [ADA, ADA]
@@ -368,7 +368,7 @@ async def test_a_saved_transcript_is_played_with_the_data_of_the_application(des
     assert await play(configured(kind, "desk"), view(log, whole=True)) == 2
 
 
-async def test_what_the_application_adds_between_the_calls_is_neither_recorded_nor_kept(desk):
+async def test_application_changes_between_calls_are_not_recorded(desk):
     def model(request):
         app.store.rows.append(f"diagnosis {len(app.store.rows)}")
         return tool_call("add")

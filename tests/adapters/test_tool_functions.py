@@ -73,7 +73,9 @@ def as_another_tool() -> Any:
 
 
 @pytest.mark.parametrize("app", [code_of_a_model, awaited, in_a_pool, as_another_tool])
-async def test_rules_hold_for_it_and_an_approval_repeats_nothing(app: Any, tmp_path: Path) -> None:
+async def test_rules_apply_to_a_tool_function_and_an_approval_repeats_nothing(
+    app: Any, tmp_path: Path
+) -> None:
     rule = 'rules: [{capability: pay, when: args.order == "B", then: %s}]'
     (tmp_path / "rules.yaml").write_text(rule % "deny")
     async with platform(app(), policy=tmp_path) as p:
@@ -96,7 +98,7 @@ async def test_a_call_that_blocks_the_loop_is_reported() -> None:
         assert reported(p) == [("tool pay", "it is called synchronously on the event loop")]
 
 
-def test_outside_of_a_turn_it_is_the_function() -> None:
+def test_outside_a_turn_a_tool_function_behaves_as_the_plain_function() -> None:
     class Own(StructuredTool):
         pass
 

@@ -74,7 +74,7 @@ async def test_a_step_that_has_waited_begins_with_its_wait_and_so_does_the_call_
     )
 
 
-async def test_calls_are_followed_as_far_as_rights_damage_and_limits_allow(
+async def test_the_tree_follows_calls_until_permissions_damage_or_limits_stop_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with platform(Relay) as running:

@@ -57,9 +57,7 @@ async def of_openai_agents(ctx: aip.Context) -> Any:
 
 
 @pytest.mark.parametrize("program", [of_langchain, of_pydantic_ai_alone, of_openai_agents])
-async def test_a_model_that_no_model_serves_is_reported_once_in_each_turn(
-    vendor: Server, program: Any
-) -> None:
+async def test_an_unserved_model_is_reported_once_per_turn(vendor: Server, program: Any) -> None:
     async def twice(ctx: aip.Context) -> Any:
         return [await program(ctx), await program(ctx)]
 
@@ -70,7 +68,7 @@ async def test_a_model_that_no_model_serves_is_reported_once_in_each_turn(
 
 
 @pytest.mark.parametrize("program", [of_langchain, of_pydantic_ai, of_openai_agents])
-async def test_no_fallback_gets_a_refused_request_out(vendor: Server, program: Any) -> None:
+async def test_no_fallback_sends_a_refused_request(vendor: Server, program: Any) -> None:
     async with platform(running(program), ungoverned="refuse") as p:
         with pytest.raises(UngovernedRefused, match="gpt-4o") as raised:
             await p.call("app/a", "plain")
@@ -80,7 +78,7 @@ async def test_no_fallback_gets_a_refused_request_out(vendor: Server, program: A
         assert (vendor.requests, reported(p)) == ([], [])
 
 
-async def test_a_run_cannot_explain_a_refusal_away() -> None:
+async def test_catching_an_ungoverned_refusal_still_fails_the_turn() -> None:
     def look() -> str:
         try:
             ungoverned(current_turn_limits(), "model small", UNSERVED)
@@ -97,7 +95,7 @@ async def test_a_run_cannot_explain_a_refusal_away() -> None:
         assert [one["is_refused"] for one in transcript(p)["ungoverned"]] == [True]
 
 
-async def test_the_transcript_has_it_once_and_the_replay_ignores_it() -> None:
+async def test_an_ungoverned_call_is_in_the_transcript_once_and_replay_ignores_it() -> None:
     made: list[str] = []
 
     @tool
@@ -151,7 +149,7 @@ async def test_the_reports_of_a_turn_are_bounded() -> None:
         assert max(len(what) for what, _ in reported(p)) == 200
 
 
-def test_a_plan_allows_it_unless_it_refuses() -> None:
+def test_ungoverned_requests_are_allowed_unless_the_plan_refuses_them() -> None:
     plan = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: a}\nagents: {a: {use: 'a:A'}}\n"
     lines = "", "ungoverned: allow", "ungoverned: refuse"
     assert [parse((plan + line).encode(), "p.yaml").refuses_ungoverned for line in lines] == [

@@ -93,7 +93,9 @@ async def test_a_large_request_is_divided_in_order_with_its_settings() -> None:
         ({"given": [[1]], "model": GEMINI}, "tiktoken"),
     ],
 )
-async def test_a_request_without_a_translation_is_refused_by_its_cause(options: Any, named: str) -> None:
+async def test_an_untranslatable_embedding_request_is_refused_with_its_cause(
+    options: Any, named: str
+) -> None:
     with pytest.raises(InvalidPayload, match=named):
         await outcome(lambda _: vectors(**options), search())
 

@@ -300,7 +300,7 @@ PASSING = {
 
 
 @pytest.mark.parametrize("report", PASSING)
-async def test_the_rest_is_reported_or_refused(vendor: Server, report: tuple[str, str]) -> None:
+async def test_other_sdk_requests_are_reported_or_refused(vendor: Server, report: tuple[str, str]) -> None:
     async def program(ctx: aip.Context) -> None:
         await PASSING[report]()
 
@@ -318,7 +318,7 @@ async def test_the_rest_is_reported_or_refused(vendor: Server, report: tuple[str
     ("key", "setting", "answer"),
     [(None, "allow", "of the plan"), ("own", "allow", "from the vendor"), ("own", "refuse", "of the plan")],
 )
-async def test_a_name_alone_takes_no_request_from_a_client_with_its_own_key(
+async def test_a_matching_model_name_alone_does_not_reroute_a_client_with_its_own_key(
     key: str | None, setting: Any, answer: str
 ) -> None:
     program = running(lambda _: hello(openai.AsyncOpenAI(api_key=key), "writer"))

@@ -46,7 +46,7 @@ def test_a_key_is_a_name_that_people_can_read(name: str, key: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "x" * 129, "ä" * 30, "\ud800"])
-def test_what_is_no_name_is_refused(name: str) -> None:
+def test_an_invalid_name_is_refused(name: str) -> None:
     with pytest.raises(UsageError):
         key_of(name)
 

@@ -99,7 +99,7 @@ async def test_a_method_call_waits_for_its_approval(how):
 
 
 @pytest.mark.parametrize("how", IN_PLACE)
-async def test_a_call_that_cannot_wait_is_refused_with_the_cure(how):
+async def test_a_method_call_that_cannot_await_approval_is_refused_with_a_hint(how):
     async with platform(Shop, approver=lambda _: True) as p:
         with pytest.raises(UsageError, match="needs the approval of role:operator") as refused:
             await p.call("shop/a", "cancel_order", usd=900, how=how)
@@ -167,7 +167,7 @@ async def test_a_capability_that_calls_itself_asks_again():
     assert paid == []
 
 
-async def test_a_decorator_above_the_mark_runs_once():
+async def test_a_decorator_above_the_capability_decorator_runs_once():
     entered = []
 
     def logged(method):

@@ -114,20 +114,20 @@ for _ in range(DEPTH_MAX + 1):
     ],
     ids=repr,
 )
-def test_what_has_no_canonical_form_is_refused_and_can_still_be_said(value):
+def test_a_non_canonical_value_is_refused_and_make_canonical_converts_it(value):
     with pytest.raises(NotCanonical):
         canonical({"detail": value})
     assert json.loads(canonical(make_canonical({"detail": value})))
 
 
 @given(data=st.binary(max_size=80))
-def test_bytes_have_one_text_in_base64(data):
+def test_base64_round_trips(data):
     assert from_base64(base64.b64encode(data).decode()) == data
 
 
 @pytest.mark.parametrize(
     "text", ["QQ", "QR==", "QUJ=", "QQ==\n", " QQ==", "QQ==QQ==", "QQ=", "Q-==", "=", "ä"]
 )
-def test_another_spelling_of_the_same_bytes_is_refused(text):
+def test_non_canonical_base64_is_refused(text):
     with pytest.raises(ValueError):
         from_base64(text)

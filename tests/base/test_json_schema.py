@@ -48,7 +48,7 @@ TOO_LONG = "takes too long to check"
     ],
     ids=lambda given: next(iter(given)) if isinstance(given, dict) else "",
 )
-def test_no_schema_holds_the_loop(schema: dict[str, Any], value: Any, said: str) -> None:
+def test_no_schema_blocks_the_event_loop(schema: dict[str, Any], value: Any, said: str) -> None:
     """Without its bound each of these takes minutes, or for ever."""
     try:
         problems = UntrustedSchema(schema, patterns=True).problems(value)
@@ -58,7 +58,7 @@ def test_no_schema_holds_the_loop(schema: dict[str, Any], value: Any, said: str)
     assert said in "".join(problems)
 
 
-def test_a_large_honest_answer_is_checked_to_its_end() -> None:
+def test_a_large_value_is_validated_completely() -> None:
     row = {
         "type": "object",
         "required": ["id"],
@@ -92,7 +92,7 @@ def test_any_number_can_be_checked_for_multiples(value: float, fits: bool) -> No
         ([[0], [False]], True),
     ],
 )
-def test_items_are_equal_as_json_has_it(items: list[Any], unique: bool) -> None:
+def test_unique_items_uses_json_equality(items: list[Any], unique: bool) -> None:
     assert (UntrustedSchema({"uniqueItems": True}).problems(items) == []) is unique
 
 
@@ -114,13 +114,13 @@ def test_items_are_equal_as_json_has_it(items: list[Any], unique: bool) -> None:
         ({"patternProperties": {"^n_": {}}, "additionalProperties": {"type": "null"}}, {"c": None}, True),
     ],
 )
-def test_patterns_hold_where_they_are_asked_for(schema: dict[str, Any], value: Any, fits: bool) -> None:
+def test_patterns_are_checked_only_when_enabled(schema: dict[str, Any], value: Any, fits: bool) -> None:
     assert (UntrustedSchema(schema, patterns=True).problems(value) == []) is fits
     assert UntrustedSchema(schema).problems(value) == []
 
 
 @pytest.mark.parametrize("text", ["(?=a)b", r"(a)\1", "(", "a{1000}{1000}", "x" * 5_000])
-def test_a_pattern_that_cannot_be_checked_is_said_before_anything_is(text: str) -> None:
+def test_an_unusable_pattern_is_refused_when_the_schema_is_loaded(text: str) -> None:
     with pytest.raises(PatternUnusable):
         pattern(text)
     with pytest.raises(SchemaUnusable, match="pattern"):
@@ -138,12 +138,12 @@ def test_a_pattern_that_cannot_be_checked_is_said_before_anything_is(text: str) 
         ("a*|b+?", 2),
     ],
 )
-def test_what_repetitions_make_of_a_pattern_is_counted(text: str, count: int) -> None:
+def test_pattern_state_count_includes_repetitions(text: str, count: int) -> None:
     assert states(text) == count
     assert count < STATES_MAX
 
 
-def test_steps_are_those_of_one_check(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_step_limit_applies_per_validation(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(json_schema, "STEPS_MAX", 150)
     schema = UntrustedSchema({"items": {"type": "integer"}})
     assert [schema.problems([1] * 50) for _ in range(3)] == [[]] * 3

@@ -88,7 +88,7 @@ def test_a_stored_pool_names_a_class_by_its_former_module():
     assert msgspec.msgpack.decode(own, type=PoolSpec).types["a@1"] == "actors:Greeter"
 
 
-def test_every_former_name_leads_to_a_module_or_a_class_of_today():
+def test_every_former_name_resolves_to_a_current_module_or_class():
     for former in former_names.MODULES:
         today = importlib.import_module(former_names.current(former))
         assert importlib.import_module(former) is today

@@ -38,7 +38,7 @@ def test_a_file_that_appears_meanwhile_is_not_replaced(tmp_path: Path) -> None:
     assert (path.read_bytes(), os.listdir(tmp_path)) == (b"theirs", ["key"])
 
 
-def test_a_file_that_fails_half_way_is_not_there(tmp_path: Path) -> None:
+def test_a_failed_write_leaves_no_file(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="half"), private_file(tmp_path / "key") as file:
         file.write(b"half")
         raise ValueError("half")

@@ -30,7 +30,7 @@ def is_stopped(target: str, capability: str) -> bool:
 
 
 @given(NAMES | st.text(max_size=20))
-def test_the_normal_name_is_its_own(name: str) -> None:
+def test_name_normalization_is_idempotent(name: str) -> None:
     assert normal_name(normal_name(name)) == normal_name(name)
     assert identity(normal_name(name)) == identity(name)
     assert len(shortened(name)) <= PUBLISHED_CHARS_MAX
@@ -100,20 +100,20 @@ def test_no_spelling_makes_a_tool_a_capability_of_the_platform() -> None:
         ("tools.my_desk.get-sum", "get-sum", False),
     ],
 )
-def test_may_names_a_tool_in_any_spelling_and_its_agent_in_one(
+def test_may_matches_a_tool_in_any_spelling_and_its_agent_exactly(
     pattern: str, called: str, allowed: bool
 ) -> None:
     narrowed = Credential(Claims("user:ada"), may=(frozenset({pattern}),))
     assert narrowed.allows({"tools.my-desk"}, called, by_agent=True) is allowed
 
 
-def test_may_names_a_connector_in_one_spelling() -> None:
+def test_may_matches_a_connector_name_exactly() -> None:
     narrowed = Credential(Claims("user:ada"), may=(frozenset({"effects.my-api"}),))
     assert narrowed.allows_connector("my-api")
     assert not narrowed.allows_connector("my_api")
 
 
-def test_a_model_gets_a_tool_that_is_named_as_its_server_does() -> None:
+def test_a_tool_reference_may_use_the_servers_spelling() -> None:
     described = {"capabilities": {"get_sum": {}, "get_sums": {}}}
     assert chosen(Reference.parse("tools.desk.get-sum"), described) == [("tools.desk", "get_sum", {})]
 

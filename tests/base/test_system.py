@@ -130,7 +130,9 @@ def test_a_process_is_read_until_it_has_ended(child: subprocess.Popen[bytes]) ->
 
 
 @pytest.mark.usefixtures("macos")
-def test_a_process_that_psutil_fails_to_read_is_not_ours(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_process_that_psutil_cannot_read_is_not_owned_by_the_platform(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def fails(_: psutil.Process) -> None:
         raise SystemError("<built-in function proc_environ> returned a result with an exception set")
 
@@ -237,7 +239,7 @@ REFUSED: dict[str, Callable[[Home], object]] = {
 
 @pytest.mark.usefixtures("macos")
 @pytest.mark.parametrize("feature", REFUSED)
-def test_a_feature_of_linux_is_refused_with_a_way_out(feature: str, tmp_path: Path) -> None:
+def test_a_linux_only_feature_is_refused_on_macos_with_a_hint(feature: str, tmp_path: Path) -> None:
     with pytest.raises(Unavailable, match="cannot be used on macOS, only on Linux") as refusal:
         REFUSED[feature](Home(tmp_path))
     assert "; or run AIP on Linux" in refusal.value.hint
@@ -289,7 +291,7 @@ def test_a_memory_does_not_open_one_whose_name_differs_in_case(tmp_path: Path) -
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="a Mac's disk ignores case")
-def test_names_that_differ_in_case_are_two_where_the_disk_tells_them_apart(tmp_path: Path) -> None:
+def test_names_that_differ_in_case_are_distinct_on_a_case_sensitive_disk(tmp_path: Path) -> None:
     (tmp_path / "TOKEN").touch()
     assert system.other_spelling(tmp_path / "token") == ""
     (tmp_path / "token").touch()

@@ -27,7 +27,9 @@ POST = b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\n\r\nabc"
         [bytes([byte]) for byte in POST * 3],
     ],
 )
-def test_the_sink_notes_each_request_once_however_its_bytes_come(parts: list[bytes], tmp_path: Path) -> None:
+def test_the_sink_records_each_request_once_however_its_bytes_are_split(
+    parts: list[bytes], tmp_path: Path
+) -> None:
     words = sink.page(tmp_path / "page")
     requests = sink.Requests(words)
     answers = sum(requests.received(part, moment) for moment, part in enumerate(parts, 1))
@@ -35,7 +37,7 @@ def test_the_sink_notes_each_request_once_however_its_bytes_come(parts: list[byt
     assert 1 == words[1] <= words[2] <= words[3] <= len(parts)
 
 
-def test_an_arrival_is_when_the_kernel_had_it_however_late_the_sink_reads_it() -> None:
+def test_arrival_time_is_the_kernel_timestamp() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         client = socket.create_connection(server.getsockname())
         served, _ = server.accept()
@@ -63,7 +65,7 @@ def test_a_pause_between_the_two_clocks_does_not_move_an_arrival(monkeypatch: py
     assert sink.moment_ns([(socket.SOL_SOCKET, sink.SO_TIMESTAMPNS, sink._TIMESPEC.pack(7, 900))]) == 900
 
 
-def test_the_floor_posts_what_the_connector_would(tmp_path: Path) -> None:
+def test_the_bare_http_baseline_posts_to_the_sink(tmp_path: Path) -> None:
     with kill._sink(tmp_path / "page") as (port, words):
         found = bare_http.post(port, 0.1)
         assert found.per_s > 0
@@ -73,7 +75,7 @@ def test_the_floor_posts_what_the_connector_would(tmp_path: Path) -> None:
             time.sleep(0.01)
 
 
-def test_what_came_after_a_moment_is_found_from_the_newest_back(tmp_path: Path) -> None:
+def test_arrivals_after_a_moment_are_listed_newest_first(tmp_path: Path) -> None:
     words = sink.page(tmp_path / "page")
     for index, moment in enumerate([10, 20, 30, 40], 1):
         words[index] = moment
@@ -83,7 +85,7 @@ def test_what_came_after_a_moment_is_found_from_the_newest_back(tmp_path: Path) 
     assert kill._after(words, 5) == [40, 30, 20, 10]
 
 
-def test_the_sink_answers_in_a_process_of_its_own_and_its_page_is_seen_here(tmp_path: Path) -> None:
+def test_the_sink_runs_in_its_own_process_and_shares_its_counters(tmp_path: Path) -> None:
     import http.client
 
     with kill._sink(tmp_path / "page") as (port, words):
@@ -95,7 +97,7 @@ def test_the_sink_answers_in_a_process_of_its_own_and_its_page_is_seen_here(tmp_
         assert words[0] == 3
 
 
-def test_its_plan_and_its_connectors_can_be_read() -> None:
+def test_the_kill_benchmarks_plan_and_connectors_parse() -> None:
     text = kill.PLAN.format(
         density=10, agents=10, per_s=5, each=1, folder="/tmp/x", url="http://127.0.0.1:1/"
     )
@@ -107,7 +109,7 @@ def heard(way: str, late_ms: float, *, named: bool = False) -> kill.Heard:
     return kill.Heard(way, 1.0, late_ms, int(late_ms > 0), 7, named)
 
 
-def test_rows_tell_the_worst_of_few_orders_and_do_not_count_a_gateway_that_was_named() -> None:
+def test_rows_report_the_worst_order_and_exclude_a_gateway_reported_as_unresponsive() -> None:
     orders = [heard(way, late) for way in kill.WAYS for late in (0.0, 2.0, 4.0)]
     orders.append(heard("the gateway is frozen", 900.0, named=True))
     tally = {"offered": 100, "done": 20, "refused.killed": 80}

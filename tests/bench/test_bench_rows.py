@@ -51,7 +51,7 @@ def test_a_row_without_a_reference_has_no_ratio() -> None:
     assert plain["reference"] is plain["reference_value"] is plain["ratio"] is None
 
 
-def test_the_goal_is_judged_on_what_was_measured_and_not_on_its_four_digits() -> None:
+def test_a_goal_is_judged_on_the_unrounded_value() -> None:
     assert Row("b", "r", 40.0001, "us", goal=40.0).plain()["met"] is False
 
 
@@ -87,7 +87,7 @@ def test_only_the_paid_plan_has_a_budget() -> None:
 
 
 @pytest.mark.parametrize("steps", [3, 10])
-def test_a_chain_is_a_chain_and_a_fan_opens_and_closes(steps: int) -> None:
+def test_chain_and_fan_plans_have_the_expected_dependencies(steps: int) -> None:
     chain = [task.needs for task in parse(durable.chain(steps).encode(), "plan.yaml").tasks.values()]
     assert chain == [(), *((f"t{number}",) for number in range(steps - 1))]
     fan = [task.needs for task in parse(durable.fan(steps).encode(), "plan.yaml").tasks.values()]
@@ -95,7 +95,7 @@ def test_a_chain_is_a_chain_and_a_fan_opens_and_closes(steps: int) -> None:
     assert fan == [(), *([("t0",)] * (steps - 2)), middle]
 
 
-async def test_asking_is_counted_whole_one_by_one_and_at_once() -> None:
+async def test_sequential_and_concurrent_asks_send_every_request() -> None:
     asked: list[int] = []
     floor = QueueActor()
 
@@ -111,7 +111,7 @@ async def test_asking_is_counted_whole_one_by_one_and_at_once() -> None:
     assert many["per_s"] > 0
 
 
-async def test_many_at_once_are_really_at_once() -> None:
+async def test_concurrent_asks_overlap() -> None:
     at_work = most = 0
 
     async def ask_it(_: int) -> None:
@@ -125,7 +125,7 @@ async def test_many_at_once_are_really_at_once() -> None:
     assert most > 100
 
 
-def test_the_floors_of_durable_plans_write_what_they_say(tmp_path: Path) -> None:
+def test_the_durable_baselines_write_their_records(tmp_path: Path) -> None:
     assert durable.sync_floor_s(tmp_path / "floor", 20) > 0
     assert (tmp_path / "floor").stat().st_size == 20 * len(durable.RECORD)
     assert durable.sqlite_floor_s(tmp_path / "floor.db", 20) > 0
@@ -141,7 +141,7 @@ def _theirs(measure: str, *values: float) -> dict[str, Any]:
     return {"measure": measure, "values": list(values), "unit": "s", "version": "1.0", "note": "n"}
 
 
-def test_a_peer_stands_beside_our_row_of_the_same_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_peer_is_compared_with_the_matching_aip_row(monkeypatch: pytest.MonkeyPatch) -> None:
     peer = peers.Peer("P", "p.py", (), {"x": peers.Beside("ours", 1.0), "y": peers.Beside("not ours")})
     monkeypatch.setattr(peers, "measure", lambda _: [_theirs("x", 4.0, 2.0, 3.0), _theirs("y", 1.0)])
     (row,) = peers.rows(peer, [Row("plans", "ours", 1.5, "s"), Row("plans", "another", 9.0, "s")])
@@ -160,7 +160,7 @@ def test_a_peer_that_cannot_run_is_a_row_that_says_so(monkeypatch: pytest.Monkey
     assert "no such package" in row.row
 
 
-def test_every_peer_has_its_script_and_pins_what_it_needs() -> None:
+def test_every_peer_has_a_script_and_a_pinned_requirement() -> None:
     for peer in (one for part in peers.PEERS.values() for one in part):
         assert (peers.SCRIPTS / peer.script).is_file()
         assert "==" in peer.requirements[0]
@@ -188,13 +188,13 @@ def test_every_peers_measure_names_a_row_that_the_benchmarks_make() -> None:
 
 
 @pytest.mark.parametrize("bench", ["plans", "runs", "loop", "memory"])
-def test_peers_stand_only_beside_what_a_client_of_ours_sees(bench: str) -> None:
+def test_peers_are_compared_only_with_client_side_rows(bench: str) -> None:
     named = {beside.row for peer in peers.PEERS[bench] for beside in peer.beside.values()}
     assert named
     assert [row for row in named if "as the client sees it" not in row] == []
 
 
-def test_the_time_of_the_client_stands_beside_a_peer_and_not_that_of_the_journal(
+def test_a_peer_is_compared_with_client_time_not_journal_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     run = durable.Run({"accepted_at_s": 1.0, "finished_at_s": 1.5}, 2.0, 0.1, 0.0)
@@ -204,7 +204,9 @@ def test_the_time_of_the_client_stands_beside_a_peer_and_not_that_of_the_journal
     assert (row.value, row.plain()["ratio"], row.plain()["met"]) == (2.0, 1.25, False)
 
 
-def test_a_first_and_a_repeated_submission_each_stand_beside_a_peer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_first_and_repeated_submissions_are_each_compared_with_a_peer(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     first, again = ([durable.Run({"accepted_at_s": 1, "finished_at_s": 1.5}, s, 0.1, 0)] for s in (1.0, 0.7))
     ours = [
         *durable._rows("fan", 1_000, first, {"a": 1.0, "b": 1.0}),
@@ -214,7 +216,7 @@ def test_a_first_and_a_repeated_submission_each_stand_beside_a_peer(monkeypatch:
     assert [(row.value, row.goal) for row in peers.rows(peers.RESTATE, ours)] == [(1.0, 0.8), (0.7, 0.8)]
 
 
-def test_aip_and_its_peers_take_turns_and_a_peer_that_fails_is_asked_no_more(
+def test_aip_and_peers_alternate_and_a_failed_peer_is_skipped(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     order: list[str] = []

@@ -29,7 +29,7 @@ def test_the_paragraphs_of_all_questions_are_pooled(tmp_path: Path, as_lines: bo
     assert found.asked == [("one?", {1}), ("two?", {1, 2})]
 
 
-def test_conversations_are_measured_beside_bm25_in_their_halves(tmp_path: Path) -> None:
+def test_conversations_are_measured_against_bm25_in_halves(tmp_path: Path) -> None:
     turn = {"clean_text": "I sail", "speaker": "Ada", "date_time": "02.01.1970, 00:00:01", "dia_id": "D1:1"}
     asked = [{"question": "Who sails?", "evidence": [evidence]} for evidence in ("D1:1; D1:7", "D9:9")]
     for number in (1, 2, 3):

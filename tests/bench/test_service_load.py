@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
 @pytest.mark.parametrize("crowd", [300, pytest.param(10_000, marks=pytest.mark.nightly)])
 @pytest.mark.timeout(1_800)
-def test_all_of_a_crowd_are_answered_and_so_are_urgent_requests(crowd):
+def test_many_concurrent_users_and_urgent_requests_are_all_answered(crowd):
     with stage() as platform:
         rate, *rows = service_load.rows(platform, crowd=crowd, step_s=1.0, steps_max=1)
     assert rate.note.endswith(" ms"), rate.note

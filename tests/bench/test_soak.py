@@ -46,7 +46,7 @@ def with_disk(sample: Sample, part: str, size_bytes: float) -> Sample:
     return replace(sample, disk_bytes={**sample.disk_bytes, part: int(size_bytes)})
 
 
-def test_a_platform_whose_audit_log_alone_grows_is_level() -> None:
+def test_audit_log_growth_alone_is_no_leak() -> None:
     assert growing(hour()) == set()
 
 
@@ -62,7 +62,7 @@ def test_the_compression_of_the_audit_log_neither_is_nor_hides_a_leak(
     assert growing(hour(compressed)) == found
 
 
-def test_growth_in_the_first_quarter_and_a_journal_between_snapshots_are_level() -> None:
+def test_warm_up_growth_and_journal_growth_between_snapshots_are_no_leak() -> None:
     assert growing(hour(lambda one: with_root(one, anonymous_bytes=min(one.operations, 900) * MIB))) == set()
     assert growing(hour(lambda one: with_disk(one, "state/shard", one.at_s % 700 * MIB))) == set()
 
@@ -121,7 +121,7 @@ def test_the_broker_may_grow_by_the_messages_that_it_has_to_keep(each_bytes: int
     assert growing(hour(change)) == found
 
 
-def test_a_process_that_restarts_does_not_pass_as_level() -> None:
+def test_an_unexpected_process_restart_is_reported() -> None:
     quarters = hour(lambda one: replace(one, processes={1 if one.at_s < 2_000 else 3: ROOT, 2: RAY}))
     assert quarters.ended(lambda name: False, killed=()) == ["orchestrator"]
     assert quarters.ended(lambda name: False, killed={1}) == []
@@ -195,7 +195,7 @@ def child() -> Iterator[subprocess.Popen[bytes]]:
         process.kill()
 
 
-def test_a_process_that_stays_frozen_is_found_and_let_go(child: subprocess.Popen[bytes]) -> None:
+def test_a_process_that_stays_frozen_is_reported_and_resumed(child: subprocess.Popen[bytes]) -> None:
     assert freeze([psutil.Process(child.pid)], within_s=0.1) is None
     assert child.communicate(b"thawed\n")[0] == b"thawed\n"
 

@@ -47,7 +47,7 @@ def wait(platform: Double, home: Home, *messages: Json) -> None:
     platform.waiting = list(messages)
 
 
-def test_gates_messages_and_budgets_are_one_list_with_my_own_first(home: Home) -> None:
+def test_gates_messages_and_budgets_are_one_list_with_the_users_own_first(home: Home) -> None:
     def gate(task: str, *approvers: str) -> Json:
         return {"task": task, "question": "?", "approvers": list(approvers), "expires_at_s": None}
 
@@ -72,7 +72,7 @@ def test_gates_messages_and_budgets_are_one_list_with_my_own_first(home: Home) -
     assert (rows[0]["question"], rows[1]["requested_by"]) == ("Refund this?", "user:ada")
 
 
-def test_a_long_list_is_cut_and_says_so(typed: Type, platform: Double, home: Home) -> None:
+def test_a_long_list_is_truncated_with_a_notice(typed: Type, platform: Double, home: Home) -> None:
     wait(
         platform,
         home,

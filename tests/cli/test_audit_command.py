@@ -143,7 +143,7 @@ def test_an_until_before_since_is_a_usage_error(log: Log, typed: Type) -> None:
     assert typed("audit query --since 1h --until 2h").exit_code == 2
 
 
-def test_following_goes_on_in_the_new_file_when_the_log_is_sealed(home: Home) -> None:
+def test_following_continues_after_segment_rotation(home: Home) -> None:
     log = Log(home)
     growing = LogReader.from_end(log.path)
     log.say(("before", "x", {})).seal().say(("after", "x", {}))
@@ -263,7 +263,7 @@ def test_a_witness_follows_a_log_and_its_checkpoint_serves_to_verify(
     assert typed("audit", "verify", *trusted, "--checkpoint", second["checkpoint"]).exit_code == 0
 
 
-def test_one_root_and_its_key_vouch_for_the_logs_of_many_platforms(tmp_path: Path, typed: Type) -> None:
+def test_one_signed_root_covers_the_logs_of_many_platforms(tmp_path: Path, typed: Type) -> None:
     logs = [Log(Home(tmp_path / name)) for name in ("berlin", "zurich")]
     signers = [signed_note.Signer(f"aip.test/{number}", bytes([number] * 32)) for number in range(2)]
     for log, signer in zip(logs, signers, strict=True):
@@ -416,7 +416,7 @@ def test_a_report_explains_a_missing_checkpoint(home: Home, typed: Type) -> None
     )
 
 
-def test_a_report_with_another_ending_is_a_usage_error(log: Log, typed: Type, tmp_path: Path) -> None:
+def test_a_report_with_an_unknown_extension_is_a_usage_error(log: Log, typed: Type, tmp_path: Path) -> None:
     assert typed("audit", "report", "--for", "soc2", "--out", str(tmp_path / "x.pdf")).exit_code == 2
 
 

@@ -129,7 +129,7 @@ def test_an_export_with_personal_values_is_valid(log: Path, typed: Type, tmp_pat
 
 
 @pytest.mark.usefixtures("down")
-def test_a_person_is_erased_under_every_spelling_and_nobody_else(
+def test_erasure_covers_every_spelling_of_a_person_and_no_other_person(
     home: Home, log: Path, vault: Vault, typed: Type
 ) -> None:
     writer = writer_of(home)

@@ -122,7 +122,7 @@ def test_approvals_of_work_from_the_backup_warn(old: Path, file: Path, new: Path
     assert warned(Home(new), time.time(), "Pay?") == warned(Home(old), accepted_at_s, "Pay?") == "Pay?"
 
 
-def test_permissions_are_the_owners_and_times_stay(old: Path, file: Path, new: Path) -> None:
+def test_restored_files_get_safe_permissions_and_keep_their_times(old: Path, file: Path, new: Path) -> None:
     (old / "keys/audit.key").chmod(0o660)  # As a volume of Kubernetes leaves it.
     bundle = next((old / "code").glob("*/")).relative_to(old)
     typed(old, "backup", file)
@@ -190,7 +190,7 @@ def test_a_backup_without_keys_has_none_and_the_log_continues(old: Path, file: P
     assert not list((new / "state").glob("witness-*"))
 
 
-def test_keys_and_settings_that_were_brought_first_stay(old: Path, file: Path, new: Path) -> None:
+def test_restore_keeps_existing_keys_and_settings(old: Path, file: Path, new: Path) -> None:
     keys = typed(old, "backup", file, "--without-keys")["keys_left_out"]
     for path in keys:
         (new / path).parent.mkdir(parents=True, exist_ok=True)
@@ -248,7 +248,9 @@ def test_a_backup_goes_through_a_pipe_and_may_be_unpacked(old: Path, file: Path,
     assert not new.parent.exists()
 
 
-def test_wrong_places_are_refused(old: Path, intact: Path, tmp_path: Path, new: Path) -> None:
+def test_invalid_backup_and_restore_paths_are_refused(
+    old: Path, intact: Path, tmp_path: Path, new: Path
+) -> None:
     before = files_in(old)
     assert "--force" in typed(old, "backup", intact, code=2)
     assert "inside the data directory" in typed(old, "backup", old / "backup", code=2)

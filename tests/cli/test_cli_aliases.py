@@ -40,7 +40,7 @@ MEANT = {
 
 
 @pytest.mark.parametrize(("typed", "meant"), MEANT.items())
-def test_words_of_other_command_lines_are_understood(typed: str, meant: str) -> None:
+def test_aliases_from_other_clis_are_resolved(typed: str, meant: str) -> None:
     words = command.resolve_aliases(aip.commands, typed.split())
     group = getattr(aip.commands.get(words[0]), "commands", {})
     if len(words) > 1 and words[0] != "kill":

@@ -83,7 +83,7 @@ def test_an_invalid_line_names_the_log(writer: Writer, harm: bytes) -> None:
         list(LogReader(writer.path).new())
 
 
-def test_a_log_that_became_shorter_was_rewritten(writer: Writer) -> None:
+def test_a_log_that_became_shorter_raises_corrupt(writer: Writer) -> None:
     writer.write("a", "b")
     log = LogReader(writer.path)
     assert kinds(log) == ["a", "b"]

@@ -77,7 +77,7 @@ def test_every_command_has_an_example(path: str, typed: Type) -> None:
 
 
 @pytest.mark.parametrize("path", [path for path, command in COMMANDS.items() if isinstance(command, Command)])
-def test_every_example_in_the_help_can_be_typed(path: str) -> None:
+def test_every_help_example_parses(path: str) -> None:
     command = COMMANDS[path]
     assert isinstance(command, Command)
     for example in command.examples:
@@ -87,7 +87,7 @@ def test_every_example_in_the_help_can_be_typed(path: str) -> None:
         command.make_context(name[-1], words[len(name) :])
 
 
-def test_help_is_quick_since_it_imports_neither_ray_nor_what_a_screen_needs() -> None:
+def test_help_imports_no_heavy_modules() -> None:
     heavy = "ray pydantic yaml cel networkx psutil rich asyncio"
     code = f"import sys, aip.cli.main; print([name for name in {heavy.split()} if name in sys.modules])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
@@ -144,7 +144,7 @@ def test_an_error_has_a_message_a_code_and_a_next_step(typed: Type, platform: Do
     ]
 
 
-def test_the_same_error_is_one_json_object_for_a_program(typed: Type, platform: Double) -> None:
+def test_an_error_is_one_json_object_in_json_output(typed: Type, platform: Double) -> None:
     platform.up = False
     told = one_json(typed("agents list -o ndjson").stderr)
     assert told["error"]["code"] == "platform.unavailable"
@@ -163,7 +163,7 @@ def test_a_defect_is_not_reported_as_a_failed_run(typed: Type, platform: Double)
 # init and plans
 
 
-def test_init_writes_a_plan_that_checks(hello: Path, typed: Type) -> None:
+def test_init_writes_a_valid_plan(hello: Path, typed: Type) -> None:
     result = typed("plan", "check", str(hello))
     assert result.exit_code == 0, result.output
     assert result.stdout == "hello: 2 tasks, 1 agent, longest chain 2: no problem found\n"
@@ -225,7 +225,7 @@ def test_a_wrong_plan_is_a_list_of_problems_for_a_program(hello: Path, typed: Ty
     ] * 2
 
 
-def test_a_call_that_no_agent_can_take_is_found_before_the_run(hello: Path, typed: Type) -> None:
+def test_an_unknown_capability_is_found_before_the_run(hello: Path, typed: Type) -> None:
     hello.write_text(hello.read_text().replace("capability: greet", "capability: great"))
     result = typed("plan", "check", str(hello))
     assert result.exit_code == 3
@@ -337,7 +337,7 @@ RESTS: list[tuple[dict[str, Any], int, str]] = [
 
 
 @pytest.mark.parametrize(("view", "code", "words"), RESTS, ids=lambda value: str(value)[:40])
-def test_submit_ends_as_its_run_does(
+def test_submit_exit_code_follows_the_runs_outcome(
     view: dict[str, Any], code: int, words: str, hello: Path, typed: Type, platform: Double
 ) -> None:
     platform.next_views = [run_view("r-new", "running"), view]
@@ -585,7 +585,7 @@ def test_a_person_can_control_a_run(words: str, act: tuple[Any, ...], typed: Typ
 
 
 @pytest.mark.usefixtures("three_runs")
-def test_a_task_that_the_run_does_not_have_is_named_with_those_it_has(typed: Type) -> None:
+def test_an_unknown_task_error_lists_the_runs_tasks(typed: Type) -> None:
     for words in ("retry last/raed", "logs last/raed", "approve last/raed"):
         result = typed(words)
         assert result.exit_code == 2
@@ -605,7 +605,7 @@ GATES = [{"task": name, "question": "?", "approvers": [], "expires_at_s": None} 
         ("approve last/read", GATES, 2),
     ],
 )
-def test_a_question_is_answered_by_name_or_where_there_is_only_one(
+def test_a_gate_is_decided_by_name_or_as_the_only_one(
     words: str, gates: list[Any], outcome: Any, typed: Type, platform: Double
 ) -> None:
     platform.views = {
@@ -738,7 +738,7 @@ def test_up_takes_a_range_of_nodes_for_the_autoscaler(typed: Type, platform: Dou
     assert platform.started == [{"options": wanted}]
 
 
-def test_up_joins_a_ray_as_it_is(typed: Type, platform: Double) -> None:
+def test_up_joins_an_existing_ray_cluster(typed: Type, platform: Double) -> None:
     platform.up = False
     assert typed("up --address 127.0.0.1:6379").exit_code == 0
     assert platform.started == [{"options": LaunchOptions(address="127.0.0.1:6379")}]
@@ -854,7 +854,7 @@ def test_a_missing_audit_log_is_an_error(typed: Type) -> None:
 # About
 
 
-def test_the_version_is_data(typed: Type) -> None:
+def test_the_version_is_printed_as_text_or_json(typed: Type) -> None:
     assert typed("version").stdout.startswith("aip 0.1.0\n")
     assert set(one_json(typed("version -o json").stdout)) >= {"aip", "python", "ray"}
 

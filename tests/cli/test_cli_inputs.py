@@ -44,7 +44,9 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ("v", "[1, 2]", "[1, 2]"),
     ],
 )
-def test_the_ending_of_a_file_selects_its_format(name: str, content: str, value: Any, folder: Path) -> None:
+def test_the_extension_of_a_file_selects_its_format(
+    name: str, content: str, value: Any, folder: Path
+) -> None:
     (folder / name).write_text(content)
     assert collect_inputs([("x", f"@{name}")]) == {"x": value}
     assert collect_inputs([("x", f"@{folder / name}")]) == {"x": value}
@@ -125,7 +127,7 @@ def test_an_agent_is_called_with_the_content_of_a_file(
 
 @pytest.mark.parametrize("name", ["rows.json", "rows.yaml"])
 @pytest.mark.parametrize("content", [b"", b" \r\n", b"\xef\xbb\xbf"])
-def test_an_empty_file_of_data_is_said_to_be_empty(tmp_path: Path, name: str, content: bytes) -> None:
+def test_an_empty_data_file_is_reported_as_empty(tmp_path: Path, name: str, content: bytes) -> None:
     (tmp_path / name).write_bytes(content)
     with pytest.raises(UsageError, match=f"{name} is empty") as caught:
         collect_inputs([("rows", f"@{tmp_path / name}")])

@@ -76,7 +76,7 @@ def test_without_a_terminal_the_question_is_the_error(typed: Type, platform: Dou
     assert call(typed, platform, question, "--answer", "table=1", "--answer", "table=2").exit_code == 2
 
 
-def test_an_agent_learns_the_folder_and_gets_no_model(
+def test_the_cli_answers_roots_with_the_folder_and_sampling_with_null(
     typed: Type, platform: Double, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

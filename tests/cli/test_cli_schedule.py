@@ -110,7 +110,7 @@ def test_the_options_list_all_rules_of_schedules() -> None:
     assert set(options["catch_up"].type.choices) == set(CatchUp)
 
 
-def test_a_schedule_is_named_after_its_plan_and_says_when_it_comes(report: Json) -> None:
+def test_a_schedule_is_named_after_its_plan_and_lists_its_next_times(report: Json) -> None:
     assert (report["name"], report["state"], report["overlap"]) == ("report", "active", "skip")
     assert report["next"][0]["at"] == "2027-01-18T09:00:00+01:00"  # The next Monday.
     assert len(report["next"]) == 5

@@ -99,7 +99,7 @@ def test_a_vote_on_many_items_shows_its_decisions(votes: dict[str, Any], told: s
     assert drawn(view, width=120)[1].endswith(f"12/14, 2 failed  {told}".rstrip())
 
 
-def test_a_run_at_work_is_one_picture_of_80_columns() -> None:
+def test_a_running_run_is_drawn_in_80_columns() -> None:
     assert drawn(ALL_STATES) == [
         "market-report  r-1  running  42 s  6/11 tasks",
         "* ✓ find       4.2 s  reader",
@@ -201,13 +201,13 @@ def test_without_a_terminal_only_changes_are_printed() -> None:
     assert changes(at(1), held) == ["ask asks: Publish this report? (aip approve r-1/ask)", "run r-1 held"]
 
 
-def test_a_frame_that_was_cut_says_so() -> None:
+def test_a_truncated_line_ends_with_an_ellipsis() -> None:
     assert drawn(run_view(tasks={"read": task("running", progress={"text": "y" * 200})}), width=60)[
         1
     ].endswith("yy…")
 
 
-def test_a_view_of_another_version_is_read_as_far_as_it_goes() -> None:
+def test_a_view_with_unknown_fields_and_states_is_still_drawn() -> None:
     assert drawn(
         {"run": "r-1", "state": "dreaming", "tasks": {"a": {"state": "new", "surprise": 1}}, "more": {}}
     ) == [

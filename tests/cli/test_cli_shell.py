@@ -80,11 +80,11 @@ def test_the_tab_key_in_bash_completes_commands_runs_tasks_and_choices(
     assert asked.split() == offers
 
 
-def test_zsh_takes_the_script_and_asks_it_for_aip(folder: Path) -> None:
+def test_zsh_registers_the_completion_function(folder: Path) -> None:
     assert shell(folder, "zsh", "-f", "-c", ZSH).strip() == "_aip_completion"
 
 
-def test_what_the_script_of_zsh_asks_is_answered(folder: Path) -> None:
+def test_a_zsh_completion_request_is_answered(folder: Path) -> None:
     """The request is the script's own, whether or not a zsh is here to make it."""
     asked = {"COMP_WORDS": "aip run show r-0", "COMP_CWORD": "3", "_AIP_COMPLETE": "zsh_complete"}
     assert all(f"{name}=" in shell(folder, "aip", "completion", "zsh") for name in asked)

@@ -28,12 +28,12 @@ def acts(char: str) -> bool:
 
 
 @given(HOSTILE)
-def test_no_character_of_a_line_acts_on_a_terminal(stranger: str) -> None:
+def test_a_line_has_no_control_characters(stranger: str) -> None:
     assert not [char for char in text.line(stranger) if acts(char)]
 
 
 @given(HOSTILE)
-def test_a_block_keeps_its_lines_and_nothing_else_that_acts(stranger: str) -> None:
+def test_a_block_has_no_control_characters_but_newlines(stranger: str) -> None:
     assert not [char for char in text.block(stranger) if acts(char) and char != "\n"]
 
 

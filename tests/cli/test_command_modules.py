@@ -32,7 +32,7 @@ def test_the_check_of_a_plan_imports_only_what_it_uses(tmp_path: Path) -> None:
     check_imports("aip plan check", imported, ["yaml"])
 
 
-def test_the_list_of_commands_says_what_their_own_help_says() -> None:
+def test_the_command_list_matches_each_commands_short_help() -> None:
     assert isinstance(aip, Root)
     for section in aip.sections.values():
         for name, listed in section.items():

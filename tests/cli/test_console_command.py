@@ -65,13 +65,13 @@ def test_without_a_browser_the_link_with_its_code_is_printed(
     assert opened == []
 
 
-def test_it_opens_at_the_chat_with_an_agent(typed: Type, opened: list[str]) -> None:
+def test_console_chat_option_opens_the_chat_with_an_agent(typed: Type, opened: list[str]) -> None:
     typed("console --chat desk.support")
     assert "not at both" in typed("console last --chat desk.support").output
     assert [link.partition("#")[0] for link in opened] == ["http://127.0.0.1:8700/console?chat=desk.support"]
 
 
-def test_a_gateway_elsewhere_gives_the_code_itself() -> None:
+def test_a_remote_gateway_issues_the_console_code() -> None:
     def gateway(request: httpx2.Request) -> httpx2.Response:
         assert (request.method, request.url.path) == ("POST", "/v1/console/codes")
         return httpx2.Response(201, json={"code": "0_1"})
@@ -80,7 +80,7 @@ def test_a_gateway_elsewhere_gives_the_code_itself() -> None:
         assert remote.console_code() == "0_1"
 
 
-def test_it_uses_the_gateway_of_a_running_aip_dev(
+def test_console_uses_the_gateway_of_a_running_aip_dev(
     home: Home, typed: Type, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(serving, "read", lambda home: None)

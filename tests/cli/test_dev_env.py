@@ -39,7 +39,7 @@ def test_a_quoted_value_is_read_as_saved(
     "line",
     ["A: sesame", 'A="sesame', "A=“sesame”", "A=sesame\u200b", "sesame", "$env:A=sesame", "A=${sesame}"],
 )
-def test_a_wrong_line_is_named_by_its_number_alone(tmp_path: Path, line: str) -> None:
+def test_an_invalid_line_is_reported_by_number_without_its_content(tmp_path: Path, line: str) -> None:
     (tmp_path / ".env").write_text(f"B=1\n\n{line}\nC=2")
     found = read_env(tmp_path)
     (problem,) = found.problems

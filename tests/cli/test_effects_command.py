@@ -108,7 +108,7 @@ def test_reload_brings_the_file_into_force_and_starts_the_gateway_for_it(
     assert gateway.runs
 
 
-def test_a_file_that_is_invalid_is_refused_with_every_problem_and_what_is_in_force_stays(
+def test_an_invalid_file_is_refused_with_all_problems_and_the_active_config_stays(
     typed: Type, platform: Double, home: Home, file: Path
 ) -> None:
     gateway = running(platform, home)
@@ -193,7 +193,7 @@ def test_effects_in_doubt_are_listed_without_a_platform(typed: Type, platform: D
     assert [(row["agent"], row["key"]) for row in rows] == [("clerk/1", "tickets:b")]
 
 
-def test_an_effect_is_resolved_only_by_a_clear_word(typed: Type, platform: Double) -> None:
+def test_resolving_an_effect_needs_unambiguous_options(typed: Type, platform: Double) -> None:
     for unclear in ("", "--happened --not-happened", "--happened --result paid"):
         assert typed(f"effects resolve e-1 {unclear}").exit_code == 2
     assert "effects resolve e-1" in typed("approve e-1 --deny").stderr

@@ -76,7 +76,7 @@ def test_the_errors_of_a_dead_ray_are_logged_before_its_folder_goes(tmp_path: Pa
     assert list(last_words(record)) == ["raylet: out of memory \ufffd"]
 
 
-def test_a_gateway_returns_with_its_options_and_the_present_settings(
+def test_a_gateway_reopens_with_its_options_and_the_current_settings(
     home: Home, deployed: list[serving.Deployment]
 ) -> None:
     assert opening.reopen_gateway(home) == ""
@@ -103,7 +103,7 @@ def test_a_gateway_can_be_closed_while_no_platform_runs(
         ('{"endpoint": ', "cannot be read"),
     ],
 )
-def test_a_gateway_that_cannot_return_is_reported_and_never_opens_without_its_tls(
+def test_a_gateway_that_cannot_reopen_is_reported_and_never_opens_without_tls(
     home: Home,
     deployed: list[serving.Deployment],
     capsys: pytest.CaptureFixture[str],

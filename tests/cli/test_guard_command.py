@@ -52,7 +52,7 @@ def test_a_wrong_option_starts_nothing(tmp_path, words, said):
     assert not Home(tmp_path).platform.exists()
 
 
-def test_options_of_the_program_are_not_ours():
+def test_options_after_the_double_dash_belong_to_the_program():
     assert find_format(["guard", "--", "crew", "--json"]) is None
 
 
@@ -93,7 +93,7 @@ async def test_a_key_in_a_dotenv_file_goes_to_that_files_address_and_no_other_ke
     st.sampled_from(["utf-8", "utf-8-sig", "utf-16"]),
     st.binary(),
 )
-def test_a_dotenv_file_is_read_as_people_write_it(line, value, encoding, garbage):
+def test_a_dotenv_file_is_parsed_in_common_syntaxes_and_encodings(line, value, encoding, garbage):
     assert variables_in(line.format(value).encode(encoding)) == {"K": value}
     assert all(variables_in(garbage).values())
 

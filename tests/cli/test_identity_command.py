@@ -64,7 +64,7 @@ def test_the_status_list_of_a_valid_credential_is_passed_on_as_a_file(
     assert "has issued no credential" in typed(f"identity status {foreign}").stderr
 
 
-def test_a_stranger_verifies_with_the_key_and_the_list_of_the_issuer(
+def test_a_third_party_verifies_with_the_issuers_key_and_status_list(
     home: Home, typed: Type, issued: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     issuer = Issuer(home, clock=lambda: T0 + 60)

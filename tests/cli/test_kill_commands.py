@@ -50,7 +50,7 @@ def test_the_name_of_a_command_is_no_target(typed: Type, home: Home) -> None:
     assert set(standing(home)) == {"status"}
 
 
-def test_help_tells_the_targets_options_and_the_commands(typed: Type) -> None:
+def test_help_lists_targets_options_and_commands(typed: Type) -> None:
     shown = typed("kill --help").stdout
     for words in (
         "--level",

@@ -51,7 +51,7 @@ def test_messages_are_listed_and_shown(platform: Double) -> None:
     assert "which seat?" in typed(platform, "show", "m-1")
 
 
-def test_each_command_does_what_it_says(platform: Double) -> None:
+def test_each_subcommand_calls_the_matching_client_method(platform: Double) -> None:
     assert typed(platform, "send", "greeter/ada", "Ada", "--key", "k") == "m-1\n"
     typed(platform, "cancel", "m-1")
     typed(platform, "retry", "m-1")
@@ -79,7 +79,7 @@ def test_each_command_does_what_it_says(platform: Double) -> None:
 @pytest.mark.parametrize(
     "words", ["retry", "dismiss", "retry m-1 --all", "retry m-1 --cause model", "retry --all --fresh"]
 )
-def test_many_messages_are_never_chosen_by_accident(platform: Double, words: str) -> None:
+def test_bulk_commands_need_an_explicit_selection(platform: Double, words: str) -> None:
     typed(platform, *words.split(), code=2)
     assert platform.acts == []
 

@@ -41,7 +41,7 @@ def test_a_project_sells_a_capability_until_it_withdraws_it(tmp_path: Path) -> N
     assert not ProjectStore(Home(tmp_path)).page().project("acme").offers
 
 
-def test_what_is_sold_to_anyone_has_a_price(tmp_path: Path) -> None:
+def test_a_public_offer_needs_a_price(tmp_path: Path) -> None:
     def typed(*words: str) -> tuple[int, str]:
         done = CliRunner().invoke(aip, ["--home", str(tmp_path), "project", *words])
         return done.exit_code, done.output

@@ -69,7 +69,7 @@ def a_run(platform: Double, source: str = PLAN, took_s: float = 4.0, **states: s
     ]
 
 
-def test_make_writes_a_plan_that_can_be_submitted_and_never_over_another(typed: Type, folder: Path) -> None:
+def test_make_writes_a_valid_plan_and_overwrites_only_with_force(typed: Type, folder: Path) -> None:
     words = ("plan", "make", "greet 'Ada'", "-o", "made.yaml", "--agents", "agents:Greeter")
     result = typed(*words)
     assert result.exit_code == 0, result.output
@@ -114,7 +114,7 @@ def test_make_reads_the_methods_beside_the_agents(typed: Type, folder: Path) -> 
     assert "did you mean `goal`?" in broken.stderr
 
 
-def test_make_from_the_registry_leaves_the_agent_to_it(typed: Type, folder: Path) -> None:
+def test_make_from_the_registry_names_no_agent(typed: Type, folder: Path) -> None:
     result = typed("plan", "make", "greet 'Ada'", "--from", "registry")
     assert result.exit_code == 0, result.output
     assert "agent:" not in result.stdout
@@ -137,7 +137,7 @@ def test_make_refuses_contradicting_options(words: list[str], typed: Type, folde
     assert "sk-1234" not in result.stderr
 
 
-def test_diff_ends_with_1_and_names_what_changed(typed: Type, folder: Path) -> None:
+def test_diff_exits_with_1_and_lists_the_changes(typed: Type, folder: Path) -> None:
     (folder / "other.yaml").write_text(
         PLAN.replace("Ada", "Bob") + "  c: {agent: g, capability: greet, needs: [b]}\n"
     )
@@ -188,7 +188,9 @@ def test_the_critical_path_is_part_of_the_graphs_data(typed: Type, folder: Path)
     assert one_json(typed("plan graph plan.yaml -o json").stdout)["critical_path"] == ["a", "b"]
 
 
-def test_check_warns_of_what_may_be_null_with_its_line_and_ends_with_0(typed: Type, folder: Path) -> None:
+def test_check_warns_of_a_possibly_null_value_with_its_line_and_exits_with_0(
+    typed: Type, folder: Path
+) -> None:
     reader = '  c: {agent: g, capability: greet, when: none_failed, with: {name: "${{ tasks.b.output }}"}}\n'
     (folder / "plan.yaml").write_text(PLAN.replace("needs: [a]}", "needs: [a], with: {name: Bob}}") + reader)
     result = typed("plan check plan.yaml")

@@ -114,7 +114,7 @@ def test_a_model_gets_the_errors_of_its_plan_and_corrects_it(ask: Type, endpoint
     assert "sk-very-secret" not in result.output
 
 
-def test_garbage_without_end_ends_with_3_after_three_repairs(ask: Type, endpoint: Endpoint) -> None:
+def test_invalid_proposals_exit_with_3_after_three_repairs(ask: Type, endpoint: Endpoint) -> None:
     endpoint.script = ["Sure! Here is your plan:"]
     result = ask("-o", "json")
     assert result.exit_code == 3
@@ -122,7 +122,9 @@ def test_garbage_without_end_ends_with_3_after_three_repairs(ask: Type, endpoint
     assert len(endpoint.heard) == 4
 
 
-def test_an_endpoint_without_schemas_gets_the_schema_in_words(ask: Type, endpoint: Endpoint) -> None:
+def test_an_endpoint_without_schema_support_gets_the_schema_in_the_prompt(
+    ask: Type, endpoint: Endpoint
+) -> None:
     endpoint.script = [400, proposal("name")]
     assert ask().exit_code == 0
     assert "response_format" not in endpoint.heard[1]

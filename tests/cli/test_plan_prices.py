@@ -50,7 +50,7 @@ def test_prices_in_json_are_written_as_in_a_plan(typed: Type) -> None:
     assert [one["prices_from"].split()[0] for one in models.values()] == ["genai-prices", "free", "plan"]
 
 
-def test_a_missing_key_is_a_warning_with_its_cure(typed: Type, home: Home) -> None:
+def test_a_missing_key_is_a_warning_with_a_hint(typed: Type, home: Home) -> None:
     result = typed(CHECK)
     assert (result.exit_code, "aip secret set OPENAI_API_KEY" in result.stderr) == (0, True)
     assert "aip secret set OPENAI_API_KEY" in typed("submit plan.yaml --detach").stderr
@@ -68,7 +68,7 @@ def test_an_unknown_model_fails_the_check_at_its_line(typed: Type, folder: Path)
     assert "did you mean `gpt-6-sol`?" in result.stderr
 
 
-def test_a_setting_that_lifts_the_bound_fails_the_check(typed: Type, folder: Path) -> None:
+def test_a_setting_that_changes_token_prices_fails_the_check(typed: Type, folder: Path) -> None:
     entry = "{model: 'openai:gpt-6-sol', extra_body: {service_tier: priority}}"
     (folder / "plan.yaml").write_text(PLAN.replace("openai:gpt-6-sol", entry))
     result = typed(CHECK)

@@ -141,7 +141,7 @@ def project(tmp_path, monkeypatch):
     return tmp_path
 
 
-def test_it_names_each_line_at_which_a_test_has_met_a_guess(typed, project):
+def test_upgrade_lists_each_line_where_tests_relied_on_v1_inference(typed, project):
     result = typed("plan upgrade -o json")
     report = one_json(result.stdout)
     assert (result.exit_code, report["written"], report["tests"]) == (1, True, "passed")

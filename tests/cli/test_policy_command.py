@@ -79,7 +79,7 @@ def test_a_failed_policy_test_exits_with_3(typed: Type, folder: Path) -> None:
     assert [row["name"] for row in json.loads(machine.stdout) if not row["passed"]] == ["test_pigs_fly"]
 
 
-def test_check_compares_the_engines_and_says_on_how_much(typed: Type, folder: Path) -> None:
+def test_check_reports_the_engine_and_the_number_of_tests(typed: Type, folder: Path) -> None:
     told = one_json(typed("policy check open -o json"))
     assert told["tests"] == 0
     assert told["engine"].startswith("reg")
@@ -112,7 +112,7 @@ def test_explain_shows_the_rule_and_its_position(typed: Type, folder: Path) -> N
     assert "aip/roles.rego:" in result.stdout
 
 
-def test_explain_ends_with_4_where_it_is_asked_to(typed: Type, folder: Path) -> None:
+def test_explain_exits_with_4_on_denial_only_with_exit_code(typed: Type, folder: Path) -> None:
     assert typed("policy explain leak.json").exit_code == 0
     result = typed("policy explain leak.json --exit-code -o json")
     assert result.exit_code == 4
@@ -233,7 +233,7 @@ def test_a_changed_rule_is_a_difference(
 # build, sign, trust
 
 
-def test_the_same_policy_is_always_the_same_file(typed: Type, folder: Path) -> None:
+def test_building_a_policy_is_reproducible(typed: Type, folder: Path) -> None:
     for name in ("one.tar.gz", "two.tar.gz"):
         assert typed("policy", "build", "mine", "--out", name).exit_code == 0
     assert (folder / "one.tar.gz").read_bytes() == (folder / "two.tar.gz").read_bytes()
@@ -297,7 +297,7 @@ def test_an_external_opa_server_is_shown(typed: Type, folder: Path, home: Home) 
     assert "the approval of the OPA server https://opa.example.com" in typed("policy show").stdout
 
 
-def test_a_policy_comes_into_force_and_goes_again(typed: Type, folder: Path) -> None:
+def test_a_policy_is_reloaded_and_rolled_back(typed: Type, folder: Path) -> None:
     assert typed("policy reload mine").exit_code == 0
     first = revision(typed("policy show -o json"))
     assert typed("policy reload open").exit_code == 0
@@ -310,7 +310,7 @@ def test_a_policy_comes_into_force_and_goes_again(typed: Type, folder: Path) -> 
     assert typed("policy rollback").exit_code == 2
 
 
-def test_the_first_policy_of_ones_own_can_be_taken_back_too(typed: Type, folder: Path) -> None:
+def test_the_first_custom_policy_rolls_back_to_the_shipped_one(typed: Type, folder: Path) -> None:
     shipped = one_json(typed("policy show -o json"))["shipped"]["revision"]
     assert typed("policy reload open").exit_code == 0
     assert typed("policy rollback").exit_code == 0
@@ -320,7 +320,7 @@ def test_the_first_policy_of_ones_own_can_be_taken_back_too(typed: Type, folder:
     assert "no earlier policy" in again.stderr
 
 
-def test_a_policy_that_is_in_force_already_is_not_put_behind_itself(typed: Type, folder: Path) -> None:
+def test_reloading_the_active_policy_adds_no_history_entry(typed: Type, folder: Path) -> None:
     for _ in range(2):
         assert typed("policy reload open").exit_code == 0
     assert len(one_json(typed("policy show -o json"))["good"]) == 1

@@ -82,7 +82,7 @@ def test_the_use_of_a_project_comes_from_the_running_platform(
     assert json.loads(typed("project show acme -o json").stdout)["use"] == use
 
 
-def test_a_key_that_names_users_says_what_limits_their_sum(platform: Double, typed: Type) -> None:
+def test_a_key_that_names_users_points_to_the_plans_daily_budget(platform: Double, typed: Type) -> None:
     platform.up = False
     made, refused = (
         typed(f"project key default --role user --for user:shop --names-users{more}")

@@ -195,7 +195,7 @@ def test_each_event_has_its_changes_and_consequences(typed: Type) -> None:
     assert "the journal gives the stored view" in result.stderr
 
 
-def test_the_steps_are_data_too(typed: Type) -> None:
+def test_replay_steps_are_available_as_json(typed: Type) -> None:
     found = json.loads(typed("run replay last -o json").stdout)
     assert found["verified"] is True
     assert found["arguments_checked"] == len(
@@ -205,7 +205,7 @@ def test_the_steps_are_data_too(typed: Type) -> None:
     assert [json.loads(line) for line in lines] == found["steps"]
 
 
-def test_a_view_that_the_journal_does_not_give_exits_with_8_and_says_where(typed: Type, home: Home) -> None:
+def test_a_view_that_differs_from_the_journal_exits_with_8_and_says_where(typed: Type, home: Home) -> None:
     path = folder(home, RUN) / "view.json"
     path.write_text(path.read_text().replace('"state": "failed"', '"state": "succeeded"', 1))
     result = typed("run replay last")
@@ -222,9 +222,7 @@ def test_replay_ignores_view_fields_added_by_other_versions(typed: Type, home: H
     assert typed("run replay last").exit_code == 0
 
 
-def test_a_plan_that_was_changed_after_the_run_breaks_its_record(
-    typed: Type, home: Home, tmp_path: Path
-) -> None:
+def test_a_plan_changed_after_the_run_fails_verification(typed: Type, home: Home, tmp_path: Path) -> None:
     import msgspec
 
     from aip.actors.records.run_spec import read_spec
@@ -276,7 +274,7 @@ def test_output_of_the_agent_goes_to_stderr(typed: Type) -> None:
     assert "counting" not in result.stdout
 
 
-def test_without_a_unit_the_one_that_failed_is_meant(typed: Type) -> None:
+def test_without_a_unit_the_failed_one_is_replayed(typed: Type) -> None:
     result = typed("run replay last/halve")
     assert result.exit_code == 0, result.output
     assert result.stdout.startswith(f"halve unit 2 attempt 2  {WORKER}")
@@ -347,14 +345,12 @@ def test_a_model_is_not_asked_again(typed: Type) -> None:
     assert "its answers are not recorded" in found["replayed"]["message"]
 
 
-def test_the_code_of_the_run_is_used_and_not_what_lies_beside_the_plan_now(
-    typed: Type, tmp_path: Path
-) -> None:
+def test_replay_uses_the_runs_stored_code(typed: Type, tmp_path: Path) -> None:
     (tmp_path / "plan" / "agents.py").write_text("raise AssertionError('this is the edited one')")
     assert typed("run replay last/numbers").exit_code == 0
 
 
-def test_without_the_code_of_the_run_it_says_what_is_gone(typed: Type, home: Home) -> None:
+def test_replay_without_the_runs_code_is_a_usage_error(typed: Type, home: Home) -> None:
     for path in sorted(home.code.rglob("*"), reverse=True):
         path.rmdir() if path.is_dir() else path.unlink()
     result = typed("run replay last/numbers")
@@ -382,7 +378,7 @@ def terminal(monkeypatch: pytest.MonkeyPatch) -> Terminal:
     return Terminal(monkeypatch)
 
 
-def test_pdb_stops_at_the_first_line_of_what_went_well(typed: Type, terminal: Terminal) -> None:
+def test_pdb_stops_at_the_first_line_of_a_successful_task(typed: Type, terminal: Terminal) -> None:
     terminal.type("p numbers", "n", "p whole + 39", "c")
     result = typed("run replay last/total --pdb")
     assert result.exit_code == 0, result.output
@@ -393,7 +389,7 @@ def test_pdb_stops_at_the_first_line_of_what_went_well(typed: Type, terminal: Te
     assert "the same outcome as in the run" in result.stderr
 
 
-def test_pdb_stops_where_it_raises_with_its_variables(typed: Type, terminal: Terminal) -> None:
+def test_pdb_stops_at_the_exception_with_its_variables(typed: Type, terminal: Terminal) -> None:
     terminal.type("p number + 40", "q")
     result = typed("run replay last/halve/2 --pdb")
     assert result.exit_code == 0, result.output

@@ -95,7 +95,7 @@ def test_a_name_that_is_not_checked_still_warns_if_it_looks_like_a_typo():
 
 
 @given(st.text(min_size=1, max_size=30), st.text(), st.lists(st.text(max_size=12), max_size=3))
-def test_whatever_a_server_says_the_draft_only_logs_and_allows_nothing(name, doc, arguments):
+def test_a_draft_ignores_server_hints_and_has_only_log_mode_approvals(name, doc, arguments):
     hinted = tool("tools.x", "look", doc=doc, annotations={"readOnlyHint": True})
     drafted = yaml.safe_load(
         "\n".join(lines_of(doc, [hinted, tool("tools.x", name, "usd", *arguments, doc=doc)]))
@@ -104,7 +104,7 @@ def test_whatever_a_server_says_the_draft_only_logs_and_allows_nothing(name, doc
     assert [(one["then"], one["mode"]) for one in drafted["rules"]] == [("approval", "log")]
 
 
-def test_a_draft_has_the_tools_of_servers_and_loads_and_a_wrong_name_does_not(
+def test_a_draft_lists_server_tools_and_loads_and_an_unknown_name_is_refused(
     typed, tmp_path, platform, monkeypatch
 ):
     plan, rules = str(EXAMPLES / "support" / "plan.yaml"), tmp_path / "rules.yaml"

@@ -154,7 +154,7 @@ def test_a_retry_by_a_person_counts_by_its_last_generation() -> None:
     assert found["same_outcome"]
 
 
-def test_a_retry_of_the_failed_items_keeps_what_the_others_came_to() -> None:
+def test_retrying_failed_items_keeps_the_results_of_the_others() -> None:
     def fan(*events: dict[str, Any]) -> list[dict[str, Any]]:
         return [{"event": "map_expanded", "task": "m", "count": 2, "at_s": T0}, *events]
 
@@ -182,7 +182,7 @@ def test_a_retry_of_the_failed_items_keeps_what_the_others_came_to() -> None:
     assert fold("r-b", rough).tasks["m"].attempts == 1
 
 
-def test_the_platforms_own_crash_is_no_attempt() -> None:
+def test_an_attempt_lost_to_a_platform_crash_is_not_counted() -> None:
     events = journal()
     fenced = [{**start("find", 9, 1), "at_s": T0}, {"event": "attempt_fenced", "lease": 9, "at_s": T0}]
     events[3:3] = fenced
@@ -219,7 +219,7 @@ def test_values_differ_somewhere_exactly_if_their_digests_do(a: Any, b: Any) -> 
     assert bool(list(differences(a, b))) == (digest(a) != digest(b))
 
 
-def test_no_value_is_not_null() -> None:
+def test_a_missing_value_differs_from_null() -> None:
     assert digest(MISSING) != digest(None)
 
 
@@ -236,7 +236,7 @@ def test_artifacts_are_compared_by_hash_and_opened_to_say_where(home: Home) -> N
     assert compare(a, fold("r-c", journal(read=large(1))), opener(home))["same_outcome"]
 
 
-def test_an_artifact_that_is_gone_stays_its_reference(home: Home) -> None:
+def test_a_missing_artifact_is_compared_by_its_reference(home: Home) -> None:
     gone = {"sha256": "0" * 64, "size_bytes": 9}
     assert opener(home)(gone) == gone
 

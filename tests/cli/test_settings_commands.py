@@ -81,7 +81,7 @@ def test_a_former_settings_file_is_an_error(name: str, home: Home) -> None:
     assert f"under `{name}:` in {home.root}/aip.yaml" in caught.value.hint
 
 
-def test_every_limit_that_can_be_set_is_one_and_holds(home: Home) -> None:
+def test_every_limit_setting_maps_to_a_limit_and_applies(home: Home) -> None:
     assert set(LimitSettings.model_fields) <= {one.name for one in dataclasses.fields(Limits)}
     assert DEFAULT_LIMITS.but(**LimitSettings().model_dump()) == DEFAULT_LIMITS
     assert _limits(home) == {}
@@ -104,11 +104,11 @@ def names(shape: Shape, schema: dict[str, Any]) -> Iterator[str]:
             yield from names(shape, shape.resolved(more))
 
 
-def test_the_sample_in_configs_is_what_the_code_says() -> None:
+def test_the_sample_in_configs_is_current() -> None:
     assert SAMPLE.read_text() == sample(), "write it anew: aip settings sample > configs/aip.yaml"
 
 
-def test_the_sample_changes_nothing_and_its_settings_are_those_that_hold(home: Home) -> None:
+def test_the_sample_shows_the_defaults_and_changes_nothing(home: Home) -> None:
     assert all(not one.model_fields_set for one in check(write(home, sample())).values())
     found = check(write(home, uncommented(sample())))
     assert set(found) == set(SECTIONS)

@@ -140,7 +140,7 @@ TASKS = st.dictionaries(st.sampled_from("abc"), st.sampled_from(["ready", "runni
 
 
 @given(views=st.lists(TASKS, min_size=1, max_size=8), piece=st.integers(1, 50))
-def test_views_arrive_whole_however_the_log_is_torn(views: list[dict[str, str]], piece: int) -> None:
+def test_views_are_reassembled_however_the_log_is_chunked(views: list[dict[str, str]], piece: int) -> None:
     whole = [{"state": "running", "tasks": tasks} for tasks in views]
     writer, reader = on_head.ViewPatches(), on_head.ViewPatches()
     log = "noise\n".join(on_head.encode_record({"view": writer.patch(view)}) for view in whole)

@@ -185,19 +185,19 @@ def platform() -> Double:
 
 
 @pytest.mark.parametrize("words", ["top --once", "top"])
-def test_in_a_pipe_it_is_shown_once(words: str, typed: Type) -> None:
+def test_top_prints_once_in_a_pipe(words: str, typed: Type) -> None:
     result = typed(words)
     assert result.exit_code == 0, result.output
     assert result.stdout.count("active run") == 1
 
 
-def test_as_json_it_is_one_document_with_every_agent(typed: Type) -> None:
+def test_top_as_json_is_one_document_with_every_agent(typed: Type) -> None:
     found = json.loads(typed("top -o json --sort turns").stdout)
     assert set(found) == {"at_s", "runs", "cells", "agents", "breakers"}
     assert found["agents"][0]["address"] == "a/1"
 
 
-def test_as_ndjson_it_goes_on_until_ctrl_c(typed: Type, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_top_as_ndjson_streams_until_ctrl_c(typed: Type, monkeypatch: pytest.MonkeyPatch) -> None:
     looks = []
 
     def processes(self: Busy) -> list[dict[str, Any]]:
@@ -218,6 +218,6 @@ def test_top_needs_a_platform(typed: Type, platform: Double) -> None:
     assert typed("top --once").exit_code == 7
 
 
-def test_every_order_can_be_asked_for(typed: Type) -> None:
+def test_every_sort_order_is_accepted(typed: Type) -> None:
     for sort in SORTS:
         assert typed(f"top --once --sort {sort}").exit_code == 0

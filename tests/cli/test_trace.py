@@ -76,13 +76,13 @@ def test_a_tracing_tool_gets_otlp(words: str, typed: Type) -> None:
     ]
 
 
-def test_without_an_audit_log_the_journal_tells_what_it_knows(typed: Type, home: Home) -> None:
+def test_without_an_audit_log_the_trace_uses_the_journal(typed: Type, home: Home) -> None:
     log_path(home.audit).unlink()
     assert "effect" not in typed("run trace last").stdout
     assert "attempt  1 at reader.0" in typed("run trace last").stdout
 
 
-def test_a_log_that_does_not_read_exits_with_8(typed: Type, home: Home) -> None:
+def test_an_unreadable_log_exits_with_8(typed: Type, home: Home) -> None:
     log_path(home.audit).write_bytes(b"{not json\n")
     result = typed("run trace last")
     assert result.exit_code == 8
@@ -99,6 +99,6 @@ def test_without_a_collector_the_variable_to_set_is_named(
     assert "OTEL_EXPORTER_OTLP_ENDPOINT" in result.stderr
 
 
-def test_an_output_format_that_there_is_not_is_usage(typed: Type) -> None:
+def test_an_unknown_output_format_is_a_usage_error(typed: Type) -> None:
     assert typed("run trace last -o svg").exit_code == 2
     assert typed("run show last -o otlp-json").exit_code == 2

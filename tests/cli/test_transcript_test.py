@@ -111,7 +111,7 @@ def test_a_wrong_name_writes_nothing(typed, tmp_path: Path, wrong: tuple[str, st
     assert not (tmp_path / "out").exists()
 
 
-def test_no_playback_lets_code_around_the_steps_act(typed, tmp_path: Path) -> None:
+def test_playback_blocks_side_effects_outside_steps(typed, tmp_path: Path) -> None:
     plan, mark = tmp_path / "plan", tmp_path / "mark"
     typed("transcript", "test", "last", "--name", "thinking", "--into", str(plan))
     act = f"        __import__('subprocess').run(['touch', {str(mark)!r}])\n        drawn ="
@@ -139,7 +139,7 @@ def test_without_a_sandbox_a_replay_and_a_rehearsal_need_the_flag(
     assert "--allow-side-effects" in caught.value.hint
 
 
-def test_the_kernel_stops_what_python_does_not_see(tmp_path: Path) -> None:
+def test_the_kernel_sandbox_blocks_direct_libc_calls(tmp_path: Path) -> None:
     libc, scratch = ctypes.CDLL(None), tmp_path / "scratch"
     scratch.mkdir()
 

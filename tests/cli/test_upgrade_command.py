@@ -62,7 +62,7 @@ def test_the_result_of_an_upgrade_is_explained(typed: Any, row: dict[str, int], 
         (["--back", "--state", "before"], [("back", True), ("state", "before")]),
     ],
 )
-def test_a_share_and_the_way_back(typed: Any, words: list[str], options: list[Any]) -> None:
+def test_share_and_back_options_reach_the_platform(typed: Any, words: list[str], options: list[Any]) -> None:
     result = typed("upgrade", "agents:Guestbook", *words)
     assert result.exit_code == 0
     assert (f"{NEW} has all agents again" in result.stderr) == ("--back" in words)

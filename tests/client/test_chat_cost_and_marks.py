@@ -58,7 +58,7 @@ def think(request):
     return Stall("Once upon") if last["content"] == "Essay" else Say("It is 1", finish="length")
 
 
-def test_costs_and_cuts_reach_the_clients(tmp_path, monkeypatch):
+def test_costs_and_truncation_marks_reach_the_clients(tmp_path, monkeypatch):
     def typed(*words):
         return CliRunner().invoke(command_line, words, obj=Session(home=Home.find(tmp_path))).stdout
 

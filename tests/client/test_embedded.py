@@ -79,7 +79,7 @@ async def test_a_tools_thread_runs_in_a_process_that_has_had_both_kinds_of_test_
     assert kiosk.has_begun.is_set()
 
 
-def test_importing_and_naming_it_starts_nothing(tmp_path):
+def test_importing_aip_and_calling_embed_start_nothing(tmp_path):
     program = "import aip, sys, threading; aip.embed('plan.yaml'); aip.routes(); "
     program += "print(threading.active_count(), 'ray' in sys.modules)"
     printed = subprocess.check_output(
@@ -89,7 +89,7 @@ def test_importing_and_naming_it_starts_nothing(tmp_path):
     assert not (tmp_path / "home").exists()
 
 
-async def test_it_leaves_the_process_as_it_is_and_shares_the_applications_objects(tmp_path, caplog):
+async def test_embedding_keeps_process_settings_and_shares_the_applications_objects(tmp_path, caplog):
     def settings():
         loop, root = asyncio.get_running_loop(), logging.getLogger()
         return (
@@ -239,7 +239,7 @@ def test_a_plan_that_cannot_run_here_is_refused_before_anything_starts(tmp_path,
     assert Home.embedded is None
 
 
-def test_it_takes_no_shared_default_directory_and_warns_of_a_renamed_service(tmp_path, monkeypatch, caplog):
+def test_embed_needs_its_own_data_directory_and_warns_of_a_renamed_service(tmp_path, monkeypatch, caplog):
     monkeypatch.delenv("AIP_HOME", raising=False)
     with pytest.raises(UsageError, match="data directory of this application's own"):
         aip.embed(PLAN).open()
@@ -280,7 +280,7 @@ def test_a_schedule_runs_after_releases_in_other_folders(tmp_path):
     assert kiosk.paid == ["report"] * 3
 
 
-def test_commands_and_the_console_reach_it(tmp_path):
+def test_commands_and_the_console_reach_an_embedded_platform(tmp_path):
     with application(ScriptedModel("writer", tool_call("refund"), "Paid."), plan=PLAN) as app:
         home = app.platform.home
         turn = app.platform.as_user(7, app="shop").chat.send("Refund", agent="kiosk.support")["turn"]

@@ -33,7 +33,7 @@ def test_a_tool_reads_the_id_that_the_application_gave(id):
 
 
 @pytest.mark.parametrize("person", ["user:7", "user:shop/7", "user:app/bank/7", "user:/app/shop/7", ""])
-def test_a_namesake_from_elsewhere_is_no_user_of_the_application(person):
+def test_a_same_named_person_from_elsewhere_is_not_a_user_of_the_application(person):
     with pytest.raises(Denied, match="is not a user of"):
         aip.Principal(person).id_in("shop")
 

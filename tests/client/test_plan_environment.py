@@ -66,7 +66,7 @@ def test_a_submission_names_databases_and_env_files(home: Home, caplog: pytest.L
     assert not caplog.text
 
 
-def test_only_other_values_make_another_pool(home: Home) -> None:
+def test_only_changed_variable_values_make_a_new_pool(home: Home) -> None:
     plan = project(
         home, "env_file: .env\nenv: {PAY: 'secret:PAY'}", "os.environ['SHOP_KEY'], os.environ['PAY']"
     )

@@ -130,7 +130,7 @@ def test_two_plans_have_different_rules_and_sums_for_a_tool_of_one_name(branches
     assert branches.refund("south", "ada", 400) == "refused.policy"
 
 
-def test_no_other_address_of_the_agent_leads_past_its_rules(branches):
+def test_no_other_address_of_an_agent_bypasses_its_rules(branches):
     platform, arguments = branches.platform, {"usd": 9000, "customer": "max"}
     with pytest.raises(Denied, match="an agent of a plan with rules"):
         platform.call("teller/any", "refund", arguments)
@@ -166,7 +166,7 @@ def test_a_denial_holds_when_the_rule_that_asked_is_gone(branches):
     assert (branches.platform.message(row["message"])["state"], branches.paid("kim")) == ("done", [])
 
 
-def test_an_approver_reads_the_total_of_now_and_a_stale_approval_asks_again(branches):
+def test_an_approver_sees_the_current_total_and_a_stale_approval_asks_again(branches):
     for usd in (600, 610, 620, 630):
         assert branches.refund("north", "joe", usd) == "refused.approval"
     first, stale, *_ = branches.waiting("joe", 4)
@@ -196,7 +196,7 @@ def test_an_approver_reads_the_total_of_now_and_a_stale_approval_asks_again(bran
     assert branches.paid("joe") == [600, 620, 610]
 
 
-def test_of_two_approvals_at_once_only_one_rests_on_the_total_that_both_saw(branches):
+def test_of_two_concurrent_approvals_of_one_total_only_one_applies(branches):
     for usd in (600, 610):
         branches.refund("north", "sam", usd)
     rows = branches.waiting("sam", 2)

@@ -110,7 +110,7 @@ def test_a_connector_that_was_removed_meanwhile_is_a_problem(home: Home, plan: P
         submit(home, plan)
 
 
-def test_the_plans_that_it_runs_are_found_each_time(home: Home, plan: Path, submit: Any) -> None:
+def test_nested_plans_are_found_at_each_submission(home: Home, plan: Path, submit: Any) -> None:
     plan.with_name("inner.yaml").write_text(PLAN)
     plan.write_text(f"{PLAN}  second: {{plan: ./inner.yaml}}\n")
     assert [len(submit(home, plan).plans) for _ in range(2)] == [1, 1]

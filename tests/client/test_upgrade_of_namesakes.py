@@ -23,7 +23,7 @@ class Greeter(aip.Agent):
 """
 
 
-def test_namesakes_do_not_inherit_from_each_other(tmp_path: Path) -> None:
+def test_classes_with_the_same_name_do_not_inherit_each_others_state(tmp_path: Path) -> None:
     home, folder = Home(tmp_path / "home"), tmp_path / "code"
     folder.mkdir()
 

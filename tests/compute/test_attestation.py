@@ -77,7 +77,7 @@ def test_evidence_of_a_real_machine_verifies_at_its_time(
 
 
 @pytest.mark.parametrize(("path", "at"), [(SNP, "2032-02-01"), (SNP, "2024-01-01"), (QUOTE, "2025-08-01")])
-def test_at_another_time_it_does_not(published: rules.Rules, path: Path, at: str) -> None:
+def test_evidence_outside_its_validity_period_is_refused(published: rules.Rules, path: Path, at: str) -> None:
     with pytest.raises(NotAttested, match="valid"):
         rules.verify(evidence.read(path), published, day(at))
 
@@ -170,7 +170,7 @@ def test_rules_are_read_as_windows_saves_them(tmp_path: Path) -> None:
         ("- sev_snp", "map of sections"),
     ],
 )
-def test_wrong_rules_name_the_place_and_the_cure(tmp_path: Path, text: str, message: str) -> None:
+def test_invalid_rules_give_the_position_and_a_hint(tmp_path: Path, text: str, message: str) -> None:
     (tmp_path / "rules.yaml").write_text(text)
     with pytest.raises(SettingsInvalid, match=message) as refused:
         rules.load(tmp_path / "rules.yaml")
@@ -180,7 +180,7 @@ def test_wrong_rules_name_the_place_and_the_cure(tmp_path: Path, text: str, mess
 
 
 @given(st.text(max_size=200) | st.binary(max_size=200))
-def test_any_text_is_rules_or_a_typed_error(
+def test_any_text_parses_as_rules_or_raises_a_typed_error(
     tmp_path_factory: pytest.TempPathFactory, text: str | bytes
 ) -> None:
     path = tmp_path_factory.getbasetemp() / "any.yaml"
@@ -315,7 +315,7 @@ def test_missing_collateral_names_the_rules_that_want_it(published: rules.Rules)
 # The kernel -------------------------------------------------------------------------------------------------------------
 
 
-def test_a_guest_asks_its_kernel(
+def test_a_guest_gets_evidence_from_its_kernel(
     machine: SnpMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reports = tmp_path / "report"

@@ -45,7 +45,7 @@ def folder(tmp_path):
     return place
 
 
-def test_code_and_data_belong_to_it_caches_environments_and_links_do_not(folder):
+def test_a_bundle_has_code_and_data_but_no_caches_environments_or_links(folder):
     assert [path.as_posix() for path in files_of(folder)] == ["agents.py", "inner/data.txt"]
 
 
@@ -59,7 +59,7 @@ def test_an_edit_is_another_bundle_and_the_old_one_stays(folder, tmp_path):
     assert (other / "agents.py").read_text().endswith("# edited\n")
 
 
-def test_whoever_may_enter_the_store_can_read_it_and_nobody_else_can_enter(folder, tmp_path):
+def test_bundle_files_are_world_readable_inside_an_owner_only_store(folder, tmp_path):
     (folder / "inner").chmod(0o700)
     (folder / "agents.py").chmod(0o600)
     old = os.umask(0o077)

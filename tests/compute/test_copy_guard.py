@@ -92,7 +92,9 @@ def outcomes(bundle: Path, is_explicit: bool, statements: list[str]) -> dict[str
 
 
 @pytest.mark.parametrize(("is_explicit", "of_new_files"), [(False, "warns"), (True, "refused")])
-def test_no_write_passes_as_one_to_the_project(bundle: Path, is_explicit: bool, of_new_files: str) -> None:
+def test_writes_to_the_project_copy_never_pass_silently(
+    bundle: Path, is_explicit: bool, of_new_files: str
+) -> None:
     expected = dict.fromkeys(OF_THE_PROJECT, "refused") | dict.fromkeys(NEW, of_new_files)
     expected |= dict.fromkeys(HARMLESS, "works") | {LOG: "warns"}
     assert outcomes(bundle, is_explicit, list(expected)) == expected

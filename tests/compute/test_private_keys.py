@@ -53,7 +53,7 @@ def test_a_private_key_is_recognised(form: str) -> None:
     assert has_private_key(KEYS[form])
 
 
-def test_public_keys_code_and_noise_are_none() -> None:
+def test_public_keys_code_and_noise_are_not_private_keys() -> None:
     rng = random.Random(1)
     others = [
         b"",

@@ -24,7 +24,7 @@ def and_again(items):
 
 
 @given(and_again(st.tuples(st.sampled_from(["a/1", PLATFORM]), st.sampled_from(Level))))
-def test_of_kill_orders_the_stricter_wins(lists) -> None:
+def test_merged_kill_orders_keep_the_stricter_level(lists) -> None:
     orders, merged = lists[0], KillOrders()
     for target, level in lists[1]:
         elsewhere = KillOrders()
@@ -34,7 +34,7 @@ def test_of_kill_orders_the_stricter_wins(lists) -> None:
 
 
 @given(and_again(st.sampled_from(["pii", "secret", "web"])))
-def test_labels_are_united(tmp_path_factory, lists) -> None:
+def test_labels_merge_as_a_union(tmp_path_factory, lists) -> None:
     folder = tmp_path_factory.mktemp("labels")
     with closing(SessionLabels(folder)) as labels:
         for label in lists[1]:
@@ -46,7 +46,7 @@ def test_labels_are_united(tmp_path_factory, lists) -> None:
 
 
 @given(and_again(st.tuples(st.sampled_from(["a/1", "a/2"]), st.sampled_from(["b/1", "b/2"]))))
-def test_births_are_united(tmp_path_factory, lists) -> None:
+def test_spawn_records_merge_as_a_union(tmp_path_factory, lists) -> None:
     folder = tmp_path_factory.mktemp("fence")
     nodes = [Fence(folder, "one"), Fence(folder, "other")]
     for number, birth in enumerate(lists[1]):
@@ -85,7 +85,7 @@ def test_a_lost_quorum_raises_an_order_only_if_that_is_asked_for() -> None:
 
 @pytest.mark.parametrize("is_first", [True, False])
 @pytest.mark.parametrize("level", [Level.PAUSE, Level.QUARANTINE, Level.TERMINATE])
-def test_the_end_of_a_lost_quorum_lowers_no_order_of_a_person(tmp_path, level, is_first) -> None:
+def test_regaining_quorum_does_not_lower_a_manual_kill_order(tmp_path, level, is_first) -> None:
     fence, automatic = Fence(tmp_path), order_without_quorum({"lost_quorum": {}})
     by_hand = KillOrder(PLATFORM, 0.0, "user:ada", "", level=level)
     for orders in ([by_hand, automatic] if is_first else [automatic, by_hand], [automatic]):

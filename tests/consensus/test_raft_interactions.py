@@ -432,7 +432,7 @@ def told(lines: list[str]) -> list[str]:
 
 
 @pytest.mark.parametrize("path", sorted(ETCD.glob("*.txt")), ids=lambda path: path.stem)
-def test_a_group_does_what_etcds_library_does(path: Path) -> None:
+def test_a_group_passes_etcds_interaction_tests(path: Path) -> None:
     group = Group()
     for line, asked, text, expected in cases(path):
         command, words, named = arguments(asked)
@@ -488,5 +488,5 @@ def test_majorities_are_those_of_etcds_library(path: Path) -> None:
             assert str(found_at) == expected[-1].split()[0], f"{path.name}:{line}"
 
 
-def test_sizes_count_what_is_kept() -> None:
+def test_entry_size_counts_data_and_overhead() -> None:
     assert size_bytes([Entry(data=b"abc"), Entry()]) == 3 + 2 * 16

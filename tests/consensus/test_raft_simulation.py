@@ -23,7 +23,7 @@ NOTICED_AT: dict[object, int] = {
 }
 
 
-def test_groups_hold_their_promises_under_faults() -> None:
+def test_raft_invariants_hold_under_faults() -> None:
     injected = set()
     for seed in range(SEEDS):
         result = simulate(seed)
@@ -52,7 +52,7 @@ def test_a_seed_replays_exactly() -> None:
     ],
     ids=lambda mutant: mutant.__name__,
 )
-def test_the_simulation_notices(
+def test_the_simulation_detects_each_mutant(
     mutant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mutant(monkeypatch)
@@ -135,7 +135,7 @@ def test_an_entry_of_an_earlier_term_is_committed_only_with_one_of_this_term(
 @pytest.mark.parametrize(
     "mutant", [mutants.half_of_a_joint_majority_commits, mutants.half_of_a_joint_majority_elects]
 )
-def test_a_change_in_two_steps_needs_both_majorities(
+def test_joint_consensus_needs_both_majorities(
     mutant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def decides_alone() -> bool:

@@ -41,7 +41,7 @@ def started(tmp_path, settings, record, options):
         ("", GroupRecord("g", 3, unfinished=FOUND), {}, (3, FOUND, 2)),
     ],
 )
-def test_options_come_before_settings_and_those_before_the_last_start(
+def test_options_override_settings_which_override_the_last_start(
     tmp_path, settings, record, options, expected
 ) -> None:
     assert started(tmp_path, settings, record, options) == expected

@@ -161,7 +161,7 @@ async def test_a_file_that_was_cut_and_written_again_is_noticed_although_it_ends
         assert copy.files[SEGMENT].startswith(b"good")
 
 
-async def test_a_record_is_never_there_without_the_large_file_that_it_names(copy) -> None:
+async def test_a_record_is_never_replicated_before_its_large_file(copy) -> None:
     large = os.urandom(3 * PART_BYTES_MAX)
 
     def store(name: str) -> None:
@@ -198,7 +198,7 @@ async def test_writers_share_a_batch_which_has_only_their_new_bytes(copy) -> Non
         assert next_one.batches == 0
 
 
-async def test_old_runs_take_no_watches_and_one_that_goes_on_is_replicated(copy, monkeypatch) -> None:
+async def test_old_runs_need_no_inotify_watches_and_a_resumed_one_is_replicated(copy, monkeypatch) -> None:
     monkeypatch.setattr(watcher, "SCANS_PER_S", 0)
     for number in range(50):
         copy.append(f"runs/r-{number}/journal/notes", b"")

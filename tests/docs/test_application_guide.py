@@ -8,7 +8,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 
 
-def test_each_block_of_the_guide_stands_in_an_example():
+def test_each_code_block_of_the_guide_is_in_an_example():
     files = [path for name in ("webshop", "django-shop") for path in (ROOT / "examples" / name).rglob("*")]
     sources = [path.read_text() for path in files if path.suffix in (".py", ".yaml")]
     blocks = re.findall(

@@ -24,7 +24,7 @@ def row(name, value, reference=None, reference_value=None):
     }
 
 
-def test_a_figure_stands_once_beside_all_its_references_and_without_its_goal():
+def test_a_figure_appears_once_with_all_its_references_and_without_its_goal():
     rows = [
         row("call", 12345.0, "queue", 100.0),
         row("check", 0.5, "goal", 7),

@@ -140,7 +140,7 @@ def parse_as_aip(args: list[str], home: Home) -> None:
 
 
 @pytest.mark.parametrize(("where", "line"), typed_lines())
-def test_every_command_in_the_documents_can_be_typed(where: str, line: str, tmp_path: Path) -> None:
+def test_every_command_in_the_documents_parses(where: str, line: str, tmp_path: Path) -> None:
     for program, *args in commands(line):
         if program.rpartition("/")[2] == "aip":
             parse_as_aip(args, Home(tmp_path))

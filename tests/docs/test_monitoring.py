@@ -29,7 +29,7 @@ def expressions() -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize(("where", "expression"), expressions())
-def test_every_name_and_label_that_is_asked_for_exists(where: str, expression: str) -> None:
+def test_every_queried_metric_and_label_exists(where: str, expression: str) -> None:
     names = re.findall(r"\baip_\w+", expression)
     assert names, where
     for name in names:

@@ -44,7 +44,7 @@ def refunding(paid, orders, body="pass"):
     return shop(body, refund, orders=orders, pay=lambda *payment: paid.append(payment), mail=mail)
 
 
-async def test_a_refund_runs_again_only_if_it_has_said_that_nothing_was_paid():
+async def test_a_refund_is_retried_only_after_effect_failed():
     """E12."""
     paid, orders = [], []
     async with platform(refunding(paid, orders)) as p:

@@ -163,7 +163,7 @@ def test_files_without_an_end_are_cut_off(published: Team, byte: bytes) -> None:
         published.taken(url)
 
 
-def test_a_slow_server_is_given_up(published: Team, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_server_times_out(published: Team, monkeypatch: pytest.MonkeyPatch) -> None:
     class Slow(SimpleHTTPRequestHandler):
         def do_GET(self) -> None:
             self.send_response(200)
@@ -259,7 +259,7 @@ def test_an_impossible_address_is_wrong_usage(published: Team, source: str) -> N
     assert "hunter2" not in refused.value.message
 
 
-def test_a_platform_without_a_root_trusts_nobody(published: Team) -> None:
+def test_a_missing_or_corrupt_trust_root_refuses_all_releases(published: Team) -> None:
     root_file(published.home).write_text("{}")
     with pytest.raises(Corrupt, match="root"):
         published.taken()
@@ -268,7 +268,7 @@ def test_a_platform_without_a_root_trusts_nobody(published: Team) -> None:
         published.taken()
 
 
-def test_a_platform_follows_the_roots_from_the_one_that_it_has(published: Team) -> None:
+def test_a_platform_follows_root_rotations_from_its_trusted_root(published: Team) -> None:
     for number in range(2, 6):
         published.root("ada" if number == 2 else f"key{number - 1}", f"key{number}",
                        change=Keys(published.public(f"key{number}")))  # fmt: skip

@@ -78,7 +78,7 @@ def test_the_same_files_from_another_packer_are_the_same_code(
     assert team.publish("ada") == ""
 
 
-def test_a_signer_does_not_sign_for_longer_than_meant(team: Team) -> None:
+def test_a_signer_refuses_a_longer_validity_than_requested(team: Team) -> None:
     team.root("ada", "bob", change=Keys(team.public("ada", "bob")))
     team.make("ada", valid=days(3_000))
     with pytest.raises(UsageError, match="another draft"):
@@ -87,7 +87,7 @@ def test_a_signer_does_not_sign_for_longer_than_meant(team: Team) -> None:
         team.make("ada", valid=days(4_000))
 
 
-def test_a_stranger_signs_and_publishes_nothing(team: Team) -> None:
+def test_an_unknown_key_cannot_sign_or_publish(team: Team) -> None:
     team.make("ada")
     for attempt in (
         lambda: team.make("mallory"),
@@ -98,7 +98,7 @@ def test_a_stranger_signs_and_publishes_nothing(team: Team) -> None:
             attempt()
 
 
-def test_a_lost_key_is_replaced_by_those_that_are_left(team: Team) -> None:
+def test_a_lost_key_is_replaced_by_the_remaining_signers(team: Team) -> None:
     team.root("ada", "bob", change=Keys(team.public("ada", "bob", "eve")))
     team.make("ada", "bob")
     team.publish("ada")
@@ -119,7 +119,7 @@ def test_a_lost_key_is_replaced_by_those_that_are_left(team: Team) -> None:
         team.make("bob")
 
 
-def test_a_signer_of_the_new_root_alone_decides_nothing(team: Team) -> None:
+def test_a_new_root_needs_signatures_from_the_old_root(team: Team) -> None:
     team.make("ada")
     team.publish("ada")
     with team.repository() as found, pytest.raises(Denied):
@@ -155,7 +155,7 @@ def test_offline_keys_of_the_root_sign_once_a_year_and_a_job_publishes(team: Tea
     ("before", "after", "threshold"), [((), ("a",), 1), ((), ("a", "b"), 2), ((), ("a", "b", "c"), 2),
         (("a",), ("a", "b", "c"), 2), (("a", "b", "c"), ("a",), 1), (("a", "b", "c"), ("a", "b"), 2)],
 )  # fmt: skip
-def test_more_than_half_sign_unless_the_team_says_otherwise(
+def test_the_default_threshold_is_a_majority(
     team: Team, before: tuple[str, ...], after: tuple[str, ...], threshold: int
 ) -> None:
     if before:
@@ -258,7 +258,7 @@ def test_a_draft_whose_code_was_exchanged_is_not_published(team: Team) -> None:
         team.publish("ada")
 
 
-def test_a_root_that_somebody_edited_is_not_signed_again(team: Team) -> None:
+def test_a_tampered_root_is_not_signed_again(team: Team) -> None:
     team.make("ada")
     team.publish("ada")
     path = team.folder / "metadata" / "1.root.json"

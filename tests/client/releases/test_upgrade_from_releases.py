@@ -26,7 +26,7 @@ def upgraded(team: Team, monkeypatch: pytest.MonkeyPatch) -> Any:
     return lambda source: Platform.upgrade(platform, source)
 
 
-def test_a_platform_that_trusts_a_team_takes_nothing_else(team: Team, upgraded: Any) -> None:
+def test_a_platform_with_a_trust_root_accepts_only_signed_releases(team: Team, upgraded: Any) -> None:
     """A7."""
     assert upgraded(team.code) == ["TEXT = 'first'\n"]
     team.release("signed", "ada")

@@ -76,7 +76,7 @@ def test_untrusted_code_runs_only_in_a_sandbox_while_a_plan_is_prepared(deployed
     assert deployed.mark.exists()  # That is what it would have looked like.
 
 
-def test_its_cells_have_none_of_its_code_and_are_told_how_to_start_it_in_a_sandbox(deployed):
+def test_a_contained_agents_code_is_only_loaded_in_its_sandbox(deployed):
     run = deployed(
         a="use: 'one:Worker', isolation: container, config: {}, resources: {memory: 256Mi}",
         b="use: 'one:Busy', isolation: container, density: 7",
@@ -94,7 +94,7 @@ def test_its_cells_have_none_of_its_code_and_are_told_how_to_start_it_in_a_sandb
     assert [spec.is_sandboxed for spec in (a, b, c)] == [True, True, False]
 
 
-def test_what_differs_in_class_or_configuration_is_a_type_of_its_own_and_the_same_is_the_same(deployed):
+def test_contained_types_differ_by_class_and_configuration(deployed):
     run = deployed(
         a="use: 'one:Worker', isolation: container",
         same="use: 'one:Worker', isolation: container",
@@ -113,7 +113,7 @@ def test_outside_of_containers_too_two_classes_of_one_name_are_two_types(deploye
     assert len(set(run.types.values())) == 2
 
 
-def test_a_call_that_its_manifest_does_not_know_is_a_problem_of_the_plan(deployed):
+def test_a_capability_missing_from_the_manifest_fails_the_plan_check(deployed):
     with pytest.raises(PlanInvalid) as told:
         prepare(
             deployed.home,
@@ -128,7 +128,7 @@ def test_a_call_that_its_manifest_does_not_know_is_a_problem_of_the_plan(deploye
 
 
 @pytest.mark.parametrize("known", [False, True], ids=["new code", "code that was asked before"])
-def test_where_a_wall_is_missing_the_plan_is_refused_and_nothing_of_it_has_run(deployed, monkeypatch, known):
+def test_a_missing_sandbox_feature_refuses_the_plan_before_any_code_runs(deployed, monkeypatch, known):
     plan = {"a": "use: 'one:Worker', isolation: container", "b": "use: 'one:Busy'"}
     if known:
         deployed(**plan)
@@ -143,7 +143,7 @@ def test_where_a_wall_is_missing_the_plan_is_refused_and_nothing_of_it_has_run(d
     assert not deployed.mark.exists()
 
 
-def test_an_agent_in_an_image_is_asked_in_one_and_is_a_type_of_its_own(deployed):
+def test_an_agent_with_an_image_is_inspected_in_it_and_is_a_separate_type(deployed):
     name = image()
     run = deployed(
         a="use: 'one:Worker', isolation: container",
@@ -171,7 +171,7 @@ def test_without_podman_a_plan_with_an_image_is_refused_and_one_without_is_not(d
     deployed(a="use: 'one:Worker', isolation: container")
 
 
-def test_what_was_found_out_in_a_sandbox_is_not_asked_again(deployed, monkeypatch):
+def test_sandbox_inspection_results_are_cached(deployed, monkeypatch):
     plan = {"a": "use: 'one:Worker', isolation: container"}
     first = deployed(**plan)
     monkeypatch.setattr(sandbox, "inspect_sandboxed", None)  # Whoever calls it fails.
@@ -197,12 +197,12 @@ def test_one_class_without_a_plan_is_deployed_the_same_way(deployed):
         {"types": {"worker@1": SANDBOXED, "other@1": "one:Worker"}},
     ],
 )
-def test_a_pool_with_anything_else_in_it_does_not_pass_for_contained(change):
+def test_a_pool_with_any_unsandboxed_part_is_not_sandboxed(change):
     whole = PoolSpec("1", {"worker@1": SANDBOXED}, "", 50, "container")
     assert whole.is_sandboxed
     assert not msgspec.structs.replace(whole, **change).is_sandboxed
 
 
-def test_this_machine_is_asked_once_in_the_life_of_a_process():
+def test_host_features_are_probed_once_per_process():
     assert sandboxed.host_features() is sandboxed.host_features()
     assert sandboxed.host_features().missing(Demand()) == here().missing(Demand())

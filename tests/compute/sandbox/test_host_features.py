@@ -25,7 +25,7 @@ means = st.frozensets(st.sampled_from(list(HostFeature)))
 
 
 @given(means, means)
-def test_a_demand_is_met_or_every_missing_mean_is_named_with_its_reason(has, wanted):
+def test_a_demand_is_met_or_every_missing_feature_is_named_with_its_reason(has, wanted):
     machine = HostFeatures(has, why=dict.fromkeys(frozenset(HostFeature) - has, "not in this kernel"))
     demand = Demand(wanted)
     if wanted <= has:
@@ -37,11 +37,11 @@ def test_a_demand_is_met_or_every_missing_mean_is_named_with_its_reason(has, wan
 
 
 @given(st.lists(st.sampled_from([mean.value for mean in HostFeature])))
-def test_no_demand_is_below_the_floor(names):
+def test_every_demand_includes_the_minimum_features(names):
     assert Demand.of(names).features == FLOOR | {HostFeature(name) for name in names}
 
 
-def test_the_default_demands_all_but_the_second_wall():
+def test_the_default_demands_every_feature_but_landlock():
     assert frozenset(HostFeature) - {HostFeature.LANDLOCK} == DEFAULT
     assert FLOOR < DEFAULT
 
@@ -51,7 +51,7 @@ def test_an_unknown_feature_is_named():
         Demand.of(["seccomp", "selinux"])
 
 
-def test_what_was_probed_has_a_plain_form():
+def test_probed_features_serialize_to_json():
     found = probe()
     plain = found.plain()
     assert json.loads(json.dumps(plain)) == plain
@@ -61,7 +61,7 @@ def test_what_was_probed_has_a_plain_form():
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="resource limits of Linux")
-def test_limits_of_an_order_that_would_start_nothing_are_named():
+def test_limits_too_low_to_start_are_named():
     assert SandboxLimits().problems() == []
     assert SandboxLimits(memory_bytes=1, files=1).problems() == [
         "limits.memory_bytes: 1 is less than 134217728",

@@ -34,7 +34,7 @@ def told(order=ORDER):
     return podman.run_command(order, "77:123", 4_242, "/proc/77/fd/5", 65_536)
 
 
-def test_every_wall_is_in_the_command():
+def test_the_podman_command_has_every_isolation_option():
     options = set(told()[: told().index(IMAGE)])
     assert options >= {
         "--network=none",
@@ -58,7 +58,7 @@ def test_every_wall_is_in_the_command():
     assert not {option for option in options if option.startswith(("--privileged", "--device", "--env-host"))}
 
 
-def test_of_the_host_it_is_shown_the_agents_code_and_what_aip_imports_read_only():
+def test_only_the_agents_code_and_aips_imports_are_mounted_read_only():
     shown = [option.partition("=")[2] for option in told() if option.startswith("--volume")]
     assert shown == [
         "/venv/aip:/aip/own/aip:ro,nosuid,nodev",
@@ -67,7 +67,7 @@ def test_of_the_host_it_is_shown_the_agents_code_and_what_aip_imports_read_only(
     ]
 
 
-def test_what_runs_is_the_images_python_whatever_the_image_would_start():
+def test_the_entrypoint_is_overridden_with_the_images_python():
     words = told()
     assert "--entrypoint=python3" in words
     assert words[words.index(IMAGE) + 1 :] == ["-I", "-B", podman.BOOT, ORDER.python]
@@ -87,7 +87,7 @@ def test_the_entry_point_is_in_the_package() -> None:
     assert (PACKAGE.parent / podman.BOOT.removeprefix(f"{podman.OWN}/")).is_file()
 
 
-def test_podman_gets_of_our_environment_what_finds_its_store():
+def test_podman_gets_only_the_variables_that_locate_its_store():
     ours = {
         "HOME": "/home/ada",
         "PATH": "/bin",
@@ -99,7 +99,7 @@ def test_podman_gets_of_our_environment_what_finds_its_store():
 
 
 @pytest.mark.parametrize("machine", seccomp.MACHINES)
-def test_its_programs_may_start_others_and_none_of_what_break_outs_are_made_of(machine):
+def test_the_container_seccomp_profile_allows_subprocesses_but_no_escape_calls(machine):
     rules = json.loads(container_profile(machine))
     always = {name for rule in rules["syscalls"] if not rule.get("args") for name in rule["names"]}
     always -= {"clone3"}
@@ -144,7 +144,7 @@ LIMITS = {"memory": 2.0**28, "pids": 128.0, "cpu": 1.0}
         ({}, {"pids": 129.0, "cpu": 2.0}, ["a limit of pids", "a limit of cpu"]),
     ],
 )
-def test_what_podman_was_told_and_did_not_do_is_seen(status, limits, missing):
+def test_limits_that_podman_did_not_apply_are_detected(status, limits, missing):
     seen = monitor.Seen(HELD | status, LIMITS | limits)
     assert monitor.missing(seen, SandboxLimits(memory_bytes=2**28), 1_000) == missing
     assert monitor.missing(monitor.Seen(HELD, {}), SandboxLimits(), 1_000) == [
@@ -186,7 +186,7 @@ def write(root, files):
     ],
     ids=["version 2", "version 1"],
 )
-def test_the_least_limit_on_the_way_up_is_the_one_that_holds(tmp_path, groups, files):
+def test_the_lowest_limit_in_the_cgroup_hierarchy_applies(tmp_path, groups, files):
     write(tmp_path, files)
     found = {name: min(monitor.limits_of(name, groups, tmp_path)) for name in monitor.CONTROLLERS}
     assert found == {"memory": 1024.0, "pids": 7.0, "cpu": 0.5}

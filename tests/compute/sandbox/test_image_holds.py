@@ -57,7 +57,7 @@ def containers(keeper: str) -> list[str]:
     return podman("ps", "--all", f"--filter=label={LABEL}={keeper}", "--format={{.ID}}").split()
 
 
-async def test_it_is_an_agent_like_any_other(agent):
+async def test_an_agent_in_an_image_calls_others_and_recovers_from_a_crash(agent):
     assert await agent("echo", text="ada") == "ada"
     assert await agent("relay", to="echo/b", text="ada") == "ada!"
     assert [await agent("count") for _ in range(2)] == [1, 2]
@@ -68,13 +68,13 @@ async def test_it_is_an_agent_like_any_other(agent):
     assert await agent("count") == 3  # From its last checkpoint.
 
 
-async def test_it_runs_programs_of_its_image_until_there_are_too_many(agent):
+async def test_an_agent_runs_programs_of_its_image_up_to_the_process_limit(agent):
     assert await agent("run") == "done"
     assert 1 < await agent("bomb") < IMAGE_PROCESSES_MAX
     assert await agent("echo", text="on") == "on"
 
 
-async def test_files_of_the_host_are_not_there_and_its_own_are_read_only(agent, tmp_path):
+async def test_host_files_are_hidden_and_the_image_is_read_only(agent, tmp_path):
     secret = tmp_path / "secret"
     secret.write_text("s")
     for path in ("/etc/shadow", str(secret), "/home", "/run/podman", str(Path(aip.__file__).parents[1])):
@@ -96,7 +96,7 @@ async def test_files_of_the_host_are_not_there_and_its_own_are_read_only(agent, 
     assert await agent("fill", megabytes=100) == "OSError"
 
 
-async def test_it_is_told_nothing_of_its_cell(agent, monkeypatch):
+async def test_a_container_inherits_no_variables_descriptors_or_identity_from_its_cell(agent, monkeypatch):
     variables = await agent("environment")
     assert not [name for name in variables if name.startswith(("AIP", "RAY", "API"))]
     found = await agent("descriptors")
@@ -107,14 +107,14 @@ async def test_it_is_told_nothing_of_its_cell(agent, monkeypatch):
     assert (seen["groups"], seen["host"]) == ([seen["uid"]], "agent")
 
 
-async def test_its_environment_has_nothing_of_ours(monkeypatch):
+async def test_a_containers_environment_has_no_host_secrets(monkeypatch):
     for name in ("API_KEY", "http_proxy", "NOTIFY_SOCKET", "RAY_AUTH_TOKEN"):
         monkeypatch.setenv(name, "s3cret")
     async with aip.testing.platform(stranger(image=image())) as platform:
         assert "s3cret" not in (await platform.call("stranger/a", "environment")).values()
 
 
-async def test_its_network_leads_nowhere(agent):
+async def test_a_container_has_no_network(agent):
     with socket.create_server(("127.0.0.1", 0)) as listener, socket.socket(socket.AF_UNIX) as abstract:
         abstract.bind(f"\0aip-test-{os.getpid()}")
         abstract.listen()
@@ -132,7 +132,7 @@ async def test_its_network_leads_nowhere(agent):
     assert await agent("resolve", name="example.com") == "gaierror"
 
 
-async def test_it_reaches_no_process_but_its_own(agent):
+async def test_a_container_cannot_reach_other_processes(agent):
     assert await agent("kill", pid=os.getpid()) == "ProcessLookupError"
     assert await agent("kill", pid=1) == "PermissionError"  # The one that its container ends with.
     for name in ("environ", "mem", "root/etc"):
@@ -140,13 +140,13 @@ async def test_it_reaches_no_process_but_its_own(agent):
     assert await agent("echo", text="on") == "on"
 
 
-async def test_a_memory_bomb_ends_it_and_nobody_else(agent):
+async def test_a_memory_bomb_ends_only_its_container(agent):
     with pytest.raises(SandboxLost, match="more memory or processor time"):
         await agent("memory")
     assert await agent("echo", text="a new one") == "a new one"
 
 
-async def test_an_image_that_is_not_here_is_refused_with_what_to_do():
+async def test_a_missing_image_is_refused_with_a_pull_hint():
     absent = "registry.invalid/absent@sha256:" + "0" * 64
     image()
     async with aip.testing.platform(stranger(image=absent)) as platform:
@@ -155,7 +155,7 @@ async def test_an_image_that_is_not_here_is_refused_with_what_to_do():
     assert told.value.hint == f"podman pull {absent}"
 
 
-async def test_an_image_with_another_python_is_refused_unless_it_brings_what_is_needed(monkeypatch):
+async def test_an_image_with_another_python_and_missing_packages_is_refused(monkeypatch):
     name = image()
     monkeypatch.setattr(process.sysconfig, "get_config_var", lambda _: "cpython-399-pdp11")
     async with aip.testing.platform(stranger(image=name)) as platform:
@@ -166,7 +166,7 @@ async def test_an_image_with_another_python_is_refused_unless_it_brings_what_is_
     assert "same version" in told.value.hint
 
 
-async def test_an_image_with_another_python_that_brings_what_is_needed_is_taken(monkeypatch):
+async def test_an_image_with_another_python_and_the_needed_packages_works(monkeypatch):
     copied = "import shutil, site; shutil.copytree('/given', site.getsitepackages()[0], dirs_exist_ok=True)"
     given = [f"--volume={place}:/given/{name}:ro" for name, place in map(process.place_of, IMPORTED)]
     made = f"aip-test-{os.getpid()}"
@@ -187,7 +187,7 @@ async def test_an_image_with_another_python_that_brings_what_is_needed_is_taken(
     [["cell"], ["keeper"], ["podman"], ["conmon", "cell"], ["conmon", "podman", "keeper", "cell"]],
     ids=" ".join,
 )
-def test_whoever_is_killed_its_processes_go_and_nothing_is_left(victims):
+def test_killing_any_supervising_process_leaves_no_container_behind(victims):
     name = image()
     script = Path(__file__).with_name("sandbox_cell.py")
     cell = subprocess.Popen([sys.executable, str(script), name], stdout=subprocess.PIPE, text=True)
@@ -214,7 +214,7 @@ def test_whoever_is_killed_its_processes_go_and_nothing_is_left(victims):
     assert containers(mark) == []
 
 
-def test_a_container_that_podman_makes_by_itself_is_seen_to_lack_the_walls():
+def test_a_default_podman_container_is_detected_as_lacking_isolation():
     words = ["--detach", "--interactive", "--rm", *PLAIN, "--entrypoint=sh", image(), "-c", "read line"]
     container = podman("run", *words)
     try:

@@ -42,14 +42,14 @@ machines = pytest.mark.parametrize("machine", seccomp.MACHINES)
 
 
 @machines
-def test_what_an_interpreter_needs_is_done_and_a_break_out_is_death(machine):
+def test_interpreter_syscalls_are_allowed_and_escape_syscalls_kill(machine):
     assert {answer(machine, number) for number in seccomp.allowed(machine).values()} == {ALLOW}
     assert {answer(machine, number) for number in seccomp.fatal(machine).values()} == {KILL}
 
 
 @machines
 @given(number=st.integers(0, 2**31 - 1))
-def test_what_nobody_listed_is_refused(machine, number):
+def test_unlisted_syscalls_are_refused(machine, number):
     listed = {**seccomp.allowed(machine), **seccomp.fatal(machine), **seccomp.conditional(machine)}
     if number not in listed.values():
         assert answer(machine, number) in {REFUSE, KILL}
@@ -57,13 +57,13 @@ def test_what_nobody_listed_is_refused(machine, number):
 
 @machines
 @given(number=st.integers(0, 1_000), other=st.integers(0, 2**32 - 1))
-def test_a_call_of_another_architecture_is_death(machine, number, other):
+def test_a_syscall_of_another_architecture_kills_the_process(machine, number, other):
     if other != AUDIT[machine]:
         assert answer(machine, number, architecture=other) == KILL
 
 
 @given(number=st.integers(0, 1_000))
-def test_the_x32_table_is_death(number):
+def test_x32_syscalls_kill_the_process(number):
     assert answer("x86_64", number | 0x40000000) == KILL
 
 
@@ -84,12 +84,12 @@ NUMBERS = {
 
 
 @machines
-def test_no_sockets_no_programs_no_processes_no_signals(machine):
+def test_socket_exec_fork_and_signal_syscalls_are_refused(machine):
     assert {answer(machine, number) for number in NUMBERS[machine].values()} == {REFUSE}
 
 
 @machines
-def test_threads_are_made_and_processes_and_namespaces_are_not(machine):
+def test_clone_allows_threads_but_not_processes_or_namespaces(machine):
     clone = seccomp.conditional(machine)["clone"]
     of_a_thread = 0x003D0F00  # As glibc makes one.
     assert answer(machine, clone, of_a_thread) == ALLOW
@@ -122,7 +122,7 @@ def test_some_calls_are_judged_by_their_argument(machine, name, arguments, expec
 
 
 @machines
-def test_the_filter_is_one_the_kernel_takes(machine):
+def test_the_filter_is_valid_bpf(machine):
     program = compiled(machine, OWN_PID)
     assert len(program) <= seccomp.INSTRUCTIONS_MAX
     assert len(seccomp.packed(program)) == 8 * len(program)

@@ -53,7 +53,7 @@ async def agent(request):
             yield call
 
 
-async def test_files_of_the_host_are_not_there(agent, tmp_path, monkeypatch):
+async def test_host_files_are_not_visible(agent, tmp_path, monkeypatch):
     secret = tmp_path / "secret"
     secret.write_text("s")
     for path in (
@@ -79,14 +79,14 @@ async def test_files_of_the_host_are_not_there(agent, tmp_path, monkeypatch):
         assert not await agent("exists", path=path), path
 
 
-async def test_it_sees_of_us_the_package_and_nothing_beside_it(agent):
+async def test_only_the_aip_package_of_the_checkout_is_visible(agent):
     package = Path(aip.__file__).parent
     assert await agent("exists", path=str(package / "errors.py"))
     assert not await agent("exists", path=str(package.parent / "pyproject.toml"))
     assert not await agent("exists", path=str(package.parent / "tests"))
 
 
-async def test_it_writes_in_its_own_tmp_and_nowhere_else(agent):
+async def test_a_sandbox_can_write_only_to_its_own_tmp(agent):
     assert await agent("write", path="/tmp/mine") == "done"
     assert not Path("/tmp/mine").exists()
     package = Path(aip.__file__).parent
@@ -101,12 +101,12 @@ async def test_it_writes_in_its_own_tmp_and_nowhere_else(agent):
         assert await agent("write", path=path) in {"OSError", "PermissionError"}, path
 
 
-async def test_its_tmp_has_an_end(agent):
+async def test_tmp_size_is_limited(agent):
     assert await agent("fill", megabytes=100, who="full") == "OSError"
     assert await agent("echo", text="on", who="full") == "on"
 
 
-async def test_its_environment_holds_no_secret(agent, monkeypatch):
+async def test_the_sandbox_environment_has_no_secrets(agent, monkeypatch):
     monkeypatch.setenv("API_KEY", "s3cret")
     monkeypatch.setenv("AIP_HOME", "/nowhere")
     monkeypatch.setenv("RAY_AUTH_TOKEN", "s3cret")
@@ -122,7 +122,7 @@ async def test_its_environment_holds_no_secret(agent, monkeypatch):
     }
 
 
-async def test_it_has_its_socket_and_its_output_and_no_descriptor_of_its_cell(agent):
+async def test_a_sandbox_inherits_no_descriptor_from_its_cell(agent):
     with open("/dev/null"), socket.socket() as listener:
         os.set_inheritable(listener.fileno(), True)
         found = await agent("descriptors", who="heir")
@@ -131,35 +131,35 @@ async def test_it_has_its_socket_and_its_output_and_no_descriptor_of_its_cell(ag
     assert len(found) <= 7
 
 
-async def test_it_is_alone_and_nobody(agent):
+async def test_a_sandbox_runs_as_pid_1_with_an_unprivileged_uid(agent):
     seen = await agent("who")
     assert (seen["pid"], seen["parent"]) == (1, 0)
     assert seen["uid"] not in (0, os.getuid())
 
 
-async def test_it_cannot_signal_its_cell(agent):
+async def test_a_sandbox_cannot_signal_its_cell(agent):
     for pid in (os.getpid(), os.getppid(), -1):
         assert await agent("kill", pid=pid) == "PermissionError"
 
 
-async def test_it_starts_no_process_so_there_is_no_fork_bomb(agent):
+async def test_a_sandbox_cannot_start_processes(agent):
     assert await agent("fork") == "PermissionError"
     assert await agent("run") == "PermissionError"
     assert await agent("execute") in {"PermissionError", "FileNotFoundError"}
 
 
-async def test_its_threads_have_an_end(agent):
+async def test_threads_are_limited(agent):
     if IS_ROOT and (await agent("who"))["uid"] == 1_000:
         pytest.skip("the kernel does not count the threads of root, not in a user namespace of root's either")
     assert await agent("threads", number=10) == "done"
     assert await agent("threads", number=1_000) == "RuntimeError"
 
 
-async def test_its_open_files_have_an_end(agent):
+async def test_open_files_are_limited(agent):
     assert await agent("leak") == "OSError below 128"
 
 
-async def test_it_has_no_socket_of_any_kind(agent):
+async def test_a_sandbox_cannot_open_any_socket(agent):
     for family, kind, address in (
         (socket.AF_INET, socket.SOCK_STREAM, ("127.0.0.1", 6379)),
         (socket.AF_INET, socket.SOCK_DGRAM, ("127.0.0.1", 53)),
@@ -173,7 +173,7 @@ async def test_it_has_no_socket_of_any_kind(agent):
         assert outcome == "PermissionError", (family, kind)
 
 
-async def test_it_reaches_no_socket_of_ray_or_of_a_platform(agent, tmp_path):
+async def test_a_sandbox_cannot_reach_unix_sockets_of_the_host(agent, tmp_path):
     place = f"/tmp/aip-test-{os.getpid()}.sock"
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(place)
@@ -185,7 +185,7 @@ async def test_it_reaches_no_socket_of_ray_or_of_a_platform(agent, tmp_path):
             os.unlink(place)
 
 
-async def test_it_resolves_no_name(agent):
+async def test_a_sandbox_cannot_resolve_host_names(agent):
     assert await agent("resolve", name="example.com") == "gaierror"
 
 
@@ -209,7 +209,7 @@ def share(request, thorough):
     return slice(None) if thorough or here().user != TRANSIENT else slice(first, None, len(USERS))
 
 
-async def test_a_system_call_of_a_break_out_ends_it(agent, share):
+async def test_an_escape_syscall_kills_the_sandbox(agent, share):
     for name in FATAL[share]:
         number = seccomp.fatal(os.uname().machine)[name]
         with pytest.raises(SandboxLost) as lost:
@@ -218,30 +218,30 @@ async def test_a_system_call_of_a_break_out_ends_it(agent, share):
     assert await agent("echo", text="a new one", who=name) == "a new one"
 
 
-async def test_a_system_call_that_nobody_listed_is_refused(agent):
+async def test_an_unlisted_syscall_is_refused(agent):
     assert await agent("system_call", number=9_999) == 1
 
 
-async def test_a_memory_bomb_is_its_own_failure(agent):
+async def test_a_memory_bomb_fails_only_its_own_call(agent):
     with pytest.raises(AgentFailed, match="MemoryError"):
         await agent("memory", who="bomb")
     await agent("forget", who="bomb")
     assert await agent("echo", text="still here", who="bomb") == "still here"
 
 
-async def test_a_hang_ends_with_the_deadline_and_takes_only_itself(agent):
+async def test_a_hung_sandbox_is_replaced_at_the_deadline(agent):
     with pytest.raises(DeadlineExceeded):
         await agent.until_deadline("hang", who="hanged")
     assert await agent("echo", text="a new one", who="hanged") == "a new one"
 
 
-async def test_who_ignores_a_cancellation_is_ended(agent):
+async def test_a_sandbox_that_ignores_cancellation_is_killed(agent):
     with pytest.raises(DeadlineExceeded):
         await agent.until_deadline("stubborn", who="stubborn")
     assert await agent("echo", text="a new one", who="stubborn") == "a new one"
 
 
-async def test_a_death_is_told_with_its_last_words(agent):
+async def test_a_crash_is_reported_with_its_exit_status_and_last_output(agent):
     with pytest.raises(SandboxLost) as lost:
         await agent("exit", code=3, who="gone")
     assert lost.value.details["exit"] == 3
@@ -251,7 +251,7 @@ async def test_a_death_is_told_with_its_last_words(agent):
     assert lost.value.details["signal"] == signal.SIGSEGV
 
 
-async def test_a_flood_of_output_waits_and_holds_nobody_up(agent, monkeypatch):
+async def test_an_output_flood_blocks_no_later_call(agent, monkeypatch):
     monkeypatch.setattr(process, "STOP_S", 0.3)  # It goes on printing, and does not end by itself.
     with pytest.raises(DeadlineExceeded):
         await agent.until_deadline("print_without_end", who="loud")
@@ -268,19 +268,19 @@ NO_FRAMES = (
 )
 
 
-async def test_what_is_no_frame_ends_it(agent, share):
+async def test_an_invalid_frame_ends_the_sandbox(agent, share):
     for number, data in enumerate(NO_FRAMES[share]):
         with pytest.raises(SandboxLost, match="its sandbox was ended"):
             await agent("raw", data=data, who=number)
     assert await agent("echo", text="a new one", who=number) == "a new one"
 
 
-async def test_a_frame_that_claims_gigabytes_ends_it_before_there_is_room_made(agent):
+async def test_an_oversized_frame_ends_the_sandbox_before_allocation(agent):
     with pytest.raises(SandboxLost, match="2147483648 bytes"):
         await agent("huge", who="huge")
 
 
-async def test_who_talks_without_pause_is_read_more_slowly_and_answered(agent):
+async def test_a_flood_of_frames_is_throttled_and_still_answered(agent):
     assert await agent("talk", number=3_000) == "said"
 
 
@@ -290,12 +290,12 @@ async def test_a_sandboxed_agent_cannot_impersonate_the_platform(agent):
     assert told.value.details["claimed"] == "refused.killed"
 
 
-async def test_a_value_that_is_no_payload_is_its_own_failure(agent):
+async def test_too_deeply_nested_result_raises(agent):
     with pytest.raises(aip.AIPError, match="nested deeper"):
         await agent("deep")
 
 
-async def test_what_it_does_not_have_is_said_by_its_cell(agent):
+async def test_an_unknown_capability_is_refused_by_the_cell(agent):
     with pytest.raises(UnknownCapability, match="no capability 'nothing'"):
         await agent("nothing")
 

@@ -36,7 +36,7 @@ def look(folder, entry):
     return inspect_sandboxed(folder, [entry], here(), Demand(), random.Random(1))[entry]
 
 
-def test_it_is_what_an_inspection_without_a_sandbox_finds():
+def test_sandboxed_inspection_matches_plain_inspection():
     assert look(HOSTILE, ENTRY) == inspect_code(HOSTILE, [ENTRY])[ENTRY]
 
 
@@ -65,13 +65,13 @@ FORGED = "{**guest.codec.decode(manifest)['capabilities']['work'], 'resource': '
         ("'doc': 'x' * 2**21", "more than 1048576 bytes"),
     ],
 )
-def test_a_manifest_that_is_none_is_refused(tmp_path, lie, said):
+def test_an_invalid_manifest_is_refused(tmp_path, lie, said):
     (tmp_path / "liars.py").write_text(LIARS.format(before="", lie=lie))
     with pytest.raises(PlanInvalid, match=said):
         look(tmp_path, "liars:Liar")
 
 
-def test_a_module_that_writes_while_it_is_imported_writes_nothing_here(tmp_path):
+def test_a_module_that_writes_at_import_cannot_write_to_the_host(tmp_path):
     mark = tmp_path / "outside" / "mark"
     write = f'pathlib.Path("{mark.parent}").mkdir(parents=True); pathlib.Path("{mark}").write_text("it ran")'
     (tmp_path / "liars.py").write_text(LIARS.format(before=write, lie=""))
@@ -85,7 +85,7 @@ def test_an_import_that_fails_says_why(tmp_path):
         look(tmp_path, "broken:Agent")
 
 
-def test_links_of_a_bundle_lead_nowhere(tmp_path):
+def test_symlinks_in_a_bundle_are_not_exposed(tmp_path):
     (tmp_path / "agents.py").write_text(
         "import pathlib\nraise ValueError(sorted(p.name for p in pathlib.Path('/code').iterdir()))"
     )

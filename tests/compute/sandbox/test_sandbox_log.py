@@ -19,7 +19,7 @@ from aip.actors.base.run_log import RunLogHandler, RunLogs, RunLogStream, log_pa
 from aip.compute.sandbox import wire
 
 
-async def test_each_run_has_what_the_agent_says_for_it(
+async def test_sandbox_output_reaches_the_log_of_its_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     logs, of_process = RunLogs(tmp_path, lambda: 0.0), io.StringIO()

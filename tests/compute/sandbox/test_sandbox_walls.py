@@ -32,7 +32,7 @@ LOCAL = {"family": 2, "kind": 1, "address": ["127.0.0.1", 9]}  # The discard por
         ),
     ],
 )
-async def test_a_wall_is_what_stops_it(monkeypatch, without, capability, arguments, said):
+async def test_each_isolation_feature_stops_its_own_attack(monkeypatch, without, capability, arguments, said):
     if HostFeature.LANDLOCK not in here().has or here().landlock_abi < 4:
         pytest.skip("Landlock of this kernel knows nothing of TCP")
     fewer = replace(here(), has=here().has - set(without))

@@ -29,14 +29,14 @@ of_child = st.one_of(
 
 
 @given(of_child)
-def test_a_frame_comes_through_as_it_was(frame):
+def test_a_frame_round_trips(frame):
     data = wire.packed(frame)
     assert wire.length_of(data[: wire.HEADER_BYTES]) == len(data) - wire.HEADER_BYTES
     assert wire.from_child(data[wire.HEADER_BYTES :]) == frame
 
 
 @given(st.binary(max_size=200))
-def test_bytes_are_a_frame_or_are_refused(data):
+def test_arbitrary_bytes_decode_or_raise_broken_frame(data):
     try:
         wire.from_child(data)
     except wire.BrokenFrame:
@@ -54,7 +54,7 @@ def test_a_cut_frame_is_refused(frame, data):
     "frame",
     [wire.Load("m:A", {}), wire.Cancel(1), wire.More(1), wire.Act(1), wire.Answer(1)],
 )
-def test_what_only_a_parent_says_is_refused_from_a_child(frame):
+def test_parent_only_frames_are_refused_from_a_child(frame):
     with pytest.raises(wire.BrokenFrame):
         wire.from_child(wire.packed(frame)[wire.HEADER_BYTES :])
 
@@ -105,7 +105,7 @@ def test_many_bytes_cost_as_much_as_many_frames():
         ("", (), AgentFailed),
     ],
 )
-def test_a_child_hands_errors_of_the_platform_on_and_does_not_invent_them(code, given_codes, expected):
+def test_a_child_can_forward_platform_errors_but_not_forge_them(code, given_codes, expected):
     error = trusted_error(ErrorRecord(code, "m", details={}), given_codes)
     assert type(error) is expected
 
@@ -118,22 +118,22 @@ def nested(levels):
 
 
 @pytest.mark.parametrize("details", [{"x": "y" * 100_000}, {"x": nested(500)}])
-def test_details_that_are_no_value_are_left_out(details):
+def test_invalid_error_details_are_left_out(details):
     assert "x" not in trusted_error(ErrorRecord("agent.failed", "m", details=details)).details
 
 
-def test_a_text_of_a_child_is_one_line_and_steers_no_terminal():
+def test_child_text_is_one_line_without_terminal_escapes():
     assert "\n" not in wire.line("all is well\n2026-01-01 ERROR forged")
     assert "\x1b" not in wire.line("\x1b]0;title\x07")
     assert wire.line("grüße, 世界") == "grüße, 世界"
 
 
-def test_a_bare_word_for_a_type_is_the_platforms_own():
+def test_a_childs_unqualified_error_type_gets_a_sandboxed_prefix():
     error = trusted_error(ErrorRecord("agent.failed", "m", details={"type": "restart_intensity"}))
     assert error.details["type"] == "sandboxed.restart_intensity"
 
 
-async def test_what_a_person_is_to_approve_is_told_in_the_guard_s_words_not_in_the_child_s() -> None:
+async def test_approval_text_comes_from_the_guard_not_the_child() -> None:
     class Unapproved(HostCalls):
         async def _do(self, call: wire.HostCall) -> Any:
             raise ApprovalNeeded("pay 900", approval={"question": "May 900 be paid?"})

@@ -52,20 +52,20 @@ beside_others = pytest.mark.asyncio(loop_scope="module")
 
 
 @beside_others
-async def test_it_answers_and_asks_others(shared):
+async def test_a_sandboxed_agent_answers_and_calls_other_agents(shared):
     assert await shared.call("stranger/a", "echo", text="ada") == "ada"
     assert await shared.call("stranger/a", "relay", to="echo/b", text="ada") == "ada!"
     assert await shared.call("stranger/a", "in_thread")
 
 
 @beside_others
-async def test_it_sends_messages(shared):
+async def test_a_sandboxed_agent_sends_messages(shared):
     id = await shared.call("stranger/a", "send", to="echo/b", text="ada")
     assert (id, shared.sent) == ("m-1", [("echo/b", "echo", {"text": "ada"})])
 
 
 @beside_others
-async def test_it_asks_its_caller_and_gets_the_answers(shared):
+async def test_a_sandboxed_agent_asks_its_caller_and_gets_the_answers(shared):
     with pytest.raises(InputNeeded) as raised:
         await shared.call("stranger/a", "ask")
     asked = questions_in(raised.value)
@@ -75,7 +75,7 @@ async def test_it_asks_its_caller_and_gets_the_answers(shared):
 
 
 @beside_others
-async def test_its_caller_reads_its_log_and_subscribers_hear_of_its_resources(shared):
+async def test_logs_reach_the_caller_and_resource_updates_reach_subscribers(shared):
     lines = []
     arguments = {"uri": "notes://ada"}
     cell, envelope = shared._envelope(
@@ -91,14 +91,14 @@ async def test_its_caller_reads_its_log_and_subscribers_hear_of_its_resources(sh
 
 
 @beside_others
-async def test_more_questions_than_the_parent_works_on_wait_their_turn(shared):
+async def test_host_calls_beyond_the_concurrency_limit_are_queued(shared):
     number = 3 * HOST_CALLS_MAX
     answers = await shared.call("stranger/a", "relay_many", to="echo/b", number=number)
     assert answers == [f"{n}!" for n in range(number)]
 
 
 @beside_others
-async def test_it_reads_a_stream_of_another_agent(shared):
+async def test_a_sandboxed_agent_reads_another_agents_stream(shared):
     assert await shared.call("stranger/a", "read_numbers", to="echo/b", number=30) == list(range(30))
 
 
@@ -108,12 +108,12 @@ async def test_a_streaming_capability_called_as_a_whole_gives_all_its_parts(shar
 
 
 @beside_others
-async def test_its_parts_reach_who_reads_it_through_the_cell(shared):
+async def test_stream_parts_reach_a_reader_through_the_cell(shared):
     assert await shared.call("reader/a", "read", number=100) == list(range(100))
 
 
 @beside_others
-async def test_who_leaves_its_stream_early_ends_it_and_nothing_else(shared):
+async def test_leaving_a_stream_early_ends_only_that_stream(shared):
     async for part in shared.stream("stranger/a", "numbers", number=10_000):
         if part == 3:
             break
@@ -121,14 +121,14 @@ async def test_who_leaves_its_stream_early_ends_it_and_nothing_else(shared):
 
 
 @beside_others
-async def test_an_answer_that_has_no_parts_is_the_only_one_for_its_reader_in_a_sandbox_as_in_a_cell(shared):
+async def test_a_non_streaming_answer_is_streamed_as_one_part(shared):
     assert [part async for part in shared.stream("echo/a", "echo", text="x")] == ["x!"]
     assert [part async for part in shared.stream("stranger/a", "echo", text="x")] == ["x"]
     assert [part async for part in shared.stream("stranger/a", "in_thread")] == [True]
     assert [part async for part in shared.stream("stranger/a", "aip.describe")] == [manifest()]
 
 
-async def test_its_parts_come_one_by_one_and_no_faster_than_they_are_read():
+async def test_stream_parts_are_sent_with_backpressure():
     class Reader(aip.Agent):
         """Has the sandbox by the hand: what a cell does for a stream."""
 
@@ -146,13 +146,13 @@ async def test_its_parts_come_one_by_one_and_no_faster_than_they_are_read():
 
 
 @beside_others
-async def test_its_progress_reaches_who_waits(shared):
+async def test_progress_reaches_the_caller(shared):
     heard = []
     await shared.watch("stranger/a", "tell_progress", lambda fraction, text: heard.append((fraction, text)))
     assert heard == [(0.5, "half way")]
 
 
-async def test_it_goes_on_from_its_last_checkpoint_when_its_process_has_died():
+async def test_a_sandboxed_agent_resumes_from_its_checkpoint_after_a_crash():
     async with aip.testing.platform(stranger()) as p:
         assert [await p.call("stranger/a", "count") for _ in range(3)] == [1, 2, 3]
         with pytest.raises(SandboxLost):
@@ -160,7 +160,7 @@ async def test_it_goes_on_from_its_last_checkpoint_when_its_process_has_died():
         assert await p.call("stranger/a", "count") == 4
 
 
-async def test_its_notes_are_in_the_audit_log_under_its_own_name_and_no_kind_of_the_platforms():
+async def test_audit_notes_carry_the_agents_name_and_cannot_forge_platform_kinds():
     async with aip.testing.platform(stranger()) as p:
         await p.call("stranger/a", "note", kind="message.refused")
         ((subject, detail),) = p.audit.of("note.message.refused")
@@ -169,7 +169,7 @@ async def test_its_notes_are_in_the_audit_log_under_its_own_name_and_no_kind_of_
         assert p.audit.of("message.refused") == []
 
 
-async def test_it_spends_the_budget_of_its_turn_and_not_more():
+async def test_a_sandboxed_agent_cannot_exceed_its_turns_budget():
     async with aip.testing.platform(stranger(), budget={"tokens": 1_000}) as p:
         await p.call("stranger/a", "spend", tokens=300)
         await p.call("stranger/a", "reserve", held=500, used=100)
@@ -178,13 +178,13 @@ async def test_it_spends_the_budget_of_its_turn_and_not_more():
             await p.call("stranger/a", "spend", tokens=601)
 
 
-async def test_what_it_held_and_never_settled_is_spent():
+async def test_an_unsettled_reservation_is_charged():
     async with aip.testing.platform(stranger(), budget={"tokens": 1_000}) as p:
         await p.call("stranger/a", "hold_and_leave", held=250)
         assert p.spent["tokens"] == 250
 
 
-async def test_a_part_of_its_budget_holds_it_to_that_part():
+async def test_a_sub_budget_limits_spending():
     fields = {"labels": {"task": "t"}}
     async with aip.testing.platform(stranger(), budget={"tokens": 1_000}) as p:
         await p.call("stranger/a", "split_and_spend", part=100, tokens=100, fields=fields)
@@ -192,7 +192,7 @@ async def test_a_part_of_its_budget_holds_it_to_that_part():
             await p.call("stranger/b", "split_and_spend", part=100, tokens=101, fields=fields)
 
 
-async def test_its_effect_is_recorded_and_not_done_again():
+async def test_an_effect_is_recorded_and_not_repeated():
     async with aip.testing.platform(stranger()) as p:
         assert await p.call("stranger/a", "once") == 1
         assert await p.call("stranger/a", "once") == 1
@@ -208,7 +208,7 @@ async def test_an_effect_that_its_process_died_in_is_in_doubt():
 
 
 @beside_others
-async def test_its_failures_are_typed_and_name_its_own_lines(shared):
+async def test_failures_are_typed_and_name_the_agents_source_line(shared):
     with pytest.raises(AgentFailed) as told:
         await shared.call("stranger/a", "fails")
     assert told.value.details["type"] == "builtins.ValueError"
@@ -219,7 +219,7 @@ async def test_its_failures_are_typed_and_name_its_own_lines(shared):
         await shared.call("stranger/a", "wrong_type")
 
 
-async def test_its_cell_charges_what_its_manifest_says():
+async def test_the_cell_charges_the_cost_in_the_manifest():
     priced = {**manifest(), "capabilities": {"echo": {"kind": "async", "cost": {"tokens": 7}}}}
     async with aip.testing.platform(stranger(manifest=priced), budget={"tokens": 10}) as p:
         await p.call("stranger/a", "echo", text="x")
@@ -228,11 +228,11 @@ async def test_its_cell_charges_what_its_manifest_says():
 
 
 @beside_others
-async def test_it_is_described_by_what_was_found_out_at_its_deployment(shared):
+async def test_describe_returns_the_manifest_from_deployment(shared):
     assert await shared.call("stranger/a", "aip.describe") == manifest()
 
 
-async def test_who_dies_without_end_is_not_started_without_end(monkeypatch):
+async def test_a_crash_looping_sandbox_is_not_restarted(monkeypatch):
     monkeypatch.setattr(sandboxed, "LOSSES_MAX", 1)
     async with aip.testing.platform(stranger()) as p:
         for _ in range(2):
@@ -251,7 +251,7 @@ def test_losses_are_forgotten_with_their_window():
 
 
 @pytest.mark.parametrize("mean", [HostFeature.SECCOMP, HostFeature.NETWORK, HostFeature.MOUNTS])
-async def test_where_a_demanded_mean_is_not_there_nothing_is_started(monkeypatch, mean):
+async def test_no_sandbox_starts_without_a_demanded_feature(monkeypatch, mean):
     needs_container()
     short = replace(here(), has=here().has - {mean}, why={mean: "taken away by this test"})
     monkeypatch.setattr(sandboxed, "host_features", lambda: short)
@@ -262,7 +262,7 @@ async def test_where_a_demanded_mean_is_not_there_nothing_is_started(monkeypatch
     assert told.value.details["missing"] == {mean.value: "taken away by this test"}
 
 
-async def test_a_mean_that_fails_only_now_is_told_by_its_step():
+async def test_a_feature_that_fails_at_start_is_reported_with_its_step():
     """The probe reports a uid that does not exist; the sandbox fails to start rather than use another one."""
     needs_container()
     boasting = replace(here(), uids=(2**32 - 1, 2**32 - 1), user="transient uid")
@@ -286,6 +286,6 @@ async def test_a_wrong_configuration_starts_nothing(wrong):
             await p.call("stranger/a", "echo", text="x")
 
 
-def test_a_sandboxed_agent_takes_what_it_has_not_declared():
+def test_a_sandboxed_agent_accepts_undeclared_capabilities():
     assert Sandboxed.open_ended
     assert not Sandboxed.capabilities

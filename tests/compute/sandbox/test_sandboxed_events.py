@@ -45,7 +45,7 @@ async def test_each_event_reaches_the_race_or_other_work(p, rounds: int) -> None
 
 
 @pytest.mark.parametrize(("then", "error"), [("sleep", Sleeping), ("fail", AgentFailed)])
-async def test_work_that_sleeps_or_fails_uses_only_the_winner_up(
+async def test_work_that_sleeps_or_fails_consumes_only_the_winning_event(
     p, then: str, error: type[Exception]
 ) -> None:
     for left in (EVENTS[1:], []):

@@ -81,7 +81,7 @@ async def test_the_loop_goes_on_at_the_call_that_was_approved(p) -> None:
     assert (paid, len(requests)) == ([question.arguments["usd"]], 2)
 
 
-async def test_its_cell_goes_on_to_the_fallback_of_its_model(p) -> None:
+async def test_the_cell_switches_to_the_fallback_model(p) -> None:
     p.approver = lambda _: True
     try:
         assert await p.call("support/a", "ask", prompt="7") == "paid"
@@ -115,7 +115,7 @@ async def test_an_effect_whose_sandbox_dies_is_in_doubt(p) -> None:
 
 @pytest.mark.parametrize("name", ["charge", "bill"])
 @pytest.mark.parametrize("how", ["late", "unsure", "unusable"])
-async def test_a_doubt_leaves_the_sandbox_and_its_resolution_enters_it(p, name: str, how: str) -> None:
+async def test_an_in_doubt_effect_in_a_sandbox_is_reported_and_resolved(p, name: str, how: str) -> None:
     fields = {"idempotency_key": how}
     with pytest.raises(EffectInDoubt) as raised:
         await p.call("support/a", name, how=how, fields=fields)

@@ -51,7 +51,7 @@ async def waiting(p, agent: str, capability: str, **arguments):
 
 @pytest.mark.parametrize("saves", [True, False])
 @pytest.mark.parametrize("between", ["deposit", "deposit crash", "crash deposit"])
-async def test_a_change_is_made_once(p, saves: bool, between: str) -> None:
+async def test_a_state_change_is_applied_once_across_replays(p, saves: bool, between: str) -> None:
     agent = f"account/{saves}-{between.replace(' ', '-')}"
     again = await waiting(p, agent, "withdraw", saves=saves)
     for capability in between.split():
@@ -70,7 +70,7 @@ async def test_cancelled_work_cleans_up(p) -> None:
     assert (paid, await p.call("account/cancelled", "deposit")) == ([-10], 105)
 
 
-async def test_another_item_stops_the_work(p) -> None:
+async def test_a_replay_with_a_different_item_raises_steps_diverged(p) -> None:
     again = await waiting(p, "account/careless", "settle")
     with pytest.raises(StepsDiverged, match=r"looping_agents.py:\d+"):
         await again()

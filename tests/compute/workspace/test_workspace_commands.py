@@ -163,7 +163,7 @@ async def test_a_budget_counts_the_seconds_and_stops_a_command():
         assert await tools("read", path=".") == "[the folder is empty]"
 
 
-async def test_without_confinement_no_command_runs_and_the_error_names_the_cure(monkeypatch):
+async def test_without_confinement_no_command_runs_and_the_error_has_a_hint(monkeypatch):
     """Y4."""
     lacking = HostFeatures(
         frozenset(HostFeature) - {HostFeature.NETWORK}, why={HostFeature.NETWORK: "not permitted"}

@@ -81,7 +81,7 @@ async def test_a_file_from_another_tool_is_written_by_its_link_and_each_ask_begi
     assert results(model) == ["error: there is no file /workspace/in.csv"]
 
 
-async def test_an_attachment_without_room_is_named_with_the_answer():
+async def test_an_attachment_that_does_not_fit_is_reported_with_the_answer():
     async with aip.testing.platform(
         Analyst, ScriptedModel("writer", "Read.", "Again."), limits=Limits(workspace_bytes_max=4)
     ) as p:
@@ -110,7 +110,7 @@ async def test_the_script_of_a_skill_runs_and_cannot_be_changed(tmp_path):
     assert "is read-only" in edited
 
 
-async def test_the_setting_turns_it_off_and_an_authors_own_attribute_does_not_turn_it_on():
+async def test_the_workspace_is_disabled_by_config_and_not_enabled_by_an_unrelated_attribute():
     class Notifier(Analyst):
         workspace = "acme"
 
@@ -183,7 +183,7 @@ def test_a_turn_follows_the_last_step_of_its_own_branch():
     ]
 
 
-def test_the_model_is_not_told_that_undone_commands_stand():
+def test_undone_commands_are_removed_from_the_models_history():
     def turn(number, *names):
         calls = [{"id": name, "function": {"name": name}} for name in names]
         work = [
@@ -224,7 +224,7 @@ def test_a_resolved_path_lies_in_the_workspace_and_passes_no_link(links, spelled
         )
     )
 )
-def test_a_tree_has_one_stored_form_however_it_came_about(steps):
+def test_a_trees_stored_form_is_independent_of_its_history(steps):
     tree, objects, expected = Tree(), {}, {}
     for changes in steps:
         before, (tree, new) = tree, tree.changed(changes)
@@ -246,7 +246,7 @@ def test_the_pages_of_a_text_have_each_line_once(lengths):
     assert found == whole
 
 
-def test_a_tree_as_it_was_first_stored_is_read():
+def test_the_first_stored_tree_format_is_readable():
     part = b"\x81\xc4\x0bworkspace/a\x97\xa4file\xcd\x01\xa4\x05\x02\x91\xa1c\xc4\x00\xa0"
     digests = ["ab" if at == 16 else "" for at in range(64)]
     record = decode_record(

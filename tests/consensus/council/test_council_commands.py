@@ -112,7 +112,7 @@ def test_no_council_is_made_without_its_audit_entry(home: Home) -> None:
 @pytest.mark.parametrize(
     "approvers", ['"council:trade", "user:ada"', '"council:a", "council:b"', '"council:../a"']
 )
-def test_a_gate_has_one_council_and_nobody_beside_it(approvers: str) -> None:
+def test_a_council_must_be_a_gates_only_approver(approvers: str) -> None:
     head = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: p}\n"
     with pytest.raises(PlanInvalid, match="approvers"):
         parse(

@@ -25,7 +25,7 @@ def breaks(row: str, scenario: str, extra_liars: int = 0) -> bool:
     return any(one.row == row for result in results for one in result.violations)
 
 
-def test_councils_hold_against_each_attack(thorough: bool) -> None:
+def test_councils_withstand_each_attack(thorough: bool) -> None:
     """A council of 7 takes five times as long, so only a thorough run has each attack on it."""
     sample = [seed for seed, one in enumerate(SCENARIOS) if one.size == 4 or seed in (2, 6)]
     seen: Counter[str] = Counter()
@@ -41,7 +41,7 @@ def test_a_seed_replays_exactly() -> None:
 
 
 @pytest.mark.parametrize("size", [4, 7])
-def test_one_liar_too_many_breaks_agreement(size: int) -> None:
+def test_one_byzantine_member_too_many_breaks_agreement(size: int) -> None:
     assert breaks("agreement", f"twins of a primary among {size}", extra_liars=1)
 
 
@@ -76,7 +76,7 @@ def a_state_is_taken_unchecked(patch: Patch) -> None:
         (a_state_is_taken_unchecked, "agreement", "false_state of a backup among 4"),
     ],
 )
-def test_the_simulation_notices(
+def test_the_simulation_detects_each_mutant(
     mutant: Callable[[Patch], None], row: str, scenario: str, monkeypatch: Patch
 ) -> None:
     mutant(monkeypatch)
