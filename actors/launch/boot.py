@@ -1,6 +1,6 @@
 """Starts the tree of actors on a running Ray: `python -m aip.actors.launch.boot AIP_HOME`, in a process of its own.
 
-The command line never imports Ray: this process does, once, and ends; the detached actors that it started stay.
+The CLI never imports Ray. This process does so once and exits, and the detached actors that it started keep running.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ MODULE = "aip.actors.launch.boot"
 def boot(home: Home, platform: record.PlatformRecord, idle_stop_s: float | None = None) -> None:
     """Start the tree of actors in another process. Returns when the orchestrator answers. Idempotent.
 
-    An idle platform ends itself after `limits.idle_stop_s`, but not on a Ray that another program started.
+    An idle platform stops itself after `limits.idle_stop_s`, unless it runs on a Ray that another program started.
     """
     if platform.is_embedded:
         raise PlatformUnavailable(
@@ -36,22 +36,22 @@ def boot(home: Home, platform: record.PlatformRecord, idle_stop_s: float | None 
     record.check_ray_version(
         platform.versions, "use the installation that started the platform, or `aip down` and `aip up`"
     )
-    with record.locked(home):  # Waits for a start that is still founding replicas, or restoring the home.
+    with record.locked(home):  # The lock waits for a start that is still founding replicas or restoring data.
         if home.is_replicated:
             from .replicas import refuse_unfinished
 
             refuse_unfinished(home)
-        if (home.root / RECOVERY_RECORD).exists():  # Every home with `at_rest: {key: nodes}` has it.
+        if (home.root / RECOVERY_RECORD).exists():  # This file always exists with `at_rest: {key: nodes}`.
             from . import keys
 
             keys.refuse_unfinished(home)
     environment, arguments = record.driver_environment(home, platform), [str(home.root), str(idle_stop_s)]
     try:
-        done = run_driver(platform, MODULE, arguments, environment, BOOT_TIMEOUT_S)
+        result = run_driver(platform, MODULE, arguments, environment, BOOT_TIMEOUT_S)
     except TimeoutError:
         raise PlatformUnavailable(f"the actors did not start within {BOOT_TIMEOUT_S:g} s") from None
-    if done.code:
-        raise PlatformUnavailable(f"the actors did not start:\n{done.error_tail}", hint="see `aip doctor`")
+    if result.code:
+        raise PlatformUnavailable(f"the actors did not start:\n{result.error_tail}", hint="see `aip doctor`")
 
 
 def _start(home: Home, platform: record.PlatformRecord, idle_stop_s: float) -> None:
@@ -64,7 +64,7 @@ def _start(home: Home, platform: record.PlatformRecord, idle_stop_s: float) -> N
     site = join_ray(home, platform)
     root = spawn(Orchestrator, site, NAME, 0, idle_stop_s, max_restarts=-1, get_if_exists=True)
     ray.get(root.open.remote(), timeout=BOOT_TIMEOUT_S)
-    # Ray disconnects when this process exits, which takes seconds, and nobody waits for that.
+    # Ray disconnects when this process exits. An explicit disconnect would take seconds.
 
 
 def main() -> None:

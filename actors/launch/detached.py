@@ -1,7 +1,7 @@
 """Starts a platform from a program that may end at any moment, such as an MCP server whose client closes.
 
-`aip up` runs in a process of its own and finishes there: no half of a platform is left behind, and what the program was given in
-its environment (keys of an MCP server, say) does not reach the platform.
+`aip up` runs to completion in a separate process, so a half-started platform is never left behind. The calling program's
+environment (such as an MCP server's keys) is not passed to the platform.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from aip.storage.settings import Home
 from ..records.platform import refuse_implicit_start
 
 POLL_S = 0.1
-OUTPUT_CHARS_MAX = 1_000  # The end of what a failed start has printed.
-# Variables that a platform needs of the environment of the program that starts it.
+OUTPUT_CHARS_MAX = 1_000  # How much of the end of a failed start's output the error includes.
+# The environment variables that the platform inherits from the program that starts it.
 ENVIRONMENT = frozenset({"HOME", "LANG", "LOGNAME", "PATH", "SHELL", "TMPDIR", "TZ", "USER"})
 ENVIRONMENT_PREFIXES = ("LC_", "XDG_")
 
 
 async def start_detached(home: Home, runs: Callable[[], Awaitable[bool]]) -> None:
-    """Start the platform of this home, unless another program has: `runs` is asked once no other one starts it.
+    """Start the data directory's platform unless `runs`, which is called under the start lock, reports that it is running.
 
-    Its messages go to stderr. Raises `PlatformUnavailable` with them.
+    The output of the start goes to stderr, and is included in `PlatformUnavailable` if the start fails.
     """
     async with _only_starter(home):
         if not await runs():
@@ -66,9 +66,9 @@ def platform_environment(home: Home) -> dict[str, str]:
 
 
 async def _aip_up(home: Home) -> None:
-    # A pipe would break, and a process of asyncio's would be killed, when this program ends.
+    # Use a file and `Popen`: when this program exits, a pipe would break and an asyncio subprocess would be killed.
     with tempfile.TemporaryFile() as output:
-        started = subprocess.Popen(  # noqa: ASYNC220  # our own interpreter and module; it is waited for below
+        process = subprocess.Popen(  # noqa: ASYNC220  # our own interpreter and module; it is waited for below
             [sys.executable, "-P", "-m", "aip.cli", "up"],
             env=platform_environment(home),
             cwd="/",
@@ -77,12 +77,12 @@ async def _aip_up(home: Home) -> None:
             stderr=output,
             start_new_session=True,
         )
-        while started.poll() is None:  # noqa: ASYNC110  # the end of a process is no event of asyncio's
+        while process.poll() is None:  # noqa: ASYNC110  # the end of a process is no event of asyncio's
             await asyncio.sleep(POLL_S)
         output.seek(0)
         text = output.read().decode(errors="replace").strip()
     print(text, file=sys.stderr, flush=True)
-    if started.returncode:
+    if process.returncode:
         raise PlatformUnavailable(
             f"no platform runs, and none could be started: {text[-OUTPUT_CHARS_MAX:]}",
             hint="see `aip doctor`",

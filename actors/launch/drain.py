@@ -1,4 +1,4 @@
-"""Has a running platform finish its work before its processes are ended. `aip/runtime/hosting/drain.py` has the steps."""
+"""Lets a running platform finish its work before it is stopped. The steps are in `aip/runtime/hosting/drain.py`."""
 
 from __future__ import annotations
 
@@ -10,24 +10,25 @@ from aip.errors import AIPError
 from ..records.platform import PlatformRecord
 from ..records.running import sockets_of
 
-DRAIN_S = 20.0  # For work in progress. With the other steps and Ray's own end that fits into the minute that a pod has.
+# The time allowed for work in progress. The whole shutdown must fit a pod's one-minute grace period.
+DRAIN_S = 20.0
 OTHER_STEPS_S = 25.0
-TELL_AFTER_S = 1.0  # A person who waits longer learns why.
-ASKED = "drain-asked"  # A file beside the sockets.
+TELL_AFTER_S = 1.0  # The wait after which a progress message is shown.
+ASKED = "drain-asked"  # The name of the marker file in the sockets folder.
 
 
 def was_asked(platform: PlatformRecord) -> bool:
-    """Whether a program has begun to drain this platform."""
+    """Return whether any program has begun to drain this platform."""
     return (sockets_of(platform) / ASKED).exists()
 
 
 def mark_as_asked(platform: PlatformRecord) -> None:
-    with suppress(OSError):  # A full disk must not keep a platform from ending.
+    with suppress(OSError):  # A full disk must not prevent the shutdown.
         (sockets_of(platform) / ASKED).touch()
 
 
 def drain(platform: PlatformRecord, drain_s: float, on_progress: Callable[[str], None]) -> None:
-    """Return when the agents have stopped, or their time is up. Ctrl-C ends the wait."""
+    """Wait until the agents have stopped or the drain times out. Ctrl-C ends the wait."""
     # Imported late: every command imports this module.
     from ..clients.orchestrator import OrchestratorClient
 
@@ -54,7 +55,7 @@ def drain(platform: PlatformRecord, drain_s: float, on_progress: Callable[[str],
         except Exception as error:  # noqa: BLE001 - raised again by `result`
             answer.set_exception(error)
 
-    # In a thread, since the caller may have a loop of its own; not in an executor, which Ctrl-C would have to wait for.
+    # Use a thread, since the caller may run its own event loop. An executor would make Ctrl-C wait for the call.
     answer: Future[Drained] = Future()
     threading.Thread(target=run, name="aip-drain", daemon=True).start()
     try:

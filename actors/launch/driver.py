@@ -1,4 +1,4 @@
-"""Runs a module that connects to Ray in a process of its own, which the fork server makes if the platform has one."""
+"""Runs a module that connects to Ray in a separate process, forked from the platform's fork server if there is one."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def run_driver(
     environment: Mapping[str, str],
     timeout_s: float,
 ) -> DriverResult:
-    """Run the module to its end. Raises `TimeoutError`, after which a forked process still runs."""
+    """Run the module until it exits. Raises `TimeoutError` on timeout, in which case a forked process keeps running."""
     with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
         server = ray_head.fork_server_socket(platform.temp_dir)
         files = [output.fileno(), output.fileno(), errors.fileno()]

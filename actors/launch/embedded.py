@@ -51,7 +51,7 @@ def holding(
     deploy: Callable[[PlatformRecord], None],
     host_type: HostType,
 ) -> Iterator[EmbeddedHost | None]:
-    """Run the platform for the time of the block. It yields None if another process has the data directory."""
+    """Run the platform for the duration of the block. Yield None if another process holds the data directory."""
     refuse_later_home(home)
     if home.is_replicated or home.shared_keys or keys.needs_nodes(home):
         raise Unavailable(
@@ -75,7 +75,7 @@ def holding(
 
 
 def _hold(home: Home, file: int) -> None:
-    """Take the holder's lock. A holder that was killed may need a moment to give it up."""
+    """Acquire the holder's lock, retrying because a killed holder may take a moment to release it."""
     until_s = time.monotonic() + RELEASED_WITHIN_S
     while time.monotonic() < until_s:
         with suppress(BlockingIOError, PermissionError):
@@ -89,7 +89,7 @@ def _hold(home: Home, file: int) -> None:
 
 
 def _prepare(home: Home) -> PlatformRecord:
-    """Return the record of a new platform. The stored one has no address yet, and lets a successor clean up after a crash."""
+    """Return a new platform's record. The stored copy has no address yet; it lets the next start clean up after a crash."""
     limits = launcher.clear_for_start(home, _log.info)
     keys.before_ray(home, may_restore=False)
     record = PlatformRecord(
@@ -112,7 +112,7 @@ def _site_of(home: Home, record: PlatformRecord) -> NodePaths:
 
 
 def _open_orchestrator(host: EmbeddedHost, site: NodePaths) -> None:
-    from ..root.orchestrator import NAME, Orchestrator  # A worker that is only a client imports no process.
+    from ..root.orchestrator import NAME, Orchestrator  # Imported late: client-only workers never need it.
 
     host.open(Orchestrator(site, NAME, 0, idle_stop_s=0.0)).result(OPENED_WITHIN_S)
 
@@ -131,7 +131,8 @@ def _clean_up(home: Home, record: PlatformRecord) -> None:
 
 
 def drop_inherited(home: Home, record: PlatformRecord) -> None:
-    """Give up the holder's locks and sockets in its forked child, where they would outlast the holder and block its successor.
+    """In a forked child, release the holder's locks and sockets, which would otherwise outlive the holder and block the next
+    one.
 
     The descriptors are pointed at the null device, so that the objects which own their numbers close nothing else.
     """

@@ -1,12 +1,12 @@
 """Runs the platform's processes as tasks in an application's interpreter (`base/host.py`).
 
-Two event loops run in threads of their own, so the application's loop is never touched. One has all cells, and lasts as long
-as the host: an agent's module may keep clients that are bound to it. The other has the remaining processes, so that an agent
-which blocks its loop stops neither approvals nor the kill switch.
+Two event loops run in their own threads, so the application's loop is never touched. The first runs all cells and lasts as long
+as the host, because an agent's module may keep clients that are bound to that loop. The second runs the other processes, so
+that an agent which blocks its loop stops neither approvals nor the kill switch.
 
-A process that is killed must leave what a crash leaves. So its journals and sockets are closed first, and its tasks are
-cancelled only then, when they can neither record nor send that cancellation. Python cannot end a thread: blocking code goes on
-until it returns, and its result is lost.
+Killing a process must leave the same state as a crash. So its journals and sockets are closed before its tasks are cancelled,
+and the tasks can neither record nor send the cancellation. Python cannot kill a thread: blocking code runs until it returns,
+and its result is lost.
 """
 
 from __future__ import annotations
@@ -46,8 +46,9 @@ from ..records.run_spec import RunSpec
 
 T = TypeVar("T")
 
-SLOTS_MAX = 1_000_000  # Slots divide machines among cells, and an application has only one.
-CANCELLED_WITHIN_S = 5.0  # A task that catches each cancellation for so long is left behind.
+# Effectively unlimited: slots divide machines among cells, and here there is one machine.
+SLOTS_MAX = 1_000_000
+CANCELLED_WITHIN_S = 5.0  # A task that ignores cancellation for this long is abandoned.
 FLUSHED_WITHIN_S = 5.0
 CLOSED_WITHIN_S = 1.0
 TO_RAY = "run it on Ray: stop the application, run `aip up`, and replace aip.embed by aip.connect"
@@ -83,7 +84,7 @@ class _LoopThread:
 
 
 def _report_unless_killed(loop: asyncio.AbstractEventLoop, problem: dict[str, Any]) -> None:
-    """Log an error of the loop, unless it only follows from the closed files of a killed process."""
+    """Log an event loop error, unless it comes from a killed process, whose files are already closed."""
     task = problem.get("task") or problem.get("future")
     owner = context_of(task).get(OWNER) or OWNER.get()
     if owner is None or not owner.has_ended:
@@ -91,7 +92,7 @@ def _report_unless_killed(loop: asyncio.AbstractEventLoop, problem: dict[str, An
 
 
 async def _cancel(is_chosen: Callable[[asyncio.Task[Any]], bool]) -> None:
-    """Cancel tasks of the running loop until none of the chosen ones is left."""
+    """Cancel the running loop's tasks that match `is_chosen`, repeating until none is left."""
     until_s = time.monotonic() + CANCELLED_WITHIN_S
     while time.monotonic() < until_s:
         if not (tasks := [*filter(is_chosen, asyncio.all_tasks() - {asyncio.current_task()})]):
@@ -102,13 +103,13 @@ async def _cancel(is_chosen: Callable[[asyncio.Task[Any]], bool]) -> None:
 
 
 class _Hosted:
-    """One process. Its tasks and resources are those that were made under its `Owner`."""
+    """A platform process that runs in this interpreter. It owns the tasks and resources created under its `Owner`."""
 
     def __init__(self, process: Process, loop: asyncio.AbstractEventLoop) -> None:
         self.process = process
         self.has_left = False
         self.ended: Future[None] = Future()
-        self.ended.set_running_or_notify_cancel()  # A watcher's cancellation must not reach it.
+        self.ended.set_running_or_notify_cancel()  # Cancelling a watcher must not cancel this future.
         self.loop = loop
         self._owner = Owner()
         self._leaving: Future[None] | None = None
@@ -139,7 +140,7 @@ class _Hosted:
 
     async def close_clients(self) -> None:
         while self._owner.clients:
-            with suppress(Exception):  # A process ends even if one of its connections does not.
+            with suppress(Exception):  # The process must end even if a connection fails to close.
                 client, close = self._owner.clients.popitem()
                 await asyncio.wait_for(close(client), CLOSED_WITHIN_S)
 
@@ -152,7 +153,7 @@ class _Hosted:
 
 
 class EmbeddedHost(ProcessHost):
-    """The host, and the `ChildProcesses` of all its supervisors."""
+    """Hosts the platform's processes inside an application, and serves as `ChildProcesses` for all their supervisors."""
 
     is_embedded = True
 
@@ -161,9 +162,9 @@ class EmbeddedHost(ProcessHost):
         self._code = code
         self._hosted: dict[str, _Hosted] = {}
         self._is_closed = False
-        self._deployed = asyncio.Event()  # It belongs to the loop of the cells.
-        self.earlier_bundles: set[str] = set()  # Runs and schedules name these versions of the code.
-        self.has_failed = False  # The platform has to be closed and opened again.
+        self._deployed = asyncio.Event()  # This event belongs to the cells' loop.
+        self.earlier_bundles: set[str] = set()  # Earlier code versions that runs and schedules still use.
+        self.has_failed = False  # Whether the platform has to be closed and reopened.
         self._control, self._cells = _LoopThread("aip-control"), _LoopThread("aip-agents")
         self._cells.loop.set_default_executor(executor_of(site.limits))
         contain(self._cells.loop)
@@ -183,7 +184,7 @@ class EmbeddedHost(ProcessHost):
         self._cells.loop.call_soon_threadsafe(self._deployed.set)
 
     def close(self) -> None:
-        """End all processes. The control loop's come first, so that no journal records the end of a cell as a failure."""
+        """Stop all processes, those on the control loop first, so that no journal records a stopped cell as a failure."""
 
         async def disconnect(of_cells: bool) -> None:
             self._is_closed = True
@@ -196,20 +197,20 @@ class EmbeddedHost(ProcessHost):
         asyncio.run_coroutine_threadsafe(disconnect(of_cells=False), self._control.loop).result()
         asyncio.run_coroutine_threadsafe(
             disconnect(of_cells=True), self._cells.loop
-        )  # An agent may block it.
+        )  # Do not wait for the result: an agent may be blocking this loop.
         self._control.stop([*self._hosted.values()])
         self._cells.stop([*self._hosted.values()])
         self._hosted.clear()
         self._stop_listening()
         del EMBEDDED[self._site.platform_id]
 
-    # The children of supervisors
+    # Child processes of supervisors
 
     def children(self, site: NodePaths) -> EmbeddedHost:
         return self
 
     async def adopt(self, name: str) -> Living | None:
-        """No process outlives the orchestrator here. One whose supervisor has given up is ended."""
+        """Adopt nothing, since no process outlives the orchestrator here. Kill any process that its supervisor abandoned."""
         if (hosted := self._hosted.get(name)) is not None:
             hosted.kill()
             await asyncio.wrap_future(hosted.ended)
@@ -252,13 +253,13 @@ class EmbeddedHost(ProcessHost):
         return time.time
 
     def opening(self, process: Any) -> None:
-        """Logging and the garbage collector belong to the application."""
+        """Do nothing: logging and the garbage collector belong to the application."""
 
     def depart(self, name: str) -> None:
         self._hosted[name].leave()
 
     def exit(self) -> None:
-        """`_Hosted.leave` ends the process when its `leave` has returned."""
+        """Do nothing: `_Hosted.leave` ends the process once the process's `leave` has returned."""
 
     # The platform
 
@@ -280,7 +281,7 @@ class EmbeddedHost(ProcessHost):
     def check_run(self, run: RunSpec) -> None:
         check_settings(run)
         if run.bundle in self.earlier_bundles and not run.serves:
-            return  # A schedule starts its runs from the version with which it was made.
+            return  # A schedule starts its runs from the code version that it was created with.
         for pool in pools_of(run):
             self.check_pool(pool)
 
@@ -296,7 +297,7 @@ class EmbeddedHost(ProcessHost):
     # Cells
 
     def opening_cell(self, site: NodePaths, pool: PoolSpec, code_root: str) -> None:
-        """All cells share a loop that is set up already."""
+        """Do nothing: all cells share an event loop that is already set up."""
 
     def agent_type(self, pool: PoolSpec, kind: AgentType) -> AgentType:
         if not pool.code_root:
@@ -307,7 +308,7 @@ class EmbeddedHost(ProcessHost):
 
     def _load(self, pool: PoolSpec, kind: AgentType) -> None:
         if Path(pool.code_root).name not in self.earlier_bundles:
-            self.check_pool(pool)  # A class of the same name may be another program's.
+            self.check_pool(pool)  # A class of the same name may belong to another program.
         kind.cls = self._code.load(kind.entry)
 
     async def until_deployed(self) -> None:
@@ -320,7 +321,7 @@ def pools_of(run: RunSpec) -> list[PoolSpec]:
 
 
 def check_settings(run: RunSpec) -> None:
-    """Raise `Unavailable` for a run that asks for Ray, or for a process of its own."""
+    """Raise `Unavailable` if the run needs Ray or a separate process."""
     if run.rehearsal:
         raise Unavailable("a rehearsal needs processes of its own, which an application lacks", hint=TO_RAY)
     for pool in pools_of(run):
@@ -329,7 +330,7 @@ def check_settings(run: RunSpec) -> None:
 
 def _check_pool_settings(pool: PoolSpec) -> None:
     wanted = {
-        "isolation: process": pool.isolation == "process" and pool.code_root,  # A tool server has its own.
+        "isolation: process": pool.isolation == "process" and pool.code_root,  # Tool servers are exempt.
         "node": pool.node,
         "runtime_env": pool.runtime_env,
         "resources": pool.cpu or (pool.memory_bytes and pool.isolation != "container"),

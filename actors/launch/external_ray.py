@@ -1,16 +1,16 @@
-"""A platform on a Ray that another program started: `ray up`, KubeRay, an administrator's `ray start --head`.
+"""Runs a platform on a Ray that another program started: `ray up`, KubeRay, an administrator's `ray start --head`.
 
-The platform is a guest there. It starts and ends its own actors, and neither starts, ends nor configures any part of Ray. What
-it needs to know of Ray is read from the raylet of the head, which must be a process of this machine and of this user: AIP_HOME
-is here, and the actors that use it run as the user of Ray.
+The platform is a guest there. It starts and stops its own actors, but never starts, stops or configures any part of Ray. It
+reads Ray's settings from the head's raylet, which must run on this machine as this user, because AIP_HOME is here and the
+actors that use it run as Ray's user.
 
     which Ray        the raylet with `--head` and the requested `--gcs-address`
     is it running    the process of the recorded pid has the recorded `--node_id`, which is new for each raylet
     its token        the raylet's environment says where it is; then ours; then ~/.ray/auth_token, as Ray searches for it
     our processes    descend from that raylet and hold a socket in our private folder, or are children of such a process
 
-The token is copied to the home (0600), since the platform must not depend on a later change of a shell's environment. A Ray
-without a token runs code for everybody who reaches its port, so the platform does not join it.
+The token is copied to the data directory (0600), so that later changes to a shell's environment do not affect the platform. A
+Ray without a token runs code for anyone who reaches its port, so the platform refuses to join it.
 
 Sources: `start_raylet` in services.py, authentication_token_setup.py of Ray 2.61.
 """
@@ -53,7 +53,7 @@ AUTH_HINT = "make a token with `ray get-auth-token --generate`, and start Ray wi
 
 @dataclass(frozen=True, slots=True)
 class Raylet:
-    """The raylet of the head, by its command line."""
+    """The head node's raylet process, as described by its command line."""
 
     pid: int
     node_id: str
@@ -65,7 +65,7 @@ class Raylet:
 
 def attach(home: Home, address: str, limits: dict[str, float]) -> PlatformRecord:
     """Join the Ray at this address, whose head is on this machine. No actor is started yet."""
-    # Only here: every command loads this module.
+    # Imported late: every command imports this module.
     from aip.governance.kill import settings as signatures
 
     raylet = find_raylet(address)
@@ -106,8 +106,8 @@ def find_raylet(address: str) -> Raylet:
             )
         heads = [head for head in heads if _is_at(head, host, port)]
     if len(heads) > 1:
-        known = ", ".join(head.address for head in heads)
-        raise UsageError(f"several Rays run on this machine: {known}", hint="name one with --address")
+        addresses = ", ".join(head.address for head in heads)
+        raise UsageError(f"several Rays run on this machine: {addresses}", hint="name one with --address")
     if heads:
         return heads[0]
     where = "runs on this machine" if address == AUTO else f"at {address} runs on this machine"
@@ -125,7 +125,7 @@ def _is_at(head: Raylet, host: str, port: str) -> bool:
 
 
 def _heads() -> Iterator[Raylet]:
-    """Raylets of heads that this user may inspect."""
+    """Yield the head raylets that this user may inspect."""
     for process in all_processes():
         try:
             if process.name() != "raylet" or "--head" not in (command := process.cmdline()):
@@ -144,8 +144,8 @@ def _heads() -> Iterator[Raylet]:
 
 
 def token_of(of_ray: Mapping[str, str], of_caller: Mapping[str, str]) -> str:
-    """The token of this Ray. Raises `PlatformUnavailable` if Ray needs none, or none is found."""
-    if of_ray.get("RAY_AUTH_MODE", "token").lower() != "token":  # Ray's default.
+    """Return Ray's auth token. Raises `PlatformUnavailable` if Ray has no authentication or no token is found."""
+    if of_ray.get("RAY_AUTH_MODE", "token").lower() != "token":  # Token mode is Ray's default.
         raise PlatformUnavailable(
             "this Ray has no authentication: anybody who reaches its port can use it", hint=AUTH_HINT
         )
@@ -167,7 +167,7 @@ def _read(path: Path) -> str:
 def leave(home: Home, platform: PlatformRecord, grace_s: float) -> Stopped:
     """End our actors and their children on this machine, and remove our files. Ray continues."""
     began_s = time.monotonic()
-    # Determined before: without its actor, a child process cannot be told from a foreign one.
+    # List our processes first: once its actor is gone, a child process looks like any unrelated process.
     ours = owned_processes(platform)
     actors = _end_actors(platform)
     tools = wait_until_gone(ours, began_s + grace_s / 2)
@@ -178,11 +178,11 @@ def leave(home: Home, platform: PlatformRecord, grace_s: float) -> Stopped:
 
 
 def _end_actors(platform: PlatformRecord) -> list[str]:
-    """End all our actors on all nodes, from another process, since this one has no Ray. Returns their names."""
+    """Kill our actors on all nodes and return their names. A subprocess does this, since this process does not import Ray."""
     if not head_is_alive(platform) or not (Path(platform.temp_dir) / "aip").is_dir():
         return []  # The orchestrator never opened: actors with our names belong to another platform.
     environment = {key: value for key, value in os.environ.items() if not key.startswith("RAY_")}
-    done = subprocess.run(  # noqa: S603  # our own interpreter and module
+    result = subprocess.run(  # noqa: S603  # our own interpreter and module
         [sys.executable, "-P", "-m", "aip.actors.launch.external_ray", platform.address],
         env={
             **environment,
@@ -194,15 +194,15 @@ def _end_actors(platform: PlatformRecord) -> list[str]:
         timeout=END_TIMEOUT_S,
         check=False,
     )
-    if done.returncode:
-        tail = "\n".join(done.stderr.decode(errors="replace").strip().splitlines()[-15:])
+    if result.returncode:
+        tail = "\n".join(result.stderr.decode(errors="replace").strip().splitlines()[-15:])
         raise PlatformUnavailable(f"the actors did not end:\n{tail}")
-    names: list[str] = json.loads(done.stdout.splitlines()[-1])
+    names: list[str] = json.loads(result.stdout.splitlines()[-1])
     return names
 
 
 def end_all_actors() -> list[str]:
-    """End the actors of this driver's namespace, and first the orchestrator, which restarts them. Returns their names."""
+    """Kill all actors in this driver's namespace and return their names. The orchestrator goes first, as it restarts others."""
     import ray
 
     from ..clients.orchestrator import OrchestratorClient
@@ -214,16 +214,16 @@ def end_all_actors() -> list[str]:
             try:
                 ray.kill(ray.get_actor(name))
             except ValueError:
-                continue  # It has ended.
+                continue  # The actor has already exited.
             ended.append(name)
         if time.monotonic() > deadline_s:
-            raise SystemExit(f"still there: {', '.join(names)}")
+            raise SystemExit(f"actors are still running: {', '.join(names)}")
         time.sleep(0.05)
     return sorted(set(ended))
 
 
 def main() -> None:
-    """`python -m aip.actors.launch.external_ray ADDRESS` ends all actors."""
+    """Kill all actors. Run as `python -m aip.actors.launch.external_ray ADDRESS`."""
     import ray
 
     from ..ipc.peers import NAMESPACE
@@ -231,7 +231,8 @@ def main() -> None:
 
     ray.init(address=sys.argv[1], namespace=NAMESPACE, log_to_driver=False, logging_level="ERROR")
     ended = end_all_actors()
-    autoscaler_hints.request(0)  # Otherwise the requested nodes stay as long as this Ray.
+    # Otherwise the autoscaler would keep the requested nodes for as long as Ray runs.
+    autoscaler_hints.request(0)
     print(json.dumps(ended))
 
 

@@ -1,15 +1,15 @@
-"""A node of Ray with a fork server beside it: `python -m aip.actors.launch.fork_server start …`.
+"""Starts a Ray node together with a fork server: `python -m aip.actors.launch.fork_server start …`.
 
-An actor of Ray is a process, and each needs a second of processor time to import Ray and our modules. The fork server imports
-them once, while Ray starts, and forks each worker from itself. So a process starts in a tenth of the time, and shares the memory
-of what was imported.
+Each Ray actor is a process that needs a second of CPU time to import Ray and our modules. The fork server imports them once,
+while Ray starts, and forks each worker from itself. So a process starts in a tenth of the time, and shares the memory of the
+imported modules.
 
     ray start ─ fork ─ fork server ─ fork ─ worker            `worker.py`, which the raylet runs, requests it
                                    └ fork ─ boot              `boot.py` creates the orchestrator, and ends
 
 Guarantees
     No code of a plan       runs in the fork server: a process reads its request after the fork.
-    The policy              is analysed, and not followed: each process verifies and loads the one in force.
+    The policy              is only analysed here: each process verifies and loads the active policy itself.
     No second thread        exists in it when it forks, so that no lock is copied while it is held.
     Not needed              When it has ended, workers start as Ray starts them, only slower. On macOS they always do.
     Ends with `ray start`   whose end of a pipe closes, even after SIGKILL.
@@ -43,8 +43,8 @@ from .worker import FORK_SERVER, TAKEN, WORKER
 
 # Other commands of `ray`. Their imports take three times as long as those of `ray start`.
 UNUSED_COMMANDS = ("ray.serve.scripts", "ray.dashboard.modules.job.cli", "ray.util.state.state_cli")
-# Modules that most processes need. The others of actors import libraries that a cell does not need, and of which the code of a
-# plan may bring another version.
+# The actor modules that most processes need. The others import libraries that a cell does not need, and that a plan's code may
+# bring in another version.
 ACTORS = (
     "base.ray_host",
     "cell.process",
@@ -59,8 +59,9 @@ INSPECTION = (
     "aip.compute.copy_guard",
     "aip.compute.inspection_server",
     "pydantic.main",
-)  # For `forked_inspection.py`.
-# Ray imports these in each worker before its first task, and AIP those at the end before its first agent: a fifth of a start.
+)  # The modules that `forked_inspection.py` needs.
+# Ray imports these in each worker before its first task (AIP imports the last ones before its first agent). They take a fifth
+# of the start time.
 LATE_IMPORTS = (
     "ray._common.pydantic_compat",
     "ray._common.usage.usage_lib",
@@ -71,17 +72,17 @@ LATE_IMPORTS = (
     "concurrent.futures.process",
     "multiprocessing.pool",
 )
-# The raylet needs 3 per worker. The usual limit is 1,024 on Linux, and 256 on macOS.
+# The raylet needs 3 open files per worker. The usual limit is 1,024 on Linux and 256 on macOS.
 OPEN_FILES_WANTED = 65_536
 TITLE = "aip: fork server"
 PAGE = "fork-server"
-REQUESTS_MAX = 128  # Waiting ones; the fork takes a millisecond.
-# The kernel ends workers before Ray itself when memory is short. Ray sets this for the process that it has started.
+REQUESTS_MAX = 128  # The backlog of waiting fork requests. A fork takes a millisecond.
+# This score makes the kernel kill workers before Ray itself when memory is short. Ray sets it only on processes that it starts.
 OOM_SCORE = "1000"
-# A worker ends when this process has: `ray start`, which ends together with its raylet.
+# A worker exits when the process with this pid does. We point it at `ray start`, which exits together with its raylet.
 RAYLET_PID = "RAY_RAYLET_PID"
 JOB = "RAY_JOB_ID"
-NO_JOB = "ffffffff"  # Like a worker that Ray has started in advance: its first task brings the job.
+NO_JOB = "ffffffff"  # As in a worker that Ray prestarts, the first task sets the job id.
 
 
 def serve(listener: socket.socket, parent: int) -> NoReturn:
@@ -99,7 +100,7 @@ def serve(listener: socket.socket, parent: int) -> NoReturn:
         _analyse_policy(Home.find())
     if "AIP_HOME" in os.environ and "--head" in sys.argv:
         _claim_page(Home.find())
-    del sys.modules[WORKER]  # It is run again in each worker, as its main module.
+    del sys.modules[WORKER]  # Each worker runs this module again as its main module.
     gc.collect()
     gc.freeze()  # The collector would write to the shared memory of all processes, and so copy it.
     waiting = select.poll()  # Not `select`, which refuses file descriptors from 1,024 on.
@@ -117,26 +118,26 @@ def serve(listener: socket.socket, parent: int) -> NoReturn:
 
 
 def _claim_page(home: Home) -> None:
-    """Have the node agent end this process if it stays stopped, since no other would start. It needs no heartbeat for that."""
+    """Claim a health page, so that the node agent kills this process if it stays suspended and blocks all new processes."""
     from ..records.health import HealthPage
 
     with contextlib.suppress(OSError), contextlib.closing(HealthPage(home.platform / "health", PAGE)) as page:
-        page.claim()  # Not on a full disk, where the platform has to start all the same.
+        page.claim()  # This fails on a full disk, but the platform must still start.
 
 
 def _analyse_policy(home: Home) -> None:
-    """Find out what the rules read, and their lines. Both are cached by their text, for each process that decides by them."""
+    """Cache the input fields that the policy rules read, and the rules' line numbers, so that forked processes inherit them."""
     from aip.governance.policy import rollout
     from aip.governance.policy.decision_cache import input_fields_read
 
-    with contextlib.suppress(AIPError, OSError):  # The processes that load it report it.
+    with contextlib.suppress(AIPError, OSError):  # The processes that load the policy report its errors.
         bundle = rollout.active_bundle(home) or rollout.read(rollout.shipped())
         input_fields_read(bundle)
         bundle.place_of("")
 
 
 def _run(connection: socket.socket) -> NoReturn:
-    """Become the requested process."""
+    """Run the requested module in this forked child, then exit."""
     code = 1
     try:
         _, files, _, _ = socket.recv_fds(connection, 1, 3)
@@ -170,7 +171,7 @@ def _run(connection: socket.socket) -> NoReturn:
 
 
 def _drain(home: Home) -> None:
-    """Have the agents finish and stop, as `aip down` does."""
+    """Let the agents finish their work and stop, as `aip down` does."""
     from ..records.running import find
     from .drain import DRAIN_S, drain, was_asked
 
@@ -195,13 +196,13 @@ def _fork_server() -> None:
 
 
 def main() -> None:
-    """Fork the fork server, then go on as `ray`."""
+    """Fork the fork server, then run Ray's command line in this process."""
     raise_open_files(OPEN_FILES_WANTED)
     if is_linux():  # On macOS Ray loads Apple's frameworks, which may crash in a forked child.
         _fork_server()
-    # None makes their import fail, as where these optional parts of Ray are not installed.
+    # A None entry makes the import fail, as if these optional parts of Ray were not installed.
     sys.modules |= dict.fromkeys(UNUSED_COMMANDS)  # type: ignore[arg-type]
-    from ray.scripts import scripts  # Not before the fork: workers need none of its libraries.
+    from ray.scripts import scripts  # Imported after the fork: workers need none of its libraries.
 
     if "--head" in sys.argv and "AIP_HOME" in os.environ:
         from ray._private.node import Node

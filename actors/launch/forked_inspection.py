@@ -1,7 +1,7 @@
 """Reads the manifests of new code in a child of the platform's fork server, which has imported AIP already.
 
-Only a whole success counts. After anything else `aip.compute.inspection` starts an interpreter, which reports the errors: the
-platform may have no fork server, or other packages than its client.
+Only a fully successful result is used. Otherwise `aip.compute.inspection` starts a new interpreter, which reports the errors:
+the platform may have no fork server, or different packages from its client.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _INSTALLATION = f"{sys.prefix}:{os.path.realpath(inspection.__file__)}:{inspecti
 
 @contextmanager
 def forked_inspections(temp_dir: str) -> Iterator[None]:
-    """Have the fork server of the platform with this folder do the inspections of this thread meanwhile."""
+    """Within the block, run this thread's inspections in the fork server of the platform that owns `temp_dir`."""
     token = inspection.SERVER.set(inspection.SERVER.get() or partial(_request, temp_dir))
     try:
         yield
@@ -51,7 +51,7 @@ def _request(temp_dir: str, arguments: Sequence[str]) -> None:
     if time.monotonic() - began_s >= inspection.TIMEOUT_S:
         raise subprocess.TimeoutExpired(__name__, inspection.TIMEOUT_S)
     if answer.exists() and (
-        not has_ended_well or any("error" in one for one in json.loads(answer.read_text()).values())
+        not has_ended_well or any("error" in result for result in json.loads(answer.read_text()).values())
     ):
         answer.unlink()
 
@@ -61,7 +61,7 @@ def main() -> None:
 
     installation, *arguments = sys.argv[1:]
     if installation == _INSTALLATION:
-        sys.dont_write_bytecode = True  # Not into the bundle.
+        sys.dont_write_bytecode = True  # Bytecode must not be written into the bundle.
         inspect_in_child(arguments)
 
 

@@ -1,12 +1,15 @@
-"""Founds a group, or restores a home from one: `python -m aip.actors.launch.formation HOME MODE REPLICAS FOLDER`.
+"""Founds a replica group, or restores a data directory from one.
 
-It runs between the start of Ray and that of the platform (`step.py`).
+Run as `python -m aip.actors.launch.formation HOME MODE REPLICAS FOLDER`.
+
+It runs after Ray has started and before the platform does (`step.py`).
 
 A group begins with one member on the control node, and the orchestrator adds the others (`consensus/group.py`). For a restore,
-the members that the nodes have are started under a key of this process, and elect a leader. So only a majority can restore.
+the members found on the nodes are started with a key that this process generates, and elect a leader. So a restore needs a
+majority.
 
-A take-over is for a head that no person watches (`aip/operations/pod`). It restores as soon as a majority has joined. It
-founds a group only when as many nodes as replicas have joined, and none of them has data.
+The take-over mode is for an unattended head (`aip/operations/pod`). It restores as soon as a majority has joined. It founds a
+group only when as many nodes as replicas have joined, and none of them has data.
 """
 
 from __future__ import annotations
@@ -48,7 +51,8 @@ from .keys import needs_nodes
 from .step import NODES_WITHIN_S, ordinary_nodes, say
 
 MEMBER_WITHIN_S = 60.0
-TAKE_OVER_WITHIN_S = 60.0  # For nodes to join. Then another head may try, which reaches more of them.
+# How long to wait for nodes to join. After that, a head that reaches more nodes may try.
+TAKE_OVER_WITHIN_S = 60.0
 LOOK_EVERY_S = 0.25
 
 
@@ -56,27 +60,27 @@ async def form(site: NodePaths, mode: str, replicas: int, folder: str) -> None:
     if mode == TAKE_OVER:
         await _take_over(site, replicas, folder)
         return
-    folders, known = MemberFolders(site.root, folder), group_of(site.home)
+    folders, current = MemberFolders(site.root, folder), group_of(site.home)
     where = lasting_folders(site.root, folder)
     nodes = await _nodes(site, 1 if mode == RESTORE else replicas)
-    groups: dict[str, dict[int, str]] = {}  # By group and member, Ray's id of its node.
+    groups: dict[str, dict[int, str]] = {}  # The Ray node id of each member, by group and member id.
     listed = await asyncio.gather(*(on_node(node, folders.find) for node in nodes), return_exceptions=True)
-    for node, found in zip(nodes, listed, strict=True):
-        if isinstance(found, BaseException):
-            if mode != RESTORE:  # It may have a group that this home must not be founded beside.
-                raise found
+    for node, members in zip(nodes, listed, strict=True):
+        if isinstance(members, BaseException):
+            if mode != RESTORE:  # The failed node may hold a group, and then no new group may be founded.
+                raise members
             continue
-        for group, id in found:
+        for group, id in members:
             groups.setdefault(group, {})[id] = node
-    if known is not None and known.group in groups:
-        groups = {known.group: groups[known.group]}
+    if current is not None and current.group in groups:
+        groups = {current.group: groups[current.group]}
     if mode == FOUND or (mode == RESTORE_IF_LOST and not groups):
-        if groups and (known is None or known.group not in groups):
+        if groups and (current is None or current.group not in groups):
             raise UsageError(
                 f"the nodes have replicas of another home, or of an earlier state of this one, in {where}",
                 hint=f"continue from them with `aip up --restore`, or remove {where}/*/{PREFIX}* on every node",
             )
-        record = GroupRecord(os.urandom(8).hex() if known is None else known.group, replicas, folder)
+        record = GroupRecord(os.urandom(8).hex() if current is None else current.group, replicas, folder)
         write_group(site.home, msgspec.structs.replace(record, unfinished=FOUND))
         await on_node(site.control, folders.create, record.group, FOUNDER, CONTROL)
         write_group(site.home, record)
@@ -98,25 +102,25 @@ async def form(site: NodePaths, mode: str, replicas: int, folder: str) -> None:
 
 async def _take_over(site: NodePaths, replicas: int, folder: str) -> None:
     folders, deadline = MemberFolders(site.root, folder), time.monotonic() + TAKE_OVER_WITHIN_S
-    found: dict[str, list[tuple[str, int]]] = {}  # By node, its members.
+    by_node: dict[str, list[tuple[str, int]]] = {}  # The members stored on each node.
     while time.monotonic() < deadline:
         nodes = ordinary_nodes(site)
-        if not (joined := [node for node in nodes if node not in found]):
+        if not (joined := [node for node in nodes if node not in by_node]):
             await asyncio.sleep(LOOK_EVERY_S)
             continue
         listed = await asyncio.gather(*(on_node(node, folders.find) for node in joined))
-        found = {node: found[node] for node in nodes if node in found} | dict(
+        by_node = {node: by_node[node] for node in nodes if node in by_node} | dict(
             zip(joined, listed, strict=True)
         )
-        groups = {group for members in found.values() for group, _ in members}
-        places = {id: node for node, members in found.items() for _, id in members}
+        groups = {group for members in by_node.values() for group, _ in members}
+        places = {id: node for node, members in by_node.items() for _, id in members}
         is_complete = len(nodes) >= replicas
         if len(groups) == 1 and (is_complete or len(places) > replicas // 2):
             (group,) = groups
             try:
                 await _restore(site, folders, GroupRecord(group, replicas, folder), places, TAKE_OVER)
                 return
-            except NoMajority:  # A folder may be that of a member that was replaced, or is still a learner.
+            except NoMajority:  # A folder may belong to a member that was replaced or is still a learner.
                 if is_complete:
                     raise
             except NotFound as error:
@@ -130,14 +134,14 @@ async def _take_over(site: NodePaths, replicas: int, folder: str) -> None:
             return
         say(f"waiting for nodes: {len(nodes)} of {replicas} have joined, with {len(places)} replicas")
     raise NoMajority(
-        f"too few nodes have joined within {TAKE_OVER_WITHIN_S:g} s: {len(found)} of {replicas}",
+        f"too few nodes have joined within {TAKE_OVER_WITHIN_S:g} s: {len(by_node)} of {replicas}",
         hint="a first start needs all nodes, and a later one a majority of the replicas",
     )
 
 
 async def _nodes(site: NodePaths, count: int) -> list[str]:
-    """Ray's ids of the nodes that may have members, once there are enough."""
-    deadline, said = time.monotonic() + NODES_WITHIN_S, 0
+    """Wait until `count` nodes can host members, and return their Ray ids."""
+    deadline, reported = time.monotonic() + NODES_WITHIN_S, 0
     while True:
         nodes = ordinary_nodes(site)
         if len(nodes) >= count:
@@ -146,19 +150,19 @@ async def _nodes(site: NodePaths, count: int) -> list[str]:
             raise PlatformUnavailable(
                 f"{count} replicas need as many nodes, and this Ray has {len(nodes)}", hint="add nodes"
             )
-        if len(nodes) != said:
-            say(f"waiting for nodes: {(said := len(nodes))} of {count}")
+        if len(nodes) != reported:
+            say(f"waiting for nodes: {(reported := len(nodes))} of {count}")
         await asyncio.sleep(0.5)
 
 
 async def _restore(
     site: NodePaths, folders: MemberFolders, record: GroupRecord, places: Mapping[int, str], mode: str
 ) -> None:
-    external_ray.end_all_actors()  # A Ray with Redis has outlived the lost platform's head.
+    external_ray.end_all_actors()  # A Ray backed by Redis keeps the lost platform's actors.
     key = os.urandom(32)
 
     async def start(id: int, node: str) -> None:
-        options: dict[str, Any] = {"lifetime": None, **pinned_to(node)}  # It ends with this process.
+        options: dict[str, Any] = {"lifetime": None, **pinned_to(node)}  # The member exits with this process.
         member = spawn(MemberProcess, site, member_name(id), 0, folders, record.group, **options)
         handles.append(member)
         try:
@@ -189,12 +193,12 @@ async def _restore(
 
 
 def require_majority(reports: Mapping[int, MemberReport]) -> list[int]:
-    """The voters. Raises `NoMajority`, which names those that are missing."""
+    """Return the voters' ids. Raises `NoMajority`, naming the missing members, if too few have reported."""
     newest = repair.newest_of(reports)
     if newest is not None and repair.is_majority(Members.of(newest.members), reports):
         return sorted(newest.members.voters)
-    known = {} if newest is None else newest.nodes
-    missing = [f"{member_name(id)} (made on {node})" for id, node in known.items() if id not in reports]
+    nodes = {} if newest is None else newest.nodes
+    missing = [f"{member_name(id)} (made on {node})" for id, node in nodes.items() if id not in reports]
     raise NoMajority(
         f"a restore needs a majority of the members, and these are missing: {', '.join(missing) or 'all voters'}",
         hint="let their nodes join this Ray, or bring their folders; a minority may lack what was acknowledged",

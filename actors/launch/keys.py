@@ -1,4 +1,4 @@
-"""Keys at the start and the end of a platform: the nodes that hold them, and the sealing of the home."""
+"""Handles keys when a platform starts: the nodes that hold key shares, and the encryption of the data directory."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from .volume import undo_fs_group
 
 
 def needs_nodes(home: Home) -> bool:
-    """Whether the home is sealed, or is to be, under a key that its nodes have not given yet."""
+    """Return whether the data directory's encryption key must still be fetched from the nodes."""
     sealing = sealing_of(home)
     return (key_name(home) if sealing is None else sealing.key) == NODES and not memory.read(home)
 
 
 def with_holders(home: Home, asked: LaunchOptions, options: LaunchOptions) -> LaunchOptions:
-    """The options of an embedded platform, with the nodes that hold keys, unless the caller `asked` for a number."""
+    """Return `options` with enough local nodes to hold the key shares, unless `asked` already specifies the nodes."""
     if asked.has_other_machines or asked.nodes or asked.nodes_max:
         return options
     nodes = options.nodes
@@ -40,7 +40,10 @@ def with_holders(home: Home, asked: LaunchOptions, options: LaunchOptions) -> La
 
 
 def before_ray(home: Home, *, may_restore: bool) -> None:
-    """Seal the home under its owner's key, or check what the nodes' key requires. Raises `HomeKeyNeeded` and `UsageError`."""
+    """Encrypt the data directory with its owner's key, or check the requirements for a key that nodes hold.
+
+    Raises `HomeKeyNeeded` and `UsageError`.
+    """
     undo_fs_group(home)
     sealing, name = sealing_of(home), key_name(home)
     if sealing is not None and name and (name == NODES) != (sealing.key == NODES):
@@ -57,7 +60,7 @@ def before_ray(home: Home, *, may_restore: bool) -> None:
 
 
 def after_ray(home: Home, platform: PlatformRecord, on_progress: Progress) -> None:
-    """Get the key of the home from its nodes, if they hold it."""
+    """Fetch the data directory's encryption key from the nodes, if they hold it."""
     if needs_nodes(home):
         step.run(home, platform, "aip.actors.launch.unsealing", [folder_of(home)], on_progress)
         seal(home)
@@ -72,7 +75,7 @@ def refuse_unfinished(home: Home) -> None:
 
 
 def seal(home: Home) -> int:
-    """Seal the secrets and keys, if aip.yaml says so. Returns their number. Raises `HomeKeyNeeded`."""
+    """Encrypt the secrets and keys if aip.yaml requires it, and return their number. Raises `HomeKeyNeeded`."""
     count = seal_home(home)
     if (home.root / RECOVERY_RECORD).exists():
         from ..keys.recovery import keep_owner_key

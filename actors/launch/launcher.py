@@ -4,12 +4,12 @@
 until `stop` or a shutdown of the machine. This module starts Ray only; `boot` starts the actors.
 
 Guarantees
-    One platform per home       flock serialises concurrent calls of `start`; the second returns the platform of the first.
+    One platform per directory  flock serialises concurrent calls of `start`; the second returns the platform of the first.
     All or nothing              A start that fails or is interrupted ends all its processes and removes its files.
-    No foreign process          Only processes are ended that provably descend from this head. `ray stop` is never used.
+    No foreign process          Only processes that provably descend from this head are killed. `ray stop` is never used.
     No stale record             `find` returns a record only if the process of its pid has the record's id in its environment.
                                 So kill -9, a reboot or a reused pid never count as a running platform.
-    A copy is another home      Commands in a copy of a home neither reach nor end the platform of the original.
+    Copies are independent      Commands in a copy of a data directory never reach or stop the original's platform.
     No access from outside      All ports are on loopback, behind a token that only this user can read (0600 in a 0700 folder).
                                 Ray's session folder is world-writable, and so is inside a 0700 folder.
                                 With `LaunchOptions.node_ip` other machines reach the ports, behind the same token.
@@ -84,7 +84,7 @@ def silent(_: str) -> None:
 
 
 def start(home: Home, options: LaunchOptions | None = None, on_progress: Progress = silent) -> PlatformRecord:
-    """The running platform of this home, started if necessary. Raises `PlatformUnavailable` and `FromLater`."""
+    """Return the data directory's platform, starting it if necessary. Raises `PlatformUnavailable` and `FromLater`."""
     # Imported late: every command imports this module.
     from aip.runtime.journal.later_versions import refuse_later_home
 
@@ -117,11 +117,11 @@ def start(home: Home, options: LaunchOptions | None = None, on_progress: Progres
             if formation.mode:
                 refuse_later_home(home)
             keys.after_ray(home, running, on_progress)
-            if formation.mode:  # A restore brings aip.yaml.
+            if formation.mode:  # A restore may have replaced aip.yaml.
                 keys.seal(home)
                 write_record(home, running := replace(running, limits=_limits(home)))
             return running
-        except BaseException:  # After Ctrl-C too: an interrupted start leaves nothing.
+        except BaseException:  # This includes Ctrl-C: an interrupted start must leave nothing behind.
             end(home, read_record(home) or starting, grace_s=1.0)
             _forget_processes(home)
             _forget_key(home)
@@ -131,10 +131,10 @@ def start(home: Home, options: LaunchOptions | None = None, on_progress: Progres
 def stop(
     home: Home, grace_s: float = 10.0, on_progress: Progress = silent, drain_s: float | None = 0.0
 ) -> Stopped:
-    """End the platform of this home, and sign its audit log. Idempotent.
+    """Stop the data directory's platform and sign its audit log. Idempotent.
 
-    Work in progress has `drain_s` to end, and agents run their `on_stop`. Then Ray is asked, then each process; the rest is
-    killed. With `drain_s` None the actors are not asked at all, as for a platform that does not answer.
+    Work in progress gets `drain_s` to finish, and agents run their `on_stop`. Then Ray is told to terminate, then each process,
+    and any survivors are killed. If `drain_s` is None the drain is skipped, which suits a platform that does not answer.
     """
     if not home.platform.is_dir():
         return Stopped(None)
@@ -159,12 +159,12 @@ def stop(
         else:
             on_progress("stopping Ray")
             stopped = end(home, record, grace_s)
-            head_log_path(home).unlink(missing_ok=True)  # After a failed start it stays, and says why.
+            head_log_path(home).unlink(missing_ok=True)  # A failed start keeps this log for diagnosis.
         return replace(stopped, unsigned=clear_after_end(home))
 
 
 def clear_for_start(home: Home, on_progress: Progress) -> dict[str, float]:
-    """Check a home in which no platform runs, clean up after its last one, and return its limits."""
+    """Check a data directory before a start, clean up after its previous platform, and return its limits."""
     refuse_half_restored(home)
     _make_room(home)
     _refuse_shared_nodes(home)
@@ -173,13 +173,13 @@ def clear_for_start(home: Home, on_progress: Progress) -> dict[str, float]:
         _refuse_moved(home, stale)
         on_progress("cleaning up after a platform that did not end well")
         end(home, stale, grace_s=1.0)
-    _forget_processes(home)  # A copy of a running home has those of the original.
+    _forget_processes(home)  # A copy of a running data directory still lists the original's processes.
     _forget_key(home)
     return _limits(home)
 
 
 def clear_after_end(home: Home) -> str:
-    """Forget an ended platform and sign its audit log. Returns the reason if that cannot be signed."""
+    """Clear a stopped platform's runtime state and sign its audit log. Return the reason if signing fails."""
     _forget_processes(home)
     unsigned = _sign_audit_log(home)
     _forget_key(home)
@@ -187,7 +187,7 @@ def clear_after_end(home: Home) -> str:
 
 
 def refuse_embedded(record: PlatformRecord | None) -> None:
-    """Raise `Unavailable` for a platform that an application holds."""
+    """Raise `Unavailable` if the platform runs inside an application."""
     if record is not None and record.is_embedded:
         raise Unavailable(
             f"the platform of {record.home.root} runs inside an application, process {record.pid}",
@@ -196,7 +196,7 @@ def refuse_embedded(record: PlatformRecord | None) -> None:
 
 
 def _make_room(home: Home) -> None:
-    """Take room from the reserve on a full disk, for the files of a start or the last entries of the audit log."""
+    """If the disk is full, free reserved space for the startup files or the audit log's last entries."""
     from aip.runtime.journal.disk_space import Reserve  # Imported late: every command imports this module.
 
     Reserve(home).make_room()
@@ -216,8 +216,8 @@ def _refuse_shared_nodes(home: Home) -> None:
 
 
 def _refuse_moved(home: Home, record: PlatformRecord) -> None:
-    """Raise `PlatformUnavailable` if the record's platform still runs under a former path of this home."""
-    # A joined Ray outlives its platforms, but their temporary folders do not.
+    """Raise `PlatformUnavailable` if the data directory was moved while its platform, which still runs, was using it."""
+    # An external Ray outlives the platform, so also check that the platform's temporary folder still exists.
     if not record.is_of(home) and head_is_alive(record) and os.path.isdir(record.temp_dir):
         raise PlatformUnavailable(
             f"this data directory was moved from {record.home.root} while its platform was running",
@@ -226,16 +226,16 @@ def _refuse_moved(home: Home, record: PlatformRecord) -> None:
 
 
 def _limits(home: Home) -> dict[str, float]:
-    """The limits of aip.yaml. Raises `SettingsInvalid`: a platform does not start on an invalid file."""
+    """Return the limits set in aip.yaml. Raises `SettingsInvalid`, so that a platform never starts with an invalid file."""
     # Imported late: every command imports this module.
     from aip.storage.settings.file import check
 
-    found: dict[str, float] = check(home)["limits"].model_dump(exclude_defaults=True)
-    return found
+    limits: dict[str, float] = check(home)["limits"].model_dump(exclude_defaults=True)
+    return limits
 
 
 def _sign_audit_log(home: Home) -> str:
-    """Sign the last entries, since the log's process may have ended before it could. Returns why that failed, or nothing."""
+    """Sign the audit entries that the audit process left unsigned. Return the error text, or "" on success."""
     # Imported late: every command imports this module.
     from aip.governance.audit.log_writer import sign_rest
     from aip.governance.audit.segments import is_log, log_path
@@ -252,7 +252,7 @@ def _sign_audit_log(home: Home) -> str:
 
 
 def _forget_key(home: Home) -> None:
-    """Remove the key that the nodes gave from memory, and the documents that were opened for code."""
+    """Remove the key fetched from the nodes from memory, and delete unused decrypted working copies."""
     from aip.compute.working_copy import remove_unused_copies
     from aip.storage.at_rest import memory  # Imported late: every command imports this module.
 
@@ -261,13 +261,13 @@ def _forget_key(home: Home) -> None:
 
 
 def _forget_processes(home: Home) -> None:
-    """Forget the nodes and processes of an ended platform, which `aip kill` would call unreachable in the next one."""
+    """Delete a stopped platform's node and process records, which `aip kill` would otherwise report as unreachable."""
     NodeReports(stores.KILL.at(home)).clear()
     shutil.rmtree(home.platform / "health", ignore_errors=True)
 
 
 def _prepare(home: Home, limits: dict[str, float], options: LaunchOptions) -> PlatformRecord:
-    """Make folder, token and a record without a pid: from now on a crash of this process can be cleaned up."""
+    """Create the temporary folder, the token and a record without a pid, so that a later crash can be cleaned up."""
     temp_dir = tempfile.mkdtemp(prefix="aip-", dir=temp_root())
     token_path = home.platform / "token"
     starting = PlatformRecord(
@@ -330,7 +330,7 @@ def add_nodes(home: Home, count: int = 1, options: LaunchOptions | None = None) 
 
 
 def main() -> int:
-    """`python -m aip.actors.launch.launcher --stop HOME` ends a platform from outside, for `stop_from_inside`."""
+    """Stop a platform for `stop_from_inside`. Run as `python -m aip.actors.launch.launcher --stop HOME`."""
     parser = argparse.ArgumentParser(prog="python -m aip.actors.launch.launcher")
     parser.add_argument("--stop", metavar="HOME", required=True, type=Path)
     parser.add_argument("--grace", metavar="SECONDS", type=float, default=10.0)

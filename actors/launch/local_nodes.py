@@ -1,4 +1,4 @@
-"""Further Ray nodes of an embedded platform, as processes of this machine: a cluster without a second computer.
+"""Runs additional Ray nodes as processes on this machine, which gives a cluster without a second computer.
 
 Each is a `ray start --address` with its own session, folder, sockets, logs and `agent_slots`, on loopback like the head. To Ray
 and to the platform it is a node like any other, and it can fail like one (`kill`).
@@ -61,7 +61,7 @@ def start(
     resources: Mapping[str, float] | None = None,
     environment: Mapping[str, str] | None = None,
 ) -> list[LocalNode]:
-    """Start nodes at once, and wait until each accepts actors. If one fails, all are ended again.
+    """Start nodes in parallel, and wait until each accepts actors. If any fails, kill them all.
 
     `resources` are offered in addition to `agent_slots`; `environment` is for all processes of the nodes.
     """
@@ -81,7 +81,7 @@ def start(
 
 
 def find(platform: PlatformRecord, node_id: str) -> LocalNode:
-    """The node with this Ray id, or its first digits. Raises `NotFound`."""
+    """Return the node whose Ray id starts with `node_id`. Raises `NotFound`."""
     for node in nodes_of(platform):
         if node.node_id and node.node_id.startswith(node_id):
             return node
@@ -94,18 +94,18 @@ def kill(platform: PlatformRecord, node: LocalNode) -> None:
 
 
 def end(platform: PlatformRecord, node: LocalNode, grace_s: float) -> None:
-    """End a node and remove its folder, in good order if `grace_s` allows. Idempotent."""
+    """Stop a node and remove its folder. Processes get `grace_s` to exit before they are killed. Idempotent."""
     if grace_s:
         top = [process for process in of_node(platform, node) if process.pid == node.pid]
         signal_all(top, "terminate")
         wait_until_gone(of_node(platform, node), time.monotonic() + grace_s)
     for _ in range(SWEEPS_MAX):
-        theirs = of_node(platform, node)
-        if not theirs:
-            shutil.rmtree(node.folder, ignore_errors=True)  # The rest is removed with the platform's folder.
+        processes = of_node(platform, node)
+        if not processes:
+            shutil.rmtree(node.folder, ignore_errors=True)  # Leftovers go with the platform's folder.
             return
-        signal_all(theirs, "kill")
-        wait_until_gone(theirs, time.monotonic() + KILL_WAIT_S)
+        signal_all(processes, "kill")
+        wait_until_gone(processes, time.monotonic() + KILL_WAIT_S)
     raise PlatformUnavailable(f"node {node.number} does not end", hint="see `aip doctor`")
 
 
@@ -137,7 +137,7 @@ def begin(
     while process.poll() is None and not leader_is_alive(process.pid, platform.platform_id):
         time.sleep(0.001)  # The kernel shows a new program's environment a moment after it started.
     (folder / "pid").write_text(str(process.pid))
-    # A daemon thread reaps it when it ends, so that a long-lived caller keeps no zombie.
+    # A daemon thread reaps the node's process, so that a long-lived caller keeps no zombie.
     threading.Thread(target=process.wait, name="aip-node-reaper", daemon=True).start()
     return process, LocalNode(number, process.pid, "", str(folder))
 
@@ -170,15 +170,15 @@ def node_command(
 
 
 def prepare_joining(ray_params: Any, head: bool) -> None:
-    """Ray calls this in a node that joins the head of another machine (RAY_START_HOOK)."""
+    """Prepare a node that joins a head on another machine. Ray calls this through RAY_START_HOOK."""
     prepare_node(ray_params)
 
 
 def keep_on_loopback(ray_params: Any, head: bool) -> None:
-    """Ray calls this in a node before it starts anything (RAY_START_HOOK).
+    """Bind a local node to loopback. Ray calls this through RAY_START_HOOK before it starts anything.
 
-    The setting that keeps a platform on loopback (`connect_environment`) also makes `ray start` refuse a second node,
-    since Ray thinks of other machines then. Ours are on this one: the refusal goes, the address stays.
+    The setting that keeps a platform on loopback (`connect_environment`) also makes `ray start` refuse a second node, because
+    Ray assumes that it is on another machine. This hook lifts the refusal and keeps the loopback address.
     """
     from ray._private import ray_constants, services
 
@@ -212,8 +212,8 @@ def _failed(text: str, node: LocalNode) -> PlatformUnavailable:
     return PlatformUnavailable("\n".join([text, *lines]), hint="run `aip doctor`", log_tail=lines)
 
 
-HEAD, NODE = "head", "node"  # Ray's node types, and the head's instance.
-UNUSED_AUTOSCALER_SETTINGS = {  # For machines that are set up by ssh; required for every cluster.
+HEAD, NODE = "head", "node"  # Ray's node type names. `HEAD` is also the head's instance id.
+UNUSED_AUTOSCALER_SETTINGS = {  # Ray requires these, but uses them only for machines set up over ssh.
     "cluster_synced_files": [],
     "file_mounts": {},
     "file_mounts_sync_continuously": False,
@@ -232,19 +232,19 @@ AUTOSCALER_LOOK_EVERY_S = 1  # Ray's default of 5 s is for machines that take mi
 def write_autoscaler_config(platform: PlatformRecord, options: LaunchOptions) -> None:
     """Configure Ray's autoscaler to start and end nodes as processes of this machine (`aip up --nodes 0..5`).
 
-    Ray sees the demand, which are cells that wait for `agent_slots`, and drains idle nodes. `node_provider.py` starts and ends
-    them. Sources: autoscaler v2 of Ray 2.61 (config.py, reconciler.py); ray-schema.json.
+    Ray sees the demand (cells that wait for `agent_slots`) and drains idle nodes. `node_provider.py` starts and stops the
+    nodes. Sources: autoscaler v2 of Ray 2.61 (config.py, reconciler.py); ray-schema.json.
     """
-    most = options.nodes_max
+    nodes_max = options.nodes_max
     config = {
         "cluster_name": f"aip-{platform.platform_id[:8]}",
-        "max_workers": most,
+        "max_workers": nodes_max,
         "upscaling_speed": options.upscaling_speed,
         "idle_timeout_minutes": options.node_idle_s / 60,
         "provider": {
             "type": "external",
             "module": "aip.actors.launch.node_provider.ProcessNodes",
-            "disable_node_updaters": True,  # They need ssh.
+            "disable_node_updaters": True,  # Node updaters need ssh.
             "platform": asdict(platform),
             "options": asdict(options),
         },
@@ -256,7 +256,7 @@ def write_autoscaler_config(platform: PlatformRecord, options: LaunchOptions) ->
                 "node_config": {},
                 "resources": {"CPU": options.cpus, "agent_slots": options.slots_per_node},
                 "min_workers": options.nodes,
-                "max_workers": most,
+                "max_workers": nodes_max,
             },
         },
     }
@@ -265,12 +265,12 @@ def write_autoscaler_config(platform: PlatformRecord, options: LaunchOptions) ->
 
 def autoscaled_head_settings() -> Mapping[str, str]:
     return {
-        "RAY_enable_autoscaler_v2": "1",  # The first version placed two of four demands, and never scaled down.
+        "RAY_enable_autoscaler_v2": "1",  # Autoscaler v1 met only two of four demands, and never scaled down.
         "AUTOSCALER_UPDATE_INTERVAL_S": str(AUTOSCALER_LOOK_EVERY_S),
         **instance_settings(HEAD, HEAD),
     }
 
 
 def instance_settings(instance: str, node_type: str) -> dict[str, str]:
-    """Tell a Ray node which instance of the provider it is."""
+    """Return the environment variables that identify a Ray node as one of the provider's instances."""
     return {"RAY_CLOUD_INSTANCE_ID": instance, "RAY_NODE_TYPE_NAME": node_type}

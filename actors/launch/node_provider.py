@@ -30,7 +30,7 @@ from . import local_nodes
 from .local_nodes import HEAD, instance_settings
 from .ray_head import LaunchOptions, session_port
 
-END_GRACE_S = 5.0  # Ray has drained the node before, so that little is left to end.
+END_GRACE_S = 5.0  # A short grace period suffices, because Ray has already drained the node.
 HEAD_TAGS = {
     TAG_RAY_NODE_KIND: NODE_KIND_HEAD,
     TAG_RAY_USER_NODE_TYPE: HEAD,
@@ -39,7 +39,7 @@ HEAD_TAGS = {
 
 
 class ProcessNodes(NodeProvider):  # type: ignore[misc]  # Ray's class has no types.
-    """Names of instances are never reused. Numbers of nodes are, once the folder is removed."""
+    """Runs autoscaled nodes as local processes. Instance names are never reused; node numbers are, once their folder is gone."""
 
     def __init__(self, provider_config: dict[str, Any], cluster_name: str) -> None:
         super().__init__(provider_config, cluster_name)
@@ -95,7 +95,7 @@ class ProcessNodes(NodeProvider):  # type: ignore[misc]  # Ray's class has no ty
             list(executor.map(lambda node: local_nodes.end(self._platform, node, END_GRACE_S), doomed))
 
     def _remove_failed(self) -> None:
-        """Remove the folders of nodes that have failed. The autoscaler does not end these, and their numbers are needed."""
+        """Remove the folders of failed nodes to free their numbers. The autoscaler does not clean these up."""
         living = {node.number for node in self._living().values()}
         for node in nodes_of(self._platform):
             if node.number not in living:

@@ -1,8 +1,8 @@
-"""`ray start --head` for an embedded platform: its command, its environment, and when it is ready.
+"""Builds the command and environment of `ray start --head` for the platform's own Ray, and waits until it is ready.
 
-Parts of Ray that an embedded platform does not need are left out: autoscaler monitor, log monitor, client server, API server
-(unless a dashboard is wanted) and prestarted idle workers. That makes 5 processes instead of 9, and 0.2 GiB instead of 0.5. A
-driver can connect before Ray's agents have started.
+Parts of Ray that the platform does not need are left out: autoscaler monitor, log monitor, client server, API server (unless a
+dashboard is requested) and prestarted idle workers. That makes 5 processes instead of 9, and 0.2 GiB instead of 0.5. A driver
+can connect before Ray's agents have started.
 
 Sources: `ray start` of Ray 2.61 (scripts.py, node.py), unix(7).
 """
@@ -41,9 +41,10 @@ from ..records.platform import (
 )
 from . import worker
 
-SESSION_EXAMPLE = "session_2026-01-01_00-00-00_000000_4194304/sockets/plasma_store"  # With the largest pid.
-HEAD_SLOTS = 100_000  # At 5 KB each, half a gigabyte of agents; more need a second node.
-# Each takes 0.25 GiB before the first agent, and folder names of two digits keep socket paths short.
+# The pid is the largest possible.
+SESSION_EXAMPLE = "session_2026-01-01_00-00-00_000000_4194304/sockets/plasma_store"
+HEAD_SLOTS = 100_000  # At 5 KB per agent, this is half a gigabyte. More agents need a second node.
+# Each local node takes 0.25 GiB before its first agent, and two-digit folder names keep socket paths short.
 NODES_MAX = 99
 AGENT_PORTS = (
     "dashboard-agent-grpc-port",
@@ -51,17 +52,18 @@ AGENT_PORTS = (
     "metrics-export-port",
     "runtime-env-agent-port",
 )
-AGENT_PORT_MIN = 20_000  # Ray gives its workers ports below.
-# Of Ray's agent, by default 5,000. Each report reads the memory maps of all processes, and Prometheus asks less often.
+AGENT_PORT_MIN = 20_000  # Ray assigns the ports below this one to its workers.
+# The reporting interval of Ray's agent (default 5,000). Each report reads every process's memory maps, and Prometheus scrapes
+# less often than the default.
 REPORT_EVERY_MS = 15_000
-# The raylet's housekeeping, by default five or ten times a second. None of it detects the death of a process or a node.
+# The raylet runs these jobs five or ten times a second by default. None of them detects a dead process or node.
 HOUSEKEEPING_PERIODS = {
     "RAY_raylet_check_gc_period_milliseconds": "1000",
     "RAY_kill_idle_workers_interval_ms": "1000",
     "RAY_local_fs_monitor_interval_ms": "1000",
 }
-EVENTS_SCAN_S = 3_600  # Without a dashboard, Ray's agent has no receiver for the events in its files.
-# Only a dashboard shows Ray's events of tasks and the statistics of its event loops. Each process would report them every second.
+EVENTS_SCAN_S = 3_600  # Without a dashboard, nothing receives the events that Ray's agent scans for.
+# Only a dashboard shows Ray's task events and event loop statistics, which each process would otherwise report every second.
 WITHOUT_DASHBOARD = {
     "REPORTER_UPDATE_INTERVAL_MS": str(REPORT_EVERY_MS),
     "SCAN_EVENT_DIR_INTERVAL_SECONDS": str(EVENTS_SCAN_S),
@@ -70,42 +72,43 @@ WITHOUT_DASHBOARD = {
     "RAY_enable_task_events_to_dashboard_head": "0",
     "RAY_event_stats": "0",
 }
-ENDED_KEPT_MAX = 100  # Actors and workers that Ray's dashboard shows after their end.
-# Of each of the three files of an agent's log. Without a dashboard, Ray's agent logs the same traceback every second.
+ENDED_KEPT_MAX = 100  # The number of dead actors and workers that Ray keeps for its dashboard.
+# The size limit of each of a Ray agent's three log files. Without a dashboard, that agent logs the same traceback every second.
 AGENT_LOG_BYTES_MAX = 128 * 2**10
-LOG_TAIL_LINES = 30  # What a terminal shows at once.
+LOG_TAIL_LINES = 30  # Errors include about one screenful of the log.
 
 Progress = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True)
 class LaunchOptions:
-    """How to start a platform that is not running. A running one is returned as it is."""
+    """Options for starting a platform. They do not affect a platform that is already running."""
 
-    address: str = ""  # HOST:PORT or `auto`: join a running Ray. All other options are for a new one.
+    address: str = ""  # A running Ray to join: HOST:PORT or `auto`. The next options apply only to a new Ray.
     dashboard: bool = False
-    dashboard_port: int = 0  # 0: a free one.
-    port: int = 0  # Of the control store. 0: the kernel chooses a free one, without a race.
-    num_cpus: int | None = None  # None: those this process may run on.
-    agent_slots: int | None = None  # Of the head. None: `HEAD_SLOTS`, or no slots if there are other nodes.
-    nodes: int = 0  # Further Ray nodes, as processes of this machine. With `nodes_max`, the minimum.
-    nodes_max: int = 0  # The maximum that Ray's autoscaler may start. 0: no autoscaler.
+    dashboard_port: int = 0  # 0 picks a free port.
+    port: int = 0  # The port of Ray's control store. With 0 the kernel picks a free port, without a race.
+    num_cpus: int | None = None  # None means all CPUs that this process may use.
+    # The head's slots. None means `HEAD_SLOTS`, or 0 if there are other nodes.
+    agent_slots: int | None = None
+    nodes: int = 0  # The number of additional local Ray nodes. With `nodes_max`, this is the minimum.
+    nodes_max: int = 0  # The most nodes that Ray's autoscaler may start. 0 disables the autoscaler.
     node_idle_s: float = 60.0  # The autoscaler ends a node that had no actor for this long.
-    # It starts at most this multiple of the running nodes at once, but always up to five.
+    # The autoscaler starts at most this multiple of the running nodes at once, but may always start five.
     upscaling_speed: float = 1.0
-    slots_per_node: int = 2_000  # Four cells of 500 agents, for about one core and 400 MB.
+    slots_per_node: int = 2_000  # Four cells of 500 agents, which need about one core and 400 MB.
     object_store_bytes: int = 128 * 2**20  # Large values are artifacts on disk; Ray's own floor is 75 MiB.
     start_timeout_s: float = 60.0
-    # Further RAY_… settings; inherited ones are dropped.
+    # Additional RAY_… environment variables. Inherited ones are dropped.
     ray_environment: Mapping[str, str] = field(default_factory=dict)
-    # Another address than loopback lets nodes of other machines join, if they have `token`. None are started here then.
+    # A non-loopback address lets nodes on other machines join if they have `token`. No local nodes are started in that case.
     node_ip: str = LOOPBACK
-    token: str = field(default="", repr=False)  # Ray's. Empty: a new one.
-    # These hold with `address`, too (`replicas.py`).
-    replicas: int = 0  # 0: as aip.yaml says, or as last time.
-    restore: bool = False  # Take the state of the replicas first.
-    restore_if_lost: bool = False  # Do so only if this home is empty and the nodes have replicas.
-    # Restore as soon as a majority of the replicas has joined; without any, found a group.
+    token: str = field(default="", repr=False)  # Ray's auth token. If empty, a new token is generated.
+    # The remaining options also apply with `address` (`replicas.py`).
+    replicas: int = 0  # 0 uses the number in aip.yaml, or else that of the last start.
+    restore: bool = False  # Restore the data directory from the replicas before starting.
+    restore_if_lost: bool = False  # Restore only if the data directory is empty and the nodes have replicas.
+    # Restore as soon as a majority of the replicas has joined, or found a group if there are no replicas.
     take_over: bool = False
 
     @property
@@ -124,7 +127,7 @@ class LaunchOptions:
 
 
 def temp_root(candidates: Iterable[str] | None = None) -> str:
-    """The first folder for temporary files that keeps the paths of Ray's sockets short enough for the kernel."""
+    """Return the first writable temporary folder in which Ray's socket paths fit the kernel's length limit."""
     tried = list(candidates if candidates is not None else (tempfile.gettempdir(), "/tmp", "/var/tmp"))  # noqa: S108
     for root in tried:
         longest = os.path.join(root, "aip-12345678", str(NODES_MAX), SESSION_EXAMPLE)
@@ -141,12 +144,12 @@ def temp_root_bytes_max() -> int:
 
 
 def fork_server_socket(folder: str) -> str:
-    """Of the head or of a further node, each of which has its own folder."""
+    """Return the path of the fork server's socket in the folder of the head or of a local node."""
     return os.path.join(folder, "fork.s")
 
 
 def ray_start_command() -> list[str]:
-    """`ray start` with the interpreter of this process, so that the platform and its drivers are one installation."""
+    """Return the `ray start` command for this interpreter, so that the platform and its drivers share one installation."""
     return [sys.executable, "-P", "-m", "aip.actors.launch.fork_server", "start"]
 
 
@@ -167,16 +170,19 @@ def head_command(platform: PlatformRecord, options: LaunchOptions) -> list[str]:
 
 
 def own_address(platform: PlatformRecord) -> list[str]:
-    """The option of `ray start` for a node that other machines reach. Ray would look for its address by a route to 8.8.8.8."""
+    """Return the `ray start` option that sets a non-loopback node's IP.
+
+    Ray would otherwise derive it from the route to 8.8.8.8.
+    """
     return [] if platform.node_ip == LOOPBACK else [f"--node-ip-address={platform.node_ip}"]
 
 
 def agent_ports() -> list[str]:
-    """Ports for Ray's agents, which are Python programs, as options of `ray start`.
+    """Return the `ray start` options that assign free ports to Ray's agents, which are Python programs.
 
-    Without them the raylet waits until its agents have chosen their ports, that is for their imports, and fails after 15 s.
+    Without these options the raylet waits for its agents to finish importing and choose their ports, and fails after 15 s.
     """
-    # Ray opens many ports of the kernel's choice before its agents open theirs: stay below the first that the kernel chooses.
+    # Stay below the ephemeral range: Ray opens many ephemeral ports before its agents bind theirs.
     end = max(ephemeral_port_min(), AGENT_PORT_MIN + 1_000)
     free = filter(is_free, random.sample(range(AGENT_PORT_MIN, end), 100))
     return [f"--{name}={port}" for name, port in zip(AGENT_PORTS, free, strict=False)]
@@ -195,12 +201,12 @@ def head_environment(
     home: Home, platform: PlatformRecord, options: LaunchOptions, inherited: Mapping[str, str]
 ) -> dict[str, str]:
     environment = _environment(platform, options, inherited)
-    # With glibc's default, a heap for each of Ray's threads, the orchestrator grows three times as fast (`root/leftovers.py`).
+    # With glibc's default of one heap per thread, the orchestrator's memory grows three times as fast (`root/leftovers.py`).
     environment.setdefault("MALLOC_ARENA_MAX", "1")
     return environment | {
         "RAY_START_HOOK": "aip.actors.launch.ray_head.trim_head",
         "AIP_HOME": str(home.root),
-        "AIP_INTERPRETER": sys.executable,  # For `aip` in a Ray job, whose PATH is that of the caller.
+        "AIP_INTERPRETER": sys.executable,  # `aip` needs this in a Ray job, which has the caller's PATH.
         worker.FORK_SERVER: fork_server_socket(platform.temp_dir),
     }
 
@@ -208,7 +214,7 @@ def head_environment(
 def node_environment(
     platform: PlatformRecord, options: LaunchOptions, inherited: Mapping[str, str], number: int
 ) -> dict[str, str]:
-    """The environment of the head without its home, a folder that no other machine has."""
+    """Return a local node's environment. It lacks AIP_HOME, since a node on another machine would not have that folder."""
     environment = _environment(platform, options, inherited)
     environment.pop("AIP_HOME", None)
     hook = "keep_on_loopback" if platform.node_ip == LOOPBACK else "prepare_joining"
@@ -221,7 +227,7 @@ def node_environment(
 def _environment(
     platform: PlatformRecord, options: LaunchOptions, inherited: Mapping[str, str]
 ) -> dict[str, str]:
-    """The caller's environment with our settings. Its own RAY_… ones are dropped: RAY_ADDRESS would join another cluster."""
+    """Return the caller's environment plus our settings. Inherited RAY_… variables go: RAY_ADDRESS would join another cluster."""
     environment = {key: value for key, value in inherited.items() if not key.startswith("RAY_")}
     # Otherwise Prometheus needs Ray's token, which is also the right to run code on every node.
     environment["RAY_AUTH_SKIP_METRICS"] = "1"
@@ -231,15 +237,16 @@ def _environment(
     environment |= options.ray_environment
     environment |= connect_environment(platform)
     environment |= {
-        "RAY_prestart_worker_first_driver": "0",  # An idle worker takes 50 MB for tasks, and the platform has none.
-        # Ray's default of 15 gives an actor a thirtieth of the processor time of each busy program beside it.
+        # An idle worker takes 50 MB, and the platform runs no Ray tasks.
+        "RAY_prestart_worker_first_driver": "0",
+        # Ray's default niceness of 15 gives an actor a thirtieth of the CPU time that a competing busy program gets.
         "RAY_worker_niceness": "0",
         "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "0",  # Otherwise SIGTERM waits 30 s for actors, which never finish.
         "RAY_ROTATION_MAX_BYTES": str(16 * 2**20),  # Ray's default is 512 MiB for each log.
         "RUNTIME_ENV_RETRY_TIMES": "1",  # Each try copies the whole Python environment, and pip retries by itself.
-        "BAD_RUNTIME_ENV_CACHE_TTL_SECONDS": "0",  # Otherwise a failed install is the answer for ten minutes.
+        "BAD_RUNTIME_ENV_CACHE_TTL_SECONDS": "0",  # Otherwise a failed install stays cached for ten minutes.
         "RAY_ROTATION_BACKUP_COUNT": "2",
-        # Ray's control store keeps 100,000 of each by default, and each run is one.
+        # By default Ray's control store remembers 100,000 dead actors and workers, and each run adds to them.
         "RAY_maximum_gcs_destroyed_actor_cached_count": str(ENDED_KEPT_MAX),
         "RAY_maximum_gcs_dead_worker_cached_count": str(ENDED_KEPT_MAX),
         MARKER: platform.platform_id,
@@ -251,9 +258,9 @@ def _environment(
 
 
 def import_path(inherited: str) -> str:
-    """PYTHONPATH under which workers import this very `aip`.
+    """Return the PYTHONPATH with which workers import the same `aip` as this process.
 
-    It never has site-packages: PYTHONPATH precedes the standard library, which site-packages must not.
+    It never adds site-packages, because PYTHONPATH would put that ahead of the standard library.
     """
     root = str(Path(errors.__file__).resolve().parent.parent)
     installed = {sysconfig.get_path("purelib"), sysconfig.get_path("platlib")}
@@ -273,7 +280,7 @@ def trim_head(ray_params: Any, head: bool) -> None:
     from ray._private.node import Node
 
     ray_params.ray_client_server_port = None
-    # Otherwise it imports the libraries of the dashboard here, to see whether they are there. `ray[default]` has them.
+    # Otherwise Ray imports the dashboard's libraries just to check that they exist. `ray[default]` includes them.
     utils.get_dashboard_dependency_error = lambda: None
     prepare_node(ray_params)
     if not ray_params.include_dashboard:
@@ -283,10 +290,10 @@ def trim_head(ray_params: Any, head: bool) -> None:
 
 
 def prepare_node(ray_params: Any) -> None:
-    """Have the fork server make the workers, and let the raylet start before its agents have.
+    """Make the fork server create the workers, and let the raylet start without waiting for Ray's agents.
 
-    `agent_ports` has chosen the agents' ports. Ray does not pass one of them on: the raylet waits for the file in which the
-    agent reports it.
+    `agent_ports` has chosen the agents' ports, but Ray does not pass one of them to the raylet. The raylet waits for a file
+    with that port, so this writes the file in advance.
     """
     from ray._private.node import Node
     from ray._raylet import persist_port  # type: ignore[attr-defined]  # Written in Cython.
@@ -315,7 +322,7 @@ def wait_until_ready(
     timeout_s: float,
     on_progress: Progress,
 ) -> PlatformRecord:
-    """Wait until the raylet listens. It registers the node right after; a driver waits for that."""
+    """Wait until the raylet listens. The raylet registers the node right afterwards, and drivers wait for that themselves."""
     began_s = time.monotonic()
     address = ""
     while time.monotonic() - began_s < timeout_s:
@@ -332,7 +339,7 @@ def wait_until_ready(
 
 
 def session_port(temp_dir: str, name: str) -> int | None:
-    """A port from Ray's session folder; None until Ray has written it."""
+    """Return a port that Ray recorded in its session folder, or None if it is not written yet."""
     for path in Path(temp_dir).glob(f"r/session_2*/{name}_*"):
         with contextlib.suppress(FileNotFoundError, ValueError):
             return int(path.read_text())

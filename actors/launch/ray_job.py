@@ -1,7 +1,7 @@
 """A client of Ray's job server: uploads a folder, runs one command on the head of a cluster, reads its output, stops it.
 
-The dashboard has this server (`--dashboard`, port 8265). It stores a folder under the digest of its content, so that the same one
-is uploaded once. Requests need Ray's token, which gives access to everything that runs on the cluster.
+The server is part of Ray's dashboard (`--dashboard`, port 8265). It stores a folder under its content digest, so the same
+folder is uploaded only once. Requests need Ray's token, which gives access to everything that runs on the cluster.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from typing import Any, Self
 
 from aip.errors import NotFound, PlatformUnavailable
 
-RECONNECTS_MAX = 30  # About a minute without a network.
+RECONNECTS_MAX = 30  # This tolerates about a minute without a network.
 RECONNECT_EVERY_S = 2.0
 SUBMIT_AGAIN_S = 0.5
 READY_TIMEOUT_S = 60.0  # A new head answers before it accepts jobs.
 STOP_WAIT_S = 3600  # A cancelled run undoes its work first, which may take long.
-VERBOSE_MODULES = (  # They log each upload and socket, at a level that they set themselves.
+VERBOSE_MODULES = (  # These modules log each upload and socket, and set their own log level.
     "ray.dashboard.modules.dashboard_sdk",
     "ray.dashboard.modules.job.sdk",
     "ray._private.runtime_env.packaging",
@@ -29,7 +29,7 @@ VERBOSE_MODULES = (  # They log each upload and socket, at a level that they set
 
 
 def token_of(environment: dict[str, str] | os._Environ[str]) -> str:
-    """Ray's token as Ray looks for it; empty if there is none."""
+    """Return Ray's token from RAY_AUTH_TOKEN or RAY_AUTH_TOKEN_PATH, or "" if neither is set."""
     if environment.get("RAY_AUTH_TOKEN"):
         return environment["RAY_AUTH_TOKEN"]
     path = environment.get("RAY_AUTH_TOKEN_PATH")
@@ -80,7 +80,7 @@ class Job:
         self._client.stop_job(self.name)
 
     def output(self) -> Iterator[str]:
-        """The output, in pieces, until the command has ended. After a lost connection it continues at the same place."""
+        """Yield the output in chunks until the command exits. After a lost connection, resume at the same position."""
         seen, broken = 0, 0
         with asyncio.Runner() as runner:
             while True:
@@ -106,7 +106,7 @@ class Job:
         return bool(self._client.get_job_status(self.name).is_terminal())
 
     def trouble(self, wait_s: float = 10.0) -> str:
-        """The reason of a failure, as Ray reports it."""
+        """Return Ray's message about why the job failed, waiting up to `wait_s` for the job to end."""
         deadline_s = time.monotonic() + wait_s
         while not self.ended() and time.monotonic() < deadline_s:
             time.sleep(0.2)
@@ -114,17 +114,17 @@ class Job:
 
 
 async def _next(chunks: AsyncIterator[str]) -> str:
-    """The next piece; an empty one at the end."""
+    """Return the next chunk, or "" at the end."""
     return await anext(chunks, "")
 
 
 def _unavailable(address: str, error: Exception) -> PlatformUnavailable:
-    told = str(error).strip().splitlines()[0] if str(error).strip() else type(error).__name__
-    if "401" in told or "403" in told or "uthenticat" in told:
+    message = str(error).strip().splitlines()[0] if str(error).strip() else type(error).__name__
+    if "401" in message or "403" in message or "uthenticat" in message:
         return PlatformUnavailable(
             f"{address} does not know us", hint="say where the cluster's token is: RAY_AUTH_TOKEN_PATH=FILE"
         )
     return PlatformUnavailable(
-        f"no job server of Ray answers at {address}: {told}",
+        f"no job server of Ray answers at {address}: {message}",
         hint="it is the dashboard's: `aip up --dashboard`, or `ray dashboard CLUSTER.yaml` to bring its port here",
     )

@@ -1,7 +1,7 @@
-"""A step between the start of Ray and that of the platform: `python -m MODULE HOME ARGUMENT…`.
+"""Runs a startup step after Ray has started and before the platform does: `python -m MODULE HOME ARGUMENT…`.
 
-It has a process of its own, since the command line never imports Ray. Each line on its stdout is JSON: `{"say": text}`, or at the
-end `{"error": record}`. `run` is the caller's side, all else the step's. `boot` joins Ray in the same way.
+A step has its own process, since the CLI never imports Ray. Each line on its stdout is JSON: `{"say": text}`, or at the end
+`{"error": record}`. The caller uses `run`, and the step uses the other functions. `boot` joins Ray in the same way.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class _Line(msgspec.Struct, omit_defaults=True):
 def run(
     home: Home, platform: PlatformRecord, module: str, arguments: Sequence[object], on_progress: Progress
 ) -> None:
-    """Raises the step's error."""
+    """Run a step in a subprocess, forward its progress messages, and raise its error if it fails."""
     with (
         tempfile.TemporaryFile() as log,
         subprocess.Popen(  # noqa: S603 - our own interpreter and module
@@ -49,7 +49,7 @@ def run(
     ):
         try:
             for text in process.stdout or ():
-                with suppress(msgspec.DecodeError):  # A line of Ray's.
+                with suppress(msgspec.DecodeError):  # Skip lines that Ray itself prints.
                     line = msgspec.json.decode(text, type=_Line)
                     if line.error is not None:
                         raise from_record(line.error)
@@ -63,7 +63,7 @@ def run(
 
 
 def main(work: Callable[..., Coroutine[Any, Any, None]]) -> None:
-    """Join the platform's Ray, and do the work with the control node's paths and the arguments."""
+    """Join the platform's Ray, and run `work` with the control node's paths and the command-line arguments."""
     home = Home(Path(sys.argv[1]))
     try:
         platform = find(home)
@@ -79,13 +79,13 @@ def main(work: Callable[..., Coroutine[Any, Any, None]]) -> None:
 
 
 def join_ray(home: Home, platform: PlatformRecord) -> NodePaths:
-    """Connect this process to the platform's Ray, as a driver. Exits if that Ray has the platform of another home."""
+    """Connect to the platform's Ray as a driver. Exit if that Ray already hosts another data directory's platform."""
     import ray
 
     from ..ipc.peers import NAMESPACE
     from ..root.orchestrator import NAME
 
-    path = import_path("") if platform.is_guest else ""  # Our own head sets it for all processes.
+    path = import_path("") if platform.is_guest else ""  # Our own head already sets PYTHONPATH everywhere.
     ray.init(
         address=platform.address,
         runtime_env={"env_vars": {"PYTHONPATH": path}} if path else None,
@@ -127,7 +127,7 @@ def _write(line: _Line) -> None:
 
 
 def ordinary_nodes(site: NodePaths) -> list[str]:
-    """Ray's ids of the running nodes that may have replicas and shares."""
+    """Return the Ray ids of the running nodes that may hold replicas and key shares."""
     import ray
 
     from ..nodes.cluster import is_ordinary

@@ -1,4 +1,4 @@
-"""Refuses options of `aip up` that the running platform does not fulfil: only a start obeys them."""
+"""Rejects `aip up` options that apply only at startup and that the running platform does not satisfy."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .ray_head import LaunchOptions
 
 
 def refuse_unmet(running: PlatformRecord, options: LaunchOptions, has_other_idle_stop: bool) -> None:
-    """Raise `UsageError` that names these options. A repeat of the command that started the platform passes."""
+    """Raise `UsageError` naming the options that the running platform does not satisfy. Repeating its start command passes."""
     if options.nodes_max:
         lacks_nodes = not os.path.exists(autoscaler_file(running))
     else:

@@ -1,7 +1,8 @@
-"""Has the nodes give a home its key, for `at_rest: {key: nodes}`. The first time they make it (a step, `step.py`).
+"""A startup step (`step.py`) that fetches the data directory's encryption key from the nodes, for `at_rest: {key: nodes}`.
 
-No node agent runs yet, since it needs the platform's key, which is sealed. So each node's holder is an actor that ends with this
-step. The key is their BLS signature over a constant, and goes into the control node's memory (`aip/storage/at_rest/memory.py`).
+On the first start the nodes generate the key. No node agent runs yet, since it needs the platform's key, which is still
+encrypted. So each node's key holder is an actor that exits with this step. The key is the holders' BLS signature over a
+constant, and is kept in the control node's memory (`aip/storage/at_rest/memory.py`).
 """
 
 from __future__ import annotations
@@ -35,8 +36,8 @@ LOOK_EVERY_S = 1.0
 
 
 async def unseal(site: NodePaths, folder: str) -> None:
-    """Raises `TooFewHolders`, `Unavailable`, `UsageError` and `HomeKeyNeeded`."""
-    group_named("bls12-381")  # Without its extra, fail here rather than on each node.
+    """Fetch the key from its holders into memory. Raises `TooFewHolders`, `Unavailable`, `UsageError` and `HomeKeyNeeded`."""
+    group_named("bls12-381")  # If the optional package is missing, fail here rather than on each node.
     home, holders = site.home, _Holders(site, folder)
     record = files.record_of(home, files.HOME)
     if record is None and sealing_of(home) is not None:
@@ -59,24 +60,26 @@ class _Holders:
         self._site = site
         self._folder = folder
         self._kind: Any = ray.remote(num_cpus=0)(NodeHolder)
-        self._actors: dict[str, Any] = {}  # By Ray's id of the node.
+        self._actors: dict[str, Any] = {}  # The key holder actors, by Ray node id.
         self._coordinator = Coordinator(self._request, os.urandom, _report)
         platform = running.find(site.home)
         may_grow = platform is not None and (platform.is_guest or Path(autoscaler_file(platform)).exists())
         self._deadline = time.monotonic() + (step.NODES_WITHIN_S if may_grow else 0.0)
 
     async def make_key(self) -> KeyRecord:
-        recovery, found = files.require_recovery(self._site.home), self._coordinator
+        recovery, coordinator = files.require_recovery(self._site.home), self._coordinator
         step.say("the nodes make a key for this data directory")
         await self._find()
-        while len(found.nodes) < HOLDERS_MIN:
-            if not await self._wait(len(found.nodes), HOLDERS_MIN):
-                raise too_few_nodes(HOLDERS_MIN, len(found.nodes), found.absent.values())
+        while len(coordinator.nodes) < HOLDERS_MIN:
+            if not await self._wait(len(coordinator.nodes), HOLDERS_MIN):
+                raise too_few_nodes(HOLDERS_MIN, len(coordinator.nodes), coordinator.absent.values())
             await self._find()
-        holders = sorted(found.nodes, key=lambda one: found.nodes[one] == self._site.control)
+        holders = sorted(
+            coordinator.nodes, key=lambda holder: coordinator.nodes[holder] == self._site.control
+        )
         first = tuple(holders[:HOLDERS_MIN])
         committee = Committee(os.urandom(8).hex(), "bls12-381", "", 1, first, recovery, int(time.time()))
-        return await found.deal(committee, None, holders[HOLDERS_MIN:])
+        return await coordinator.deal(committee, None, holders[HOLDERS_MIN:])
 
     async def unseal(self, record: KeyRecord) -> bytes:
         while True:
@@ -87,7 +90,7 @@ class _Holders:
             elif len(ready) >= committee.need:
                 return await self._coordinator.unseal(record.key)
             elif not await self._wait(len(ready), committee.need):
-                missing = ", ".join(name_of(one) for one in committee.holders if one not in ready)
+                missing = ", ".join(name_of(holder) for holder in committee.holders if holder not in ready)
                 where = lasting_folders(self._site.root, self._folder)
                 problem = f"the key of this data directory needs {committee.need} holders, and no node has {missing} in {where}"
                 raise TooFewHolders("; ".join([problem, *self._coordinator.absent.values()]))
@@ -103,7 +106,7 @@ class _Holders:
         await self._coordinator.find(nodes, records)
 
     async def _wait(self, found: int, wanted: int) -> bool:
-        """Wait for another node. False if none has come in time."""
+        """Wait for another node to join. Return False if none joins before the deadline."""
         if time.monotonic() < self._deadline:
             step.say(f"waiting for nodes: {found} of {wanted} holders")
         while time.monotonic() < self._deadline:

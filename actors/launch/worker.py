@@ -1,9 +1,9 @@
-"""Ray's command for each worker: it has the fork server make the process, and ends.
+"""The program that Ray runs for each worker. It asks the fork server to create the real worker, and exits.
 
-The worker gets the arguments, environment and open files of this process. Without a fork server, or with a runtime environment
-of its own, which may have another interpreter or other packages, this process becomes the worker itself.
+The worker gets the arguments, environment and open files of this process. This process becomes the worker itself if there is no
+fork server, or if the worker has its own runtime environment, which may have another interpreter or other packages.
 
-It runs at each start of a process, so it imports next to nothing.
+This module runs at every process start, so it imports almost nothing.
 """
 
 import importlib.util
@@ -17,13 +17,14 @@ FORK_SERVER = "AIP_FORK_SERVER"  # The environment variable with the path of the
 WORKER = "ray._private.workers.default_worker"
 TAKEN = b"+"
 PLAIN_ENVIRONMENT = "--runtime-env-hash=0"
-SERVE = "AIP_GATEWAY"  # The runtime environment with this variable has only variables, which Ray Serve reads at its import.
+# This variable marks a runtime environment that only sets variables, which Ray Serve reads on import.
+SERVE = "AIP_GATEWAY"
 
 
 def fork(
     path: str, module: str, arguments: list[str], environment: Mapping[str, str], files: list[int]
 ) -> socket.socket | None:
-    """Have the fork server run a module with these files as stdin, stdout and stderr. None: there is no fork server.
+    """Ask the fork server to run a module with `files` as stdin, stdout and stderr. Return None if there is no fork server.
 
     The connection yields the exit code, as one byte.
     """
@@ -36,7 +37,7 @@ def fork(
         if connection.recv(1) == TAKEN:
             return connection
     except OSError:
-        pass  # It has ended: the caller starts the process itself.
+        pass  # The fork server is gone, so the caller starts the process itself.
     connection.close()
     return None
 

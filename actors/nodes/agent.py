@@ -1,8 +1,8 @@
-"""The node agent, one on each node: ends processes that hang or disobey, and connects its node to the platform.
+"""The node agent runs on each node. It kills processes that hang or ignore kill orders, and links its node to the platform.
 
-A cell's own watchdog names an agent that blocks the loop, and ends the cell after `loop_fatal_s`. Code that holds the
-interpreter lock stops that thread too. This process is separate: it kills every process of its node whose health page is silent
-for too long (`records/frozen.py`), and a supervisor starts the next one.
+A cell's own watchdog identifies an agent that blocks the loop, and ends the cell after `loop_fatal_s`. But code that holds the
+interpreter lock stops the watchdog thread too. The node agent is a separate process: it kills every process on its node whose
+health page has had no heartbeat for too long (`records/frozen.py`), and a supervisor starts a replacement.
 
 It also enforces kill orders. A turn that continues after an order stopped it (it catches its cancellation, runs in a thread,
 blocks the loop) is ended with its cell, `END_GRACE_S` after it was first seen. The other agents continue from their
@@ -19,13 +19,13 @@ checkpoints.
 SIGKILL also ends a stopped process. A process that survives it (an uninterruptible wait, or a Ray that lost it) is reported to
 the audit log and the orchestrator, which then uses `ray.kill` (`kill/enforcement.py`).
 
-The agent of the control node relays for clients (`ipc/peers.py`), and serves policies and code (`sync.py`) and secrets
-(`secrets.py`) to the other nodes. The agent of another node is its first process. It receives the platform's key from the
-orchestrator (`admission.py`), makes the node's folder, learns the platform's time (`base/clock.py`), renews the lease without
-which no effect begins there, and synchronises files.
+The control node's agent relays requests for clients (`ipc/peers.py`), and serves policies and code (`sync.py`) and secrets
+(`secrets.py`) to the other nodes. On any other node the agent is the first process. It receives the platform's key from the
+orchestrator (`admission.py`), creates the node's folder, synchronises with the platform's clock (`base/clock.py`), renews the
+lease that effects on that node require, and synchronises files.
 
-Every node agent is a witness of the audit log (`witnesses.py`), since it is another process than the log and outlives it.
-It also holds its node's shares of keys, if there are any (`keys/holders.py`).
+Every node agent is a witness of the audit log (`witnesses.py`), since it is separate from the log's process and outlives it. It
+also holds its node's key shares, if there are any (`keys/holders.py`).
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ if TYPE_CHECKING:
 LOOK_EVERY_S = 1.0
 END_GRACE_S = 5.0  # Enough time for a turn to clean up after its cancellation.
 ASK_TIMEOUT_S = 1.0
-AGENTS_NAMED_MAX = 20  # In the audit entry.
+AGENTS_NAMED_MAX = 20  # The most agents that one audit entry lists.
 
 
 class NodeAgent(Process):
@@ -98,18 +98,18 @@ class NodeAgent(Process):
         self._joining = JoiningNode()
         self._control_home = site.root
         self._holder: NodeHolder | None = None
-        self._clock_sync: ClockSync | None = None  # The control node needs none.
+        self._clock_sync: ClockSync | None = None  # This stays None on the control node.
 
     async def introduce(self) -> bytes:
-        """The public key for which the orchestrator seals the platform's key."""
+        """Return the public key for which the orchestrator encrypts the platform's key."""
         return self._joining.public
 
     async def attest(self, challenge: bytes) -> Evidence:
-        """Evidence of this machine. Raises `Unavailable` on one that is no confidential guest."""
+        """Return this machine's attestation evidence. Raises `Unavailable` if it is not a confidential guest."""
         return await asyncio.to_thread(ask_kernel, signed_data(challenge, self._joining.public))
 
     async def admit(self, box: bytes) -> None:
-        """Take the platform's key. No process of the platform opens on this node before. Raises `Denied`."""
+        """Decrypt and store the platform's key, without which no platform process starts on this node. Raises `Denied`."""
         key = self._joining.opened(box)
         await asyncio.to_thread(self.site.make)
         self._clock_sync = ClockSync(self.site, link_key_of(key))
@@ -117,7 +117,7 @@ class NodeAgent(Process):
         await asyncio.to_thread(store_key, self.site.home, key)
 
     async def tell_time(self, question: bytes) -> bytes:
-        """The platform's time, for the agents of other nodes."""
+        """Return the platform's current time, signed, to another node's agent."""
         if not self._opened:
             raise NotOpen(f"{self.name} is not open yet")
         return platform_time.signed_time(self._links, question, time.time_ns())
@@ -126,15 +126,15 @@ class NodeAgent(Process):
         return (Measure("aip_clock_ahead_seconds", self._ahead_s()),)
 
     def _ahead_s(self) -> float:
-        """How far the wall clock here is ahead of the platform's time."""
+        """Return how many seconds this node's wall clock is ahead of the platform's time."""
         return 0.0 if self._clock_sync is None else self._clock_sync.ahead_s()
 
     async def opened(self) -> None:
         self._links = link_key(self.site.home)
         metrics = MetricsCollector(self.name, has_exporter=not self.host.is_embedded)
         self.methods |= handlers_of(metrics, NodeWitness(self.site.home, self.name))
-        self._overrun_since: dict[tuple[str, int], float] = {}  # cell and generation -> first seen
-        self._obeys: set[tuple[str, int]] = set()  # Cells without covered turns under the current orders.
+        self._overrun_since: dict[tuple[str, int], float] = {}  # (cell, generation) -> start of its overrun
+        self._obeys: set[tuple[str, int]] = set()  # Cells known to obey the current kill orders.
         if not self.host.is_embedded:
             self.task(metrics.export())
             self.task(keep_scraping())
@@ -143,7 +143,7 @@ class NodeAgent(Process):
         self.task(self._enforce())
         self.fence.allocate_ahead()
         if self.name == CONTROL:
-            self.fence.lease.waive()  # Its fence needs no lease.
+            self.fence.lease.waive()  # The control node's fence needs no lease.
             self.methods |= handlers_of(NodeSyncServer(self.site.home))
             may_read = OrchestratorClient(self.peers).may_read
             self.methods |= ControlClient.secret.by(partial(secrets.answer, self.site.home, may_read))
@@ -171,7 +171,7 @@ class NodeAgent(Process):
             await asyncio.to_thread(forget_key, self.site.home)
             await self._file_sync.leave()
             self._lease_renewal.cancel()
-            # If this is lost, the node counts as missing for a day.
+            # If this message is lost, the node counts as missing for a day.
             with contextlib.suppress(TimeoutError, AIPError, NotSent, CellLost):
                 async with asyncio.timeout(ASK_TIMEOUT_S):
                     await KillClient(self.peers).good_bye.once(self.name)
@@ -197,7 +197,7 @@ class NodeAgent(Process):
         return count_agents(pages, epoch, has_lease=self.name != CONTROL, ahead_s=self._ahead_s())
 
     async def _report_node(self) -> None:
-        """Report this node as often as other nodes renew their lease."""
+        """Store the control node's status report, as often as other nodes renew their leases."""
         reports = NodeReports(self.site.fence)
         while True:
             await asyncio.to_thread(reports.store, self.name, self._count())
@@ -211,7 +211,8 @@ class NodeAgent(Process):
         try:
             return await KillClient(self.peers).lease.once(renewal)
         except NotSent:
-            if self._clock_sync is not None:  # The seal is outdated if the control node's clock was changed.
+            # A clock change on the control node makes our signatures look stale.
+            if self._clock_sync is not None:
                 await self._clock_sync.sync()
             raise
 
@@ -259,7 +260,7 @@ class NodeAgent(Process):
             self._end_by_order(page, working[:AGENTS_NAMED_MAX])
 
     async def _overrun(self, page: Health) -> list[str] | None:
-        """Agents that still work although an order stopped them, by the cell's answer; None without one."""
+        """Ask a cell which of its agents still work despite a kill order. Return None if it does not answer."""
         try:
             async with asyncio.timeout(ASK_TIMEOUT_S):
                 return await CellClient(self.peers, page.name).overrun.once()
@@ -267,7 +268,7 @@ class NodeAgent(Process):
             return None
 
     def _covered_by_page(self, page: Health) -> list[str]:
-        """Targets of orders that a silent cell may disobey: the agent that blocks it, and orders on its whole pool."""
+        """Return the kill order target that an unresponsive cell violates, if any: the agent that blocks it, or else its pool."""
         pool = pool_of(page.name)
         names = [f"pool:{pool}"]
         if page.blocked_by:
@@ -276,7 +277,7 @@ class NodeAgent(Process):
         return names[-1:] if silent and self.kill_check.rules(*names).turns >= Treatment.STOPPED else []
 
     async def _orders_in_question(self, page: Health) -> list[str]:
-        """Orders that a cell without a heartbeat may be disobeying."""
+        """Return the targets of the kill orders that a cell without a heartbeat may be violating."""
         if page.ok:
             return []
         pool = pool_of(page.name)
@@ -284,7 +285,7 @@ class NodeAgent(Process):
             async with asyncio.timeout(ASK_TIMEOUT_S):
                 members = await OrchestratorClient(self.peers).membership.once()
         except (TimeoutError, AIPError, NotSent, CellLost):
-            members = None  # It is not known what the cell hosts, so it may host any target.
+            members = None  # Without the membership, assume that the cell may host any target.
         return [target for target in self.kill_check.standing if may_host(pool, target, members)]
 
     def _end_by_order(self, page: Health, agents: list[str]) -> None:
@@ -316,25 +317,26 @@ class NodeAgent(Process):
 
 
 def may_host(pool: str, target: str, members: Membership | None) -> bool:
-    """Whether cells of this pool may work for the target, as far as that is known. Pure."""
+    """Return whether this pool's cells may host the kill order's target. Returns True when in doubt."""
     kind, colon, name = target.partition(":")
     if members is None or target == PLATFORM or target.startswith("run/"):
         return True
     if colon:
         return name == pool if kind == "pool" else True
-    here = (kind for kind, home in members.types.items() if home == pool)
-    return any(type_of(target) in (*names_of(kind), *members.names.get(kind, ())) for kind in here)
+    hosted = (kind for kind, home in members.types.items() if home == pool)
+    return any(type_of(target) in (*names_of(kind), *members.names.get(kind, ())) for kind in hosted)
 
 
-RENEW_AGAIN_S = 0.1  # After a failed request: a lease lasts for several of them.
+RENEW_AGAIN_S = 0.1  # The retry delay after a failed renewal. A lease lasts for several retries.
 
 
 class LeaseRenewer:
-    """Renews the lease of a node's kill fence, and merges the orders that come with it.
+    """Renews the lease of a node's kill fence, and merges the kill orders that arrive with each renewal.
 
-    The kill switch answers at once if there is news, else after a while. So an order that is raised there is in force here a
-    moment later, and an order that is raised here arrives with the next request, half a second later. Over a slow connection
-    the kill switch waits less. The rules of a lease are in `aip.governance.kill.lease`.
+    The kill switch answers at once if the orders have changed, and otherwise after a delay (a long poll). So an order issued at
+    the kill switch takes effect on this node a moment later, and an order issued on this node reaches the kill switch with the
+    next request, half a second later. Over a slow connection the kill switch waits less. The lease rules are in
+    `aip.governance.kill.lease`.
     """
 
     def __init__(
@@ -354,13 +356,13 @@ class LeaseRenewer:
     async def run(self) -> None:
         was_failing = False
         while True:
-            # Read before the request: a lease counts from then.
+            # Read the clock before the request, because the lease counts from that moment.
             asked_ns, why = boot_ns(), ""
             try:
                 await self._renew(asked_ns)
             except (TimeoutError, AIPError, NotSent, CellLost, OSError) as error:
                 why = f"{type(error).__name__}: {error}"[:500]
-            if bool(why) != was_failing:  # Reported once, since the request is repeated ten times a second.
+            if bool(why) != was_failing:  # Report only changes, since retries happen ten times a second.
                 was_failing = bool(why)
                 self._note("lease.not_renewed" if why else "lease.renewed", self._node, {"error": why})
             if why:
@@ -376,11 +378,11 @@ class LeaseRenewer:
         await asyncio.to_thread(self._holder.accept, grant, renewal, asked_ns)
 
 
-SILENT_NAMED_MAX = 100  # More names are not read by people.
+SILENT_NAMED_MAX = 100  # The most unresponsive processes that a node report lists.
 
 
 def count_agents(pages: Iterable[Health], epoch: int, *, has_lease: bool, ahead_s: float = 0.0) -> NodeReport:
-    """The state of a node, counted from the health pages of its processes."""
+    """Build a node's status report from the health pages of its processes."""
     pages = list(pages)
     cells = [page for page in pages if page.name.startswith("cell-")]
     return NodeReport(

@@ -1,18 +1,18 @@
-"""The nodes of the cluster, as the orchestrator sees them: each that has a cell has a node agent too.
+"""Tracks the cluster's nodes for the orchestrator, and runs a node agent on each node that has a cell.
 
-A new cell waits until it is admitted on its node. The orchestrator learns where Ray placed it, and starts the agent there. The
-agent leaves some seconds after the last cell: Ray counts a node as idle, so that its autoscaler can end it, only if it has no
-actor at all. The agent of a node with a share of a key stays.
+A new cell waits until it is admitted on its node. The orchestrator finds out where Ray placed it, and starts the node agent
+there. The agent exits some seconds after the last cell, because Ray's autoscaler removes a node only if it has no actor at all.
+The agent stays on a node that holds a key share.
 
-A node that is about to go is marked as draining by Ray: `ray start --block` does so on SIGTERM, which every pod gets that
-Kubernetes deletes, and so does `ray drain-node`. Ray places nothing more there, and ends the node once it is empty. So its
-cells are replaced (`Pool.replace_cells_on`), and its agent leaves at once after the last cell.
+Ray marks a node that is about to shut down as draining: `ray start --block` does so on SIGTERM, which Kubernetes sends to every
+pod that it deletes, and so does `ray drain-node`. Ray places nothing more there, and ends the node once it is empty. So its
+cells are replaced (`Pool.replace_cells_on`), and its agent exits right after the last cell.
 
-A node whose evidence does not fulfil its rules is refused (`admission.py`): its cells wait, and `aip status` names the reason.
-It is asked again from time to time, because rules and collateral may be renewed.
+A node whose attestation evidence fails its rules is refused (`admission.py`): its cells wait, and `aip status` shows the
+reason. Admission is retried from time to time, because rules and collateral may be renewed.
 
-The agent of the control node is a permanent child of its supervisor. The others are temporary ones: they are restarted if they
-are needed, which is checked here once a second, and not by how often they died.
+The control node's agent is a permanent child of its supervisor. The other agents are temporary children: this module checks
+once a second whether each is needed and restarts it if so, however often it has died.
 """
 
 from __future__ import annotations
@@ -46,25 +46,25 @@ if TYPE_CHECKING:
     from aip.compute.attestation.evidence import Evidence
 
 LOOK_EVERY_S = 1.0
-LINGER_S = 15.0  # Another cell may follow soon, and an agent takes a second to start.
-LEAVE_S = 16.0  # Cells need their time to stop, and a second more, before the node ends.
+LINGER_S = 15.0  # How long a node agent outlives its last cell, in case another cell follows soon.
+LEAVE_S = 16.0  # The time that cells need to stop before their node ends, plus one second.
 EVIDENCE_WITHIN_S = 90.0  # The kernel tries for a minute if the processor is busy.
-REFUSED_AGAIN_S = 30.0  # A person has to act first; and each attempt starts a process.
-ENDED_ON_PURPOSE = frozenset({1, 3, 4})  # Of Ray's `NodeDeathInfo`: shut down, drained, and drained as idle.
+REFUSED_AGAIN_S = 30.0  # Retry slowly: a person has to act first, and each attempt starts a process.
+ENDED_ON_PURPOSE = frozenset({1, 3, 4})  # `NodeDeathInfo` reasons: shut down, drained, and drained as idle.
 
 
 def slots_of(kind: str) -> str:
-    """The slots of a kind of node. It has no ordinary ones, so that neither Ray nor its autoscaler places other agents there."""
+    """Return the name of the slot resource for a node kind. A separate name keeps Ray from placing ordinary agents there."""
     return f"{kind}_slots" if kind else SLOTS
 
 
 def kinds_of(resources: Iterable[str]) -> set[str]:
-    """The kinds of a node, by the slots that it offers. An ordinary one is of the kind `agent`."""
+    """Return a node's kinds, derived from its slot resources. An ordinary node has the kind `agent`."""
     return {name.removesuffix("_slots") for name in resources if name.endswith("_slots")}
 
 
 def is_ordinary(node: Mapping[str, Any]) -> bool:
-    """Whether a node of Ray's list takes replicas and shares. Those of a kind, such as `edge` or `gpu`, are far away or dear."""
+    """Return whether a node may hold replicas and key shares. Special kinds, such as `edge` or `gpu`, are remote or expensive."""
     return kinds_of(node["Resources"]) <= {"agent"}
 
 
@@ -79,15 +79,15 @@ class ClusterNodes:
         self._site = site
         self._supervisor = supervisor
         self._note = note
-        self._nodes_with_cells = nodes_with_cells  # Nodes that have cells.
+        self._nodes_with_cells = nodes_with_cells
         self._starting_until: dict[str, float] = {}  # Node -> deadline of a cell that is starting there.
         self._needed_at: dict[str, float] = {}  # Node -> when it last had a cell.
-        self._holding: list[str] = []  # Nodes whose agents the keeper of keys needs.
+        self._holding: list[str] = []  # Nodes whose agents the key keeper needs.
         self.living: dict[str, dict[str, Any]] = {}  # Name -> Ray's description of the node.
-        self._reading = asyncio.Lock()  # Answers must not overtake each other.
+        self._reading = asyncio.Lock()  # This keeps an older node list from overwriting a newer one.
         self.refused: dict[str, str] = {}  # Node -> why it does not get the platform's key.
         self._refused_until: dict[str, float] = {}
-        self.leaving: dict[str, float] = {}  # Draining node -> until when its cells may wait for successors.
+        self.leaving: dict[str, float] = {}  # Draining node -> deadline for replacing its cells.
 
     async def keep(self) -> None:
         while True:
@@ -95,13 +95,13 @@ class ClusterNodes:
             await next_tick(LOOK_EVERY_S)
 
     async def now(self) -> Mapping[str, Mapping[str, Any]]:
-        """The running nodes that stay, freshly read."""
+        """Refresh the node list from Ray, and return the running nodes that are not draining."""
         async with self._reading:
             self.update(*await asyncio.to_thread(host_for(self._site).nodes))
         return {name: node for name, node in self.living.items() if name not in self.leaving}
 
     def update(self, found: list[dict[str, Any]], draining: Mapping[str, int] = MappingProxyType({})) -> None:
-        """Update from Ray's list. `draining` has, by Ray's id, the time in ms at which a node ends; 0 if unknown."""
+        """Apply Ray's node list. `draining` maps a Ray node id to the time in ms at which the node ends, or 0 if unknown."""
         living = {self.name(node["NodeID"]): node for node in found if node["Alive"]}
         for name in self.living.keys() - living.keys():
             if self._has_left_in_order(name, found):
@@ -136,7 +136,7 @@ class ClusterNodes:
                 self._supervisor.add(self._agent(name, node["NodeID"]))
 
     def _has_left_in_order(self, name: str, found: list[dict[str, Any]]) -> bool:
-        """Whether a node was ended on purpose, and after its agent, which stays as long as the platform uses the node."""
+        """Return whether a node was shut down on purpose after its agent had exited, so that the platform was not using it."""
         reasons = {node.get("DeathReason") for node in found if self.name(node["NodeID"]) == name}
         return bool(reasons & ENDED_ON_PURPOSE) and self._supervisor.state(name) is None
 
@@ -153,7 +153,10 @@ class ClusterNodes:
         self._keep_nodes([await cell.node_name.remote()])
 
     async def keep_agents(self, nodes: list[str], everywhere: bool) -> tuple[list[str], list[str]]:
-        """Keep agents on these nodes, or on all ordinary ones too, until the next call. Returns them, and those that leave."""
+        """Keep node agents on `nodes`, and with `everywhere` on all ordinary nodes too, until the next call.
+
+        Returns those of the nodes that are running and not refused, and the draining nodes.
+        """
         if everywhere:
             staying = (await self.now()).items()
             nodes += [name for name, node in staying if name == CONTROL or is_ordinary(node)]
@@ -161,21 +164,21 @@ class ClusterNodes:
         return [name for name in self._holding if name not in self.refused], list(self.leaving)
 
     def adopt(self, actors: Iterable[str]) -> None:
-        """Take over actors of the last orchestrator. Node agents among them end if they are not needed."""
+        """Adopt the node agents among the previous orchestrator's actors. They are stopped later if they are not needed."""
         self._keep_nodes(name for name in actors if name.startswith("node-"))
 
     def _keep_nodes(self, nodes: Iterable[str]) -> None:
-        """Keep these nodes until a cell is there, or its start has failed."""
+        """Keep agents on these nodes until a cell runs there or its start times out."""
         self._starting_until |= dict.fromkeys(nodes, time.monotonic() + ADMITTED_WITHIN_S)
 
     def room(self) -> int:
-        """Slots of all nodes that stay, including used ones."""
+        """Return the total number of slots, used or free, on the nodes that are not draining."""
         staying = (node for name, node in self.living.items() if name not in self.leaving)
         return int(sum(node["Resources"].get(SLOTS, 0) for node in staying))
 
     @property
     def has_room_here(self) -> bool:
-        """Whether the control node takes agents. If not, more agents need more nodes."""
+        """Whether the control node hosts agents. If it does not, agents need other nodes."""
         return CONTROL not in self.living or SLOTS in self.living[CONTROL]["Resources"]
 
     def name(self, ray_node: str) -> str:

@@ -1,4 +1,4 @@
-"""Removes Ray's logs of the platform's ended processes, but for the latest. Ray removes none.
+"""Deletes the Ray logs of the platform's exited processes, except for the newest. Ray itself never deletes them.
 
 Ray names the files of a worker by its id and its pid, and writes the actor's `repr` to the beginning of its output. Workers of
 other programs on the same Ray are left alone. Source: `get_worker_log_file_name` and `default_worker.py` of Ray 2.61.
@@ -16,7 +16,7 @@ from pathlib import Path
 import psutil
 
 EVERY_S = 60.0
-ENDED_KEPT_MAX = 100  # Processes, with some 30 KB each.
+ENDED_KEPT_MAX = 100  # The number of exited processes whose logs, about 30 KB each, are kept.
 HEAD_BYTES = 4_096
 OURS = b":actor_name:aip:"  # See `Process.__repr__`.
 
@@ -29,7 +29,7 @@ async def keep_trimming() -> None:
     seen: set[str] = set()
     while True:
         await asyncio.sleep(EVERY_S)
-        with suppress(OSError):  # It is tried again.
+        with suppress(OSError):  # The next round retries.
             seen = await asyncio.to_thread(trim, await asyncio.to_thread(_folder), seen)
 
 
@@ -42,25 +42,25 @@ def _folder() -> Path:
 
 
 def trim(folder: Path, seen: set[str], is_alive: Callable[[int], bool] = psutil.pid_exists) -> set[str]:
-    """Remove logs of workers that were `seen` ended by the last call. Returns the ids of those that are ended now."""
+    """Delete surplus logs of workers that the last call had already `seen` as exited. Return the ids of all exited workers."""
     names = os.listdir(folder)
     outputs = (found for name in names if (found := _OUTPUT.match(name)) and not is_alive(int(found[2])))
     ended = sorted(
         ((at_s, found[1], found[2]) for found in outputs if (at_s := _ours_since(folder / found[0]))),
         reverse=True,
     )
-    going = {worker: pid for _, worker, pid in ended[ENDED_KEPT_MAX:] if worker in seen}
-    for pid in going.values():
+    expired = {worker: pid for _, worker, pid in ended[ENDED_KEPT_MAX:] if worker in seen}
+    for pid in expired.values():
         for events in (f"events/event_CORE_WORKER_{pid}.log", f"export_events/event_EXPORT_TASK_{pid}.log"):
             (folder / events).unlink(missing_ok=True)
     for name in names:
-        if (found := _WORKER.search(name)) and found[0] in going:
+        if (found := _WORKER.search(name)) and found[0] in expired:
             (folder / name).unlink(missing_ok=True)
     return {worker for _, worker, _ in ended}
 
 
 def _ours_since(output: Path) -> float:
-    """When a process of the platform last wrote to its output or its errors; 0 for the worker of another program."""
+    """Return when a platform process last wrote to its stdout or stderr file, or 0 for another program's worker."""
     with suppress(FileNotFoundError), output.open("rb") as file:
         if OURS in file.read(HEAD_BYTES):
             return max(path.stat().st_mtime for path in (output, output.with_suffix(".err")) if path.exists())

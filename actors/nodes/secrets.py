@@ -1,7 +1,7 @@
-"""Secrets for agents on other nodes: these have no AIP_HOME, so a cell asks the control node for each secret by name.
+"""Serves secrets to agents on other nodes. Those nodes have no AIP_HOME, so a cell asks the control node for each secret.
 
-The answer is sealed for the process that asks (`admission.py`), and is stored nowhere. Only cells are answered, and only a node
-that was admitted can be one. The key of a model goes only to the cells of that model (`root/node_cells.py`).
+The answer is encrypted for the requesting process (`admission.py`), and is never stored. Only cells get an answer, and they run
+only on admitted nodes. A model's API key goes only to that model's cells (`root/node_cells.py`).
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ from ..ipc.peers import NONCE_BYTES, by_name
 from ..ipc.request import Request
 from .admission import JoiningNode, seal_for_node
 
-WAIT_S = 10.0  # For a control node whose agent is being restarted.
+WAIT_S = 10.0  # How long to keep retrying while the control node's agent restarts.
 PAUSE_S = 0.2
 
 
 class ControlSecrets(ControlClient):
-    """Asks the control node, in the name of a cell. It calls through Ray, since the cell's `Peers` belong to the cell's loop."""
+    """Fetches secrets from the control node for a cell. It calls through Ray, since the cell's `Peers` are bound to its loop."""
 
     def __init__(self, prover: PeerProver, clock: Clock) -> None:
         self._prover = prover
         self._clock = clock
 
     def __call__(self, name: str) -> str:
-        """The value of a secret. It blocks, and may be called anywhere, also on an event loop. Raises `NotFound`."""
+        """Return a secret's value. This blocks, but may be called from any thread, even on an event loop. Raises `NotFound`."""
         keys = JoiningNode()
         try:
             with ThreadPoolExecutor(1, "aip-secret") as thread:

@@ -7,10 +7,10 @@ twice a second.
     to the control   spawns       of the node's own agents
                      logs         what the node's agents log for their runs
 
-So policies, orders on families, and logs work on every node, some moments later. Kill orders and labels, which must be in force
-at once, take other ways. Spawns and logs are append-only files, so that a number of bytes marks what is new. After a crash a
-line may be sent twice, and is then in the file twice: better than a lost line. A node removes its copy of a log that is
-sent, idle and closed, so an exchange does not look at the logs of old runs.
+So policies, kill orders on descendants, and logs work on every node after a short delay. Kill orders and labels must take
+effect at once, and use other channels. Spawns and logs are append-only files, so a byte offset marks what is new. After a crash
+a line may be sent and stored twice, which is better than losing it. A node deletes its copy of a log that is fully sent, idle
+and closed, so an exchange does not scan the logs of old runs.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ from ..clients.node import ControlClient, NodeClient, Piece, SyncRequest, SyncRe
 from ..ipc.paths import CONTROL
 from ..ipc.request import handles
 
-PIECE_BYTES_MAX = 2**20  # Per file and exchange; the rest follows with the next.
+PIECE_BYTES_MAX = 2**20  # The most bytes sent per file in one exchange.
 PIECES_MAX = 64
 TRUST = "trust/"
 
@@ -94,14 +94,14 @@ class NodeSyncServer:
         return packed.getvalue()
 
     def _new_spawns(self, node: str, known: Mapping[str, int]) -> Iterable[Piece]:
-        """New spawns of all nodes but this one. Files of the control node get its name here."""
+        """Yield the spawn records that `node` lacks. The control node's own files get its name as a prefix."""
         folder = lineage_of(self._home)
-        found = (path.name for path in _files(folder))
-        names = {name: name if is_others(name) else f"{CONTROL}.{name}" for name in found}
-        there = {
+        files = (path.name for path in _files(folder))
+        names = {name: name if is_others(name) else f"{CONTROL}.{name}" for name in files}
+        sizes = {
             name: known.get(shown, 0) for name, shown in names.items() if not shown.startswith(f"{node}.")
         }
-        for piece in appended(folder, there):
+        for piece in appended(folder, sizes):
             yield msgspec.structs.replace(piece, name=names[piece.name])
 
     def _log(self, piece: Piece) -> None:
@@ -122,7 +122,7 @@ class NodeSyncServer:
         ]
 
     def _policy_mark(self) -> str:
-        """Changes with any file of the policy. Bundles are named by their digests, so that their names suffice."""
+        """Return a fingerprint that changes with any policy file. Bundles are skipped, because they are named by digest."""
         files = [(path.name, path.stat().st_mtime_ns) for path in self._policy_files()]
         trust = (rollout.folder(self._home) / TRUST).is_dir()
         return f"{trust}," + ",".join(
@@ -145,7 +145,7 @@ def _files(folder: Path) -> list[Path]:
 
 
 def is_others(name: str) -> bool:
-    """Whether a file of spawns came from another node."""
+    """Return whether a spawn file came from another node."""
     return name.startswith("node-") and "." in name
 
 
@@ -156,7 +156,7 @@ def _name(name: str) -> str:
 
 
 def appended(folder: Path, known: Mapping[str, int]) -> list[Piece]:
-    """New whole lines of these files after their known sizes. A file that is shorter than its known size was replaced."""
+    """Return the complete lines that follow each file's `known` size. A file that has shrunk is read from the start."""
     pieces: list[Piece] = []
     for name, size in sorted(known.items()):
         if len(pieces) >= PIECES_MAX:
@@ -167,14 +167,14 @@ def appended(folder: Path, known: Mapping[str, int]) -> list[Piece]:
                 file.seek(start)
                 data = file.read(PIECE_BYTES_MAX)
         except FileNotFoundError:
-            continue  # It was renamed; the next look finds it under its new name.
-        if whole := data[: data.rfind(b"\n") + 1]:
-            pieces.append(Piece(name, start, whole))
+            continue  # The file was renamed. The next exchange finds it under its new name.
+        if lines := data[: data.rfind(b"\n") + 1]:
+            pieces.append(Piece(name, start, lines))
     return pieces
 
 
 def put(path: Path, piece: Piece) -> None:
-    """Write a piece to its place. A piece from 0 on replaces the file."""
+    """Write a piece to the file at its offset. A piece at offset 0 replaces the file."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
     try:
@@ -203,7 +203,7 @@ class NodeSyncClient:
         self._node = node
         self._home = home
         self._control = control
-        self._on_spawns = on_spawns  # Called with spawns of other nodes, which may extend orders.
+        self._on_spawns = on_spawns  # Called when other nodes' spawns arrive, which may widen kill orders.
         self._note = note
         self._policy = ""
         self._sent = _SentSizes(stores.CARRIED.at(home))
@@ -217,20 +217,20 @@ class NodeSyncClient:
                 busy, why = await self.sync(), ""
             except (TimeoutError, AIPError, NotSent, CellLost, OSError) as error:
                 busy, why = False, f"{type(error).__name__}: {error}"[:500]
-            if bool(why) != was_failing:  # Each loss and each return is reported once.
+            if bool(why) != was_failing:  # Report only when syncing starts to fail or recovers.
                 was_failing = bool(why)
                 self._note("node.cannot_visit" if why else "node.visits_again", self._node, {"error": why})
             await asyncio.sleep(0 if busy else SYNC_EVERY_S)
 
     async def sync(self) -> bool:
-        """Exchange new lines once. True if there is more to send."""
-        async with self._lock:  # Two at once would send the same lines.
+        """Exchange new lines with the control node once. Return True if there may be more to send."""
+        async with self._lock:  # Concurrent exchanges would send the same lines twice.
             return await self._sync()
 
     async def _sync(self) -> bool:
         lineage, runs = lineage_of(self._home), self._home.runs
-        own = [path.name for path in _files(lineage) if not is_others(path.name)]
-        spawns = appended(lineage, self._sent.of("births", own))
+        local = [path.name for path in _files(lineage) if not is_others(path.name)]
+        spawns = appended(lineage, self._sent.of("births", local))
         sent = self._sent.of("logs", [f"{p.parent.name}/{p.name}" for p in runs.glob("*/log.jsonl")])
         logs = appended(runs, {name: size for name, size in sent.items() if not self._remove_log(name, size)})
         known = {path.name: path.stat().st_size for path in lineage.glob("node-*.*")}
@@ -250,13 +250,13 @@ class NodeSyncClient:
     def _remove_log(self, name: str, sent_bytes: int) -> bool:
         """Remove a run's folder if its log is sent and idle, and no process has it open. Returns whether the log is gone."""
         path = self._home.runs / name
-        with contextlib.suppress(OSError):  # A writer has its lock, or it was renamed.
-            found = path.stat()
-            if found.st_size == sent_bytes and time.time() - found.st_mtime > LOG_IDLE_S:
+        with contextlib.suppress(OSError):  # A writer holds the lock, or the file was renamed.
+            status = path.stat()
+            if status.st_size == sent_bytes and time.time() - status.st_mtime > LOG_IDLE_S:
                 with path.open("rb") as file:
                     fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    if path.stat().st_mtime_ns == found.st_mtime_ns:
-                        # First: a new log of this name is sent from its beginning.
+                    if path.stat().st_mtime_ns == status.st_mtime_ns:
+                        # Reset the offset first, so that a new log of this name is sent from its start.
                         self._sent.forget("logs", name)
                         path.with_name(OLD_LOG_FILE).unlink(missing_ok=True)
                         path.unlink()
@@ -267,14 +267,14 @@ class NodeSyncClient:
 
     async def leave(self) -> None:
         """Send the last logs, and delete the policy, so that later cells here do not begin with an old one."""
-        # If the control node is away, the next agent of this node sends the rest.
+        # If the control node is unreachable, this node's next agent sends the rest.
         with contextlib.suppress(TimeoutError, AIPError, NotSent, CellLost, OSError):
             while await self.sync():
                 pass
         shutil.rmtree(rollout.folder(self._home), ignore_errors=True)
 
     def _write_policy(self, files: Mapping[str, bytes]) -> None:
-        """Write the policy, the list of versions last: readers then find every bundle that it names."""
+        """Write the policy files. The version list comes last, so that readers find every bundle that it names."""
         folder = rollout.folder(self._home)
         if TRUST in files:
             (folder / TRUST).mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -303,7 +303,7 @@ class NodeSyncClient:
 
 
 class _SentSizes:
-    """How much of each file was sent, kept over a restart of the agent."""
+    """Records how many bytes of each file were sent. The record survives a restart of the node agent."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

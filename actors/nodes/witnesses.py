@@ -1,14 +1,14 @@
-"""Witnesses of the audit log: node agents that cosign its checkpoints, and the log's side of asking them.
+"""Witnesses of the audit log: node agents that cosign its checkpoints, and the client that requests their signatures.
 
-The rules of a witness are in `aip.governance.audit`. This module has its folder (`state/witness-<name>`), its key, and the key
-of the log, which is trusted on first use. On one machine a witness detects mistakes, such as a log restored from a copy, lost
-writes, or two platforms on one folder, and manipulated processes of the platform. The owner of the account owns the witness
-too, so only nodes of other owners make it a witness in the full sense. On a cluster some of the other nodes cosign as well, the
-same ones as long as they answer. The public key of each that ever cosigned is stored beside the log. An issuing key
-that nodes hold cosigns as one more witness.
+The witness rules are in `aip.governance.audit`. This module manages a witness's folder (`state/witness-<name>`), its key, and
+the log's key, which is trusted on first use. On one machine a witness detects manipulated platform processes and mistakes, such
+as a log restored from a copy, lost writes, or two platforms on one folder. The account's owner controls the witness too, so
+only nodes with other owners are independent witnesses. On a cluster some other nodes cosign as well, and the same nodes are
+used as long as they answer. The public key of every witness that ever cosigned is stored beside the log. An issuing key that
+nodes hold cosigns as one more witness.
 
-A witness that *refuses* has seen another history of the log. Each disputed size is entered once as `audit.disputed`, and the
-log continues: stopping it is for the operator, or for a trigger on that entry.
+A witness that *refuses* has seen a different history of the log. Each disputed size is recorded once as `audit.disputed`, and
+the log continues: stopping it is up to the operator, or to a trigger on that entry.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class NodeWitness:
 
 
 def witnesses_of(home: Home, clock: Callable[[], float]) -> Callable[[], list[str]]:
-    """The reachable node agents, always with that of the control node."""
+    """Return a function that lists the reachable node agents, always including the control node's."""
     reports = NodeReports(stores.KILL.at(home), clock)
     return lambda: [
         CONTROL,
@@ -67,7 +67,7 @@ def witnesses_of(home: Home, clock: Callable[[], float]) -> Callable[[], list[st
 
 
 class Cosigner:
-    """Has the witnesses cosign the latest checkpoint, as often as they keep up."""
+    """Asks the witnesses to cosign the latest audit checkpoint, skipping checkpoints when they cannot keep up."""
 
     def __init__(
         self,
@@ -83,7 +83,7 @@ class Cosigner:
         self._enter = note
         self._there = there
         self._sizes: dict[str, int] = {}  # By witness, the size of the log that it last cosigned.
-        self.keys: dict[str, str] = {}  # By name, of witnesses that have answered.
+        self.keys: dict[str, str] = {}  # The public keys of the witnesses that have answered, by name.
         self.holders: Callable[[str, int], Awaitable[tuple[str, Verifier] | None]] | None = None
         self._disputed: set[tuple[str, int]] = set()
         self._latest: tuple[str, int] | None = None
@@ -94,7 +94,7 @@ class Cosigner:
         self._arrived.set()
 
     async def next(self) -> str:
-        """The next checkpoint that a witness cosigned, with the cosignatures."""
+        """Wait for the next checkpoint that a witness cosigns, and return it with the cosignatures appended."""
         while True:
             await self._arrived.wait()
             self._arrived.clear()
@@ -110,31 +110,31 @@ class Cosigner:
             await asyncio.sleep(PAUSE_S)
 
     def _choose(self) -> None:
-        there = list(self._there())
-        stay = [name for name in self._sizes if name in there]
-        new = [name for name in there if name not in stay]
+        reachable = list(self._there())
+        stay = [name for name in self._sizes if name in reachable]
+        new = [name for name in reachable if name not in stay]
         self._sizes = {name: self._sizes.get(name, 0) for name in (stay + new)[:WITNESSES_MAX]}
 
     async def _cosignature_of(self, name: str, note: str, size: int) -> str:
-        """The cosignature of one witness; empty if it does not answer or does not agree."""
+        """Return a witness's cosignature, or "" if it does not answer or refuses."""
         try:
             return await self._request(name, note, size)
         except WitnessRefused as refusal:
             self._dispute(name, size, refusal)
         except (AIPError, NotSent, CellLost, TimeoutError):
-            return ""  # It is restarted, and can cosign the next checkpoint.
+            return ""  # The witness is restarted, and can cosign the next checkpoint.
         return ""
 
     async def _cosignature_of_holders(self, note: str, size: int) -> str:
         if self.holders is None:
             return ""
         try:
-            found = await asyncio.wait_for(self.holders(note, size), ANSWER_TIMEOUT_S)
+            signed = await asyncio.wait_for(self.holders(note, size), ANSWER_TIMEOUT_S)
         except (AIPError, TimeoutError):
-            return ""  # The keeper reports lies and disputes.
-        if found is None:
+            return ""  # The key keeper reports dishonest holders and disputes itself.
+        if signed is None:
             return ""
-        line, key = found
+        line, key = signed
         self.keys[key.name] = str(key)
         return line
 
@@ -144,7 +144,7 @@ class Cosigner:
         except Conflict as conflict:
             known = conflict.details["size"]
             if not 0 <= known <= size:
-                raise  # It has seen more entries than this log has.
+                raise  # The witness has seen more entries than this log has.
             return await self._request_from(name, note, known, size)
 
     async def _request_from(self, name: str, note: str, known: int, size: int) -> str:

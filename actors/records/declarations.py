@@ -1,4 +1,4 @@
-"""The orchestrator's declarations, as its journal keeps them: pools, runs, schedules, successor versions, removals, its term."""
+"""The state in the orchestrator's journal: pools, runs, schedules, successor versions, removals, and its term."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Kind(IntEnum):
-    """Of a record in the orchestrator's journal."""
+    """The kinds of record in the orchestrator's journal."""
 
     TERM = 1
     POOL = 2
@@ -25,12 +25,12 @@ class Kind(IntEnum):
     RUN_RESTS = 5
     SUCCESSOR = 6  # A type and the older versions whose agents continue as agents of this type.
     COLOCATED = 7  # The node on which a group of pools runs together.
-    KEYS_FILED = 8  # Idempotency keys of ended runs, which the catalog of runs has from now on.
+    KEYS_FILED = 8  # Idempotency keys of ended runs have moved to the run catalog.
     REMOVAL = 9
     REMOVED = 10  # The removal is complete.
-    TO_FORGET = 11  # Ended services, and marks of expired conversations, whose agents the shard still has.
+    TO_FORGET = 11  # Ended services and expired conversations whose agents the shard must still delete.
     FORGOTTEN = 12
-    CODE_REMOVED = 13  # Types, and pools.
+    CODE_REMOVED = 13  # Agent types and pools were removed.
     PLAIN_RESULTS = 14  # Written once: the pools whose code expects maps from steps (`plain_results.py`).
     SCHEDULE = 21
     SCHEDULE_PROGRESS = 22
@@ -47,9 +47,9 @@ class Removal(msgspec.Struct, frozen=True):
     """Runs or conversations that are being removed (`retention/removal.py`)."""
 
     by: str
-    before_s: float | None  # Their end or last use was before this; None: a person has named them.
+    before_s: float | None  # They ended or were last used before this time. None if a person chose them.
     runs: tuple[str, ...] = ()
-    conversations: tuple[str, ...] = ()  # The marks in the keys of their agents.
+    conversations: tuple[str, ...] = ()  # Conversation marks, as they appear in their agents' keys.
 
 
 @dataclass(slots=True)
@@ -84,8 +84,8 @@ class Declarations:
         self.term = 0
         self.pools: dict[str, PoolSpec] = {}
         self.active: dict[str, RunRecord] = {}
-        self.alarms: dict[str, float] = {}  # Resting run -> when it continues by itself.
-        self.keys: dict[str, str] = {}  # Idempotency key -> run, until the run is filed.
+        self.alarms: dict[str, float] = {}  # Passivated run -> the time at which it resumes.
+        self.keys: dict[str, str] = {}  # Idempotency key -> run, until the run is in the catalog.
         self.has_filed_keys = False
         self.knows_plain_results = False
         self.removal: Removal | None = None
@@ -127,8 +127,8 @@ class Declarations:
                 self.nodes[group] = node
             case Kind.SCHEDULE:
                 schedule = msgspec.msgpack.decode(payload, type=Schedule)
-                known = self.schedules.get(schedule.name)  # An update of its service replaces it.
-                progress = known.progress if known else Progress(schedule.created_at)
+                entry = self.schedules.get(schedule.name)  # A service update replaces the schedule.
+                progress = entry.progress if entry else Progress(schedule.created_at)
                 self.schedules[schedule.name] = ScheduleEntry(schedule, progress)
             case Kind.SCHEDULE_PROGRESS:
                 name, progress = msgspec.msgpack.decode(payload, type=tuple[str, Progress])
@@ -162,7 +162,7 @@ class Declarations:
                 self._remove_code(*msgspec.msgpack.decode(payload, type=tuple[set[str], list[str]]))
 
     def _remove_code(self, types: set[str], pools: list[str]) -> None:
-        """In place: the orchestrator's parts share these maps."""
+        """Remove types and pools. The maps are changed in place, because the orchestrator's components share them."""
         for name in pools:
             self.pools.pop(name, None)
         self.pools.update({name: spec.without(types) for name, spec in self.pools.items()})
@@ -181,22 +181,24 @@ class Declarations:
         return _encode(_Snapshot(*declared, *retention, self.knows_plain_results))
 
     def restore(self, snapshot: bytes) -> None:
-        found = _snapshots.decode(snapshot)
-        self.term = found.term
-        self.pools.update({spec.pool: spec for spec in found.pools})
-        self.active.update({run.run: run for run in found.active})
-        self.alarms.update(found.alarms)
-        self.keys.update(found.keys)
-        self.predecessors.update(found.predecessors)
-        self.nodes.update(found.nodes)
-        self.has_filed_keys, self.removal = found.has_filed_keys, found.removal
-        self.to_forget.update(found.to_forget)
-        self.knows_plain_results = found.knows_plain_results
-        self.schedules.update({one.name: ScheduleEntry(one, progress) for one, progress in found.schedules})
+        state = _snapshots.decode(snapshot)
+        self.term = state.term
+        self.pools.update({spec.pool: spec for spec in state.pools})
+        self.active.update({run.run: run for run in state.active})
+        self.alarms.update(state.alarms)
+        self.keys.update(state.keys)
+        self.predecessors.update(state.predecessors)
+        self.nodes.update(state.nodes)
+        self.has_filed_keys, self.removal = state.has_filed_keys, state.removal
+        self.to_forget.update(state.to_forget)
+        self.knows_plain_results = state.knows_plain_results
+        self.schedules.update(
+            {plan.name: ScheduleEntry(plan, progress) for plan, progress in state.schedules}
+        )
 
 
 def _schedules_above_20(kind: int, payload: bytes) -> tuple[int, bytes]:
-    """Version 1 numbered schedules from 5 to 7, which other records have since: the payload tells them apart."""
+    """Renumber version 1's schedule records (kinds 5 to 7). Other records share those numbers, so the payload decides."""
     if kind == 5 and isinstance(msgspec.msgpack.decode(payload), dict):
         return 21, payload
     if kind == 6 and isinstance(msgspec.msgpack.decode(payload)[1], dict):
@@ -204,7 +206,7 @@ def _schedules_above_20(kind: int, payload: bytes) -> tuple[int, bytes]:
     return (23 if kind == 7 else kind), payload
 
 
-# Version 3 takes snapshots. An earlier AIP cannot read them, and must not take the records after one for the whole state.
+# Version 3 takes snapshots. An earlier AIP cannot read them, and must not mistake the later records for the full state.
 # Version 4 lacks the idempotency keys of ended runs: an earlier AIP would run their submissions again.
 # Version 5 has pools with the rules of `aip/v2`, whose agents an earlier AIP would run under those of `aip/v1`.
 FORM = Form((Lift(record=_schedules_above_20), Lift(), Lift(), Lift()))

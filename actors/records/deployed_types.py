@@ -26,19 +26,19 @@ class TypeRecord(msgspec.Struct, frozen=True):
     pool: str
     manifest: dict[str, Any]
     at: float
-    in_plans_only: bool = True  # No class was deployed by itself as this type.
+    in_plans_only: bool = True  # True if only plans use this type, and the class was never deployed alone.
 
 
 class DeployedTypes:
-    """The deployed types by name: the state that the journal gives."""
+    """The deployed types by name, rebuilt from the registry's journal."""
 
     def __init__(self) -> None:
         self.by_name: dict[str, TypeRecord] = {}
 
     def apply(self, record: Record) -> None:
         if record.kind == TYPE_DECLARED:
-            known = msgspec.msgpack.decode(record.payload, type=TypeRecord)
-            self.by_name[known.name] = known
+            declared = msgspec.msgpack.decode(record.payload, type=TypeRecord)
+            self.by_name[declared.name] = declared
         elif record.kind == TYPE_RETRACTED:
             self.by_name.pop(record.payload.decode(), None)
 
@@ -46,40 +46,42 @@ class DeployedTypes:
         return msgspec.msgpack.encode(list(self.by_name.values()))
 
     def restore(self, snapshot: bytes) -> None:
-        for known in msgspec.msgpack.decode(snapshot, type=list[TypeRecord]):
-            self.by_name[known.name] = known
+        for declared in msgspec.msgpack.decode(snapshot, type=list[TypeRecord]):
+            self.by_name[declared.name] = declared
 
 
 def deployed_types(folder: Path) -> dict[str, TypeRecord]:
-    """The deployed types, read from the registry's journal without the registry."""
-    found = DeployedTypes()
-    replay(open_copy(folder, FORM), found)
-    return found.by_name
+    """Read the deployed types directly from the registry's journal, without calling the registry."""
+    types = DeployedTypes()
+    replay(open_copy(folder, FORM), types)
+    return types.by_name
 
 
 def current_types(
     types: Iterable[TypeRecord], project: str = "", names: Sequence[str] = ()
 ) -> dict[str, TypeRecord]:
-    """The newest version of each type of a project, by the name that people use for it.
+    """Return the newest version of each of a project's types, keyed by its user-facing name.
 
-    Types that only plans have are left out, unless they are among `names`, which are then the only ones. Raises `NotFound` for
-    a name that no type has.
+    If `names` is given, only those types are returned, and an unknown name raises `NotFound`. Otherwise types that only plans
+    use are left out.
     """
     newest = {
-        base_type(one.name): one
-        for one in types
-        if project_of(one.name) == project and (names or not one.in_plans_only)
+        base_type(record.name): record
+        for record in types
+        if project_of(record.name) == project and (names or not record.in_plans_only)
     }
     shared = Counter(map(plain_type, newest))
-    found = {plain_type(base) if shared[plain_type(base)] == 1 else base: one for base, one in newest.items()}
+    current = {
+        plain_type(base) if shared[plain_type(base)] == 1 else base: record for base, record in newest.items()
+    }
     if not names:
-        return found
-    if missing := [name for name in names if name not in found]:
+        return current
+    if missing := [name for name in names if name not in current]:
         raise unknown(missing[0])
-    return {name: found[name] for name in names}
+    return {name: current[name] for name in names}
 
 
 def may_be_durable(manifest: Mapping[str, Any], capability: str) -> bool:
-    """Whether a capability records its steps. One that an open-ended agent does not describe may do so."""
+    """Return whether a capability may record its steps. An open-ended agent's undescribed capabilities count as durable."""
     described = manifest.get("capabilities", {}).get(capability)
     return bool(manifest.get("open_ended") if described is None else described.get("durable"))

@@ -1,7 +1,8 @@
-"""Finds frozen processes by their health pages, and ends them. Their supervisors then start the next ones, as after a crash.
+"""Detects frozen processes from their health pages, and kills them. Their supervisors restart them, as after a crash.
 
-A process is frozen when its event loop has not beaten for `limits.frozen_s`. Cells and hosts of runs have `loop_fatal_s` and
-`GRACE_S` instead, and gateways less. The node agent watches all other processes of its node, and is watched (`base/process.py`).
+A process is frozen when its event loop has written no heartbeat for `limits.frozen_s`. Cells and run hosts get `loop_fatal_s`
+plus `GRACE_S` instead, and gateways get less. The node agent watches all other processes on its node, and is itself watched
+(`base/process.py`).
 
     while a process does not beat                  the time counts
     it is stopped, sleeps or waits for the disk    in full
@@ -10,10 +11,10 @@ A process is frozen when its event loop has not beaten for `limits.frozen_s`. Ce
     it starts, and replays its journal             only while it is stopped; its supervisor limits the start
     its watcher does not run either                not: the whole machine is paused
 
-Fencing: SIGKILL ends a stopped process too, and a process that has it pending runs no more of its code. Ray can report an actor
-as dead before that, so each process also ends the former owner of its page before it opens (`succeed`).
+Fencing: SIGKILL also ends a stopped process, and a process with a pending SIGKILL runs no more of its code. Ray can report an
+actor as dead before that, so each process also kills the previous owner of its page before it opens (`succeed`).
 
-A page names its owner by pid and time of birth, so a pid that the kernel has given to another program is never signalled.
+A page identifies its owner by pid and start time, so a pid that the kernel has reused is never signalled.
 """
 
 from __future__ import annotations
@@ -36,21 +37,23 @@ from ..ipc.peers import RUN, RUN_HOST
 from .health import BEAT_S, HealthPage, Pulse, read_pulses
 
 LOOK_EVERY_S = 1.0
-GAP_S_MAX = 3.0  # Of a longer gap between two looks, the rest was a pause of the watcher.
-GRACE_S = 5.0  # The watchdog of a cell acts first, since it can report more.
+GAP_S_MAX = 3.0  # The most time counted between two checks. Any excess means that the watcher was paused.
+GRACE_S = 5.0  # This lets a cell's own watchdog act first, since it can report more.
 SIGKILL_GRACE_S = 5.0  # The kernel takes milliseconds, except in an uninterruptible wait.
 GONE_EVERY_S = 0.01
-SILENT_S = 5.0  # A process that is only busy does not take the platform out of its load balancer.
+# This is long enough that a merely busy process does not take the platform out of its load balancer.
+SILENT_S = 5.0
 GATEWAY = "gateway-"
 GATEWAY_SHARE = (
-    0.6  # Of `frozen_s`. A replica has no state to lose, and its successor starts 10 s slower than an actor.
+    # A gateway's fraction of `frozen_s`. It has no state to lose, and restarts 10 s slower than an actor.
+    0.6
 )
 SHARED = ("cell-", RUN_HOST)  # Processes in which one agent or run can hold up the others.
 
 
 @dataclass(frozen=True, slots=True)
 class Patience:
-    """For how long a process may be silent, and how many of these seconds one second of its processor time is."""
+    """How long a process may go without a heartbeat, and how many of those seconds each second of its CPU time counts for."""
 
     limit_s: float
     cpu_weight: float = 1.0
@@ -59,9 +62,10 @@ class Patience:
 def patience_with(pulse: Pulse, limits: Limits) -> Patience:
     if pulse.name.startswith(
         SHARED
-    ):  # With a fifth of a processor it is blocked, however busy the machine is.
+    ):  # A process that gets a fifth of a CPU counts as blocked, however busy the machine is.
         return Patience(limits.loop_fatal_s + GRACE_S, cpu_weight=5.0)
-    if pulse.name.startswith(RUN) and pulse.working_on:  # A run gets its own process for such steps (R15).
+    # Long steps are why a run gets its own process (R15).
+    if pulse.name.startswith(RUN) and pulse.working_on:
         return Patience(limits.frozen_s, cpu_weight=0.0)
     return Patience(limits.frozen_s * (GATEWAY_SHARE if pulse.name.startswith(GATEWAY) else 1.0))
 
@@ -74,19 +78,19 @@ class _Silence:
 
 
 class Silences:
-    """Counts for how long each process has been silent by its own fault. Pure."""
+    """Counts how long each process has gone without a heartbeat, excluding time that is not its own fault. Does no I/O."""
 
     def __init__(
         self, patience: Callable[[Pulse], Patience], activity: Callable[[Pulse], Activity | None]
     ) -> None:
-        """`activity` is None for a process that has ended. It is asked only about processes that have missed a beat."""
+        """`activity` is called only for processes that have missed a heartbeat, and returns None for one that has exited."""
         self._patience = patience
         self._activity = activity
         self._known: dict[str, _Silence] = {}
         self._looked_s: float | None = None
 
     def look(self, pulses: Iterable[Pulse], now_s: float) -> list[tuple[Pulse, float]]:
-        """The processes that have just been found frozen, each with the seconds that were counted."""
+        """Update the counts, and return the newly frozen processes, each with its counted seconds."""
         gap_s = 0.0 if self._looked_s is None else min(now_s - self._looked_s, GAP_S_MAX)
         before, self._known, self._looked_s = self._known, {}, now_s
         frozen = []
@@ -126,7 +130,7 @@ async def keep_watching(
         try:
             others = [pulse for pulse in pulses() if pulse.pid != os.getpid()]
             frozen = silences.look(others, time.monotonic())
-        except OSError:  # Such as a lack of file descriptors. A watcher must outlast it.
+        except OSError:  # The watcher must survive errors such as a lack of file descriptors.
             continue
         for pulse, silent_s in frozen:
             on_frozen(pulse, silent_s)
@@ -141,13 +145,13 @@ def is_alive(pulse: Pulse) -> bool:
 
 
 def silent_processes(folder: Path) -> dict[str, float]:
-    """The living processes of a node that have had no heartbeat for `SILENT_S`, each with its seconds."""
+    """Return the node's running processes that have had no heartbeat for `SILENT_S`, with the seconds since their last one."""
     silent = ((pulse, pulse.silent_s()) for pulse in read_pulses(folder))
     return {pulse.name: silent_s for pulse, silent_s in silent if silent_s >= SILENT_S and is_alive(pulse)}
 
 
 def end_frozen(pulse: Pulse, silent_s: float, note: Callable[[str, str, Mapping[str, Any]], None]) -> None:
-    """Enter a frozen process in the audit log, and send it SIGKILL."""
+    """Record a frozen process in the audit log, and send it SIGKILL."""
     detail = {"pid": pulse.pid, "silent_s": round(silent_s, 1), "blocked_by": pulse.blocked_by}
     if pulse.name.startswith(SHARED):
         note("cell.killed_blocked", pulse.name, detail)
@@ -163,11 +167,11 @@ def _kill(pulse: Pulse) -> None:
 
 
 async def succeed(page: HealthPage) -> None:
-    """Make this process the owner of a page. A former owner that still lives is ended first."""
+    """Make this process the owner of a health page, first killing the previous owner if it is still alive."""
     former = page.pulse()
     if former is not None and former.pid != os.getpid():
         _kill(former)
-        # Only for its locks, which the start would fail on. It runs no code any more.
+        # Wait only for its locks to be released, or our start would fail. The killed process runs no more code.
         until_s = time.monotonic() + SIGKILL_GRACE_S
         while is_alive(former) and time.monotonic() < until_s:  # noqa: ASYNC110 - it is no child of ours
             await asyncio.sleep(GONE_EVERY_S)
@@ -176,7 +180,7 @@ async def succeed(page: HealthPage) -> None:
 
 @contextlib.asynccontextmanager
 async def watched(folder: Path, name: str) -> AsyncIterator[None]:
-    """Give a process that is no actor of the tree a health page, so that the node agent ends it if it freezes."""
+    """Keep a health page for a process outside the supervision tree, so that the node agent kills it if it freezes."""
 
     async def beat() -> None:
         while True:

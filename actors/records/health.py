@@ -5,7 +5,7 @@ a node), its counts, and the agent that blocks the loop, if its watchdog finds o
 which takes some microseconds even if the process hangs. A sequence counter, odd while the page is written, keeps readers from
 seeing half a page.
 
-The page also names its owner, from before the first heartbeat on. That is its `Pulse`, by which `frozen.py` watches the process.
+The page also identifies its owner, even before the first heartbeat. `frozen.py` watches the process through this `Pulse`.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from aip.base.system import allocate, birth_of
 
 # After the sequence counter: beat_ns, pid, generation, agents, turns, waiting, calls
 _COUNTS = struct.Struct("<QQQQQQQ")
-_BEAT, _OWNER, _BIRTH, _THREAD = 1, 8, 9, 10  # Numbers of words.
+_BEAT, _OWNER, _BIRTH, _THREAD = 1, 8, 9, 10  # Indexes of 64-bit words in the page.
 _TEXT_AT = 128
 _TEXT_BYTES = 1024
 _RUN_BYTES = 128
 _RUN = slice(_TEXT_AT + _TEXT_BYTES, _TEXT_AT + _TEXT_BYTES + _RUN_BYTES)
 STALE_AFTER_S = 2.0  # Ten missed heartbeats.
 READ_TRIES = 100
-BEAT_S = 0.2  # On the tick of the audit feed.
+BEAT_S = 0.2  # The heartbeat interval, which matches the audit feed's tick.
 
 T = TypeVar("T")
 
@@ -48,7 +48,7 @@ class Health:
     waiting: int
     calls: int
     blocked_by: str
-    working_on: str = ""  # The run whose step the process is in, or has died in.
+    working_on: str = ""  # The run whose step the process is executing, or was executing when it died.
 
     @property
     def ok(self) -> bool:
@@ -57,7 +57,7 @@ class Health:
 
 @dataclass(frozen=True, slots=True)
 class Pulse:
-    """The owner of a page and its last heartbeat. Unlike `Health`, it is readable if the owner has stopped in a write."""
+    """A page's owner and last heartbeat. Unlike `Health`, this is readable even if the owner stopped in the middle of a write."""
 
     name: str
     pid: int
@@ -72,12 +72,12 @@ class Pulse:
         return not self.thread
 
     def silent_s(self) -> float:
-        """The time since the last heartbeat; 0 before the first."""
+        """Return the seconds since the last heartbeat, or 0 before the first."""
         return 0.0 if self.is_starting else (time.monotonic_ns() - self.beat_ns) / 1e9
 
 
 class WorkingOn:
-    """Names a run on a page for the time of a block."""
+    """A context manager that records the current run on a health page for the duration of the block."""
 
     def __init__(self, page: mmap.mmap, run: str) -> None:
         self._page, self._run = page, run.encode()[:_RUN_BYTES].ljust(_RUN_BYTES, b"\0")
@@ -91,7 +91,7 @@ class WorkingOn:
 
 class HealthPage:
     def __init__(self, folder: Path, name: str, *, create: bool = True) -> None:
-        """Without `create` it raises `FileNotFoundError` if the process has left, or has found no room for its page."""
+        """Map the page. Without `create`, raise `FileNotFoundError` if its process has exited or could not allocate it."""
         if create:
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.name = name
@@ -105,12 +105,12 @@ class HealthPage:
             self._page = mmap.mmap(fd, mmap.PAGESIZE)
         finally:
             os.close(fd)
-        # A word is stored atomically, while struct clears its target first.
+        # Writes through this view are atomic per word, whereas `struct` clears its target first.
         self._words = memoryview(self._page).cast("Q")
         self._sequence = self._words[0] & ~1
 
     def claim(self) -> None:
-        """Name this process as the owner, which is starting until its first `write`."""
+        """Record this process as the page's owner. It counts as starting until its first `write`."""
         words = self._words
         words[_OWNER] = words[_THREAD] = 0
         words[_BIRTH] = birth_of(os.getpid()) or 0
@@ -125,7 +125,7 @@ class HealthPage:
         self._words[_THREAD] = threading.get_native_id()
 
     def touch(self) -> None:
-        """Renew the heartbeat of a loop that is busy, and not blocked. Called by the watchdog's thread."""
+        """Renew the heartbeat of a loop that is busy but not blocked. The watchdog's thread calls this."""
         self._words[_BEAT] = time.monotonic_ns()
 
     def blocked(self, text: str) -> None:
@@ -137,7 +137,7 @@ class HealthPage:
         return WorkingOn(self._page, run)
 
     def read(self) -> Health | None:
-        """The page; None if it was never written."""
+        """Return a consistent copy of the page, or None if it was never written or a write never finished."""
         for _ in range(READ_TRIES):
             sequence = self._words[0]
             if sequence == 0:
@@ -151,14 +151,14 @@ class HealthPage:
         return None  # Its writer died in the middle of a write.
 
     def pulse(self) -> Pulse | None:
-        """None if the page has no owner."""
+        """Return the page's owner and last heartbeat, or None if it has no owner."""
         words = self._words
         if not (pid := words[_OWNER]):
             return None
         return Pulse(self.name, pid, words[_BIRTH], words[_THREAD], words[_BEAT], *self._texts())
 
     def _texts(self) -> tuple[str, str]:
-        """The agent that blocks the loop, and the run whose step the process is in."""
+        """Return the agent that blocks the loop, and the run whose step the process is executing."""
         blocked_by = self._page[_TEXT_AT : _TEXT_AT + _TEXT_BYTES].rstrip(b"\0")
         return blocked_by.decode(errors="replace"), self._page[_RUN].partition(b"\0")[0].decode(
             errors="replace"
@@ -170,7 +170,7 @@ class HealthPage:
 
 
 def read_all(folder: Path) -> list[Health]:
-    """All pages of the node, by name."""
+    """Read all of the node's health pages, sorted by name."""
     return _read(folder, None, HealthPage.read)
 
 
@@ -179,16 +179,16 @@ def read_page(folder: Path, name: str) -> Health | None:
 
 
 def read_pulses(folder: Path, names: Iterable[str] | None = None) -> list[Pulse]:
-    """The pulses of these processes, by default of all on the node."""
+    """Read the pulses of the named processes, by default of all processes on the node."""
     return _read(folder, names, HealthPage.pulse)
 
 
 def _read(folder: Path, names: Iterable[str] | None, part: Callable[[HealthPage], T | None]) -> list[T]:
     if names is None:
         names = sorted(path.name for path in folder.iterdir()) if folder.is_dir() else []
-    found = []
+    values = []
     for name in names:
         with suppress(FileNotFoundError), closing(HealthPage(folder, name, create=False)) as page:
-            if (one := part(page)) is not None:
-                found.append(one)
-    return found
+            if (value := part(page)) is not None:
+                values.append(value)
+    return values

@@ -1,4 +1,4 @@
-"""The settings of one section of aip.yaml that are in force. They follow the file.
+"""Keeps the active settings of one aip.yaml section up to date as the file changes.
 
 the file changed and is valid    in force within `LOOK_EVERY_S`; the audit log records the differences
 it is invalid                    the former settings stay in force, also for new processes; the audit log records the reason
@@ -15,7 +15,7 @@ from aip.storage.settings import Home
 from aip.storage.settings.current import kept_at, last_good, stamp
 from aip.storage.settings.file import FILE, Section, SettingsInvalid, flat, section
 
-LOOK_EVERY_S = 0.5  # Three system calls each time.
+LOOK_EVERY_S = 0.5  # The polling interval. Each poll costs three system calls.
 ERROR_CHARS_MAX = 2_000
 
 M = TypeVar("M", bound=Section)
@@ -32,41 +32,41 @@ class LiveSettings(Generic[M]):
         self._kept = kept_at(home, name)
         self._seen: Stamp | None = None
         self._is_refused = False
-        kept = last_good(home, name, type(unread))
-        self.value = type(unread)() if kept is None else kept
+        saved = last_good(home, name, type(unread))
+        self.value = type(unread)() if saved is None else saved
         self.poll()
-        if self._is_refused and kept is None:
+        if self._is_refused and saved is None:
             self.value = unread
 
     def poll(self) -> bool:
-        """Apply a change of the file. True if other settings are in force now."""
+        """Reload the section if the file has changed. Return True if the active settings changed."""
         seen = tuple(map(stamp, (self._home.root / FILE, self._home.root / f"{self._name}.yaml")))
         if seen == self._seen:
             return False
         self._seen = seen
         try:
-            found = section(self._home, self._name, type(self.value))
+            loaded = section(self._home, self._name, type(self.value))
         except SettingsInvalid as error:
             self._is_refused = True
             detail = {"section": self._name, "error": str(error)[:ERROR_CHARS_MAX]}
             self._note("settings.refused", FILE, detail)
             return False
         self._is_refused = False
-        if found == self.value:
+        if loaded == self.value:
             return False
-        self._note("settings.changed", FILE, {"section": self._name, "now": _changes(self.value, found)})
-        self.value = found
+        self._note("settings.changed", FILE, {"section": self._name, "now": _changes(self.value, loaded)})
+        self.value = loaded
         try:
             self._kept.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            write_private(self._kept, found.model_dump_json(), replace=True, sync=False)
+            write_private(self._kept, loaded.model_dump_json(), replace=True, sync=False)
         except OSError as error:
-            # It is in force anyway; only a process that starts on a broken file would miss it.
+            # The new settings still apply. Only a process that later starts with an invalid file would miss them.
             self._note("settings.not_kept", FILE, {"section": self._name, "error": str(error)})
         return True
 
 
 def _changes(old: Section, new: Section) -> dict[str, Any]:
-    """The differences by name. Texts are omitted: the address of a receiver may be as secret as a key."""
+    """Return the changed settings by name. Only numbers are shown, since a receiver's address may be as secret as a key."""
     before, after = flat(old.model_dump(mode="json")), flat(new.model_dump(mode="json"))
     return {
         name: after.get(name) if isinstance(after.get(name), int | float) else "changed"

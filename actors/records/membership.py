@@ -1,7 +1,7 @@
 """Memberships: which cell of which generation hosts which pool.
 
-The orchestrator makes a membership of its pools, and all other processes adopt the newest one. A cell that missed one learns of
-it from the answer to its next heartbeat; runs and clients request the newest every few seconds.
+The orchestrator builds a membership from its pools, and all other processes adopt the newest one. A cell that missed an update
+gets it in the reply to its next heartbeat. Runs and clients request the newest membership every few seconds.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ def decode(payload: bytes) -> Membership:
 
 
 def adopt(placement: Placement, cell: Cell, membership: Membership | bytes) -> bool:
-    """Take over a membership, and tell the cell which others have ended. False if a newer one is known."""
+    """Adopt a membership, and notify the cell of other cells that have ended. Return False if a newer one is already known."""
     if (gone := offer(placement, membership)) is not None:
         cell.moved(gone)
     return gone is not None
 
 
 def offer(placement: Placement, membership: Membership | bytes) -> list[str] | None:
-    """Take over a membership. Returns the cells that have ended; None if a newer one is known."""
+    """Adopt a membership, and return the cells that have ended. Return None if a newer membership is already known."""
     old = placement.membership
     if not placement.offer(decode(membership) if isinstance(membership, bytes) else membership):
         return None

@@ -9,7 +9,7 @@ Names are tried in this order, and the newest version is used:
     greeter.1a2b3c4d@5e6f…   one version of it
     memory                   AIP's own agent of that name, deployed or not (`aip.base.ids.WELL_KNOWN`)
 
-If one plan has several agents of the class, the agent that the plan calls so is used; otherwise the name is ambiguous. The
+If a plan has several agents of the class, the agent with that name in the plan is used; otherwise the name is ambiguous. The
 functions are pure: `types` is the registry's list, oldest first (`deployed_types.py`).
 """
 
@@ -28,9 +28,9 @@ Type = Mapping[str, Any]
 
 
 def resolve(address: str, types: Sequence[Type]) -> str:
-    """The address with its whole type. Types of all projects are searched, those of the home's own project first."""
+    """Return the address with its fully qualified type. All projects are searched, the default project first."""
     name, slash, key = address.partition("/")
-    projects = dict.fromkeys(["", *(project_of(one["type"]) for one in reversed(types))])
+    projects = dict.fromkeys(["", *(project_of(entry["type"]) for entry in reversed(types))])
     for project in projects:
         with contextlib.suppress(NotFound):
             return f"{resolve_type(name, types, project)}{slash}{key}"
@@ -38,20 +38,22 @@ def resolve(address: str, types: Sequence[Type]) -> str:
 
 
 def resolve_type(name: str, types: Sequence[Type], project: str) -> str:
-    """The whole type in a project. Raises `NotFound`, and `UsageError` for an ambiguous name."""
-    found = _with_name([one for one in types if project_of(one["type"]) == project], name)
-    if not found:
+    """Resolve a name to its fully qualified type in a project. Raises `NotFound`, or `UsageError` if it is ambiguous."""
+    matches = _with_name([entry for entry in types if project_of(entry["type"]) == project], name)
+    if not matches:
         if name in WELL_KNOWN:
             return well_known(name, project)
         raise unknown(name)
-    newest = [one for one in found if _version(one) == _version(found[-1])]
-    meant = [one for one in newest if base_type(one["type"]) == name]
-    meant = meant or [one for one in newest if name in _names(one)]
+    newest = [entry for entry in matches if _version(entry) == _version(matches[-1])]
+    meant = [entry for entry in newest if base_type(entry["type"]) == name]
+    meant = meant or [entry for entry in newest if name in _names(entry)]
     if not meant and len(newest) > 1:
-        shown = (" or ".join([*_names(one)[-1:], base_type(one["type"])]) for one in newest[:SHOWN_MAX])
-        some = ", ".join(shown) + (", …" if len(newest) > SHOWN_MAX else "")
+        labels = (
+            " or ".join([*_names(entry)[-1:], base_type(entry["type"])]) for entry in newest[:SHOWN_MAX]
+        )
+        choices = ", ".join(labels) + (", …" if len(newest) > SHOWN_MAX else "")
         raise UsageError(
-            f"{len(newest)} agents are of the class {name}: {some}", hint="call one by its own name"
+            f"{len(newest)} agents are of the class {name}: {choices}", hint="call one by its own name"
         )
     return str((meant or newest)[-1]["type"])
 
@@ -61,20 +63,24 @@ def unknown(name: str) -> NotFound:
 
 
 def _with_name(types: Sequence[Type], name: str) -> Sequence[Type]:
-    plain = [one for one in types if plain_type(one["type"]) == name]
+    plain = [entry for entry in types if plain_type(entry["type"]) == name]
     return (
-        [one for one in types if one["type"] == name]
-        or [one for one in types if base_type(one["type"]) == name or (one in plain and one.get("contained"))]
+        [entry for entry in types if entry["type"] == name]
+        or [
+            entry
+            for entry in types
+            if base_type(entry["type"]) == name or (entry in plain and entry.get("contained"))
+        ]
         or plain
-        or [one for one in types if name in _names(one)]
+        or [entry for entry in types if name in _names(entry)]
     )
 
 
-def _version(one: Type) -> str:
-    """The pool, which all agents of a plan share that have the same code and isolation."""
-    return str(one["type"]).partition("@")[2]
+def _version(entry: Type) -> str:
+    """Return the type's version, which is its pool. A plan's agents share a pool if they have the same code and isolation."""
+    return str(entry["type"]).partition("@")[2]
 
 
-def _names(one: Type) -> Sequence[str]:
-    """The names that plans give agents of this type."""
-    return one.get("names") or ()
+def _names(entry: Type) -> Sequence[str]:
+    """Return the names that plans give to agents of this type."""
+    return entry.get("names") or ()

@@ -1,7 +1,7 @@
 """Finds the code that commit b1c29a8d or an earlier one deployed, whose steps and effects return maps instead of models.
 
-Pools have no date, and their records did not change with that commit. The specifications of runs and the journal of the
-checkpoint shard did, so the orchestrator asks those, once, before it starts the shard.
+Pools have no date, and their records did not change with that commit. Run specifications and the checkpoint shard's journal
+did, so the orchestrator inspects those once, before it starts the shard.
 """
 
 from __future__ import annotations
@@ -22,25 +22,25 @@ from aip.storage.settings import Home
 from .pool import PoolSpec
 from .run_spec import PoolUse
 
-SHARD_VERSION = 4  # Of its journal, at b1c29a8d.
+SHARD_VERSION = 4  # The version of the shard's journal format at commit b1c29a8d.
 
 
 class _Spec(msgspec.Struct, frozen=True):
-    """The part of a `RunSpec` that tells its age."""
+    """The fields of a `RunSpec` that reveal which AIP version wrote it."""
 
     pools: list[PoolUse]
     plans: dict[str, _Spec] = {}
-    bundle: str | None = None  # Later commits always write it.
+    bundle: str | None = None  # Later versions always write this field.
     updated_by: str = ""
     elders: dict[str, list[str]] = {}
 
     def pool_names(self) -> set[str]:
-        own = {use.spec.pool for use in self.pools}
-        return own.union(*(inner.pool_names() for inner in self.plans.values()))
+        names = {use.spec.pool for use in self.pools}
+        return names.union(*(inner.pool_names() for inner in self.plans.values()))
 
 
 def plain_pools(home: Home, pools: Collection[PoolSpec], shard: Path) -> list[str]:
-    """The names of the pools with such code. Where a later AIP has run since, only those of runs and services are known."""
+    """Return the pools whose code expects plain maps. If a later AIP has run since, only pools of runs and services are found."""
     names = {pool.pool for pool in pools if pool.code_root or (pool.types and pool.is_sandboxed)}
     if not names:
         return []
@@ -53,13 +53,14 @@ def plain_pools(home: Home, pools: Collection[PoolSpec], shard: Path) -> list[st
         if spec.bundle is None:
             old |= spec.pool_names()
         elif not spec.updated_by and not spec.elders:
-            break  # A later AIP has submitted it, and all behind it.
+            break  # A later AIP submitted this run and all that follow.
     return sorted(names & old)
 
 
 def _specs(runs: list[Path]) -> Iterator[_Spec]:
     for run in runs:
-        with suppress(FileNotFoundError, Corrupt, msgspec.DecodeError):  # Such a run cannot go on.
+        # A run with an unreadable spec cannot resume anyway.
+        with suppress(FileNotFoundError, Corrupt, msgspec.DecodeError):
             yield msgspec.msgpack.decode(read_file(run / SPEC_FILE), type=_Spec)
 
 

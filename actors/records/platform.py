@@ -1,12 +1,13 @@
-"""The record of a platform: what its home knows of it, and with which versions it was started.
+"""The platform record: what a data directory stores about its running platform, including the versions that started it.
 
-`platform.json` is replaced in one step, and readable for the user only; `running.head_is_alive` tells whether its platform is
-running. The kernel holds the lock on a home, and drops it when the process ends.
+`platform.json` is replaced atomically, and only the user can read it. `running.head_is_alive` checks whether its platform is
+running. The lock on a data directory is a kernel lock, which is released when the process exits.
 
-A copy of a home has the record of the original too, which counts only there: the path of the token tells where it was written.
+A copied data directory contains the original's record, which is valid only for the original. The token path in the record shows
+where it was written.
 
-Ray moves pickled classes between its processes, and so requires equal versions of Ray and Python, to the last digit. A client
-speaks over sockets and needs neither, but must have the same AIP.
+Ray sends pickled classes between its processes, and so requires exactly equal versions of Ray and Python. A client uses sockets
+and needs neither to match, but must have the same AIP version.
 """
 
 from __future__ import annotations
@@ -28,14 +29,15 @@ from aip.storage.settings import DEFAULT_LIMITS, VERSION, Home, Limits
 
 MARKER = "AIP_PLATFORM_ID"
 EMBEDDED = (
-    "embedded:"  # The address of a platform in an application goes on with `PID:BIRTH` of that process.
+    "embedded:"  # The address prefix of a platform inside an application. The process's `PID:BIRTH` follows.
 )
 LOOPBACK = "127.0.0.1"
 TLS_SETTINGS = ("RAY_USE_TLS", "RAY_TLS_SERVER_CERT", "RAY_TLS_SERVER_KEY", "RAY_TLS_CA_CERT")
-LOCK_WAIT_S = 120.0  # Longer than any working start or stop.
+LOCK_WAIT_S = 120.0  # This is longer than any successful start or stop takes.
 POLL_S = 0.02
-RESTORING = ".restoring"  # A home has this folder until `aip restore` has ended.
-PORT_FILE = "dashboard_agent_listen_port"  # In the session of a Ray node. Its name ends with `_<node id>`.
+RESTORING = ".restoring"  # This folder exists in the data directory until `aip restore` finishes.
+# A file in a Ray node's session folder, with the suffix `_<node id>`.
+PORT_FILE = "dashboard_agent_listen_port"
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,11 +52,11 @@ class PlatformRecord:
     temp_dir: str
     node_ip: str = LOOPBACK
     dashboard_url: str | None = None
-    # Of the joined Ray's head, whose raylet is `pid`. "": the platform started Ray itself.
+    # The node id of an external Ray's head, whose raylet is `pid`. Empty if the platform started Ray itself.
     host_node_id: str = ""
-    versions: dict[str, str] = field(default_factory=dict)  # Of AIP, Ray and Python, when it started.
+    versions: dict[str, str] = field(default_factory=dict)  # The AIP, Ray and Python versions at startup.
     tls: dict[str, str] = field(default_factory=dict)  # Ray's `TLS_SETTINGS`, if its gRPC uses TLS.
-    limits: dict[str, float] = field(default_factory=dict)  # Limits of aip.yaml when it started.
+    limits: dict[str, float] = field(default_factory=dict)  # The limits in aip.yaml at startup.
 
     @property
     def is_guest(self) -> bool:
@@ -68,11 +70,11 @@ class PlatformRecord:
 
     @property
     def home(self) -> Home:
-        """The home in which the platform was started, by the path that its processes use."""
+        """The data directory in which the platform was started, under the path that its processes use."""
         return Home(Path(self.token_path).parent.parent)
 
     def is_of(self, home: Home) -> bool:
-        """Whether the platform was started in this folder, under any of its names."""
+        """Return whether the platform was started in this data directory, even under another path."""
         try:
             return self.home.platform.samefile(home.platform)
         except OSError:
@@ -80,34 +82,34 @@ class PlatformRecord:
 
     @property
     def in_force(self) -> Limits:
-        """The limits of this platform until it ends, even if aip.yaml has changed."""
+        """The limits that this platform started with. They apply until it stops, even if aip.yaml changes."""
         return DEFAULT_LIMITS.but(**self.limits)
 
 
 @dataclass(frozen=True, slots=True)
 class LocalNode:
-    """A further Ray node that runs on this machine (`launch/local_nodes.py`). Its `pid` leads a session."""
+    """An additional Ray node on this machine (`launch/local_nodes.py`). Its `pid` is a session leader."""
 
     number: int
     pid: int
-    node_id: str  # Ray's; empty until it is ready.
+    node_id: str  # Ray's node id, or "" until the node is ready.
     folder: str
 
 
 def nodes_of(platform: PlatformRecord) -> list[LocalNode]:
-    """The nodes that have a folder, running or not, in the order of their numbers."""
-    found = []
+    """Return the local nodes that have a folder, running or not, sorted by number."""
+    nodes = []
     for path in Path(platform.temp_dir).glob("[0-9]*/pid"):
         with contextlib.suppress(FileNotFoundError, ValueError):  # The node is just starting or ending.
             is_ready = any(path.parent.glob("session_2*/sockets/raylet"))
             port_file = next(path.parent.glob(f"session_2*/{PORT_FILE}_*"), None)
             node_id = port_file.name.rpartition("_")[2] if port_file and is_ready else ""
-            found.append(LocalNode(int(path.parent.name), int(path.read_text()), node_id, str(path.parent)))
-    return sorted(found, key=lambda node: node.number)
+            nodes.append(LocalNode(int(path.parent.name), int(path.read_text()), node_id, str(path.parent)))
+    return sorted(nodes, key=lambda node: node.number)
 
 
 def connect_environment(platform: PlatformRecord) -> dict[str, str]:
-    """The environment that a driver needs before `import ray` to connect to this platform."""
+    """Return the environment variables that a driver must set before `import ray` to connect to this platform."""
     return {
         "RAY_AUTH_MODE": "token",
         "RAY_AUTH_TOKEN_PATH": platform.token_path,
@@ -123,7 +125,7 @@ def connect_environment(platform: PlatformRecord) -> dict[str, str]:
 
 
 def driver_environment(home: Home, platform: PlatformRecord) -> dict[str, str]:
-    """The whole environment of a child process that connects to this platform's Ray."""
+    """Return the complete environment for a child process that connects to this platform's Ray."""
     return {
         **{key: value for key, value in os.environ.items() if not key.startswith("RAY_")},
         **connect_environment(platform),
@@ -137,12 +139,12 @@ def record_path(home: Home) -> Path:
 
 
 def holder_lock_path(home: Home) -> Path:
-    """This file exists from the time an application embeds the platform until Ray next starts on the home."""
+    """Return the path of the lock file that exists from when an application embeds the platform until Ray next starts it."""
     return home.platform / "holder.lock"
 
 
 def refuse_implicit_start(home: Home) -> None:
-    """Raise `PlatformUnavailable` for the home of an application, which Ray would keep from starting again."""
+    """Raise `PlatformUnavailable` if an application owns the data directory: a platform on Ray would block its restart."""
     if holder_lock_path(home).exists():
         raise PlatformUnavailable(
             f"the application that embeds the platform of {home.root} is not running",
@@ -155,19 +157,19 @@ def head_log_path(home: Home) -> Path:
 
 
 def read_record(home: Home) -> PlatformRecord | None:
-    """The stored record, even if its platform has ended or the home was moved. None in a copy of the home that has it."""
+    """Return the stored record, even if its platform has stopped or the folder was moved. In a copied folder, return None."""
     record = _stored(home)
     if record is None or record.is_of(home):
         return record
     try:
         original = _stored(record.home)
-    except (OSError, Corrupt):  # The original is there, and is not ours to judge.
+    except (OSError, Corrupt):  # The original exists but is unreadable, so leave its platform alone.
         return None
     return None if original is not None and original.platform_id == record.platform_id else record
 
 
 def original_of(home: Home) -> Home | None:
-    """The home of which this one is a copy, as long as the platform that it ran then has not been ended."""
+    """Return the data directory that this one was copied from, unless the platform that ran there has since been stopped."""
     record = _stored(home)
     return record.home if record is not None and read_record(home) is None else None
 
@@ -201,7 +203,7 @@ def write_private(path: Path, data: bytes) -> None:
 
 @contextlib.contextmanager
 def locked(home: Home) -> Iterator[None]:
-    """Hold the home's launch lock. The kernel releases it when the process ends, even after a crash."""
+    """Hold the data directory's launch lock. The kernel releases it when the process exits, even after a crash."""
     home.root.mkdir(parents=True, exist_ok=True)
     home.platform.mkdir(mode=0o700, exist_ok=True)
     home.platform.chmod(0o700)
@@ -216,7 +218,7 @@ def locked(home: Home) -> Iterator[None]:
 
 
 def refuse_half_restored(home: Home) -> None:
-    """Raise `UsageError` if the home may have only a part of a backup."""
+    """Raise `UsageError` if a restore into the data directory has not finished."""
     if (home.root / RESTORING).exists():
         raise UsageError(
             f"the restore of a backup into {home.root} has not ended",
@@ -232,30 +234,30 @@ VERSIONS_TIMEOUT_S = 30.0
 
 
 def versions_here() -> dict[str, str]:
-    # Not at the top: every command imports this module, and few compare versions.
+    # Imported late: every command imports this module, and few compare versions.
     from importlib.metadata import version
 
     return {"AIP": VERSION, "Ray": version("ray"), "Python": platform.python_version()}
 
 
 def versions_of_ray(python: str) -> dict[str, str]:
-    """Versions of Ray and Python of another interpreter. Raises `PlatformUnavailable`."""
+    """Return the Ray and Python versions of another interpreter. Raises `PlatformUnavailable`."""
     try:
-        asked = subprocess.run(  # noqa: S603  # the interpreter of the raylet to join, as its user
+        result = subprocess.run(  # noqa: S603  # the interpreter of the raylet to join, as its user
             [python, "-c", VERSIONS_SCRIPT],
             capture_output=True,
             text=True,
             timeout=VERSIONS_TIMEOUT_S,
             check=True,
         )
-        ray, version = json.loads(asked.stdout)
+        ray, version = json.loads(result.stdout)
     except (OSError, subprocess.SubprocessError, ValueError) as error:
         raise PlatformUnavailable(f"{python}, which runs Ray, does not say its versions: {error}") from error
     return {"Ray": ray, "Python": version}
 
 
 def version_difference(theirs: Mapping[str, str], ours: Mapping[str, str]) -> str:
-    """The differing versions as text (`it has Ray 2.59.0, here is 2.60.0`). Names that only one side has are ignored."""
+    """Describe the versions that differ (`it has Ray 2.59.0, here is 2.60.0`), ignoring names that only one side has."""
     return "; ".join(
         f"it has {name} {version}, here is {ours[name]}"
         for name, version in theirs.items()
@@ -267,16 +269,16 @@ def check_client_version(
     record: PlatformRecord, hint: str = "`aip down`, then `aip up`: active runs continue"
 ) -> None:
     """Raise `PlatformUnavailable` if the platform has another version of AIP than this client."""
-    if found := version_difference(record.versions, {"AIP": VERSION}):
-        raise PlatformUnavailable(f"the platform was started by another version: {found}", hint=hint)
+    if difference := version_difference(record.versions, {"AIP": VERSION}):
+        raise PlatformUnavailable(f"the platform was started by another version: {difference}", hint=hint)
 
 
 def check_ray_version(theirs: Mapping[str, str], hint: str) -> None:
     """Raise `PlatformUnavailable` if Ray or Python differ, since Ray refuses such processes."""
-    if found := version_difference(theirs, versions_here()):
-        raise PlatformUnavailable(f"this Ray is not the one installed here: {found}", hint=hint)
+    if difference := version_difference(theirs, versions_here()):
+        raise PlatformUnavailable(f"this Ray is not the one installed here: {difference}", hint=hint)
 
 
 def autoscaler_file(platform: PlatformRecord) -> str:
-    """The autoscaler's configuration, which `local_nodes.py` writes before the head starts."""
+    """Return the path of the autoscaler's configuration, which `local_nodes.py` writes before the head starts."""
     return os.path.join(platform.temp_dir, "autoscaler.json")

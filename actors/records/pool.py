@@ -8,15 +8,15 @@
                                    that a restarted orchestrator finds the same cell
     node        cell-POOL-nNODE    models and remote tool servers, for the callers on its node (`root/node_cells.py`)
 
-Shared cells start as soon as agents need them, and end slowly. A cell that has been superfluous for a minute is *drained*: it
-stays a member without slots, and its agents finish their turns, checkpoint, and move to the other cells (semantics A4). It ends
-when it is empty. When the last cell of a node has ended, the autoscaler may end the node.
+Shared cells start as soon as agents need them, but are removed slowly. A cell that has been superfluous for a minute is
+*drained*: it stays a member without slots, and its agents finish their turns, checkpoint, and move to the other cells
+(semantics A4). It ends when it is empty. When the last cell of a node has ended, the autoscaler may remove the node.
 
 A pool without agents and runs is idle. Its cells end after `idle_pool_s`, or at once if other work waits for their slots. A
 pool is not idle while messages wait for a cell that is starting: that may take minutes if an autoscaler has to add a machine.
 
-Cells of a node that is about to go are *succeeded*: their successors start first, on other nodes, and then the old cells are
-drained. A cell whose successor is late ends with its agents inside; they checkpoint, and continue when there is room.
+Cells on a node that is about to shut down are *replaced*: their successors start first, on other nodes, and then the old cells
+are drained. If a successor is late, the old cell ends anyway; its agents checkpoint, and continue when there is room.
 """
 
 from __future__ import annotations
@@ -33,23 +33,23 @@ from aip.base.former_names import current
 from aip.runtime.delivery.placement import CellRecord
 from aip.storage.settings import DEFAULT_LIMITS, Limits
 
-CELL_START_S = 1_200.0  # Limit of a start: an autoscaler may have to fetch a machine for the cell.
-INSTALL_S = 600.0  # For a runtime environment: Ray's own limit.
-ARRIVES_WITHIN_S = 5.0  # By then a new cell has its first agent and has reported it.
+CELL_START_S = 1_200.0  # The time limit for starting a cell. An autoscaler may first have to add a machine.
+INSTALL_S = 600.0  # The time limit for installing a runtime environment, equal to Ray's own.
+ARRIVES_WITHIN_S = 5.0  # The time within which a new cell receives and reports its first agent.
 SPARE_S = 60.0  # A cell is superfluous for this long before it is drained: more work may follow soon.
-# An update has replaced a pool's code: its cells end after this long without agents. Their heartbeats take a second.
+# The idle timeout for cells whose code an update has replaced. It allows for their heartbeats, which come once a second.
 REPLACED_IDLE_S = 2.0
 SPARE_SHARE = 0.8  # Draining must leave the other cells at most this full.
-SPARE_BUSY = 0.5  # And at most this busy.
+SPARE_BUSY = 0.5  # Draining must leave the other cells at most this busy.
 
 
-# Names of one type: more than a plan has. The oldest are dropped, which are those of ended runs.
+# The most agent names kept per type, which is more than a plan has. The oldest names, from ended runs, are dropped.
 NAMES_MAX = 10_000
 
-# The classes that stand for an untrusted agent in its cell; `sandboxed` has them.
+# The proxy classes that represent an untrusted agent in its cell. The `sandboxed` module defines them.
 SANDBOXED = "aip.actors.sandboxed:Sandboxed"
 SANDBOXED_REENTRANT = "aip.actors.sandboxed:SandboxedReentrant"
-# The class under which a run without tasks is called; `runs/service.py` has it.
+# The class that receives the calls to a service (a run without tasks). `runs/service.py` defines it.
 SERVICE = "aip.actors.runs.service:ServiceAgent"
 REHEARSER, REHEARSER_TYPE = "aip.actors.cell.rehearsal:Rehearser", "aip-rehearser@"
 
@@ -73,26 +73,26 @@ class PoolSpec(msgspec.Struct, frozen=True):
     restarts_max: int = 20
     window_s: float = 60.0
     configs: dict[str, dict[str, Any]] = {}  # type@digest -> the agents' configuration
-    at_control: bool = False  # Its agents need secrets or files of the control node.
+    at_control: bool = False  # Whether the pool's agents need the control node's secrets or files.
     # type@digest -> the names that plans give such agents, for policies
     names: dict[str, tuple[str, ...]] = {}
     outside: frozenset[str] = frozenset()  # Types whose agents pass requests on to outside systems.
-    node: str = ""  # The kind of node that its cells need; "": an ordinary one.
+    node: str = ""  # The kind of node that the pool's cells need, or "" for an ordinary node.
     together: str = ""  # Pools with the same value run on one node.
-    # The name of its agents' data folder. Unset, it is no part of the pool's id.
+    # The name of the agents' data folder. If unset, it does not affect the pool's id.
     data: str | msgspec.UnsetType = msgspec.UNSET
-    # The run and the side of a rehearsal, whose cells cannot act.
+    # For a rehearsal's pool, the run and the side of the comparison. Such cells cannot perform effects.
     rehearses: tuple[str, str] | msgspec.UnsetType = msgspec.UNSET
-    # Its code is from before steps kept their types (`plain_results.py`). Edited code gets another pool.
+    # Whether the pool's code predates typed step results (`plain_results.py`). Edited code gets a new pool.
     plain_results: bool | msgspec.UnsetType = msgspec.UNSET
-    # Its plan has `ungoverned: refuse`. Unset, it is no part of the pool's id.
+    # Whether the plan has `ungoverned: refuse`. If unset, it does not affect the pool's id.
     refuses_ungoverned: bool | msgspec.UnsetType = msgspec.UNSET
     has_plan_rules: bool | msgspec.UnsetType = msgspec.UNSET
     repeated_tools: tuple[str, ...] | msgspec.UnsetType = (
         msgspec.UNSET
-    )  # Its plan's `repeat_framework_tools`.
-    is_explicit: bool | msgspec.UnsetType = msgspec.UNSET  # Its plan has `apiVersion: aip/v2`.
-    # The fields of its plan's `Environment` (`aip/compute/environment.py`).
+    )  # The plan's `repeat_framework_tools`.
+    is_explicit: bool | msgspec.UnsetType = msgspec.UNSET  # Whether the plan has `apiVersion: aip/v2`.
+    # The fields of the plan's `Environment` (`aip/compute/environment.py`).
     environment: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
 
     @property
@@ -107,18 +107,18 @@ class PoolSpec(msgspec.Struct, frozen=True):
 
     @property
     def is_sandboxed(self) -> bool:
-        """Whether every agent of the pool is in a sandbox. `isolation: container` only claims it; this checks it."""
-        entries = (one for one in self.types.values() if not (self.rehearses and one == REHEARSER))
+        """Whether every agent of the pool is in a sandbox. This verifies what `isolation: container` only claims."""
+        entries = (entry for entry in self.types.values() if not (self.rehearses and entry == REHEARSER))
         return not self.code_root and not self.runtime_env and all(map(is_sandboxed, entries))
 
     @property
     def run(self) -> str:
-        """The run whose process hosts these agents, instead of cells; "" for all but services."""
-        kind = next(iter(self.types), "")  # They are all of one run.
+        """The id of the service run whose process hosts these agents instead of cells, or "" for any other pool."""
+        kind = next(iter(self.types), "")  # All types in the pool belong to the same run.
         return str(self.configs[kind]["run"]) if self.types.get(kind) == SERVICE else ""
 
     def joined(self, more: PoolSpec) -> PoolSpec:
-        """This pool with more types of the same code. Those of a service are only those of its newest run."""
+        """Return this pool merged with more types of the same code. A service's pool keeps only its newest run's types."""
         if self.run or more.run:
             return more
         names = {
@@ -135,7 +135,7 @@ class PoolSpec(msgspec.Struct, frozen=True):
         )
 
     def without(self, types: Set[str]) -> PoolSpec:
-        """This pool without some types."""
+        """Return this pool without the given types."""
         if types.isdisjoint(self.types):
             return self
         return msgspec.structs.replace(
@@ -164,15 +164,17 @@ class Pool:
         self.spec = spec
         self.density = spec.density or limits.density
         self._idle_s = REPLACED_IDLE_S if spec.rehearses else limits.idle_pool_s
-        self.is_replaced = False  # By an update, until the pool is declared again.
+        self.is_replaced = False  # Whether an update replaced the pool. Declaring it again resets this.
         self.wanted: set[str] = set()
         self.members: dict[str, CellRecord] = {}
         self.load: dict[str, int] = {}  # cell -> its number of agents, by its last heartbeat
         self.busy: dict[str, float] = {}  # cell -> the part of the time in which it wanted a processor
-        self.waiting = 0  # Calls of its runs at vendor gates.
-        self.waiting_since: float | None = None  # Without a pause.
-        self.vendor_bound_until: float | None = None  # Until then its number of agents asks for no node.
-        self.node_cells: dict[str, float] = {}  # Wanted ones -> when each was last there, or first wanted
+        self.waiting = 0  # The number of calls from the pool's runs that wait at vendor gates.
+        self.waiting_since: float | None = None  # Since when calls have waited without a break.
+        # Until this time, the pool's agent count requests no new nodes.
+        self.vendor_bound_until: float | None = None
+        # Wanted node cell -> when it was last running, or first wanted
+        self.node_cells: dict[str, float] = {}
         self.local: dict[str, dict[str, str]] = {}  # node -> type -> its node cell
         self.with_sessions: set[str] = set()  # Types of tool servers that keep state for a session.
         self.pins: dict[str, str] = {}  # address -> its dedicated cell
@@ -192,35 +194,35 @@ class Pool:
     # Wanted cells
 
     def hold(self, run: str, agents: int) -> None:
-        """Keep the pool for a run that has this many `agents` from the beginning."""
+        """Keep the pool alive for a run that starts with this many `agents`."""
         self.runs.add(run)
         if self.spec.isolation != "process":  # Dedicated cells are wanted one by one.
             self.expected[run] = agents
 
     def want(self, pins: Iterable[str], warm: Container[str], now: float) -> None:
-        """Want the cells that run from the beginning. Other dedicated cells start with their agent's first message."""
+        """Mark the cells that must run from the start as wanted. Other dedicated cells start with their agent's first message."""
         self.idle_since, self.is_replaced = now, False
-        own = {address: self.pins.get(address) or self._own_cell(address) for address in pins}
-        self.pins |= own
+        pinned = {address: self.pins.get(address) or self._own_cell(address) for address in pins}
+        self.pins |= pinned
         if self.spec.isolation == "process":
-            self.wanted.update(cell for address, cell in own.items() if address in warm)
+            self.wanted.update(cell for address, cell in pinned.items() if address in warm)
         elif self.wanted <= self.node_cells.keys() and not self.spec.run:
             self.wanted.add(self._shared_cell(0))
 
     def adopt(self, cells: Iterable[str], now: float) -> None:
         """Adopt cells that survived the last orchestrator. Messages may wait for those that are still starting."""
-        if found := set(cells):
-            self.wanted |= found
-            self.node_cells |= {cell: now for cell in found if node_of_cell(cell)}
+        if survivors := set(cells):
+            self.wanted |= survivors
+            self.node_cells |= {cell: now for cell in survivors if node_of_cell(cell)}
             self._messages_at = now
 
     def coming(self, cells_max: int) -> int:
-        """How many more shared cells will be wanted once all expected agents are there."""
+        """Return how many more shared cells will be wanted once all expected agents have started."""
         needed = -(-sum(self.expected.values()) // self.density)
         return max(0, min(needed, cells_max) - len(self.serving()))
 
     def wake(self, address: str, now: float) -> bool:
-        """Want a cell for an agent that has messages. True if it is a new one."""
+        """Mark a cell as wanted for an agent that has messages. Return True if the cell was not wanted before."""
         self.idle_since = now
         if run_of(address) not in self.runs:
             self._messages_at = self._awaited_at = now
@@ -230,9 +232,9 @@ class Pool:
         return is_new
 
     def resize(self, now: float, cells_max: int) -> bool:
-        """Want as many cells as the agents need at the pool's density, and none after the pool was idle for long.
+        """Adjust the wanted cells to the number of agents and the pool's density. A pool that has long been idle wants none.
 
-        True if the wanted cells have changed.
+        Returns True if the wanted cells have changed.
         """
         if self._is_awaited(now):
             self._awaited_at = now
@@ -251,24 +253,24 @@ class Pool:
             self._spare_since = None
             self.grow(needed - len(serving))
             return True
-        # A cell that is drained from now on ends after the next membership is published.
+        # A cell that starts draining in this call ends only after the next membership is published.
         ended = self._end_drained()
         self._drain_spare(serving - self._on_leaving_nodes, self._agents(), now)
         return ended
 
     def cells_needed(self, cells_max: int) -> int:
-        """How many shared cells the present agents fill."""
+        """Return how many shared cells the current agents need."""
         return min(-(-self._agents() // self.density), cells_max)
 
     def _agents(self) -> int:
         return sum(load for cell, load in self.load.items() if not node_of_cell(cell))
 
     def _is_awaited(self, now: float) -> bool:
-        """Whether messages wait for a cell that is starting; for `CELL_START_S` at most."""
+        """Return whether messages are waiting for a cell to start. This lasts at most `CELL_START_S`."""
         return now - self._messages_at <= CELL_START_S and not self.wanted <= self.members.keys()
 
     def is_idle(self, now: float) -> bool:
-        """Whether the cells are only kept warm."""
+        """Return whether the pool has no runs, agents or waiting messages, so that its cells are only kept warm."""
         return not self.runs and not any(self.load.values()) and now - self._awaited_at > ARRIVES_WITHIN_S
 
     def end_if_idle(self) -> None:
@@ -279,7 +281,7 @@ class Pool:
         return self.wanted.difference(self.pins.values(), self.successors, self.node_cells) - self.draining
 
     def grow(self, count: int) -> None:
-        """Keep draining cells first, then add cells under the lowest free numbers."""
+        """Add `count` serving cells: first stop draining existing cells, then create cells with the lowest free numbers."""
         for cell in sorted(self.draining - self._on_leaving_nodes)[:count]:
             self.draining.discard(cell)
             count -= 1
@@ -307,13 +309,13 @@ class Pool:
             self.draining.add(
                 min(serving, key=lambda cell: (cells_by_node[self._node(cell)], -_number(cell)))
             )
-            # The next cell follows sooner, but not before this one has ended.
+            # The next cell is drained sooner, but not before this one has ended.
             self._spare_since = now - SPARE_S / 2
 
     def replace_cells_on(self, nodes: Mapping[str, float], now: float) -> bool:
-        """Replace the cells on these `nodes`, which are about to go.
+        """Replace the cells on nodes that are about to shut down. Return True if the wanted cells have changed.
 
-        By node, `nodes` has the time until which its cells may wait for their successors.
+        `nodes` maps each node to the time until which its cells may wait for their successors.
         """
         self._on_leaving_nodes = {cell for cell, member in self.members.items() if member.node in nodes}
         if not self._on_leaving_nodes:
@@ -326,7 +328,7 @@ class Pool:
                 successor = self._own_cell(address, after=cell)
                 self.successors[successor] = address
                 self.wanted.add(successor)
-                if successor in self.members:  # It was started by the last orchestrator.
+                if successor in self.members:  # The previous orchestrator started it.
                     self._succeed(successor)
         late = {cell for cell in self._on_leaving_nodes if nodes[self.members[cell].node] <= now}
         for successor, address in list(self.successors.items()):
@@ -370,18 +372,19 @@ class Pool:
         return self.members[cell].node if cell in self.members else ""
 
     def release(self, run: str, now: float, is_active: Callable[[str], bool]) -> bool:
-        """End the cells that only the agents of this run used, since it is over or rests."""
-        if run in self.runs:  # Every pool is told, since a run may also have had agents in those of others.
+        """End the cells that only this run's agents used, because the run has ended or is passivated."""
+        if run in self.runs:  # This is called on every pool, since a run may also use other runs' pools.
             self.idle_since = now
         self.runs.discard(run)
         self.expected.pop(run, None)
-        own = {cell for address, cell in self.pins.items() if run_of(address) == run}
-        own |= {cell for cell, address in self.successors.items() if run_of(address) == run}
-        self.successors = {cell: address for cell, address in self.successors.items() if cell not in own}
-        leaving = own & self.wanted
-        self.wanted -= own
-        for cell in own - self.members.keys():
-            self._unpin(cell, is_active)  # Cells that never started; the end of the others is reported.
+        cells = {cell for address, cell in self.pins.items() if run_of(address) == run}
+        cells |= {cell for cell, address in self.successors.items() if run_of(address) == run}
+        self.successors = {cell: address for cell, address in self.successors.items() if cell not in cells}
+        leaving = cells & self.wanted
+        self.wanted -= cells
+        for cell in cells - self.members.keys():
+            # These cells never started. `left` unpins the others when they exit.
+            self._unpin(cell, is_active)
         return bool(leaving)
 
     # Running cells
@@ -414,7 +417,10 @@ class Pool:
         return f"cell-{self.spec.pool}-n{node.removeprefix('node-')}"
 
     def _own_cell(self, address: str, after: str = "") -> str:
-        """The name of an agent's dedicated cell. A moving agent has two names in turn, since both cells run for a while."""
+        """Return the name of an agent's dedicated cell.
+
+        A moving agent alternates between two names, since both cells run at once.
+        """
         names = [
             f"cell-{self.spec.pool}-p{hashlib.sha256(name.encode()).hexdigest()[:10]}"
             for name in (address, f"{address} moved")
@@ -425,9 +431,9 @@ class Pool:
 
 
 def node_of_cell(cell: str) -> str:
-    """The node of a node cell; "" for other cells."""
-    which = cell.rpartition("-")[2]
-    return f"node-{which[1:]}" if which.startswith("n") else ""
+    """Return the node that a node cell belongs to, or "" for other cells."""
+    suffix = cell.rpartition("-")[2]
+    return f"node-{suffix[1:]}" if suffix.startswith("n") else ""
 
 
 def _number(cell: str) -> int:
@@ -435,7 +441,7 @@ def _number(cell: str) -> int:
 
 
 def run_of(address: str) -> str:
-    """The run of a plan's agent (`kind/RUN.name`); empty for other agents."""
+    """Return the run id in the address of a plan's agent (`kind/RUN.name`), or "" for other agents."""
     run, dot, _ = address.partition("/")[2].partition(".")
     return run if dot else ""
 

@@ -64,7 +64,7 @@ class Stopped:
 
     platform_id: str | None
     ended: tuple[str, ...] = ()
-    killed: tuple[str, ...] = ()  # Those of `ended` that ignored SIGTERM.
+    killed: tuple[str, ...] = ()  # The processes in `ended` that ignored SIGTERM.
     left: tuple[str, ...] = ()
     took_s: float = 0.0
     unsigned: str = ""  # Why the last entries of the audit log could not be signed; empty if they are.
@@ -83,7 +83,7 @@ class ProcessCost:
 
 
 def process_costs(home: Home) -> list[ProcessCost]:
-    """All processes of the platform with their costs, the head first."""
+    """Return the memory and CPU usage of all the platform's processes, the head first."""
     record = read_record(home)
     if record is None:
         return []
@@ -93,29 +93,29 @@ def process_costs(home: Home) -> list[ProcessCost]:
 def carries_marker(process: psutil.Process, value: str, marker: str = MARKER) -> bool:
     try:
         return process.environ().get(marker) == value
-    except process_errors():  # It has ended, or belongs to another user.
+    except process_errors():  # The process has exited, or belongs to another user.
         return False
 
 
 def owned_processes(record: PlatformRecord) -> list[psutil.Process]:
-    """All running processes that provably descend from the record's head, the head first, without this one."""
+    """Return all running processes that provably descend from the record's head, the head first, except this process."""
     if record.is_embedded:
         return []  # The application and its children are never signalled.
     if record.is_guest:
         return _guests(record)
-    every = [process for process in all_processes() if process.pid != os.getpid()]
+    candidates = [process for process in all_processes() if process.pid != os.getpid()]
     sessions = {pid: leader_is_alive(pid, record.platform_id) for pid in _leaders(record)}
     ours = {
         process.pid: process
-        for process in every
+        for process in candidates
         if carries_marker(process, record.platform_id) or _in_session(process, record, sessions)
     }
-    found = _with_children(ours, every).values()
-    return sorted(found, key=lambda process: (process.pid != record.pid, process.pid))
+    owned = _with_children(ours, candidates).values()
+    return sorted(owned, key=lambda process: (process.pid != record.pid, process.pid))
 
 
 def _guests(record: PlatformRecord) -> list[psutil.Process]:
-    """Our actors among the workers of a foreign raylet, with their children, without this process."""
+    """Return our actors among an external raylet's workers, and their children, except this process."""
     if not head_is_alive(record):
         return []
     try:
@@ -134,21 +134,21 @@ def _holds_socket(process: psutil.Process, folder: str) -> bool:
 
 
 def _leaders(record: PlatformRecord) -> set[int]:
-    """The first process of the head and of each further node, running or not; none on a foreign Ray."""
+    """Return the session leader pids of the head and the local nodes, running or not. An external Ray has none."""
     if record.is_guest:
         return set()
     return {record.pid, *(node.pid for node in nodes_of(record))} - {0}
 
 
 def of_node(record: PlatformRecord, node: LocalNode) -> list[psutil.Process]:
-    """The platform's processes on this node."""
-    every = owned_processes(record)
-    theirs = {
+    """Return the platform's processes that belong to this local node."""
+    owned = owned_processes(record)
+    on_node = {
         process.pid: process
-        for process in every
+        for process in owned
         if _session(process) == node.pid or carries_marker(process, str(node.number), NODE_NUMBER)
     }
-    return list(_with_children(theirs, every).values())
+    return list(_with_children(on_node, owned).values())
 
 
 def _with_children(ours: dict[int, psutil.Process], every: list[psutil.Process]) -> dict[int, psutil.Process]:
@@ -169,7 +169,7 @@ def _session(process: psutil.Process) -> int | None:
 
 
 def _in_session(process: psutil.Process, record: PlatformRecord, sessions: Mapping[int, bool]) -> bool:
-    """Whether the process is in one of these sessions, each of which comes with whether its leader is running."""
+    """Return whether the process is ours by its session. `sessions` maps each session id to whether its leader is running."""
     session = _session(process)
     if session is None or session not in sessions or not is_alive(process):
         return False
@@ -186,7 +186,7 @@ def _in_session(process: psutil.Process, record: PlatformRecord, sessions: Mappi
 
 
 def is_alive(process: psutil.Process) -> bool:
-    """Whether the process is running. A zombie has ended; its parent may never reap it in a container."""
+    """Return whether the process is running. Zombies count as dead, since a parent in a container may never reap them."""
     try:
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
     except psutil.Error:
@@ -201,16 +201,16 @@ def _parent_pid(process: psutil.Process) -> int:
 
 
 def role(command: list[str]) -> tuple[str, bool]:
-    """The role of a process by its command line, and whether it belongs to Ray. Ray's titles are `ray::Actor.method`."""
+    """Return a process's role from its command line, and whether it is part of Ray. Ray's titles are `ray::Actor.method`."""
     line = " ".join(command).strip()
     if line.startswith("ray::"):
         name = line[5:].split("(")[0].split(".")[0].split(":")[0].strip()
-        known = {
+        ray_roles = {
             "DashboardAgent": "dashboard agent",
             "RuntimeEnvAgent": "runtime-env agent",
             "IDLE": "idle worker",
         }
-        return known.get(name, _spaced(name)), name in known
+        return ray_roles.get(name, _spaced(name)), name in ray_roles
     for part, name in RAY_COMMANDS:
         if part in line:
             return name, True
@@ -219,7 +219,7 @@ def role(command: list[str]) -> tuple[str, bool]:
 
 
 def _spaced(name: str) -> str:
-    """`ConsensusNode` as `consensus node`."""
+    """Convert a name such as `ConsensusNode` to `consensus node`."""
     return "".join(f" {c.lower()}" if c.isupper() and i else c.lower() for i, c in enumerate(name))
 
 
@@ -227,25 +227,25 @@ def _use(process: psutil.Process, record: PlatformRecord) -> ProcessCost | None:
     try:
         with process.oneshot():
             times = process.cpu_times()
-            what, is_ray = role(_command(process))
+            name, is_ray = role(_command(process))
             rss_bytes = process.memory_info().rss
     except process_errors():
-        return None  # It has just ended.
+        return None  # The process has just exited.
     pss_bytes = proportional_bytes(process)
     if process.pid == record.pid:
-        what, is_ray = "head", True
-    return ProcessCost(process.pid, what, is_ray, rss_bytes, pss_bytes, times.user + times.system)
+        name, is_ray = "head", True
+    return ProcessCost(process.pid, name, is_ray, rss_bytes, pss_bytes, times.user + times.system)
 
 
 def end(home: Home, record: PlatformRecord, grace_s: float) -> Stopped:
     """End all processes of the record, then remove its files.
 
-    The first process of each node gets SIGTERM before the others, and ends them in good order.
+    Each node's session leader gets SIGTERM first, so that it can shut down the other processes cleanly.
     """
     began_s = time.monotonic()
     names: dict[int, str] = {}
     killed: dict[int, str] = {}
-    # Ray unlinks its store at once, so that even kill -9 leaves none of it.
+    # Ray unlinks its object store's file at once, so even kill -9 leaves nothing of it behind.
     shared = {path for process in owned_processes(record) for path in shared_memory_files(process)}
     for sweep in range(SWEEPS_MAX):
         ours = owned_processes(record)
@@ -290,7 +290,7 @@ def signal_all(targets: Iterable[psutil.Process], verb: str) -> None:
 
 
 def wait_until_gone(targets: list[psutil.Process], deadline_s: float) -> list[psutil.Process]:
-    """The processes that still run at the deadline. Their parents reap them."""
+    """Wait for the processes to exit, and return those still running at the deadline. Their parents reap them."""
     while (alive := [process for process in targets if is_alive(process)]) and time.monotonic() < deadline_s:
         time.sleep(POLL_S)
     return alive
@@ -299,12 +299,13 @@ def wait_until_gone(targets: list[psutil.Process], deadline_s: float) -> list[ps
 def _remove_files(home: Home, record: PlatformRecord) -> None:
     """Remove the folder first and the record last, so that an interrupted removal can be resumed."""
     shutil.rmtree(record.temp_dir, ignore_errors=True)  # `end` reports remaining files.
-    (home.platform / "token").unlink(missing_ok=True)  # In a copy of a home, `token_path` is the original's.
+    # In a copied folder, `token_path` points to the original.
+    (home.platform / "token").unlink(missing_ok=True)
     record_path(home).unlink(missing_ok=True)
 
 
 def stop_from_inside(home: Home, grace_s: float = 10.0) -> None:
-    """End the platform from one of its own processes. Returns at once; another process ends it."""
+    """Stop the platform from one of its own processes. This returns at once, and a detached process does the work."""
     environment = {
         key: value for key, value in os.environ.items() if key != MARKER and not key.startswith("RAY_")
     }
@@ -318,4 +319,4 @@ def stop_from_inside(home: Home, grace_s: float = 10.0) -> None:
         stderr=subprocess.DEVNULL,
         start_new_session=True,
     ) as first:
-        first.wait()  # It forks and ends at once; the remaining process is no descendant of ours.
+        first.wait()  # The child forks and exits at once, so the process that remains is not our descendant.

@@ -26,34 +26,34 @@ if TYPE_CHECKING:
 
 
 class PoolUse(msgspec.Struct, frozen=True):
-    """A pool that the run's agents use, the manifests of its types, and addresses that need a process of their own."""
+    """A pool that a run uses, with the manifests of its types and the addresses that need a dedicated process."""
 
     spec: PoolSpec
     manifests: dict[str, dict[str, Any]]
     dedicated: tuple[str, ...] = ()
-    warm: tuple[str, ...] = ()  # Agents that run from the beginning: `replicas.min` of each.
+    warm: tuple[str, ...] = ()  # The agents that start with the run: `replicas.min` of each.
 
 
 class Submitter(msgspec.Struct, frozen=True):
-    """The person behind a run that came through a gateway, for the credentials of its messages."""
+    """The person who submitted a run through a gateway. The run's messages carry this person's credentials."""
 
     person: str
-    role: str = ""  # The role of their access key; "": their role in the project, looked up for each attempt.
+    role: str = ""  # The access key's role. If empty, each attempt looks up the person's role in the project.
     attributes: dict[str, Any] = {}
-    may: tuple[str, ...] = ()  # Capabilities to which their key is limited; empty: all.
+    may: tuple[str, ...] = ()  # The capabilities that the access key is limited to. Empty allows all.
 
 
 class Rehearsal(msgspec.Struct, frozen=True):
-    """See `aip/client/deployment/rehearsal.py`."""
+    """The settings of a run that rehearses new code on recorded cases. See `aip/client/deployment/rehearsal.py`."""
 
-    cases: list[str]  # Ids of transcripts.
-    versions: dict[str, RunSpec]  # `rehearsed`, and `control` before it.
-    config: dict[str, Any]  # Of the policy that judges the rehearsed calls.
+    cases: list[str]  # The ids of the transcripts to rehearse.
+    versions: dict[str, RunSpec]  # The specs of the new (`rehearsed`) and previous (`control`) versions.
+    config: dict[str, Any]  # The configuration of the policy that judges the rehearsed calls.
     has_new_rules: bool
-    rules_only: bool  # Models answer from the record too.
-    view: dict[str, Any]  # `rehearsal` in the view of its run.
-    allows_side_effects: bool = False  # The plan's code runs in no sandbox.
-    unread: list[str] = []  # Cases that its submitter may not read, and that are not rehearsed.
+    rules_only: bool  # If set, model answers also come from the recording.
+    view: dict[str, Any]  # The `rehearsal` field of the run's view.
+    allows_side_effects: bool = False  # If set, the plan's code runs without a sandbox.
+    unread: list[str] = []  # Cases that are skipped because the submitter may not read them.
     keeps_policy: bool = False  # Only the plan's own rules are new.
 
 
@@ -62,14 +62,14 @@ class OnTrial(msgspec.Struct, frozen=True):
 
     before: RunSpec
     since_s: float
-    # By agent: the turns, failures and rejected requests of the version before.
+    # The previous version's counts of turns, failures and rejected requests, by agent.
     baseline: dict[str, tuple[int, int, int]]
 
 
 class Rollback(msgspec.Struct, frozen=True):
-    """The reason why an update was rolled back: so much of an agent's work has failed."""
+    """Records why an update was rolled back: how many of an agent's turns failed, and the cause."""
 
-    since_s: float  # Of the update.
+    since_s: float  # The time of the update.
     at_s: float
     agent: str
     turns: int
@@ -93,36 +93,36 @@ class RunSpec(msgspec.Struct, frozen=True):
     plans: dict[str, RunSpec] = {}  # Other plans that its tasks run, by the path in the plan.
     budget: dict[str, int] = {}  # The budget from the parent run; the limits of the plan apply too.
     rank_by: str = "measured"  # How ready tasks are ordered: by measured time, or by "hops".
-    project: str = ""  # The project; "" for the home's own.
-    demand: Demand = Demand()  # Counts against the project's quota while the run is active.
+    project: str = ""  # The run's project, or "" for the default project.
+    demand: Demand = Demand()  # What the run counts against its project's quota while it is active.
     plan: str = ""  # The plan's name, for kill orders on all its runs.
-    code_from: str = ""  # The folder of its code; "" if it came through a gateway.
+    code_from: str = ""  # The source folder of the run's code, or "" if it came through a gateway.
     # By type, the older versions that its agents had before the run got newer code. Stored as `elders`.
     predecessors: dict[str, list[str]] = msgspec.field(default_factory=dict, name="elders")
-    submitter: Submitter | None = None  # None: a person at the command line.
+    submitter: Submitter | None = None  # None means a person at the command line.
     serves: tuple[str, ...] = ()  # The plan's agents that are called from outside (`runs/service.py`).
-    # Of a service that was updated: the older types of each agent by its name, newest first; and the person who did it last.
+    # For an updated service, each agent's older types, newest first. `updated_by` is the person who made the last update.
     earlier: dict[str, list[str]] = {}
     updated_by: str = ""
-    untrusted: str = ""  # The setting of the parent run's plan, which holds for this one too.
-    # Of a service: each encoded `Schedule` with its template, which a trigger lacks; and the fields of each `Trigger`.
+    untrusted: str = ""  # The `untrusted` setting inherited from the parent run's plan.
+    # A service's encoded `Schedule`s, each with its run template (None for a trigger). `triggers` has each `Trigger`'s fields.
     schedules: list[tuple[bytes, RunSpec | None]] = []
     triggers: tuple[dict[str, Any], ...] = ()
     chat_approvals: str = "blocking"
-    bundle: str = ""  # The digest of its folder.
+    bundle: str = ""  # The digest of the run's code folder.
     rehearsal: Rehearsal | None = None
     on_trial: OnTrial | None = None
-    rollback: Rollback | None = None  # The last one.
+    rollback: Rollback | None = None  # The most recent rollback.
     rules: bytes | msgspec.UnsetType = msgspec.UNSET  # The encoded `PlanRules`, if the plan has any.
     causes: tuple[str, ...] = ()  # The runs, messages and firings that have started it, the nearest first.
 
     def manifests(self) -> dict[str, dict[str, Any]]:
-        """The manifest of each agent, by its name in the plan."""
-        known = {kind: manifest for pool in self.pools for kind, manifest in pool.manifests.items()}
-        return {name: known[kind] for name, kind in self.types.items()}
+        """Return each agent's manifest, by the agent's name in the plan."""
+        by_type = {kind: manifest for pool in self.pools for kind, manifest in pool.manifests.items()}
+        return {name: by_type[kind] for name, kind in self.types.items()}
 
     def folders(self) -> dict[str, str]:
-        """The addresses of the agents that serve `knowledge` and `skills`, by their names, which the plan's text lacks."""
+        """Return the addresses of the implicit agents that serve `knowledge` and `skills`, by name."""
         kinds = {
             kind
             for use in self.pools
@@ -134,7 +134,7 @@ class RunSpec(msgspec.Struct, frozen=True):
         }
 
     def models(self) -> dict[str, str]:
-        """The vendor's name of each model, by its name in the plan."""
+        """Return the vendor's name for each model, by the model's name in the plan."""
         configs = {kind: config for pool in self.pools for kind, config in pool.spec.configs.items()}
         return {
             name.removeprefix("models."): str(configs[kind]["model"])
@@ -143,7 +143,7 @@ class RunSpec(msgspec.Struct, frozen=True):
         }
 
 
-# Made with the module: msgspec crashes where two threads decode a type for the first time.
+# Build the decoder at import: msgspec crashes if two threads decode a type for the first time at once.
 _decode_spec = msgspec.msgpack.Decoder(RunSpec).decode
 
 
@@ -152,14 +152,14 @@ def folder(home: Home, run: str) -> Path:
 
 
 def write_spec(home: Home, spec: RunSpec, *more: RunSpec) -> None:
-    """Write whole specifications, durably."""
-    from aip.compute.bundle import mark_used  # Clients that only read runs do without it.
+    """Write run specifications to disk, atomically and durably."""
+    from aip.compute.bundle import mark_used  # Imported late: clients that only read runs do not need it.
 
-    for one in (spec, *more):
-        mark_used(home.code / one.bundle)
-        place = folder(home, one.run)
+    for run_spec in (spec, *more):
+        mark_used(home.code / run_spec.bundle)
+        place = folder(home, run_spec.run)
         place.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_file(place / SPEC_FILE, msgspec.msgpack.encode(one))
+        write_file(place / SPEC_FILE, msgspec.msgpack.encode(run_spec))
     sync_folder(home.runs)
 
 
@@ -173,16 +173,16 @@ def read_spec(home: Home, run: str) -> RunSpec:
 
 
 def spec_version(home: Home, run: str) -> tuple[int, int]:
-    """A value that changes whenever the specification is written, for those who keep a part of it."""
+    """Return a value that changes whenever the specification is written, for invalidating caches."""
     try:
-        found = os.stat(f"{home.root}/{stores.RUNS.relative()}/{run}/{SPEC_FILE}")  # A `Path` is slower.
+        status = os.stat(f"{home.root}/{stores.RUNS.relative()}/{run}/{SPEC_FILE}")  # A `Path` is slower.
     except (OSError, ValueError):
-        return 0, 0  # `read_spec` has the error.
-    return found.st_ino, found.st_mtime_ns
+        return 0, 0  # `read_spec` reports the error.
+    return status.st_ino, status.st_mtime_ns
 
 
 class Ownership(msgspec.Struct, frozen=True):
-    """The part of a specification that tells its owner and demand."""
+    """The fields of a run specification that describe its owner and its quota demand."""
 
     submitted_by: str
     submitted_at: float
@@ -206,9 +206,9 @@ def ownership(home: Home, run: str) -> Ownership:
 
 
 def submitter_of(home: Home, spec: RunSpec) -> Submitter | None:
-    """The person behind a run; None for one at the command line.
+    """Return the person who submitted a run, or None if it was submitted at the command line.
 
-    Old specifications of projects do not name them: only operators could submit such runs.
+    Old specifications of project runs have no submitter. Only operators could submit those runs, so that role is assumed.
     """
     if spec.submitter is not None or not spec.project:
         return spec.submitter
@@ -219,21 +219,21 @@ def submitter_of(home: Home, spec: RunSpec) -> Submitter | None:
 
 
 def plans_of(spec: RunSpec, name: str) -> list[str]:
-    """The plans whose kill orders cover a run of the plan `name`: for a rehearsal also the one that it tries."""
+    """Return the plan names whose kill orders cover this run: `name`, and for a rehearsal also the rehearsed plan."""
     return [name, *([spec.rehearsal.versions["rehearsed"].plan] if spec.rehearsal else ())]
 
 
 def plan_name(spec: RunSpec) -> str:
-    """The plan's name. Old specifications lack it, and that of a schedule may be years old."""
+    """Return the plan's name, parsing the plan if an old specification (such as a schedule's) lacks it."""
     if spec.plan:
         return spec.plan
-    from aip.orchestration.parse import parse  # It takes a second, and is rarely needed here.
+    from aip.orchestration.parse import parse  # Imported late: the import is slow and rarely needed.
 
     return parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS).name
 
 
 def address_of(kind: str, run: str, agent: str, replica: int) -> str:
-    """The address of a replica. Agents of different runs are different agents."""
+    """Return the address of an agent's replica. It includes the run id, so runs do not share agents."""
     return f"{kind}/{run}.{agent}.{replica}"
 
 
@@ -245,7 +245,7 @@ class Addresses:
         self._plan = plan
 
     def served(self, agent: str, key: str) -> str:
-        """The agent for those who call it from outside under this key. Raises `UsageError` for one that is too long."""
+        """Return the address at which outside callers reach `agent` under `key`. Raises `UsageError` if the key is too long."""
         return f"{self._spec.types[agent]}/{served_key(self._spec.run, agent, key)}"
 
     def of(self, agent: str, replica: int = 0) -> str:
@@ -259,21 +259,21 @@ class Addresses:
 
 
 def keys_of(plan: Plan, inputs: Any) -> dict[str, str]:
-    """The keys of the agents that all runs share. Raises `UsageError` and `ExpressionFailed`."""
-    found = {}
+    """Evaluate the keys of the agents that all runs share. Raises `UsageError` and `ExpressionFailed`."""
+    keys = {}
     for name, agent in plan.agents.items():
         if agent.key is not None:
             value = agent.key.evaluate({"inputs": inputs})
             is_name = isinstance(value, int | str) and not isinstance(value, bool)
             try:
-                found[name] = key_of(str(value) if is_name else "")
+                keys[name] = key_of(str(value) if is_name else "")
             except UsageError as error:
                 raise UsageError(f"agents.{name}.key is {error.message}", hint=error.hint) from None
-    return found
+    return keys
 
 
 def renamed(use: PoolUse, old: str, new: str) -> PoolUse:
-    """The pool with the addresses of another run."""
+    """Return `use` with the run id `old` replaced by `new` in its addresses."""
 
     def moved(addresses: tuple[str, ...]) -> tuple[str, ...]:
         return tuple(address.replace(f"/{old}.", f"/{new}.", 1) for address in addresses)
@@ -282,7 +282,7 @@ def renamed(use: PoolUse, old: str, new: str) -> PoolUse:
 
 
 def child_id(parent: str, key: str) -> str:
-    """The id of a run that another run starts. It is `r-` and 18 digits: the parent's time, then a hash of its id and the key."""
+    """Derive a child run's id: `r-` and 18 digits, made of the parent's timestamp and a hash of the parent's id and `key`."""
     alphabet = "0123456789abcdefghjkmnpqrstvwxyz"
     number = int.from_bytes(hashlib.sha256(f"{parent}\0{key}".encode()).digest()[:8], "big")
     digits = "".join(alphabet[number >> 5 * place & 31] for place in range(8))

@@ -1,6 +1,6 @@
-"""Finds the running platform of a home, by its record and the process that the record names.
+"""Finds a data directory's running platform from its record and the process that the record names.
 
-Every command does this first, so it reads two files and needs nothing that starts or ends a platform.
+Every command does this first, so the module reads only two files and imports nothing that starts or stops a platform.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from .platform import MARKER, PlatformRecord, read_record
 
 
 def find(home: Home) -> PlatformRecord | None:
-    """The running platform of this home, or None. One that was started before the home was moved uses paths that are gone."""
+    """Return the data directory's running platform, or None. A platform started before the folder was moved does not count."""
     record = read_record(home)
     if record is None or not record.address or not record.is_of(home):
         return None
@@ -22,7 +22,7 @@ def find(home: Home) -> PlatformRecord | None:
 
 
 def head_is_alive(record: PlatformRecord) -> bool:
-    """Whether the recorded pid is a running process with the record's id; on a foreign Ray, the joined raylet."""
+    """Return whether the recorded pid still belongs to this platform's head, joined raylet or embedding application."""
     if record.is_embedded:  # An application outlives the platform that it has closed.
         return record.address.endswith(f":{birth_of(record.pid)}") and Path(record.temp_dir).is_dir()
     if record.is_guest:
@@ -35,5 +35,5 @@ def leader_is_alive(pid: int, platform_id: str) -> bool:
 
 
 def sockets_of(platform: PlatformRecord) -> Path:
-    """The folder of the sockets of the platform's processes."""
+    """Return the folder that holds the sockets of the platform's processes."""
     return Path(platform.temp_dir) / "aip"

@@ -1,7 +1,7 @@
-"""The journal of the platform's ledger, and its migration from the three that held its sums before.
+"""Opens the journal of the platform's ledger, and migrates the sums from the three journals that it replaced.
 
-The first snapshot has their sums. They are read while there is no snapshot, and never afterwards, so a migration may be killed at
-any step.
+The old journals are read only until the first snapshot, which contains their sums, is written. So a migration can safely be
+killed at any step.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ def ledger_folder(home: Home) -> Path:
 
 
 def stored_ledger(home: Home) -> PlatformLedger:
-    """The ledger as another process reads it, with or without a running platform."""
-    found = PlatformLedger()
-    if not replay(open_copy(ledger_folder(home), FORM), found)[0]:
-        _take_former(home, found)
-    return found
+    """Return a read-only copy of the ledger, whether or not the platform is running."""
+    ledger = PlatformLedger()
+    if not replay(open_copy(ledger_folder(home), FORM), ledger)[0]:
+        _take_former(home, ledger)
+    return ledger
 
 
 def open_ledger(home: Home, holder: str) -> tuple[PlatformLedger, StateJournal]:
@@ -57,9 +57,10 @@ def open_ledger(home: Home, holder: str) -> tuple[PlatformLedger, StateJournal]:
             _take_former(home, ledger)
             journal.journal.append(
                 CHANGE, encode((time.time(), Forget("")))
-            )  # A snapshot stands for a record.
+            )  # A snapshot must cover at least one record.
             journal.journal.compact(ledger.snapshot())
-        else:  # Not at once: readers may have begun, and replicas need the snapshot first.
+        # Delete the old journals only at a later start: readers may be using them, and replicas need the snapshot first.
+        else:
             for store in FORMER:
                 shutil.rmtree(store.at(home), ignore_errors=True)
     except BaseException:
@@ -69,7 +70,7 @@ def open_ledger(home: Home, holder: str) -> tuple[PlatformLedger, StateJournal]:
 
 
 def erase_spender(home: Home, person: str) -> None:
-    """Remove a person's name from the report, and their items from the memory of rules, while no platform runs."""
+    """Erase a person's name from the spending report and their items from the rule memory. No platform may be running."""
     ledger, opened = open_ledger(home, "an erasure")
     with closing(opened.journal) as journal:
         ledger.spending.erase(person, None)
@@ -87,18 +88,18 @@ def _take_former(home: Home, ledger: PlatformLedger) -> None:
     from aip.runtime.transcripts import step_log
 
     decode, now = msgspec.msgpack.decode, time.time()
-    proxy, called = (open_copy(one.at(home)) for one in FORMER)
-    changes = decode(found.state) if (found := proxy.newest_snapshot()) else []
+    proxy, called = (open_copy(store.at(home)) for store in FORMER)
+    changes = decode(snapshot.state) if (snapshot := proxy.newest_snapshot()) else []
     changes += [decode(record.payload) for record in proxy.replay()]
     for change in msgspec.convert(changes, list[Hold | Settle | Forget]):
-        if isinstance(change, Hold):  # The sum of its project has it already.
+        if isinstance(change, Hold):  # The project's sum already includes this hold.
             msgspec.structs.force_setattr(change.account, "payer", "")
         ledger.change(change, now)
-    days = decode(found.state) if (found := called.newest_snapshot()) else {}
+    days = decode(snapshot.state) if (snapshot := called.newest_snapshot()) else {}
     days |= {project: rest for project, *rest in (decode(record.payload) for record in called.replay())}
     for project, (day, spent) in days.items():
         ledger.change(Hold("", Account("", payer=project_account(project)), {}), day * DAY_S)
         ledger.change(Settle("", {USD: spent}), now)
-    with suppress(Corrupt):  # The shard reports that. Budgets do not rest on the report.
+    with suppress(Corrupt):  # The shard reports the damage, and budgets do not depend on the spending report.
         replay(open_copy(stores.STEPS.at(home), step_log.FORM), steps := step_log.StepTable())
         ledger.spending = steps.spending

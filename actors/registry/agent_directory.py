@@ -1,7 +1,7 @@
-"""The registry's searches among agents: the deployed types of a project, and outside agents, with a journal in `state/outside`.
+"""The registry's agent search, which covers a project's deployed types and outside agents (journaled in `state/outside`).
 
-The journal is opened by the first announcement, or at a start after one. Heartbeats are kept in memory: after a start each agent
-has the time of the usual three to be heard of again.
+The journal is created by the first announcement. Heartbeats are kept only in memory, so after a restart each outside agent has
+the usual three heartbeat intervals to report again.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from ..records.deployed_types import TypeRecord, current_types
 if TYPE_CHECKING:
     from aip.identity.agent_search import AgentSearch, Entry
 
-SNAPSHOT_RECORDS = 1_000  # Each has a whole card, of 64 KiB at most.
+SNAPSHOT_RECORDS = 1_000  # Records between snapshots. Each record holds an agent card of up to 64 KiB.
 
 
 class AgentDirectory:
@@ -39,8 +39,7 @@ class AgentDirectory:
         clock: Callable[[], float] = time.time,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`types` are those that are deployed, `rated` the records of agents of which runs have said something. `note` makes an
-        audit entry."""
+        """`types` holds the deployed types, and `rated` the agents that runs have rated. `note` writes an audit entry."""
         self._folder = stores.OUTSIDE.at(home)
         self._holder = holder
         self._start_task = start_task
@@ -51,7 +50,7 @@ class AgentDirectory:
         self._journal: StateJournal | None = None
         self._outside = OutsideAgents()
         self._projects: dict[str, AgentSearch] = {}
-        self._own: dict[str, tuple[int, dict[str, Entry]]] = {}  # By project: the types of a revision.
+        self._own: dict[str, tuple[int, dict[str, Entry]]] = {}  # Project -> (revision, type entries)
         if self._folder.exists():
             self._open()
 
@@ -71,10 +70,10 @@ class AgentDirectory:
 
     def _search(self, project: str) -> AgentSearch:
         if project not in self._projects:
-            from aip.identity.agent_search import AgentSearch  # It needs numpy.
+            from aip.identity.agent_search import AgentSearch  # Imported late, because it needs numpy.
 
-            found = self._projects[project] = AgentSearch()
-            found.put(map(self._entry, self._outside.of(project).values()), self._monotonic())
+            search = self._projects[project] = AgentSearch()
+            search.put(map(self._entry, self._outside.of(project).values()), self._monotonic())
         return self._projects[project]
 
     def _entry(self, known: OutsideAgent) -> Entry:
@@ -106,13 +105,13 @@ class AgentDirectory:
         return self.heartbeat(project, agent)
 
     def heartbeat(self, project: str, agent: str) -> Announced:
-        """Raises `NotFound`."""
+        """Record an outside agent's heartbeat. Raises `NotFound` for an unknown agent."""
         self._outside.get(project, agent)
         self._search(project).heard(agent, self._monotonic())
         return {"agent": agent, "heartbeat_s": HEARTBEAT_S}
 
     def withdraw(self, project: str, agent: str, by: str) -> None:
-        """Raises `NotFound`."""
+        """Remove an outside agent from the directory. Raises `NotFound` for an unknown agent."""
         written = self._outside.withdraw(project, agent)
         self._open().append(written)
         self._outside.fold(*written)
@@ -120,13 +119,13 @@ class AgentDirectory:
         self._note("agent.withdrawn", agent, {"tenant": project, "by": by})
 
     def card(self, project: str, agent: str) -> bytes:
-        """Raises `NotFound`."""
+        """Return the card that an outside agent announced. Raises `NotFound` for an unknown agent."""
         return self._outside.get(project, agent).announced.card
 
     # Search
 
     def rate(self, records: Iterable[str]) -> None:
-        """Note that a run has said something of these agents."""
+        """Mark these agents as rated by a run."""
         for record in records:
             if (search := self._projects.get(project_of(record))) is not None:
                 search.rate(record)
@@ -140,22 +139,24 @@ class AgentDirectory:
         revision: int,
         reputation: Callable[[str], float],
     ) -> list[FoundAgent]:
-        """`revision` grows with each change of the deployed types."""
+        """Search a project's agents. `revision` must increase with each change of the deployed types."""
         search = self._search(project)
         self._enter_types(search, project, revision)
         return search.find(words, capability, limit, self._monotonic(), reputation)
 
     def _enter_types(self, search: AgentSearch, project: str, revision: int) -> None:
-        """Bring the search to the present types, if they have changed."""
-        entered_at, known = self._own.get(project, (-1, {}))
+        """Update the search index if the deployed types have changed."""
+        entered_at, previous = self._own.get(project, (-1, {}))
         if entered_at == revision:
             return
         current = current_types(self._types.values(), project)
-        own = {entry.agent: entry for entry in map(_own_entry, current, current.values())}
-        for agent in known.keys() - own.keys():
+        entries = {entry.agent: entry for entry in map(_own_entry, current, current.values())}
+        for agent in previous.keys() - entries.keys():
             search.remove(agent)
-        search.put([one for agent, one in own.items() if known.get(agent) != one], self._monotonic())
-        self._own[project] = revision, own
+        search.put(
+            [entry for agent, entry in entries.items() if previous.get(agent) != entry], self._monotonic()
+        )
+        self._own[project] = revision, entries
 
     async def close(self) -> None:
         if self._journal is not None:
@@ -178,8 +179,8 @@ def _own_entry(name: str, known: TypeRecord) -> Entry:
 
 
 def _documented(capabilities: Mapping[str, Any]) -> dict[str, str]:
-    """The documentation of each capability."""
+    """Return the docstring of each capability, by name."""
     return {
-        name: str(one.get("doc", "")) if isinstance(one, Mapping) else ""
-        for name, one in capabilities.items()
+        name: str(spec.get("doc", "")) if isinstance(spec, Mapping) else ""
+        for name, spec in capabilities.items()
     }

@@ -4,16 +4,16 @@
     agents   the running agents by type; reported by their cells every second under a lease, and forgotten when it expires
     names    the names that plans give agents of a type, and which types are sandboxed; read from the orchestrator when needed
     records  the reputation of agents (`reputation_records.py`)
-    updates  resources that agents said to have changed (`resource_updates.py`)
+    updates  resources that agents reported as changed (`resource_updates.py`)
     outside  agents of other platforms that announced themselves (`agent_directory.py`)
     seen     signatures of requests to the gateway, each of which counts once (`seen_signatures.py`)
 
-A client with a list of the types reads their `revision` now and then, and the `manifests` again when it has grown.
+A client that caches the types polls their `revision`, and reloads the `manifests` when it has increased.
 
-`find(capability)` returns running agents with that capability, and one address of each other such type that was deployed by
-itself, since an agent is always addressable (semantics A1). The caller chooses among them by their reputation. Calls to a known
-address never need the registry. A caller finds agents of its own project only. `search` is for people and programs: it ranks own
-and outside agents by words, reputation and liveness.
+`find(capability)` returns the running agents with that capability. It adds one address for each other matching type that was
+deployed outside a plan, since an agent is always addressable (semantics A1). The caller chooses among them by reputation. Calls
+to a known address never need the registry. A caller finds only agents of its own project. `search` is for people and programs:
+it ranks local and outside agents by search words, reputation and liveness.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class Registry(Process):
         self._journal = StateJournal(storage, deployed, form=FORM, start_task=self.task)
         self.task(self._journal.keep_purging())
         self._types = deployed.by_name
-        self._membership: Membership | None = None  # Read after the last declaration, if at all.
+        self._membership: Membership | None = None  # A cache, cleared by each declaration.
         self._declared = 0
         self._updates = ResourceUpdates()
         self._records = ReputationRecords(self.site.home, holder, self.task, self._types.keys())
@@ -90,25 +90,25 @@ class Registry(Process):
     ) -> None:
         self._membership = None
         self._declared += 1
-        known = self._types.get(name)
-        in_plans_only = in_plans_only and (known is None or known.in_plans_only)
+        record = self._types.get(name)
+        in_plans_only = in_plans_only and (record is None or record.in_plans_only)
         wanted = pool, manifest, in_plans_only
-        if known is None or (known.pool, known.manifest, known.in_plans_only) != wanted:
-            known = TypeRecord(name, pool, manifest, time.time(), in_plans_only)
-            self._journal.append((TYPE_DECLARED, msgspec.msgpack.encode(known)))
-            self._types[name] = known
+        if record is None or (record.pool, record.manifest, record.in_plans_only) != wanted:
+            record = TypeRecord(name, pool, manifest, time.time(), in_plans_only)
+            self._journal.append((TYPE_DECLARED, msgspec.msgpack.encode(record)))
+            self._types[name] = record
             self._records.declared(name)
         if behind:
             await self._make_newest(behind)
 
     @handles(RegistryClient.make_newest)
     async def _make_newest(self, name: str) -> None:
-        if (known := self._types.get(name)) is None:
+        if (record := self._types.get(name)) is None:
             return
-        known = msgspec.structs.replace(known, at=time.time())
-        self._journal.append((TYPE_RETRACTED, name.encode()), (TYPE_DECLARED, msgspec.msgpack.encode(known)))
+        record = msgspec.structs.replace(record, at=time.time())
+        self._journal.append((TYPE_RETRACTED, name.encode()), (TYPE_DECLARED, msgspec.msgpack.encode(record)))
         del self._types[name]
-        self._types[name] = known
+        self._types[name] = record
 
     @handles(RegistryClient.retract)
     async def _retract(self, name: str) -> None:
@@ -121,8 +121,8 @@ class Registry(Process):
         project = await self._callers_project()
         kinds = {
             name
-            for name, known in self._types.items()
-            if capability in known.manifest["capabilities"] and project_of(name) == project
+            for name, record in self._types.items()
+            if capability in record.manifest["capabilities"] and project_of(name) == project
         }
         if not kinds:
             raise NotFound(
@@ -142,17 +142,17 @@ class Registry(Process):
             if base not in running and not self._types[name].in_plans_only
         ]
         last = f"{max(kinds, key=lambda name: self._types[name].at)}/{ANY}"
-        found = [*live, *resting[:FOUND_MAX]] or [last]
+        addresses = [*live, *resting[:FOUND_MAX]] or [last]
         person = self._person(person, project)
-        records = {name: self._records.weakest(name, person) for name in {*map(record_name, found)}}
-        return [(address, records[record_name(address)]) for address in found]
+        records = {name: self._records.weakest(name, person) for name in {*map(record_name, addresses)}}
+        return [(address, records[record_name(address)]) for address in addresses]
 
     def _person(self, person: str, project: str) -> str:
-        """The person behind a request; without a name the platform's owner, in the home's own project."""
+        """Return the person behind a request. In the default project, an unnamed person is the platform's owner."""
         return person or ("" if project else self._owner)
 
     async def _callers_project(self) -> str:
-        """The project of the calling cell or run."""
+        """Return the project of the calling cell or run."""
         peer = PEER.get()
         name = peer.name if peer else ""
         if name.startswith("run-"):
@@ -178,7 +178,7 @@ class Registry(Process):
         lease = self._leases.get(cell)
         if lease is None or lease.generation != generation:
             if lease is not None and lease.generation > generation:
-                return True  # A cell of an older generation, whose agents must not be found.
+                return True  # Ignore a cell of an older generation: its agents must not be found.
             self._leases[cell] = _Lease(generation, until, set(started))
             return whole
         lease.until = until
@@ -201,10 +201,10 @@ class Registry(Process):
 
     @handles(RegistryClient.rebuild)
     async def _rebuild(self) -> int:
-        found = await asyncio.to_thread(lambda: list(all_evidence(self.site.home, self._owner)))
-        self._records.report(found)
-        self._directory.rate({agent for report in found for agent in report.marks})
-        return len(found)
+        reports = await asyncio.to_thread(lambda: list(all_evidence(self.site.home, self._owner)))
+        self._records.report(reports)
+        self._directory.rate({agent for report in reports for agent in report.marks})
+        return len(reports)
 
     @handles(RegistryClient.lower_bounds)
     async def _lower_bounds(self, agents: dict[str, str], person: str) -> dict[str, int]:
@@ -214,8 +214,8 @@ class Registry(Process):
     @handles(RegistryClient.reputations)
     async def _reputations(self, project: str = "", person: str = "") -> list[ReputationRow]:
         person = self._person(person, project)
-        types = (one for one in self._types.values() if project_of(one.name) == project)
-        newest = {base_type(one.name): one.name for one in sorted(types, key=lambda one: one.at)}
+        types = (record for record in self._types.values() if project_of(record.name) == project)
+        newest = {base_type(kind.name): kind.name for kind in sorted(types, key=lambda kind: kind.at)}
         standing = {
             f"{newest[base_type(agent)]}/{agent.partition('/')[2]}"
             for agent in self._records.agents(project)
@@ -230,8 +230,8 @@ class Registry(Process):
         return {**self._described(agent, person), "against": against}
 
     def _described(self, agent: str, person: str) -> ReputationRow:
-        known = self._types.get(type_of(agent))
-        capabilities = sorted(known.manifest["capabilities"]) if known else []
+        record = self._types.get(type_of(agent))
+        capabilities = sorted(record.manifest["capabilities"]) if record else []
         scores = summary(self._records.known.marks(agent, time.time(), person))
         return {"agent": agent, **scores, "capabilities": capabilities}
 
@@ -272,34 +272,36 @@ class Registry(Process):
         )
 
     async def _names(self) -> Membership:
-        """The names of types; none while the orchestrator is away."""
+        """Return the membership, which has the plans' names for each type. It is empty while the orchestrator is unreachable."""
         if self._membership is not None:
             return self._membership
         declared = self._declared
         try:
-            found = await OrchestratorClient(self.peers).membership.once()
+            membership = await OrchestratorClient(self.peers).membership.once()
         except (NotSent, CellLost):
             return Membership(0)
         if declared == self._declared:  # Types may have been declared in the meantime.
-            self._membership = found
-        return found
+            self._membership = membership
+        return membership
 
     @handles(RegistryClient.types)
     async def _all_types(self, schemas: bool = False) -> list[TypeRow]:
         membership = await self._names()
-        live = Counter(one.partition("/")[0] for lease in self._leases.values() for one in lease.agents)
+        live = Counter(
+            address.partition("/")[0] for lease in self._leases.values() for address in lease.agents
+        )
         rows: list[TypeRow] = []
-        for known in self._types.values():
+        for record in self._types.values():
             row: TypeRow = {
-                "type": known.name,
-                "pool": known.pool,
-                "live": live[known.name],
-                "doc": known.manifest.get("doc", ""),
-                "capabilities": sorted(known.manifest["capabilities"]),
-                "names": [*membership.names.get(known.name, ())],
-                "contained": known.pool in membership.contained,
+                "type": record.name,
+                "pool": record.pool,
+                "live": live[record.name],
+                "doc": record.manifest.get("doc", ""),
+                "capabilities": sorted(record.manifest["capabilities"]),
+                "names": [*membership.names.get(record.name, ())],
+                "contained": record.pool in membership.contained,
             }
-            rows.append({**row, "schemas": known.manifest["capabilities"]} if schemas else row)
+            rows.append({**row, "schemas": record.manifest["capabilities"]} if schemas else row)
         return rows
 
     @handles(RegistryClient.revision)

@@ -1,10 +1,10 @@
-"""The registry's records of reputation, with a journal of their own: `state/reputation`.
+"""The registry's reputation records, which have their own journal in `state/reputation`.
 
-    report      a run tells what it says of agents, once, when it ends
+    report      a run reports its ratings of agents, once, when it ends
     rebuild     the same from the journals of all ended runs; a report replaces the run's earlier one
     bounds      upper bounds for policies. Cells get them with the answers to their heartbeats, at most one change a minute
 
-The platform's owner is a person like any other here, under their name.
+The platform's owner is treated like any other person here, under their own name.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class ReputationRecords:
         types: Collection[str],
         clock: Callable[[], float] = time.time,
     ) -> None:
-        """`types` are those that are deployed. New versions have a reputation before any run reports on them."""
+        """`types` holds the deployed types, since a new version has a reputation before any run reports on it."""
         self.known = Reputations()
         self._types = types
         self._clock = clock
@@ -47,22 +47,24 @@ class ReputationRecords:
             DiskStorage(stores.REPUTATION.at(home), holder), self.known, form=FORM, start_task=start_task
         )
         self._bounds = Bounds()
-        self._changed: set[str] = set()  # Agents whose reputation the bounds do not have yet.
+        self._changed: set[str] = set()  # Agents whose reputation has changed since the bounds were computed.
         self._changed_at_s = self._faded_at_s = 0.0
 
     def report(self, reports: Collection[Evidence]) -> None:
-        """Journal what runs say of agents."""
-        self._journal.append(*((REPORTED, _encode(one)) for one in reports))
-        for one in reports:
-            self.known.add(one)
-            self._changed.update(version for agent in one.marks for version in self.known.versions_of(agent))
+        """Journal and apply runs' ratings of agents."""
+        self._journal.append(*((REPORTED, _encode(report)) for report in reports))
+        for report in reports:
+            self.known.add(report)
+            self._changed.update(
+                version for agent in report.marks for version in self.known.versions_of(agent)
+            )
 
     def declared(self, kind: str) -> None:
-        """Note that a type was deployed."""
+        """Mark a newly deployed type for the next update of the bounds."""
         self._changed.update(self.known.in_versions([kind]))
 
     def bounds(self) -> Bounds:
-        """The upper bounds for policies. Of changed agents they are computed anew each minute, of all others each hour."""
+        """Return the upper bounds for policies. They are recomputed each minute for changed agents, and each hour for all."""
         now_s, table = self._clock(), self._bounds.table
         if now_s - self._faded_at_s >= FADE_EVERY_S:
             self.known.forget(now_s)
@@ -79,12 +81,12 @@ class ReputationRecords:
         return self._bounds
 
     def weakest(self, agent: str, person: str) -> Beta:
-        """The evidence on an agent's weakest factor that counts for a person."""
+        """Return the evidence on an agent's weakest factor, counting only the ratings that apply to `person`."""
         return weakest(self.known.marks(agent, self._clock(), person))
 
     def agents(self, project: str) -> list[str]:
-        """The agents of a project on which there is evidence."""
-        return sorted(one for one in self.known.subjects() if project_of(one) == project)
+        """Return the project's agents that have any reputation evidence."""
+        return sorted(agent for agent in self.known.subjects() if project_of(agent) == project)
 
     async def close(self) -> None:
         await self._journal.close()

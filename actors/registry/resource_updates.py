@@ -1,8 +1,8 @@
-"""Resources that agents have said to have changed (`ctx.resource_updated`), for the MCP clients that subscribe to them.
+"""Tracks resources that agents report as changed (`ctx.resource_updated`), for the MCP clients that subscribe to them.
 
-The registry keeps the newest of them in memory, each under a number that grows, also over its restarts. A server with subscribers
-asks once a second what is new. It tells them that a resource changed, and not to what, so an update that is lost with the
-registry costs no data.
+The registry keeps the newest updates in memory, each with a sequence number that keeps increasing across restarts. A server
+with subscribers polls once a second. It tells them only that a resource changed, not its content, so no data is lost if a
+registry crash drops an update.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections import OrderedDict
 
 from ..clients.registry import Updates
 
-KEPT_MAX = 10_000  # Changed within a second or two; some 2 MB.
+KEPT_MAX = 10_000  # The most updates kept (about 2 MB). They need to last only a second or two.
 
 
 class ResourceUpdates:
@@ -28,11 +28,11 @@ class ResourceUpdates:
             self._numbers.popitem(last=False)
 
     def after(self, number: int, revision: int) -> Updates:
-        """Changes after this update. A negative number gives none, since there is no earlier look to compare with."""
-        found: list[tuple[str, str]] = []
+        """Return the updates after sequence number `number`. A negative number marks a first poll, and returns no updates."""
+        changed: list[tuple[str, str]] = []
         if number >= 0:
             for key in reversed(self._numbers):
                 if self._numbers[key] <= number:
                     break
-                found.append(key)
-        return Updates(revision, self._last, found[::-1])
+                changed.append(key)
+        return Updates(revision, self._last, changed[::-1])

@@ -1,7 +1,7 @@
-"""Signatures of HTTP requests that came in, so that none counts twice at any replica of the gateway (B10).
+"""Remembers the signatures of incoming HTTP requests, so that no gateway replica accepts a signature twice (B10).
 
-The registry keeps them in memory for as long as they could be repeated. After its start it refuses requests that were signed
-before: they could be repetitions of some that an earlier registry knew. Their clients sign again.
+The registry keeps each signature in memory for as long as it could be replayed. It refuses requests that were signed before it
+started, because an earlier registry may have seen them. Their clients must sign again.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from aip.identity.http_signature import WINDOW_S
 from aip.identity.proof import LEEWAY_S
 
 KEPT_S = WINDOW_S + 2 * LEEWAY_S
-SEEN_MAX = 100_000  # About 15 MB, and 240 signed requests a second.
+SEEN_MAX = 100_000  # This takes about 15 MB, and allows 240 signed requests a second.
 
 
 class SeenSignatures:
     def __init__(self, clock: Callable[[], float] = time.time) -> None:
         self._clock = clock
-        self._since_s = int(clock())  # As exact as the times of signatures.
-        self._seen: dict[str, float] = {}  # Until when each is kept, the oldest first.
+        self._since_s = int(clock())  # Signatures have timestamps in whole seconds.
+        self._seen: dict[str, float] = {}  # The expiry time of each signature, oldest first.
 
     def add(self, name: str, created_s: float) -> None:
-        """Raises `ProofRefused` for a signature that is known, or may have been."""
+        """Record a signature. Raises `ProofRefused` if it was, or may have been, used before."""
         now = self._clock()
         while self._seen and self._seen[oldest := next(iter(self._seen))] < now:
             del self._seen[oldest]

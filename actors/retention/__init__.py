@@ -1,18 +1,18 @@
-"""Retention: the part of the orchestrator that removes what is old (docs/operate/retention.md).
+"""Retention: the part of the orchestrator that removes old data (docs/operate/retention.md).
 
-    catalog.py         files runs that have ended in the catalog, with their idempotency keys
-    removal.py         removes runs and conversations, whole or resumed after a crash; forgets the agents of ended services
+    catalog.py         records ended runs in the catalog, with their idempotency keys
+    removal.py         removes runs and conversations, resuming after a crash; deletes the agents of ended services
     code.py            removes types, pools and bundles of code that nothing uses
-    artifacts.py       deletes the artifacts that have lost their last run
+    artifacts.py       deletes the artifacts that no run uses any more
     sweep.py           applies the section `retention` of aip.yaml, by itself and for `aip gc`
     wiring.py          joins these parts with the orchestrator, and runs them in the background
-    growth.py          measures what a home holds and how fast it grows, for `aip doctor`
+    growth.py          measures the data directory's size and growth, for `aip doctor`
 
 Guarantees
     Off unless set     A kind of data is removed only if aip.yaml gives it a time. While the file is invalid, nothing is.
     Needed data stays  The catalog only proposes runs. Each is checked against its own files, the broker and the journal.
     Audited            A removal is in the audit log before the first file is deleted.
     Removed is gone    A sweep or removal ends with a purge of the journals, which leaves no byte of what it has removed.
-    Bounded work       A sweep costs as much as what is due, what is at work, and the deployed code; not as what is kept.
+    Bounded work       A sweep's cost grows with expired data, active work and deployed code, not with the data kept.
                        Only the purge writes a snapshot of the shard, with a line for each agent.
 """

@@ -1,7 +1,7 @@
-"""Deletes the artifacts that have lost their last run.
+"""Deletes the artifacts that no run uses any more.
 
-Only released ones are looked at: those that a run has dropped, and those of runs that were removed. `ArtifactStore.collect`
-looks at all, and also finds those whose writer died before it held them.
+Only released artifacts are checked: those that a run has dropped, and those of removed runs. `ArtifactStore.collect` checks all
+artifacts, and so also finds those whose writer died before it registered a hold on them.
 """
 
 from __future__ import annotations
@@ -13,24 +13,24 @@ from aip.orchestration.artifact import ArtifactStore, Collected
 from aip.orchestration.stored_runs.catalog import CatalogWriter
 from aip.storage.settings import Home
 
-# A run holds an artifact right after it has stored it, which may be one that another run has just released.
+# A run registers its hold just after storing an artifact, and another run may have just released that same artifact.
 GRACE_S = 60.0
 
 
 def sweep_artifacts(
     home: Home, catalog: CatalogWriter, now_s: float, going: Collection[str] | None = None
 ) -> Collected:
-    """Delete them. With `going`, only count what would be deleted once those runs are removed."""
+    """Delete released artifacts that no run uses. With `going`, only count what removing those runs would free."""
     store = ArtifactStore(home.artifacts)
     released = set(catalog.released())
-    # The open runs first: one that ends meanwhile is then among these, or has its entry.
+    # Read the open runs first: a run that ends meanwhile is then either in this list or in the catalog.
     opened = [run for run in catalog.open_runs() if KEY.match(run)]
     held = set[str]().union(*map(store.held_by, opened))
-    looked_at = released.union(*map(store.dropped_by, opened), *map(store.held_by, going or ()))
-    unused = {one for one in looked_at - held if not catalog.is_used(one, going or ())}
-    sizes = {one: size for one in unused if (size := store.size_of(one))}
+    candidates = released.union(*map(store.dropped_by, opened), *map(store.held_by, going or ()))
+    unused = {digest for digest in candidates - held if not catalog.is_used(digest, going or ())}
+    sizes = {digest: size for digest in unused if (size := store.size_of(digest))}
     if going is None:
-        young = {one for one in sizes if not store.discard(one, now_s - GRACE_S)}
+        young = {digest for digest in sizes if not store.discard(digest, now_s - GRACE_S)}
         catalog.settle(released - young)
-        sizes = {one: size for one, size in sizes.items() if one not in young}
+        sizes = {digest: size for digest, size in sizes.items() if digest not in young}
     return Collected(len(sizes), sum(sizes.values()))

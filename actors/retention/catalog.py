@@ -1,11 +1,11 @@
 """Keeps the catalog of runs (`aip/orchestration/stored_runs/catalog.py`) in step with their files.
 
     a run is accepted or continues    it is entered as open, before its process starts
-    it ends                           it is filed; then its idempotency key leaves the orchestrator's journal
-    after a crash                     the open runs are looked at again
+    it ends                           its outcome is entered; then its idempotency key leaves the orchestrator's journal
+    after a crash                     the open runs are checked again
     without a catalog                 all runs are read once, in the background. Submissions with a key wait for that
 
-A key is always in the journal or in the specification of a run that has begun, so a lost catalog loses none.
+An idempotency key is always in the journal or in the specification of a run that has begun, so losing the catalog loses no key.
 """
 
 from __future__ import annotations
@@ -42,10 +42,11 @@ from ..records.run_spec import RunSpec, folder, read_spec, write_spec
 
 T = TypeVar("T")
 
-BATCH_RUNS = 200  # In one transaction, and one record of the journal.
-BUILT_WITHIN_S = 60.0  # Less than a client waits for a submission.
+BATCH_RUNS = 200  # The most runs per transaction and per journal record.
+# How long a submission waits for a catalog rebuild. This is below the client's timeout.
+BUILT_WITHIN_S = 60.0
 DAY_S = 86_400.0
-# Errors of damaged files. Others, such as too many open files, say nothing about a run.
+# These errors indicate damaged files. Others, such as too many open files, do not mean that the run is damaged.
 UNREADABLE = (
     AIPError,
     FileNotFoundError,
@@ -62,18 +63,18 @@ _DIGEST = re.compile(rb"[0-9a-f]{64}")
 
 class CatalogKeeper:
     def __init__(self, home: Home, declarations: Declarations, write: Callable[[int, bytes], None]) -> None:
-        """Made before the journal has the new orchestrator's term. `write` journals a record and applies it."""
+        """Create this before the new orchestrator's term is journaled. `write` journals a record and applies it."""
         self._home = home
         self._declarations = declarations
         self._write = write
         self._term = declarations.term + 1
         self.catalog = CatalogWriter(home, declarations.term)
-        # Held from the reading of a run's files to its entry, and to delete them.
+        # This lock is held from reading a run's files until its entry is written, and while the files are deleted.
         self.entering = asyncio.Lock()
         self._catching_up = asyncio.Lock()
         self._built = asyncio.Event()
         self._is_first_look = True
-        # Runs that come or end at the same time share a transaction.
+        # Runs that start or end at the same time share a transaction.
         self._new: Batcher[RunSpec, None] = Batcher(partial(self.call, self._store_new), lambda spec: 0)
         self._changed: Batcher[str, None] = Batcher(self._file_changed)
         self._missed = set(declarations.active)  # The last orchestrator may not have entered them as open.
@@ -81,7 +82,7 @@ class CatalogKeeper:
             self._built.set()
 
     async def call(self, work: Callable[..., T], *arguments: Any) -> T:
-        """Work on the catalog in a thread. Raises `DiskFull` and `PlatformUnavailable`; a damaged catalog is emptied."""
+        """Run a catalog operation in a thread. Raises `DiskFull` and `PlatformUnavailable`; a damaged catalog is emptied."""
         try:
             return await asyncio.to_thread(work, *arguments)
         except sqlite3.DatabaseError as error:
@@ -102,22 +103,22 @@ class CatalogKeeper:
 
     def _store_new(self, specs: list[RunSpec]) -> list[None]:
         """Store all of these runs or none."""
-        made: list[Path] = []
+        created: list[Path] = []
         try:
             with self.catalog.changing_folder():
                 for spec in specs:
                     folder(self._home, spec.run).mkdir(mode=0o700, parents=True)
-                    made.append(folder(self._home, spec.run))
+                    created.append(folder(self._home, spec.run))
                 self.catalog.enter(_open_entry(spec.run, spec) for spec in specs)
             write_spec(self._home, *specs)
         except BaseException:
-            for place in made:
+            for place in created:
                 shutil.rmtree(place, ignore_errors=True)
             raise
         return [None] * len(specs)
 
     async def changed(self, run: str) -> None:
-        """Enter a run that has continued, ended or begun to rest. After a failure `catch_up` does."""
+        """Update the entry of a run that has resumed, ended or been passivated. If that fails, `catch_up` retries it."""
         await self._changed.submit(run)
 
     async def _file_changed(self, runs: list[str]) -> list[None]:
@@ -128,24 +129,26 @@ class CatalogKeeper:
         return [None] * len(runs)
 
     async def file(self, runs: Sequence[str]) -> None:
-        """Enter runs as their files are now. Active ones are open."""
+        """Update these runs' catalog entries from their files. Active runs are entered as open."""
         for start in range(0, len(runs), BATCH_RUNS):
             async with self.entering:
-                some = runs[start : start + BATCH_RUNS]
-                active = {run for run in some if run in self._declarations.active}
-                entries = await self.call(self._file, some, active)
+                batch = runs[start : start + BATCH_RUNS]
+                active = {run for run in batch if run in self._declarations.active}
+                entries = await self.call(self._file, batch, active)
                 keys = self._declarations.keys
-                if filed := [one.key for one in entries if one.state and keys.get(one.key) == one.run]:
+                if filed := [
+                    entry.key for entry in entries if entry.state and keys.get(entry.key) == entry.run
+                ]:
                     self._write(Kind.KEYS_FILED, msgspec.msgpack.encode(filed))
 
     def _file(self, runs: Sequence[str], active: set[str]) -> list[Entry]:
-        there = [run for run in runs if os.path.lexists(folder(self._home, run))]
-        entries = [entry_of(self._home, run, is_active=run in active) for run in there]
+        existing = [run for run in runs if os.path.lexists(folder(self._home, run))]
+        entries = [entry_of(self._home, run, is_active=run in active) for run in existing]
         self.catalog.enter(entries)
         return entries
 
     async def catch_up(self) -> bool:
-        """File the runs that are missing. Returns whether the folder had to be listed."""
+        """Enter the runs that the catalog is missing. Return whether the runs folder had to be listed."""
         async with self._catching_up:
             is_listed = not await self.call(self.catalog.is_current)
             if is_listed:
@@ -161,12 +164,12 @@ class CatalogKeeper:
             return is_listed
 
     def _ended_unseen(self) -> list[str]:
-        """The runs whose end the last orchestrator has not filed."""
+        """Return the runs that have ended but that the previous orchestrator left open in the catalog."""
         idle = (run for run in self.catalog.open_runs() if run not in self._declarations.active)
         return [run for run in idle if end_of(self._home, run) is not None]
 
     async def run_with_key(self, key: str) -> str:
-        """The run that has an idempotency key; "" for none. Raises `PlatformUnavailable`."""
+        """Return the run with this idempotency key, or "" if there is none. Raises `PlatformUnavailable`."""
         if (run := self._declarations.keys.get(key)) or not self._declarations.has_filed_keys:
             return run or ""
         try:
@@ -180,12 +183,12 @@ class CatalogKeeper:
 
 
 def today_s(now: float) -> float:
-    """The beginning of the day of quotas."""
+    """Return the start of the current quota day (midnight UTC)."""
     return now - now % DAY_S
 
 
 def end_of(home: Home, run: str) -> RunView | None:
-    """The view of a run that has ended; None for any other, and for one that cannot be read."""
+    """Return the view of an ended run, or None if the run has not ended or cannot be read."""
     try:
         view = stored_run(home, run)
         return view if view["state"] in ENDED and view["finished_at_s"] else None
@@ -194,7 +197,7 @@ def end_of(home: Home, run: str) -> RunView | None:
 
 
 def entry_of(home: Home, run: str, *, is_active: bool) -> Entry:
-    """A run as its files describe it. One that cannot be read is open, so that nothing removes it by itself."""
+    """Build a run's catalog entry from its files. An unreadable run counts as open, so that retention never removes it."""
     try:
         spec = read_spec(home, run)
     except UNREADABLE:
@@ -224,9 +227,9 @@ def _open_entry(run: str, spec: RunSpec) -> Entry:
 
 
 def code_of(spec: RunSpec, watched_since_s: float = math.inf) -> Iterator[str]:
-    """The types and the digests of bundles that a run uses, with those of the plans that it runs.
+    """Yield the types and bundle digests that a run uses, including those of its sub-plans.
 
-    An update of a service since `watched_since_s` may still be rolled back, and so uses the version before it too.
+    A service that was updated after `watched_since_s` may still be rolled back, so its previous version counts as used too.
     """
     for use in spec.pools:
         yield from use.spec.types
@@ -238,19 +241,19 @@ def code_of(spec: RunSpec, watched_since_s: float = math.inf) -> Iterator[str]:
 
 
 def code_of_run(home: Home, run: str, watched_since_s: float = math.inf) -> Iterator[str]:
-    """The same of a stored specification; nothing if there is none. Raises `Corrupt`."""
+    """Yield `code_of` a run's stored specification, or nothing if it has none. Raises `Corrupt`."""
     with contextlib.suppress(NotFound, NotADirectoryError):
         yield from code_of(read_spec(home, run), watched_since_s)
 
 
 def bundles_of(pool: PoolSpec) -> set[str]:
-    """Whatever looks like the digest of a bundle. Sandboxed agents and tool servers have theirs in their configuration."""
+    """Return every digest-like string in a pool's code root and configs, where sandboxes and tool servers name bundles."""
     texts = msgspec.json.encode((pool.code_root, pool.configs))
-    return {found.decode() for found in _DIGEST.findall(texts)}
+    return {digest.decode() for digest in _DIGEST.findall(texts)}
 
 
 def size_of(place: Path) -> int:
-    """The bytes of all files below a folder. Files that go meanwhile do not count."""
+    """Return the total size of the files under a folder, skipping files that vanish meanwhile."""
     total = 0
     for inside, _, names in os.walk(place):
         for name in names:

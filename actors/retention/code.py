@@ -1,15 +1,15 @@
 """Removes old code: the types that nothing uses, the pools without types, and the bundles in `code/` that nothing names.
 
-Each edit under `aip dev`, each update of a service and each upgrade leaves all three. A type stays while
+Each edit under `aip dev`, each service update and each upgrade leaves all three behind. A type is kept while
 
-    a run that is kept, a schedule or a published plan has it
+    a retained run, a schedule or a published plan uses it
     it has agents outside of runs, whose states an upgrade may still take over; or agents in memory
     an upgrade from it or to it can be taken back, or the update of a service from it can be rolled back
     a message that may be delivered, or a subscription, names it
     an open run, or an agent outside of runs, has spawned an agent of it: the parent may keep that address
     it is the newest version of a class that was deployed by itself, or a name of a service
 
-The older versions of a service need no code: the newest takes over their states.
+Older versions of a service need no code, because the newest version takes over their states.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ from ..records.pool import PoolSpec, run_of
 from .catalog import CatalogKeeper, bundles_of, code_of_run, size_of
 from .removal import Root, used_by_messages
 
-GRACE_S = 600.0  # From the packing of a bundle to the run, the schedule or the pool that names it.
-TEMPLATES = stores.SCHEDULES, stores.PUBLISHED  # They have specifications of runs.
+GRACE_S = 600.0  # The time allowed between packing a bundle and its first use by a run, schedule or pool.
+TEMPLATES = stores.SCHEDULES, stores.PUBLISHED  # These stores contain run specifications too.
 ASIDE = ".gone-"
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -54,7 +54,7 @@ class UnusedCode:
 
 
 class CodeRemover:
-    """`has_cells` tells whether a pool runs or wants a cell. `changed` makes the pools follow their declarations."""
+    """Removes unused code. `has_cells` checks whether a pool has or wants cells; `changed` syncs pools with declarations."""
 
     def __init__(
         self,
@@ -70,10 +70,10 @@ class CodeRemover:
         self._changed = changed
         self._update_watch_s = update_watch_s
         self._removing = asyncio.Lock()
-        self._declared: set[str] | None = None  # Since a sweep began.
+        self._declared: set[str] | None = None  # The types declared since the current sweep began.
 
     async def declaring(self, pool: PoolSpec) -> None:
-        """Keep the types of a pool that is about to be declared, or wait until they are gone and can be declared anew."""
+        """Protect a pool's types from the current sweep before they are declared. If their removal has begun, wait for it."""
         if self._declared is not None:
             self._declared.update(pool.types)
         async with self._removing:
@@ -82,7 +82,7 @@ class CodeRemover:
     async def sweep(self, before_s: float, by: str, going: Collection[str] | None = None) -> UnusedCode:
         """Remove the code that is unused and older than `before_s`.
 
-        With `going`, only find what would be removed once those runs are.
+        With `going`, only report what would be removed once those runs are gone.
         """
         root, catalog = self._root, self._keeper.catalog
         before_s = min(before_s, root.clock() - GRACE_S)
@@ -96,16 +96,18 @@ class CodeRemover:
                 return name not in needed and not catalog.is_used(name, going or ())
 
             def unused_types() -> list[str]:
-                old = (one for one in pools.values() if not one.run and _is_old(root.home, one, before_s))
+                old = (pool for pool in pools.values() if not pool.run and _is_old(root.home, pool, before_s))
                 return [
-                    kind for one in old for kind in one.types if not is_well_known(kind) and is_unused(kind)
+                    kind for pool in old for kind in pool.types if not is_well_known(kind) and is_unused(kind)
                 ]
 
             unused = await self._keeper.call(unused_types)
             async with self._removing:
                 types = {kind for kind in unused if kind not in declared}
-                left = {name: one.without(types) for name, one in root.declarations.pools.items()}
-                emptied = [name for name, one in left.items() if not one.types and not self._has_cells(name)]
+                left = {name: pool.without(types) for name, pool in root.declarations.pools.items()}
+                emptied = [
+                    name for name, pool in left.items() if not pool.types and not self._has_cells(name)
+                ]
                 for name in left.keys() - emptied:
                     needed |= {*left[name].types, *bundles_of(left[name])}
                 files = await self._keeper.call(_old_files, root.home, before_s, is_unused)
@@ -113,47 +115,52 @@ class CodeRemover:
                     path.name for path in files if path.is_dir() and not path.name.startswith(".")
                 )
                 size_bytes = await asyncio.to_thread(lambda: sum(map(size_of, files)))
-                found = UnusedCode(tuple(sorted(types)), tuple(emptied), tuple(bundles), size_bytes)
-                if going is None and found != UnusedCode():
-                    await self._undeclare(found, by)
+                code = UnusedCode(tuple(sorted(types)), tuple(emptied), tuple(bundles), size_bytes)
+                if going is None and code != UnusedCode():
+                    await self._undeclare(code, by)
         finally:
             self._declared = None
         if going is None:
             await asyncio.to_thread(_delete, root.home, files, before_s, set(root.declarations.pools))
-        return found
+        return code
 
     def _named_by_runs(self) -> set[str]:
-        """The types and bundles of templates and open runs. Raises `Corrupt`: such a run may need any code."""
+        """Return the code that templates and open runs use. Raises `Corrupt` for a damaged run, which may need any code."""
         home = self._root.home
-        found: set[str] = set()
-        for templates in (Home(one.at(home)) for one in TEMPLATES):
+        names: set[str] = set()
+        for templates in (Home(store.at(home)) for store in TEMPLATES):
             for template in os.listdir(templates.runs) if templates.runs.is_dir() else ():
-                found.update(code_of_run(templates, template))
+                names.update(code_of_run(templates, template))
         opened = set(self._keeper.catalog.open_runs())
         for run in opened:
-            found.update(code_of_run(home, run, self._root.clock() - self._update_watch_s))
-        spawned = (one for some in Lineage(_lineage(home)).children().values() for one in some if "@" in one)
-        return found | {type_of(one) for one in spawned if is_standing(one) or run_of(one) in opened}
+            names.update(code_of_run(home, run, self._root.clock() - self._update_watch_s))
+        spawned = (
+            child
+            for children in Lineage(_lineage(home)).children().values()
+            for child in children
+            if "@" in child
+        )
+        return names | {type_of(child) for child in spawned if is_standing(child) or run_of(child) in opened}
 
     async def _needed_types(self, before_s: float) -> set[str]:
         registry, shard = self._root.registry, self._root.shard
         records, upgrades = await registry.manifests(), await shard.upgrades()
-        alone = sorted((one for one in records if not one.in_plans_only), key=lambda one: one.at)
+        alone = sorted((kind for kind in records if not kind.in_plans_only), key=lambda kind: kind.at)
         standing = list(await shard.standing())
         successors = [await shard.successor(f"{kind}/any") for kind in standing]
         return {
-            *(one.name for one in records if one.at >= before_s),
-            *{(project_of(one.name), base_type(one.name)): one.name for one in alone}.values(),
-            *(one["type"] for one in await registry.types() if one["live"]),
+            *(record.name for record in records if record.at >= before_s),
+            *{(project_of(record.name), base_type(record.name)): record.name for record in alone}.values(),
+            *(row["type"] for row in await registry.types() if row["live"]),
             *standing,
             *map(type_of, filter(None, successors)),
             *map(type_of, upgrades),
-            *(type_of(one.before) for one in upgrades.values()),
+            *(type_of(upgrade.before) for upgrade in upgrades.values()),
             *(await used_by_messages(self._root)).types,
         }
 
     async def _undeclare(self, found: UnusedCode, by: str) -> None:
-        """The registry first: a crash in between leaves types that the next sweep finds again."""
+        """Retract unused types and pools. The registry goes first, so that after a crash the next sweep finds the types again."""
         root = self._root
         counts = {"types": len(found.types), "pools": len(found.pools), "size_bytes": found.size_bytes}
         root.note("code.removed", "retention", {"by": by, "bundles": len(found.bundles), **counts})
@@ -182,7 +189,7 @@ def _is_old(home: Home, pool: PoolSpec, before_s: float) -> bool:
 
 
 def _old_files(home: Home, before_s: float, is_unused: Callable[[str], bool]) -> list[Path]:
-    """Bundles, the manifests, claims of names, documents and parsed texts beside them, and the drafts of killed processes."""
+    """Return the unused old bundles, the files stored beside them, and the temporary files that killed processes left."""
 
     def is_due(path: Path) -> bool:
         if path.name.startswith((ASIDE, ".new-")):
@@ -192,12 +199,15 @@ def _old_files(home: Home, before_s: float, is_unused: Callable[[str], bool]) ->
         digest = path.name.partition(".")[0]
         return len(digest) == 64 and _is_older(home.code / digest, before_s) and is_unused(digest)
 
-    there = home.code.iterdir() if home.code.is_dir() else ()
-    return [path for path in there if not path.is_symlink() and _is_older(path, before_s) and is_due(path)]
+    paths = home.code.iterdir() if home.code.is_dir() else ()
+    return [path for path in paths if not path.is_symlink() and _is_older(path, before_s) and is_due(path)]
 
 
 def _delete(home: Home, files: Iterable[Path], before_s: float, pools: Collection[str]) -> None:
-    """A bundle leaves its name in one step, unless `pack` has just found it. Its sealed documents never go before it."""
+    """Delete files and bundles. A bundle is renamed away atomically, unless `pack` has just reused it.
+
+    A bundle's encrypted documents are never deleted before the bundle itself.
+    """
     for path in files:
         if not path.is_dir():
             with held(home.code):
@@ -220,10 +230,10 @@ def _delete(home: Home, files: Iterable[Path], before_s: float, pools: Collectio
 
 
 def _lineage_of_other_pools(home: Home, pools: Collection[str]) -> Iterator[Path]:
-    """The records of spawns by cells of removed pools, if all their children belonged to runs that are removed."""
+    """Yield the spawn records of cells in removed pools, if all the spawned agents belonged to removed runs."""
     for path in _lineage(home).glob("cell-*"):
         if pool_of(path.name.removesuffix(".old")) not in pools:
             with contextlib.suppress(FileNotFoundError):
                 children = [line.partition(" ")[2] for line in path.read_text(errors="replace").splitlines()]
-                if not any(is_standing(one) or (home.runs / run_of(one)).exists() for one in children):
+                if not any(is_standing(child) or (home.runs / run_of(child)).exists() for child in children):
                     yield path

@@ -1,7 +1,7 @@
-"""Estimates what a home holds, how fast it grows, and when its disk will be full. It reads files only, and of many a sample.
+"""Estimates a data directory's size, its growth, and when its disk will be full. It only reads, and samples large folders.
 
-The rate of a store is that of its files of the last week. Journals and agents' own files are rewritten, so theirs is their
-average over the home's life. A store with a retention time stops growing when it holds that many days.
+A store's growth rate comes from its files of the last week. Journals and agents' own files are rewritten, so their rate is the
+average over the data directory's lifetime. A store with a retention time stops growing once it holds that many days of data.
 """
 
 from __future__ import annotations
@@ -19,36 +19,36 @@ from aip.storage.stores.store import ITSELF, Copy, Encryption, Store
 
 DAY_S = 86_400.0
 RECENT_DAYS = 7.0
-SAMPLE_MAX = 2_000  # Entries of one part that are looked at, about.
-BLOCK_BYTES = 512  # Of `st_blocks`, stat(2).
+SAMPLE_MAX = 2_000  # The approximate number of entries sampled in each store.
+BLOCK_BYTES = 512  # The unit of `st_blocks`, see stat(2).
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    name: str  # Of its store.
+    name: str  # The name of the store.
     size_bytes: int
     bytes_a_day: int
     kept_days: float | None = None
 
     def grown_bytes(self, days: float) -> float:
-        """By how much it will have grown after so many days."""
+        """Return the expected growth in bytes over `days` days."""
         if self.kept_days is None:
             return self.bytes_a_day * days
         return min(self.bytes_a_day * days, max(0.0, self.bytes_a_day * self.kept_days - self.size_bytes))
 
 
 def measure(home: Home, now_s: float) -> tuple[Part, ...]:
-    """The parts that hold anything, the fastest growing first."""
+    """Measure the stores that are not empty, and return them with the fastest growing first."""
     wanted = RetentionSettings()
-    with suppress(AIPError):  # An invalid file removes nothing.
+    with suppress(AIPError):  # With an invalid aip.yaml, retention removes nothing.
         wanted = load(home)
     folders = {store: str(store.at(home)) for store in stores.ALL if _can_grow(store)}
-    apart = frozenset(folders.values())  # One may lie within another.
-    found = {store: list(_files(folder, apart, SAMPLE_MAX)) for store, folder in folders.items()}
-    oldest_s = min((at_s for files in found.values() for at_s, _ in files), default=now_s)
+    apart = frozenset(folders.values())  # One store's folder may be inside another's.
+    samples = {store: list(_files(folder, apart, SAMPLE_MAX)) for store, folder in folders.items()}
+    oldest_s = min((at_s for files in samples.values() for at_s, _ in files), default=now_s)
     age_days = max(1.0, (now_s - oldest_s) / DAY_S)
     parts = []
-    for store, files in found.items():
+    for store, files in samples.items():
         days = age_days if _is_rewritten(store) else min(age_days, RECENT_DAYS)
         recent_bytes = sum(size for at_s, size in files if at_s >= now_s - days * DAY_S - 1)
         if size_bytes := round(sum(size for _, size in files)):
@@ -57,7 +57,7 @@ def measure(home: Home, now_s: float) -> tuple[Part, ...]:
 
 
 def _can_grow(store: Store) -> bool:
-    """Whether it has a folder of its own, other than the reserve of a fixed size."""
+    """Return whether the store has its own folder and is not the fixed-size reserve."""
     return store.files[0].names != ITSELF and store.relative() not in ("state", stores.RESERVE.path)
 
 
@@ -71,7 +71,7 @@ def _is_rewritten(store: Store) -> bool:
 def _files(
     folder: str, apart: frozenset[str], most: int, weight: float = 1.0
 ) -> Iterator[tuple[float, float]]:
-    """The time of the last change and the bytes on disk of files and folders. Each of a sample counts for those left out."""
+    """Yield the modification time and disk usage of a sample of entries. Sizes are scaled up to cover the skipped entries."""
     try:
         names = sorted(name for name in os.listdir(folder) if f"{folder}/{name}" not in apart)
     except OSError:
@@ -81,14 +81,14 @@ def _files(
     for name in sample:
         with suppress(FileNotFoundError):
             path, share = f"{folder}/{name}", weight * len(names) / len(sample)
-            found = os.lstat(path)
-            yield found.st_mtime, found.st_blocks * BLOCK_BYTES * share
+            status = os.lstat(path)
+            yield status.st_mtime, status.st_blocks * BLOCK_BYTES * share
             if os.path.isdir(path) and not os.path.islink(path):
                 yield from _files(path, apart, most // len(sample), share)
 
 
 def days_until_full(parts: Sequence[Part], free_bytes: int, days_max: int = 3_660) -> int | None:
-    """Whole days at these rates; None if it is later than `days_max`."""
+    """Return the number of whole days until the disk is full at these rates, or None if it exceeds `days_max`."""
     return next(
         (days for days in range(days_max) if sum(part.grown_bytes(days + 1) for part in parts) >= free_bytes),
         None,

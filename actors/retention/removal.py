@@ -7,10 +7,10 @@
     5  journal     that it is done
     6  purge       the journals of the shard and the orchestrator, once for all removals of a sweep
 
-Steps 3 and 4 can be repeated, so a crash may leave an audit entry twice. One removal is under way at a time.
+Steps 3 and 4 can be repeated, so a crash may duplicate an audit entry. Only one removal runs at a time.
 
-A conversation is deleted only if it is still idle in step 4, and its agents are forgotten only after it. So one that gets a new
-turn meanwhile loses nothing.
+A conversation is deleted only if it is still idle in step 4, and its agents are deleted only afterwards. So a conversation that
+gets a new turn meanwhile loses nothing.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ from ..records.declarations import Declarations, Kind, Removal
 from ..records.run_spec import folder
 from .catalog import BATCH_RUNS, UNREADABLE, CatalogKeeper, end_of, today_s
 
-LEAVES_WITHIN_S = 10.0  # The process of a run and its agents stay for a moment after its end.
+LEAVES_WITHIN_S = 10.0  # How long to wait for an ended run's process and agents to exit.
 LOOK_AGAIN_S = 0.2
-CONVERSATIONS_MAX = 1_000  # Of one removal.
+CONVERSATIONS_MAX = 1_000  # The most conversations in one removal.
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -64,8 +64,8 @@ class Root:
     shard: ShardClient
     note: Callable[[str, str, Mapping[str, Any]], None]
     flush_notes: Callable[[], Awaitable[None]]
-    has_process: Callable[[str], bool]  # Of a run.
-    # Of a run, in memory. Their `on_stop` may still save a state.
+    has_process: Callable[[str], bool]  # Whether a run's process is still running.
+    # Whether a run still has agents in memory, whose `on_stop` may yet save state.
     has_agents: Callable[[str], Awaitable[bool]]
     clock: Callable[[], float]
     rule_memory: RuleMemoryClient
@@ -75,7 +75,7 @@ class Root:
         return stores.has_messages(self.home)
 
     async def forget_in_rules(self, **which: Any) -> None:
-        """As `RuleMemoryClient.forget_conversations`."""
+        """Call `RuleMemoryClient.forget_conversations` if the rule memory exists."""
         if stores.RULE_MEMORY.at(self.home).exists():
             await self.rule_memory.forget_conversations(**which)
 
@@ -83,8 +83,8 @@ class Root:
 class InUse(msgspec.Struct, frozen=True):
     """The runs and types that the broker's messages and subscriptions name."""
 
-    runs: frozenset[str] = frozenset()  # By messages that are pending.
-    # Their agents are recipients of failed messages, which a person may send again: effects must then be known as done.
+    runs: frozenset[str] = frozenset()  # The runs that pending messages refer to.
+    # Runs with failed messages to their agents. A person may retry those, so the records of completed effects must remain.
     recipients: frozenset[str] = frozenset()
     types: frozenset[str] = frozenset()
 
@@ -99,8 +99,8 @@ class Remover:
         self._keeper = keeper
         self._lock = asyncio.Lock()
         self._continuing: Counter[str] = Counter()
-        self._continued: set[str] | None = None  # Since the check of a removal began.
-        self.is_purge_due = False  # The journals have bytes of what was removed.
+        self._continued: set[str] | None = None  # Runs resumed while a removal is being checked.
+        self.is_purge_due = False  # Whether the journals still contain bytes of removed data.
 
     def is_removing(self, run: str) -> bool:
         removal = self._root.declarations.removal
@@ -108,7 +108,7 @@ class Remover:
 
     @contextlib.contextmanager
     def continuing(self, run: str) -> Iterator[None]:
-        """Keep a run while its process is started again. Raises `NotFound` if it is removed."""
+        """Protect a run from removal while its process restarts. Raises `NotFound` if it is gone or being removed."""
         if self.is_removing(run) or not folder(self._root.home, run).is_dir():
             raise unknown_run(run)
         if self._continued is not None:
@@ -122,20 +122,23 @@ class Remover:
     # Runs
 
     async def needed(self, runs: Sequence[str], before_s: float | None) -> dict[str, str]:
-        """The runs that must stay, each with the reason. `before_s`: so must those that have not ended by then."""
+        """Return the runs that must be kept, each with the reason.
+
+        With `before_s`, runs that had not ended by then are kept too.
+        """
         messages, declarations = await used_by_messages(self._root), self._root.declarations
-        scheduled = {run for one in declarations.schedules.values() for run in one.progress.running}
-        found = await self._keeper.call(lambda: {run: self._why_by_files(run, before_s) for run in runs})
+        scheduled = {run for entry in declarations.schedules.values() for run in entry.progress.running}
+        reasons = await self._keeper.call(lambda: {run: self._why_by_files(run, before_s) for run in runs})
         for run in runs:
-            if not found[run] and self._is_at_work(run):
-                found[run] = "its process is at work"
-            elif not found[run] and run in messages.runs:
-                found[run] = "a message of its agents, or to them, is pending"
-            elif not found[run] and run in messages.recipients and before_s is not None:
-                found[run] = "a failed message to one of its agents can still be retried"
-            elif not found[run] and run in scheduled and before_s is not None:
-                found[run] = "its schedule has not seen its end"
-        return {run: why for run, why in found.items() if why}
+            if not reasons[run] and self._is_at_work(run):
+                reasons[run] = "its process is at work"
+            elif not reasons[run] and run in messages.runs:
+                reasons[run] = "a message of its agents, or to them, is pending"
+            elif not reasons[run] and run in messages.recipients and before_s is not None:
+                reasons[run] = "a failed message to one of its agents can still be retried"
+            elif not reasons[run] and run in scheduled and before_s is not None:
+                reasons[run] = "its schedule has not seen its end"
+        return {run: why for run, why in reasons.items() if why}
 
     def _is_at_work(self, run: str) -> bool:
         return run in self._root.declarations.active or run in self._continuing or self._root.has_process(run)
@@ -164,21 +167,21 @@ class Remover:
         family = await self._keeper.call(self._family, run)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LEAVES_WITHIN_S):
-                for one in family:
-                    if await asyncio.to_thread(end_of, self._root.home, one) is not None:
-                        await self._has_left(one)
+                for member in family:
+                    if await asyncio.to_thread(end_of, self._root.home, member) is not None:
+                        await self._has_left(member)
         await self._keeper.file(family)
         if needed := await self.remove(family, None, by):
-            one, why = min(needed.items(), key=lambda found: (found[0] != run, found))
-            whose = f"run {run} cannot be removed" + ("" if one == run else f" with its run {one}")
-            raise UsageError(f"{whose}: {why}", hint=_cure(one, why))
+            member, why = min(needed.items(), key=lambda found: (found[0] != run, found))
+            whose = f"run {run} cannot be removed" + ("" if member == run else f" with its run {member}")
+            raise UsageError(f"{whose}: {why}", hint=_cure(member, why))
         return family
 
     def _family(self, run: str) -> list[str]:
-        found = [run]
-        for one in found:
-            found += [child for child in self._keeper.catalog.children(one) if child not in found]
-        return found
+        family = [run]
+        for parent in family:
+            family += [child for child in self._keeper.catalog.children(parent) if child not in family]
+        return family
 
     async def _has_left(self, run: str) -> None:
         while self._is_at_work(run) or await self._root.has_agents(run):  # noqa: ASYNC110 - other processes end them
@@ -203,7 +206,7 @@ class Remover:
     # Conversations
 
     async def remove_conversations(self, before_s: float, by: str) -> int:
-        """Remove the conversations that have been idle since then. Returns their number."""
+        """Remove the conversations that have been idle since `before_s`, and return their number."""
         count = 0
         while self._root.has_broker:
             async with self._lock:
@@ -216,7 +219,7 @@ class Remover:
                 count += await self._complete()
         return count
 
-    # The steps from 2 on
+    # Steps 2 to 6 of a removal
 
     async def complete(self) -> None:
         """Complete the removal that a crash or an error has interrupted, if there is one."""
@@ -224,7 +227,7 @@ class Remover:
             await self._complete()
 
     async def _complete(self) -> int:
-        """Returns the number of conversations that are gone."""
+        """Finish the journaled removal, if any, and return the number of conversations deleted."""
         root, removal = self._root, self._root.declarations.removal
         if removal is None:
             return 0
@@ -251,7 +254,7 @@ class Remover:
         return gone
 
     async def purge(self) -> None:
-        """Remove the bytes of all removals so far from the journals. Raises `DiskFull`, and then stays due."""
+        """Erase removed data from the journal files. On `DiskFull` the purge remains due."""
         self.is_purge_due = False
         try:
             await self._root.shard.purge()
@@ -272,10 +275,10 @@ class Remover:
         home, catalog = self._root.home, self._keeper.catalog
         store = ArtifactStore(home.artifacts)
         for run in runs:
-            _empty(home, run)  # First: the catalog needs room.
+            _empty(home, run)  # Free disk space first, because the catalog needs room to write.
             for lineage in (f"run-{run}", f"run-{run}.old"):
                 (stores.KILL.at(home) / "lineage" / lineage).unlink(missing_ok=True)
-        stores.RUN_INDEX.at(home).unlink(missing_ok=True)  # It has their errors and people.
+        stores.RUN_INDEX.at(home).unlink(missing_ok=True)  # The index contains the runs' errors and people.
         with catalog.changing_folder():
             for run in runs:
                 catalog.release(store.held_by(run) | store.dropped_by(run))
@@ -289,14 +292,16 @@ class Remover:
     # Agents that outlast their service or conversation
 
     async def forget_agents(self) -> None:
-        """Forget the agents of ended services, unless they are in memory or a message to them is pending; and those of
-        expired conversations that were in memory."""
+        """Delete the stored agents of ended services and expired conversations.
+
+        A service is skipped while its agents are in memory or a message to them is pending.
+        """
         root = self._root
         waiting = list(root.declarations.to_forget)
         if not waiting:
             return
-        marks = [one for one in waiting if not one.startswith("r-")]
-        services = [one for one in waiting if one not in marks and not self._is_at_work(one)]
+        marks = [name for name in waiting if not name.startswith("r-")]
+        services = [name for name in waiting if name not in marks and not self._is_at_work(name)]
         stopped = [run for run in services if not await root.has_agents(run)]
         messages = await used_by_messages(root) if stopped else InUse()
         pending = messages.runs | messages.recipients
@@ -305,21 +310,21 @@ class Remover:
         held = (await root.shard.forget(runs, marks))["held"] if runs or marks else []
         for run in runs:
             root.note("run.agents_forgotten", run, {})
-        if done := [one for one in (*free, *marks) if one not in held]:
+        if done := [name for name in (*free, *marks) if name not in held]:
             root.write(Kind.FORGOTTEN, _encode(done))
             self.is_purge_due = True
 
 
 def _is_over(home: Home, run: str) -> bool:
-    """Whether a service has left no task of `finally` that a person may want to retry, with the states of its agents."""
+    """Return whether a service has ended with no unfinished task. Retrying a `finally` task would need its agents' states."""
     view = end_of(home, run)
     return view is not None and all(
-        one["state"] in ("succeeded", "skipped") for one in view["tasks"].values()
+        task["state"] in ("succeeded", "skipped") for task in view["tasks"].values()
     )
 
 
 def _empty(home: Home, run: str) -> None:
-    """Delete all files of a run but its view, by which lists show it as ended until its folder goes."""
+    """Delete all of a run's files except its view, which keeps it listed as ended until its folder is removed."""
     with contextlib.suppress(FileNotFoundError):
         for path in sorted(folder(home, run).iterdir(), key=lambda path: path.name != SPEC_FILE):
             if path.is_dir() and not path.is_symlink():

@@ -1,4 +1,4 @@
-"""Applies the section `retention`: once an hour, more often for short times, and when `aip gc` asks."""
+"""Applies the `retention` settings: once an hour, more often for short retention times, and on `aip gc`."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ from .removal import Remover, Root
 BY = "aip:retention"
 EVERY_S = 3_600.0
 EVERY_S_MIN = 5.0
-SWEEPS_PER_PERIOD = 10  # Data stays a tenth of its time longer at most.
-NAMED_MAX = 1_000  # Runs in a report, of each list.
+SWEEPS_PER_PERIOD = 10  # So data outlasts its retention time by at most a tenth.
+NAMED_MAX = 1_000  # The most runs named in each list of a report.
 
 
 class Sweeper:
@@ -41,19 +41,19 @@ class Sweeper:
         self._lock = asyncio.Lock()
         self._artifacts_due_s = (
             math.inf
-        )  # By the monotonic clock: when those of the last removal are old enough.
+        )  # The monotonic time at which the last removal's artifacts are old enough to delete.
 
     async def every_s(self) -> float:
-        """The time between two sweeps."""
+        """Return the seconds between two sweeps."""
         times: list[float] = []
-        with suppress(AIPError):  # The sweep reports it.
+        with suppress(AIPError):  # The sweep itself reports invalid settings.
             times = [*(await asyncio.to_thread(load, self._root.home)).model_dump(exclude_none=True).values()]
         return max(EVERY_S_MIN, min([EVERY_S, *(days * DAY_S / SWEEPS_PER_PERIOD for days in times)]))
 
     async def sweep(
         self, by: str = BY, dry_run: bool = False, older_than_s: float | None = None
     ) -> SweepReport:
-        """Raises `SettingsInvalid`. `older_than_s` takes the place of the times for runs, conversations and code."""
+        """Remove expired data. `older_than_s` overrides the times for runs, conversations and code. Raises `SettingsInvalid`."""
         async with self._lock:
             wanted = await asyncio.to_thread(load, self._root.home)
             if older_than_s is not None:
@@ -81,24 +81,25 @@ class Sweeper:
             try:
                 if days is not None:
                     await step(now - days * DAY_S)
-            except (AIPError, OSError) as error:  # The other kinds may make the room that this one lacks.
+            # Go on: the other steps may free the disk space that this one lacked.
+            except (AIPError, OSError) as error:
                 report.problems[kind] = str(error)[:1_000]
         return report
 
     async def _runs(self, report: SweepReport, before_s: float, by: str, going: set[str]) -> None:
         last: Ended | None = None
         while due := await self._keeper.call(self._keeper.catalog.ended_before, before_s, last, BATCH_RUNS):
-            last, runs = due[-1], [one.run for one in due]
+            last, runs = due[-1], [ended.run for ended in due]
             if report.dry_run:
                 needed = await self._remover.needed(runs, before_s)
                 going.update(run for run in runs if run not in needed)
             else:
                 needed = await self._remover.remove(runs, before_s, by)
             report.kept.update(list(needed.items())[: NAMED_MAX - len(report.kept)])
-            gone = [one for one in due if one.run not in needed]
-            report.run_ids += [one.run for one in gone[: NAMED_MAX - len(report.run_ids)]]
+            gone = [ended for ended in due if ended.run not in needed]
+            report.run_ids += [ended.run for ended in gone[: NAMED_MAX - len(report.run_ids)]]
             report.runs.count += len(gone)
-            report.runs.size_bytes += sum(one.size_bytes for one in gone)
+            report.runs.size_bytes += sum(ended.size_bytes for ended in gone)
         if report.runs.count and not report.dry_run:
             self._artifacts_due_s = time.monotonic() + artifacts.GRACE_S
             await asyncio.to_thread(self._shorten_labels, by != BY)
@@ -138,8 +139,8 @@ class Sweeper:
     async def _artifacts(self, report: SweepReport, by: str, going: set[str]) -> None:
         root, now = self._root, self._root.clock()
         await self._keeper.catch_up()
-        asked = root.home, self._keeper.catalog, now, going if report.dry_run else None
-        gone = await self._keeper.call(artifacts.sweep_artifacts, *asked)
+        arguments = root.home, self._keeper.catalog, now, going if report.dry_run else None
+        gone = await self._keeper.call(artifacts.sweep_artifacts, *arguments)
         if by != BY and not report.dry_run:
             more = await asyncio.to_thread(ArtifactStore(root.home.artifacts).collect, now)
             gone = Collected(gone.objects + more.objects, gone.size_bytes + more.size_bytes)
@@ -164,7 +165,7 @@ class Sweeper:
                 await self._remover.purge()
 
     async def finish(self) -> None:
-        """Remove the bytes that removals have left: in journals, and in artifacts that were too young to delete."""
+        """Delete what removals left behind: bytes in the journals, and artifacts that were too recent to delete."""
         if self._lock.locked():  # The sweep or removal in progress purges at its end.
             return
         async with self._lock:

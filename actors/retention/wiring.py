@@ -1,4 +1,4 @@
-"""Retention in the orchestrator's process: its parts, its requests, and its loop."""
+"""Connects retention to the orchestrator's process: builds its components, handles its requests, and runs its loop."""
 
 from __future__ import annotations
 
@@ -37,8 +37,9 @@ from .removal import Remover, Root
 from .sweep import Sweeper
 
 LOOK_EVERY_S = 5.0
-FORGET_AFTER_S = 1.0  # The agents of a service have mostly stopped by then.
-FIRST_SWEEP_S = 60.0  # After a start, which has more urgent work. A laptop's platform may not last an hour.
+FORGET_AFTER_S = 1.0  # The delay after a service ends, by which its agents have usually stopped.
+# The delay before the first sweep. Startup work is more urgent, but a laptop's platform may not last an hour.
+FIRST_SWEEP_S = 60.0
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -55,7 +56,7 @@ class Retention:
         *,
         has_process: Callable[[str], bool],
     ) -> None:
-        """Made before the journal has the new orchestrator's term. It removes from `pools` and their `supervisors`."""
+        """Create this before the new orchestrator's term is journaled. It deletes entries from `pools` and `supervisors`."""
         home = process.site.home
         give_defaults_if_new(home, declarations)
         self._process = process
@@ -87,7 +88,8 @@ class Retention:
         self._may_remove = asyncio.Event()
         self._has_work = asyncio.Event()
         self._swept_s: float | None = None
-        self._problems: dict[str, str] = {}  # The last of each kind, which the audit log has.
+        # The last problem of each kind that was written to the audit log.
+        self._problems: dict[str, str] = {}
 
     def service_ended(self, run: str) -> None:
         """Have the shard forget the agents of a service, once they have stopped."""
@@ -96,7 +98,8 @@ class Retention:
 
     async def keep(self) -> None:
         await self._try("catalog", self.keeper.catch_up())
-        await self._seal()  # Before any removal: it would write the files of a removed run again.
+        # Encrypt before any removal, or the encryption could write a removed run's files again.
+        await self._seal()
         self._may_remove.set()
         started_s = time.monotonic()
         while True:
@@ -127,7 +130,7 @@ class Retention:
             self._report(kind, "")
 
     def _report(self, kind: str, problem: str) -> None:
-        """Enter a problem in the audit log, once for as long as it lasts."""
+        """Record a problem in the audit log, but only once while it persists."""
         if problem and problem != self._problems.get(kind):
             if kind == "artifacts":
                 self._root.note("artifacts.not_swept", self._process.name, {"error": problem})
@@ -136,7 +139,7 @@ class Retention:
         self._problems[kind] = problem
 
     async def _seal(self) -> None:
-        """Seal what lies open in a sealed home, from before its owner wanted that."""
+        """Encrypt the files that were written before encryption was turned on."""
         name = self._process.name
         try:
             if files := await asyncio.to_thread(seal_earlier_files, self._root.home):
@@ -149,7 +152,7 @@ class Retention:
     @handles(OrchestratorClient.gc)
     async def _gc(self, by: str, dry_run: bool = False, older_than_s: float | None = None) -> SweepReport:
         only_clients("remove data")
-        # A platform that was started for a dry run must not do a minute later what that has only shown.
+        # Postpone the first sweep: a platform started for a dry run must not really delete the data a minute later.
         self._swept_s = self._swept_s or time.monotonic()
         await self._prepare_removal()
         return await self._sweeper.sweep(by, dry_run, older_than_s)
@@ -179,7 +182,7 @@ class Retention:
                 agents = await CellClient(self._process.peers, cell).agents.once(run)
             except (NotSent, CellLost):
                 continue  # A cell that has ended has no agents.
-            if any(f"/{run}." in one["address"] for one in agents):
+            if any(f"/{run}." in agent["address"] for agent in agents):
                 return True
         return False
 
@@ -198,7 +201,7 @@ class Retention:
 
 
 def give_defaults_if_new(home: Home, declarations: Declarations) -> None:
-    """A home is new if no orchestrator has run in it, or in the one that it was restored from, and it has no runs or messages."""
+    """Write the default retention settings if the data directory is new: it has no orchestrator history, runs or messages."""
     has_messages = stores.has_messages(home)
     if not (declarations.term or has_messages or (home.runs.is_dir() and os.listdir(home.runs))):
         write_defaults(home)

@@ -1,1 +1,1 @@
-"""The orchestrator, the root of the tree of actors, and its parts."""
+"""The orchestrator, which is the root of the supervision tree, and its components."""

@@ -1,4 +1,4 @@
-"""The admission of runs, and their processes: from a submission through the queues to a start, a rest and an end."""
+"""Admits runs and manages their lifecycle: submission, queueing, start, passivation and end."""
 
 from __future__ import annotations
 
@@ -36,8 +36,9 @@ from .run_supervisors import RunSupervisors, journaled_bytes
 from .schedules import Schedules
 from .slot_markets import Money, SlotMarkets
 
-START_AGAIN_S = 1.0  # On a full disk.
-STARTED_WITHIN_S = 1.0  # A submission waits so long for a running host, so that its client need not poll.
+START_AGAIN_S = 1.0  # The delay before retrying a start that failed on a full disk.
+# How long a submission waits for its run to start on a running host, to spare the client polling.
+STARTED_WITHIN_S = 1.0
 NAMES_FREE_WITHIN_S = 20.0  # A service that has ended keeps its names for about a second.
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -55,7 +56,7 @@ class Runs:
     retention: Retention
     money: Money
     is_unpaid: bool  # Whether runs may have ended that have not paid for their slots.
-    admit: Callable[[], Awaitable[None]]  # Returns if new work may begin.
+    admit: Callable[[], Awaitable[None]]  # Returns when new work may begin.
     schedules: Schedules
     mark_used: Callable[[], None]
 
@@ -68,9 +69,9 @@ class Runs:
         # The second of two submissions under one key waits for the outcome of the first.
         self.accepting: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._home, self._active = home, self.declarations.active
-        self._waking: set[str] = set()  # Resting runs whose timer has fired, until they have started.
-        self._locked_down: set[str] = set()  # Active runs whose start an order has refused.
-        self._epoch = 0  # Of the kill orders, at the last look for lifts.
+        self._waking: set[str] = set()  # Passivated runs that were woken but have not started yet.
+        self._locked_down: set[str] = set()  # Active runs whose start a kill order refused.
+        self._epoch = 0  # The kill order epoch at the last check for revoked orders.
 
     async def keep(self) -> None:
         await self.queue.resume(list(self._active))
@@ -94,11 +95,11 @@ class Runs:
         return run
 
     async def wait_for_names(self, spec: RunSpec) -> None:
-        """Wait until an ended service of the same plan has given up its names. One that still serves is not waited for."""
+        """Wait until an ended service of the same plan has released its names. A service that still runs is not waited for."""
         if (service := service_pool(spec)) is None:
             return
         pools, earlier = self.pools, self.pools.run_of(service.spec)
-        with contextlib.suppress(TimeoutError):  # Then the names are refused as taken.
+        with contextlib.suppress(TimeoutError):  # After a timeout, the names are refused as taken.
             async with asyncio.timeout(NAMES_FREE_WITHIN_S):
                 has_ended = bool(earlier) and await self._has_ended(earlier)
                 while service.spec.pool in pools.ending or (  # noqa: ASYNC110 - rare, and short
@@ -107,7 +108,7 @@ class Runs:
                     await asyncio.sleep(LOOK_EVERY_S)
 
     async def _has_ended(self, run: str) -> bool:
-        """Whether clients see the run as ended. Its process shows that before it writes its last view."""
+        """Return whether clients see the run as ended. Its process reports that before it writes its final view."""
         if run in self._active:
             with contextlib.suppress(AIPError):
                 return (await RunClient(self.process.peers, run).short.within(STARTED_WITHIN_S)())[
@@ -120,11 +121,13 @@ class Runs:
 
     async def _accept(self, run: RunSpec, is_bound: bool) -> str:
         refuse_in_lockdown(
-            self.process.kill_check, f"run/{run.run}", *(PLAN + one for one in plans_of(run, run.plan))
+            self.process.kill_check, f"run/{run.run}", *(PLAN + name for name in plans_of(run, run.plan))
         )
-        if run.idempotency_key and (known := await self.retention.keeper.run_with_key(run.idempotency_key)):
+        if run.idempotency_key and (
+            existing := await self.retention.keeper.run_with_key(run.idempotency_key)
+        ):
             await self.durable()
-            return known
+            return existing
         await self.admit()
         await self.refuse_unplaceable(run)
         if (service := service_pool(run)) is not None:
@@ -148,7 +151,7 @@ class Runs:
     # Runs that continue
 
     def wake_due(self) -> None:
-        """Continue the resting runs whose timer has fired, or whose kill order was lifted."""
+        """Resume the passivated runs whose timer has fired, and the runs whose kill order was revoked."""
         if (epoch := self.process.kill_check.epoch()) != self._epoch:
             self._epoch, refused, self._locked_down = epoch, self._locked_down, set()
             for run in refused.intersection(self._active):
@@ -158,11 +161,11 @@ class Runs:
                     self.process.task(self._serve_again(pool.spec.run))
         due = {run for run, at in self.declarations.alarms.items() if at <= time.time()}
         for run in due - self._waking:
-            self._waking.add(run)  # The next look must not wake it again.
+            self._waking.add(run)  # The next check must not wake the run again.
             self.process.task(with_room(partial(self._revive, run)))
 
     async def _serve_again(self, run: str) -> None:
-        with contextlib.suppress(AIPError):  # Then its next call starts it.
+        with contextlib.suppress(AIPError):  # On failure, the service's next call starts it.
             last = await asyncio.to_thread(last_view, self._home, run)
             if last is not None and (last["state"], last.get("moved_by")) == ("paused", BY_KILL_ORDER):
                 await self.bring_back(run)
@@ -174,12 +177,12 @@ class Runs:
         last = await asyncio.to_thread(last_view, self._home, run)
         if last is not None and last["state"] in ENDED:
             raise NotFound(f"run {run} has ended: {last['state']}", hint="see `aip run list`")
-        self._waking.add(run)  # Others that need it wait for the same start.
+        self._waking.add(run)  # Concurrent callers wait for this same start.
         try:
             project = await asyncio.to_thread(lambda: ownership(self._home, run).project)
             await self._revive(run, "call", is_bound=bool(project))
         except (RunQueued, TimeoutError):
-            return  # It keeps its place in the queue, or goes on starting. The caller asks again.
+            return  # The run stays queued or keeps starting, and the caller retries.
         finally:
             self._waking.discard(run)
 
@@ -211,15 +214,17 @@ class Runs:
     async def _recode(self, spec: RunSpec, by: str) -> None:
         if (service := service_pool(spec)) is not None:
             await self.pools.declare_service(service)
-        known = await asyncio.to_thread(read_spec, self._home, spec.run)
+        stored = await asyncio.to_thread(read_spec, self._home, spec.run)
         await self.supervisors.stop(spec.run)
         self.pools.colocation.end(spec.run)
         await asyncio.gather(*self.pools.release_agents(spec.run))
         # The limit on money may have been raised since the run was submitted.
-        demand = msgspec.structs.replace(spec.demand, usd_micro=known.demand.usd_micro)
+        demand = msgspec.structs.replace(spec.demand, usd_micro=stored.demand.usd_micro)
         try:
             await self.quotas.accept(msgspec.structs.replace(spec, demand=demand), is_bound=False)
-            self.process.feed.note("run.recoded", spec.run, {"by": by, "from": known.types, "to": spec.types})
+            self.process.feed.note(
+                "run.recoded", spec.run, {"by": by, "from": stored.types, "to": spec.types}
+            )
         finally:
             if spec.run in self._active:
                 await self._start(spec.run)
@@ -230,14 +235,15 @@ class Runs:
         try:
             spec, journal_bytes = read_spec(self._home, run), journaled_bytes(self._home, run)
             plan = spec.plan or await asyncio.to_thread(plan_name, spec)
-            # Entered before the process of the run reads the fence.
+            # Record the run under its plan before the run's process reads the kill fence.
             for name in plans_of(spec, plan):
                 self.process.kill_check.record_spawn(PLAN + name, f"run/{run}")
             await self.pools.add_for(spec)
             if spec.updated_by and (service := service_pool(spec)) and self.pools.run_of(service.spec) == run:
-                # The last orchestrator may have ended before it did.
+                # The previous orchestrator may have died before it declared the updated service.
                 await self.pools.declare_service(service)
-            if spec.schedules or spec.updated_by:  # Not awaited: a schedule may be what starts this run.
+            # This is not awaited, because a schedule may be starting this run.
+            if spec.schedules or spec.updated_by:
                 self.process.task(with_room(partial(self.schedules.follow, run)))
             # The process of the run asks for the membership when it opens.
             self.process.task(self.pools.membership.publish_changes())
@@ -276,7 +282,7 @@ class Runs:
             for pool in self.pools.served_by(run):
                 task(with_room(partial(self.pools.end_service, pool)))
         elif state == "paused":
-            self._epoch = 0  # Its order may have been lifted while it left.
+            self._epoch = 0  # Check again: the kill order may have been revoked while the run was exiting.
         self.schedules.run_ended(run)
         self.pools.colocation.end(run)
         self.slot_markets.ended(run)

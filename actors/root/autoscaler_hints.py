@@ -1,19 +1,19 @@
-"""Hints for Ray's autoscaler: requests nodes for work that is about to come, before a cell waits for a slot.
+"""Asks Ray's autoscaler for nodes ahead of upcoming work, before a cell has to wait for a slot.
 
-A cell that waits for a slot is a demand that Ray sees. Only the orchestrator knows these:
+Ray sees the demand of a cell that waits for a slot. Only the orchestrator knows about these other demands:
 
     a plan whose replicas fill more cells than there are    its second cell is wanted only once the first one is full
     a pool whose cells are busy (`spreading.py`)            its next cell needs a node with a free processor
     the next run in the queue for slots (`run_queue.py`)   it has no cell before its turn; for a long queue, twice the current
                                                             slots are requested first
 
-A request names the slots that the cluster should have *in all*, as `request_resources` counts them, including used ones. Each
-run is requested for once: when there was room for it, or after `PATIENCE_S`, the request is withdrawn, and unused nodes end as
-idle nodes do.
+A request names the *total* number of slots that the cluster should have, including used ones, as `request_resources` counts
+them. Each run causes only one request. It is withdrawn once there is room for the run, or after `PATIENCE_S`, and unused nodes
+are then removed like any idle node.
 
-Ray keeps one request for a whole cluster, until the next one. So a request of an earlier orchestrator is found and withdrawn, a
-request of another program is left alone, and `aip down` withdraws ours if Ray continues. A request is met as a whole or not at
-all: one that exceeds the cluster's maximum has no effect.
+Ray keeps a single request per cluster until the next one replaces it. So a previous orchestrator's request is found and
+withdrawn, another program's request is left alone, and `aip down` withdraws ours if Ray keeps running. A request is met
+completely or not at all: one that exceeds the cluster's maximum has no effect.
 """
 
 from __future__ import annotations
@@ -28,23 +28,23 @@ from ..nodes.cluster import SLOTS
 from ..records.pool import Pool
 
 LOOK_EVERY_S = 1.0
-PATIENCE_S = 1_200.0  # As long as a cell waits for a machine.
-LINE = "line/"  # Prefix of requests for the whole queue, at a size of the cluster.
-# By then an autoscaler has begun if it can. Otherwise the next run is requested alone.
+PATIENCE_S = 1_200.0  # A request lasts as long as a cell would wait for a machine.
+LINE = "line/"  # The key prefix of a request for the whole run queue, made once per cluster size.
+# An autoscaler that can meet the queue's request starts within this time. After it, only the next run's slots are requested.
 LINE_PATIENCE_S = 30.0
-BUNDLE_SLOTS = 100  # Small enough for any node that takes agents,
-BUNDLES_MAX = 200  # and few enough, since the autoscaler packs them anew each time.
+BUNDLE_SLOTS = 100  # Bundles must be small enough to fit any node that hosts agents.
+BUNDLES_MAX = 200  # Bundles must be few, since the autoscaler repacks them on every round.
 
 
 class AutoscalerHints:
-    """Decides what to request. Pure."""
+    """Computes how many slots to request from Ray's autoscaler. Does no I/O."""
 
     def __init__(self) -> None:
         self._since: dict[str, float] = {}  # run -> when it was first short of room
         self._served: set[str] = set()
 
     def wanted(self, needs: Mapping[str, int], room: int, now: float) -> int:
-        """Slots in all; 0 for no request. `needs` has, by run, the slots that the cluster would need for it."""
+        """Return the total slots to request, or 0 for no request. `needs` maps each run to the total that it requires."""
         self._since = {run: self._since.get(run, now) for run in needs}
         self._served = {
             run
@@ -59,14 +59,14 @@ def _patience_s(run: str) -> float:
 
 
 def needs(pools: Iterable[Pool], cells_max: int, next_in_line: Mapping[str, int]) -> dict[str, int]:
-    """By run, the slots that the cluster would need in all."""
+    """Return, for each run, the total number of slots that the cluster would need."""
     # Other pools need no slots, or slots of another kind.
     apart = [pool for pool in pools if not pool.spec.at_control and not pool.spec.node]
-    # Colocated pools request a node for all of them.
+    # Colocated pools request their shared node separately.
     coming = {pool.spec.pool: 0 if pool.spec.together else pool.coming(cells_max) for pool in apart}
     in_all = sum(sum(map(pool.slots, pool.wanted)) + coming[pool.spec.pool] * pool.density for pool in apart)
-    found = {run: in_all for pool in apart if coming[pool.spec.pool] for run in pool.expected}
-    return {**found, **next_in_line}
+    by_run = {run: in_all for pool in apart if coming[pool.spec.pool] for run in pool.expected}
+    return {**by_run, **next_in_line}
 
 
 def bundles(slots: int) -> list[dict[str, int]]:
@@ -86,27 +86,27 @@ class AutoscalerRequests:
         self._ahead = AutoscalerHints()
 
     async def keep(self) -> None:
-        asked: int | None = None  # Unknown at first: an earlier orchestrator may have a request.
-        is_told = False
+        requested: int | None = None  # Unknown at first: an earlier orchestrator may have a request.
+        is_reported = False
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
             wanted = self._ahead.wanted(self._needs(), self._room(), time.monotonic())
-            if wanted == asked:
+            if wanted == requested:
                 continue
             try:
                 is_ours = await asyncio.to_thread(request, wanted)
-            except Exception as error:  # noqa: BLE001 - whatever Ray fails with: the next look asks again
-                if not is_told:
+            except Exception as error:  # noqa: BLE001 - Ray may raise anything; the next round retries
+                if not is_reported:
                     self._note("node.not_asked", "ray", {"slots": wanted, "error": str(error)[:500]})
-                is_told = True
+                is_reported = True
                 continue
-            if is_ours and (wanted or asked):
+            if is_ours and (wanted or requested):
                 self._note("node.asked", "ray", {"slots": wanted})
-            asked, is_told = wanted, False
+            requested, is_reported = wanted, False
 
 
 def request(slots: int) -> bool:
-    """Request this many slots in all; 0 withdraws the request. False if another program has a request."""
+    """Request this total number of slots, or withdraw the request with 0. Return False if another program has a request."""
     from ray.autoscaler.sdk import request_resources
 
     standing = _standing()
@@ -118,19 +118,19 @@ def request(slots: int) -> bool:
 
 
 def _standing() -> list[Mapping[str, Any]]:
-    """The bundles of the cluster's one request, which the two versions of the autoscaler keep in different places."""
+    """Return the bundles of the cluster's current request, which autoscaler v1 and v2 store in different places."""
     from ray._private.ray_constants import AUTOSCALER_RESOURCE_REQUEST_CHANNEL
     from ray.autoscaler.v2.sdk import get_cluster_resource_state
     from ray.autoscaler.v2.utils import is_autoscaler_v2
     from ray.experimental.internal_kv import _internal_kv_get, internal_kv_get_gcs_client
 
     if not is_autoscaler_v2():
-        found: list[Mapping[str, Any]] = json.loads(
+        stored: list[Mapping[str, Any]] = json.loads(
             _internal_kv_get(AUTOSCALER_RESOURCE_REQUEST_CHANNEL) or b"[]"
         )
-        return found
+        return stored
     state = get_cluster_resource_state(internal_kv_get_gcs_client())
     requests = [
-        one for constraint in state.cluster_resource_constraints for one in constraint.resource_requests
+        entry for constraint in state.cluster_resource_constraints for entry in constraint.resource_requests
     ]
-    return [dict(one.request.resources_bundle) for one in requests]
+    return [dict(entry.request.resources_bundle) for entry in requests]

@@ -3,7 +3,7 @@
 Future nodes are those that an autoscaler may start, by its configuration file. If that is unknown (on Kubernetes only the
 operator knows it, and listed hosts may still be starting), no run is refused, and its cells wait.
 
-Runs with ordinary agents are never refused: a node can be added at any time, and most clusters begin without one.
+A run is never refused for lack of ordinary nodes: a node can be added at any time, and most clusters begin without one.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from .colocation import room, slots_of_cell
 
 BOOTSTRAP = "~/ray_bootstrap_config.yaml"  # The autoscaler's configuration on a head that `ray up` started.
 
-NodeCapacity = Sequence[Mapping[str, float]]  # By node, or type of node, all its resources.
+NodeCapacity = Sequence[Mapping[str, float]]  # The total resources of each node or node type.
 
 
 class NoSuchNode(Unavailable):
@@ -51,17 +51,17 @@ def refuse_unplaceable(run: RunSpec, offers: NodeCapacity | None, density: int) 
     if offers is None:
         return
     for request in slot_requests(run, density):
-        most = int(max((offer.get(slots_of(request.kind), 0) for offer in offers), default=0))
-        if request.slots <= most or not (most or request.kind):
+        largest = int(max((offer.get(slots_of(request.kind), 0) for offer in offers), default=0))
+        if request.slots <= largest or not (largest or request.kind):
             continue
-        if not most:
+        if not largest:
             offer = f"--resources='{{\"{slots_of(request.kind)}\": {request.slots}}}'"
             raise NoSuchNode(
                 f"{request.agents}: there is no node of the kind {request.kind} in this cluster, and none can come",
                 hint=f"start one with `ray start {offer}`, see docs/operate/cluster.md; or leave `node` out",
             )
         raise NoSuchNode(
-            f"{request.agents}: they want {request.slots} slots on one node, and the largest has {most}",
+            f"{request.agents}: they want {request.slots} slots on one node, and the largest has {largest}",
             hint="lower their `density`" + (", or leave `together` out" if request.together else ""),
         )
 
@@ -81,31 +81,31 @@ def slot_requests(run: RunSpec, density: int) -> Iterator[SlotRequest]:
 
 
 def node_capacity(home: Home, living: Iterable[Mapping[str, Any]]) -> NodeCapacity | None:
-    """Resources of the running nodes and of those that can be added; None if that is unknown."""
-    here = [node["Resources"] for node in living]
+    """Return the resources of the running nodes and of those that can be added, or None if the latter are unknown."""
+    running = [node["Resources"] for node in living]
     configuration = _configuration(home)
-    coming = None if configuration is None else to_come(configuration, len(here))
-    return None if coming is None else [*here, *coming]
+    coming = None if configuration is None else to_come(configuration, len(running))
+    return None if coming is None else [*running, *coming]
 
 
 def slots_in_reach(home: Home, living: Iterable[Mapping[str, Any]], kind: str) -> int:
-    """The slots of a kind on the running nodes, or on all that the autoscaler may start, where it is known and they are more."""
-    slots, found = slots_of(kind), _configuration(home) or {}
-    most = found.get("max_workers", 0)
-    types = found.get("available_node_types", {}).values()
+    """Return a kind's slots on the running nodes, or the autoscaler's known maximum if that is larger."""
+    slots, config = slots_of(kind), _configuration(home) or {}
+    most = config.get("max_workers", 0)
+    types = config.get("available_node_types", {}).values()
     coming = sum(
-        min(one.get("max_workers", most), most) * one.get("resources", {}).get(slots, 0) for one in types
+        min(spec.get("max_workers", most), most) * spec.get("resources", {}).get(slots, 0) for spec in types
     )
     return int(max(sum(node["Resources"].get(slots, 0) for node in living), coming))
 
 
 def to_come(configuration: Mapping[str, Any], living: int) -> NodeCapacity | None:
-    """Resources that an autoscaler's configuration allows for; none without an autoscaler."""
+    """Return the resources of the node types that an autoscaler may add, or None while listed hosts may still be starting."""
     hosts = configuration.get("provider", {}).get("worker_ips")
     if hosts is not None:
         return None if living <= len(hosts) else []  # One running node is the head.
     types = configuration.get("available_node_types", {}).values()
-    return [one.get("resources", {}) for one in types if one.get("max_workers", 1)]
+    return [spec.get("resources", {}) for spec in types if spec.get("max_workers", 1)]
 
 
 def _configuration(home: Home) -> Mapping[str, Any] | None:
@@ -117,7 +117,7 @@ def _configuration(home: Home) -> Mapping[str, Any] | None:
     else:
         path = Path(BOOTSTRAP).expanduser()
     try:
-        found: Mapping[str, Any] = yaml.safe_load(path.read_text())
+        config: Mapping[str, Any] = yaml.safe_load(path.read_text())
     except FileNotFoundError:
         return {}
-    return found
+    return config

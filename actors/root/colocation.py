@@ -7,13 +7,13 @@ Pools that belong together have the same *group* name. The node of a cell is cho
     none is running, runs were active since      on their last node, while it exists
     otherwise                                    on a node with room for the whole group, preferably the last one
 
-So a lost node costs the group its place once: the first cell to start finds the next node, and the others follow.
+So a group moves only once when its node is lost: the first cell to start finds the new node, and the others follow.
 
-Ray finds the node by a placement group with one bundle of the whole size. If no node has the room, that is a demand which the
-autoscaler sees. The bundle is returned at once, since cells reserve their own room. If other work takes it in between, a cell
-waits for it on that node.
+Ray finds the node through a placement group with a single bundle as large as the whole group. If no node has room, the
+autoscaler sees that demand. The bundle is released at once, since cells reserve their own resources. If other work takes the
+room in between, a cell waits for it on that node.
 
-The last node of a group is journaled, for runs that rest: the files of their agents are on its disk.
+A group's last node is journaled for passivated runs, because their agents' files are on that node's disk.
 """
 
 from __future__ import annotations
@@ -31,42 +31,42 @@ from ..nodes.cluster import ClusterNodes, slots_of
 from ..records.pool import Pool, PoolSpec
 from ..records.run_spec import PoolUse
 
-RESERVATION = "aip-together:"  # Names of placement groups begin so.
+RESERVATION = "aip-together:"  # The name prefix of our placement groups.
 LOOK_EVERY_S = 0.1
 
 
 def slots_of_cell(use: PoolUse, density: int) -> int:
-    """Slots of one cell. `density` is for pools without their own."""
+    """Return the slots that one cell of the pool takes. `density` applies if the pool sets none."""
     return 1 if use.dedicated else use.spec.density or density
 
 
 def room(uses: Iterable[PoolUse], density: int) -> dict[str, float]:
-    """Ray's resources for the cells with which a run begins. `density` is for pools without their own."""
-    found: defaultdict[str, float] = defaultdict(float)
+    """Return the Ray resources for the cells that a run starts with. `density` applies to pools that set none."""
+    totals: defaultdict[str, float] = defaultdict(float)
     for use in uses:
         spec = use.spec
         cells = len(use.dedicated) or max(1, -(-len(use.warm) // (spec.density or density)))
-        found[slots_of(spec.node)] += cells * slots_of_cell(use, density)
-        found["CPU"] += cells * spec.cpu
-        found["memory"] += cells * spec.memory_bytes
-    return {resource: amount for resource, amount in found.items() if amount}
+        totals[slots_of(spec.node)] += cells * slots_of_cell(use, density)
+        totals["CPU"] += cells * spec.cpu
+        totals["memory"] += cells * spec.memory_bytes
+    return {resource: amount for resource, amount in totals.items() if amount}
 
 
 def place(
     nodes: Collection[str], last: str, is_kept: bool, living: Mapping[str, Mapping[str, Any]]
 ) -> str | None:
-    """The node of a new cell; None if one has to be found."""
-    there = [node for node in sorted(nodes) if node in living]
-    if there:
-        return there[0]
+    """Return the node for a group's new cell, or None if a node has to be found first."""
+    running = [node for node in sorted(nodes) if node in living]
+    if running:
+        return running[0]
     return last if is_kept and last in living else None
 
 
 def only(living: Mapping[str, Mapping[str, Any]], wanted: Mapping[str, float]) -> str | None:
-    """The platform's only node, if it can take the group."""
+    """Return the platform's node if there is only one and the group fits on it, otherwise None."""
     (node, *others) = living
-    has = living[node]["Resources"]
-    fits = all(has.get(resource, 0) >= amount for resource, amount in wanted.items())
+    offered = living[node]["Resources"]
+    fits = all(offered.get(resource, 0) >= amount for resource, amount in wanted.items())
     return node if fits and not others else None
 
 
@@ -81,14 +81,14 @@ class Colocation:
         self._cluster = cluster
         self._pools = pools
         self._moved = moved
-        self._density = density  # Of pools that do not say.
+        self._density = density  # The default for pools that set no density.
         self.last: dict[str, str] = {}  # Group -> its last node.
         self._runs: dict[str, dict[str, dict[str, float]]] = {}  # Group -> active run -> its resources.
         self._kept: set[str] = set()  # Groups that had active runs ever since their node was chosen.
         self._asking: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     def begin(self, run: str, uses: Iterable[PoolUse]) -> None:
-        """Note the pools of a run that starts."""
+        """Record the resources that a starting run needs in each group."""
         groups: defaultdict[str, list[PoolUse]] = defaultdict(list)
         for use in uses:
             groups[use.spec.together].append(use)
@@ -96,7 +96,7 @@ class Colocation:
             self._runs.setdefault(group, {})[run] = room(groups[group], self._density)
 
     def end(self, run: str) -> None:
-        """Forget a run that is over or rests."""
+        """Forget a run that has ended or is passivated."""
         for group in [group for group, runs in self._runs.items() if run in runs]:
             del self._runs[group][run]
             if not self._runs[group]:
@@ -104,7 +104,7 @@ class Colocation:
                 self._kept.discard(group)
 
     async def where(self, spec: PoolSpec) -> Mapping[str, Any]:
-        """Ray's options for a cell that starts now."""
+        """Choose the node for a cell that is starting, and return the Ray options that place it there."""
         group = spec.together
         async with self._asking[group]:
             living = await self._cluster.now()
@@ -114,7 +114,7 @@ class Colocation:
                 node = await self._find(spec)
                 living = await self._cluster.now()
             if node not in living:
-                raise PlatformUnavailable(f"{node} was lost before anybody was there")
+                raise PlatformUnavailable(f"{node} was lost before a cell could start on it")
             if node != last:
                 self.last[group] = node
                 self._moved(group, node)
@@ -144,9 +144,9 @@ class Colocation:
         )
         try:
             while any(pool.wanted for pool in self._of(group)):
-                found = await asyncio.to_thread(placement_group_table, bundle)
-                if found["state"] == "CREATED":
-                    return self._cluster.name(found["bundles_to_node_id"][0])
+                entry = await asyncio.to_thread(placement_group_table, bundle)
+                if entry["state"] == "CREATED":
+                    return self._cluster.name(entry["bundles_to_node_id"][0])
                 await asyncio.sleep(LOOK_EVERY_S)
         finally:
             remove_placement_group(bundle)
@@ -154,9 +154,9 @@ class Colocation:
 
 
 def remove_reservations() -> None:
-    """Remove reservations of an orchestrator that ended while it waited for one."""
+    """Remove the placement groups that a previous orchestrator was waiting for when it died."""
     from ray.util.placement_group import get_placement_group, placement_group_table, remove_placement_group
 
-    for found in placement_group_table().values():
-        if found["name"].startswith(RESERVATION) and found["state"] != "REMOVED":
-            remove_placement_group(get_placement_group(found["name"]))
+    for entry in placement_group_table().values():
+        if entry["name"].startswith(RESERVATION) and entry["state"] != "REMOVED":
+            remove_placement_group(get_placement_group(entry["name"]))

@@ -1,10 +1,10 @@
 """The platform's ledger in the orchestrator (`aip/orchestration/platform_ledger.py`; semantics R4, X1).
 
-A change is in the journal before it is answered, so it survives `kill -9` of any process. A hold whose process is gone is not
-waited for, and is charged in full after two sweeps. Holds of cells wait here in their order; a proxy asks again.
+A change is journaled before it is acknowledged, so it survives `kill -9` of any process. A hold whose process is gone is not
+waited for, and is charged in full after two sweeps. Holds from cells queue here in arrival order; a proxy retries instead.
 
-Calls through the gateway belong to no run. Their money is held here, against what the project's runs leave of its quota. Their
-leases and parts (`ctx.split`) have a `RunLedger` without limits, in memory.
+Calls through the gateway belong to no run. Their money is held here, against the part of the project's quota that its runs
+leave. Their leases and budget parts (`ctx.split`) are kept in an in-memory `RunLedger` without limits.
 """
 
 from __future__ import annotations
@@ -54,8 +54,8 @@ from ..runs.budget import PARTS_KEPT_MAX, RunLedger
 from ..runs.hold_queue import HoldQueue
 from .rule_memory import RuleMemoryKeeper
 
-SWEEP_EVERY_S = 60.0  # By then a living process is known to a restarted orchestrator.
-HELD_S_MAX = DAY_S  # Longer than any call: the settlement was lost.
+SWEEP_EVERY_S = 60.0  # Within this time, a restarted orchestrator knows every running process.
+HELD_S_MAX = DAY_S  # No call takes this long, so an older hold has lost its settlement.
 
 Note = Callable[[str, str, dict[str, Any]], None]
 
@@ -73,7 +73,7 @@ class Quotas(Protocol):
 
 
 class LedgerKeeper:
-    """`is_there` tells whether a cell or client is running. The journal is opened by its first use."""
+    """Keeps the platform's ledger, opening its journal on first use. `is_there` checks whether a cell or client is running."""
 
     def __init__(
         self,
@@ -87,7 +87,7 @@ class LedgerKeeper:
         self._home, self._term, self._quotas, self._is_there = home, term, quotas, is_there
         self.clock: Callable[[], float] = time.time
         self.queue = HoldQueue(self)
-        self._calls: dict[str, RunLedger] = {}  # By tenant.
+        self._calls: dict[str, RunLedger] = {}  # The ledgers of gateway calls, by tenant.
         self._orphans: set[str] = set()
         self.rules = RuleMemoryKeeper(home, time.time)
 
@@ -107,7 +107,7 @@ class LedgerKeeper:
             await self._journal.close()
 
     def _log_sums(self) -> None:
-        """Note the sums that have grown in the audit log, from which a restored platform can count them again."""
+        """Write the sums that have increased to the audit log, from which a restored platform can recover them."""
         rows = self.state.take_grown()
         for start in range(0, len(rows), ROWS_MAX):
             self._note("budget.sums", "ledger", {"rows": rows[start : start + ROWS_MAX]})
@@ -129,7 +129,7 @@ class LedgerKeeper:
     def _reserve(self, hold: Hold) -> ErrorRecord | None:
         check_amounts(hold.amounts)
         now, payer = self.clock(), hold.account.payer
-        if hold.name in self.state.holds:  # The answer was lost.
+        if hold.name in self.state.holds:  # This is a retry after a lost reply.
             return None
         left = self._quotas.left_for_calls(_tenant_of(payer), now) if payer else AMOUNT_MAX
         if (refusal := self.state.refusal(hold, now, left)) is not None:
@@ -139,24 +139,26 @@ class LedgerKeeper:
         return None
 
     def _final(self, hold: Hold, refusal: ErrorRecord) -> ErrorRecord:
-        """Enter a refusal for the operator, or put it in the words of the quota if that is its cause."""
-        said, tenant, now = refusal.details, _tenant_of(hold.account.payer), self.clock()
-        if "budget" in said and not _is_probe(hold.amounts):
-            self._write(Refused(hold, said["budget"]), now)
-        elif hold.account.payer and said.get("account") == project_account(tenant):
+        """Finalise a refusal: journal it for the operator if a budget caused it, or turn it into a quota error if the quota
+        did.
+        """
+        details, tenant, now = refusal.details, _tenant_of(hold.account.payer), self.clock()
+        if "budget" in details and not _is_probe(hold.amounts):
+            self._write(Refused(hold, details["budget"]), now)
+        elif hold.account.payer and details.get("account") == project_account(tenant):
             quota, of_runs = self._quotas.money(tenant, now)
-            used = of_runs + said["spent"] + said["reserved"]
-            return to_record(exceeded(tenant or DEFAULT, "usd_a_day", quota, used, said["wanted"]))
+            used = of_runs + details["spent"] + details["reserved"]
+            return to_record(exceeded(tenant or DEFAULT, "usd_a_day", quota, used, details["wanted"]))
         return refusal
 
     def _holders(self, hold: Hold, account: str, unit: str) -> Iterator[tuple[str, int]]:
-        """The holds of living processes that fill a limit of this one."""
+        """Yield the holds of running processes that count against the limit that `hold` exceeds."""
         for meter in core.meters(hold.account, hold.person, self.clock()):
             if meter.unit == unit and account in (meter.name, meter.account.name):
-                found = reversed(self.state.holders(meter).items())
-                yield from (one for one in found if self._is_there(cell_of(one[0])))
+                holders = reversed(self.state.holders(meter).items())
+                yield from (held for held in holders if self._is_there(cell_of(held[0])))
 
-    # The `Room` of its queue
+    # The `Room` interface, for the hold queue
 
     def has(self, name: str) -> bool:
         return name in self.state.holds
@@ -234,7 +236,7 @@ class LedgerKeeper:
             self.clock(),
         )
         left = self._quotas.left_for_calls(tenant, now) - sum(self.state.of_calls(account, now))
-        granted.left[USD] = max(0, min(left, granted.left.get(USD, left)))  # For policies.
+        granted.left[USD] = max(0, min(left, granted.left.get(USD, left)))  # Policies read this amount.
         return granted
 
     @handles(PayerClient.settle)
@@ -249,17 +251,17 @@ class LedgerKeeper:
 
     @handles(PayerClient.holds)
     async def _holds(self, changes: list[Reserve | Release], /) -> list[ErrorRecord | None]:
-        def change(one: Reserve | Release) -> ErrorRecord | None:
+        def change(entry: Reserve | Release) -> ErrorRecord | None:
             try:
-                calls = self._calls_of(one.account, cell_of(one.name))
-                if isinstance(one, Reserve):
-                    return calls.queue.ask(one)
-                calls.unhold(one.name, one.account, one.spent)
+                calls = self._calls_of(entry.account, cell_of(entry.name))
+                if isinstance(entry, Reserve):
+                    return calls.queue.ask(entry)
+                calls.unhold(entry.name, entry.account, entry.spent)
             except AIPError as error:
                 return to_record(error)
             return None
 
-        return [change(one) for one in changes]
+        return [change(entry) for entry in changes]
 
     @handles(PayerClient.decided_holds)
     async def _decided_holds(self, account: str, holder: str) -> list[str]:
@@ -276,7 +278,9 @@ class LedgerKeeper:
         _check_client()
         holds = self.state.holds
         charged = [
-            holds[one.name][0].account for one in changes if isinstance(one, Settle) and one.name in holds
+            holds[entry.name][0].account
+            for entry in changes
+            if isinstance(entry, Settle) and entry.name in holds
         ]
         answers = [await self._of_proxy(change) for change in changes]
         return Changed(answers, {account.name: self.state.left(account) for account in charged})
@@ -291,10 +295,10 @@ class LedgerKeeper:
                 if change.account.payer:
                     await self._quotas.usage(_tenant_of(change.account.payer))
                 if (refusal := self._reserve(change)) is not None:
-                    said, final = refusal.details, self._final(change, refusal)
-                    missing = said["spent"] + said["reserved"] + said["wanted"] - said["limit"]
+                    details, final = refusal.details, self._final(change, refusal)
+                    missing = details["spent"] + details["reserved"] + details["wanted"] - details["limit"]
                     returning = sum(
-                        amount for _, amount in self._holders(change, said["account"], said["unit"])
+                        amount for _, amount in self._holders(change, details["account"], details["unit"])
                     )
                     return msgspec.structs.replace(
                         final, details={**final.details, WAITS: missing <= returning}
@@ -314,11 +318,11 @@ class LedgerKeeper:
 
     def measures(self) -> Iterator[Measure]:
         with suppress(AIPError):  # Each call that costs reports a damaged journal.
-            states = [(one["state"], one["people"]) for one in self.budgets()]
+            states = [(budget["state"], budget["people"]) for budget in self.budgets()]
             for state in ("low", "spent"):
                 yield Measure("aip_budgets", states.count((state, None)), state)
                 yield Measure(
-                    "aip_person_budgets", sum(people or 0 for its, people in states if its == state), state
+                    "aip_person_budgets", sum(people or 0 for kind, people in states if kind == state), state
                 )
 
     @handles(OrchestratorClient.erase_spender)
@@ -340,7 +344,7 @@ class LedgerKeeper:
     async def keep(self) -> None:
         while True:
             await asyncio.sleep(SWEEP_EVERY_S)
-            with suppress(AIPError):  # A full disk: the next sweep finds the same.
+            with suppress(AIPError):  # On a full disk, the next sweep retries.
                 if self._is_used:
                     self.sweep(self.clock())
                     self._log_sums()
@@ -360,14 +364,14 @@ class LedgerKeeper:
                     )
                     self._write(Used(f"{name}+1", tenant, None, charge, hold.account.run), now)
         self._orphans = orphans
-        for account in [one for one in state.accounts.values() if 0 < one.kept_until_s < now]:
+        for account in [account for account in state.accounts.values() if 0 < account.kept_until_s < now]:
             self._write(Forget(account.name), now)
         for run in [*state.runs]:
             self.run_left(run)
 
 
 def _is_probe(amounts: Amounts) -> bool:
-    """Whether a hold only asks if money is limited (`money_limit`)."""
+    """Return whether a hold is only a probe that checks for a money limit (`money_limit`)."""
     return amounts == {USD: UNPRICED_USD_MICRO}
 
 
@@ -382,7 +386,7 @@ def _tenant_of(account: str) -> str:
 
 
 def _check_cell(holder: str, tenant: str | None = None) -> None:
-    """Only a project's own cells spend its money, each under its own name."""
+    """Raise `SenderNotAllowed` unless the caller is `holder` and, if `tenant` is given, a cell of that project."""
     peer = PEER.get()
     if peer is not None and (
         str(peer) != holder or tenant not in (None, project_of_pool(pool_of(peer.name)))

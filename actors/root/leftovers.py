@@ -1,11 +1,11 @@
-"""Removes what ended processes leave on the control node: health pages, sockets, and holes in the orchestrator's heap.
+"""Cleans up after exited processes on the control node: health pages, sockets, and free gaps in the orchestrator's heap.
 
-A process removes its page and socket when it leaves in good order, and a successor takes over those of its name. Most names
-never come again, so without this each killed process would stay in every report of its node as a silent one.
+A process removes its page and socket on a clean exit, and a successor with the same name takes them over. But most names are
+never reused, so without this cleanup each killed process would appear as unresponsive in every report of its node.
 
-Ray never frees its record of an actor in the process that has started it (`HandleActorStateNotification` in its
+Ray never frees its record of an actor in the process that started it (`HandleActorStateNotification` in its
 `actor_manager.cc`). These small records lie between large freed blocks, which the C library does not return by itself. Only a
-restart frees the records, so the orchestrator makes one at `limits.ended_processes_max`.
+restart frees the records, so the orchestrator restarts itself at `limits.ended_processes_max`.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ async def keep_removing(
     while True:
         await asyncio.sleep(EVERY_S)
         await asyncio.to_thread(release_free_memory)
-        with contextlib.suppress(OSError):  # It is tried again.
-            remove_leftovers(health, socket, {name for one in supervisors() for name in one.names})
+        with contextlib.suppress(OSError):  # The next round retries.
+            remove_leftovers(health, socket, {name for branch in supervisors() for name in branch.names})
 
 
 def remove_leftovers(health: Path, socket: Callable[[str], Path], supervised: Collection[str]) -> None:
-    """Call it on the supervisors' event loop: then no successor starts between the check and the removal."""
+    """Delete dead processes' pages and sockets. Call this on the supervisors' loop, so that no successor starts meanwhile."""
     for page in read_all(health):
         if page.name.startswith(PASSING) and page.name not in supervised and not psutil.pid_exists(page.pid):
             socket(page.name).unlink(missing_ok=True)

@@ -1,4 +1,4 @@
-"""The orchestrator's side of memberships (`records/membership.py`): it makes them, and pushes them to all processes."""
+"""The orchestrator's side of memberships (`records/membership.py`): builds them, and pushes them to all processes."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class ClientLease(NamedTuple):
-    """A client that is connected: until when, unless it renews that, and how many agents it hosts."""
+    """A connected client's lease: when it expires unless renewed, and how many agents the client hosts."""
 
     until: float
     agents: int
 
 
 class MembershipPublisher:
-    """The orchestrator's side: makes memberships, and pushes them to all cells, active runs and clients."""
+    """Builds memberships, and pushes them to all cells, active runs and clients."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class MembershipPublisher:
         self._peers = peers
         self._pools = pools
         self._predecessors = predecessors
-        self.run_processes: set[str] = set()  # Hosts, and the processes of single runs.
+        self.run_processes: set[str] = set()  # The names of run hosts and of dedicated run processes.
         self._published: Membership | None = None
         self.clients: dict[str, ClientLease] = {}
 
@@ -62,8 +62,8 @@ class MembershipPublisher:
     @handles(OrchestratorClient.membership)
     async def newest(self) -> Membership:
         await self.is_complete.wait()
-        made = membership(self.epoch, self._pools, self._predecessors)
-        return msgspec.structs.replace(made, is_closed=self.is_closed)
+        current = membership(self.epoch, self._pools, self._predecessors)
+        return msgspec.structs.replace(current, is_closed=self.is_closed)
 
     async def join(self, name: str, agents: int = 0) -> bytes:
         self.clients[name] = ClientLease(time.monotonic() + CLIENT_LEASE_S, agents)
@@ -74,9 +74,9 @@ class MembershipPublisher:
         return self.epoch
 
     def adopt_clients(self) -> None:
-        """Give a lease to the clients of the last orchestrator, found by their sockets.
+        """Give a lease to the previous orchestrator's clients, which are found by their sockets.
 
-        Until its next renewal a client would hear of no change, and refuse the answers of a cell that has restarted.
+        Otherwise a client would get no updates until its next renewal, and would reject replies from a restarted cell.
         """
         for name in self._peers.clients():
             self.clients.setdefault(name, ClientLease(time.monotonic() + CLIENT_LEASE_S, 0))
@@ -118,7 +118,7 @@ class MembershipPublisher:
 def membership(
     epoch: int, pools: Mapping[str, Pool], predecessors: Mapping[str, tuple[str, ...]]
 ) -> Membership:
-    """The membership of these pools. Dedicated cells form a pool of their own, so that only pinned agents are placed there."""
+    """Build the membership of these pools. Dedicated cells get a separate pool, so that only pinned agents are placed there."""
     members: dict[str, tuple[CellRecord, ...]] = {}
     local: dict[str, dict[str, str]] = {}
     for name, pool in pools.items():

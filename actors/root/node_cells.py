@@ -1,13 +1,13 @@
 """Node cells: models and remote tool servers on the nodes of their callers, so that no prompt crosses the control node.
 
-Such an agent has no state. It keeps its one address, and has an activation on each node: a cell's calls go to the node cell of
-its own node (`Membership.local`), and all others to the control node. So kill orders, policies and records see one agent.
-A node cell runs only AIP's code, takes no slots, and ends after the last cell of agents on its node.
+Such an agent is stateless. It keeps a single address, but has an activation on each node: a cell's calls go to the node cell on
+its own node (`Membership.local`), and all other calls go to the control node. So kill orders, policies and records see one
+agent. A node cell runs only AIP's code, takes no slots, and ends after the last agent cell on its node.
 
-These stay on the control node, unless `calls_from: caller` is written or the node is the same host:
-a loopback address, cloud credentials, and an address for which the control node has a proxy or its own certificates.
-A tool server that opens sessions stays too, unless `calls_from: caller` is written.
-Tool servers that are programs, or have `effects`, a `login` or `sampling`, always stay. Nodes of a kind get no node cells.
+An agent stays on the control node if it uses a loopback address, cloud credentials, or an address for which the control node
+has a proxy or its own certificates, unless it sets `calls_from: caller` or the node is on the same host. A tool server that
+opens sessions stays too, unless it sets `calls_from: caller`. Tool servers that are programs, or have `effects`, a `login` or
+`sampling`, always stay. Nodes of a special kind get no node cells.
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ from ..nodes.cluster import is_ordinary
 from ..records.pool import Pool, PoolSpec
 
 STARTED_WITHIN_S = (
-    20.0  # Calls wait this long for a node cell. Then they go through the control node until it is there.
+    20.0  # Calls wait this long for a node cell to start, then use the control node until it has.
 )
 Nodes = Mapping[str, Mapping[str, Any]]
 
 
 def portable_types(spec: PoolSpec, is_same_host: bool) -> set[str]:
-    """The types of a pool whose calls may leave from another node."""
+    """Return the pool's types whose outbound calls may be made from another node."""
     from aip.orchestration.egress import (
-        is_here,  # With the parser, which a platform of one node need not load.
+        is_here,  # Imported late: it loads the parser, which a single node does not need.
     )
     from aip.orchestration.parse.agents import AT_CONTROL_KEYS, MODEL_AGENTS, TOOL_SERVER
 
-    found = set()
+    portable = set()
     for kind, entry in spec.types.items():
         config = spec.configs.get(kind, {})
         url, written = config.get("base_url") or config.get("url"), config.get("calls_from")
@@ -50,8 +50,8 @@ def portable_types(spec: PoolSpec, is_same_host: bool) -> set[str]:
             continue
         is_cloud = config.get("api_key", "").startswith("cloud:")
         if written or is_same_host or not (is_here(url) or is_cloud or _has_own_route(url)):
-            found.add(kind)
-    return found
+            portable.add(kind)
+    return portable
 
 
 def _has_own_route(url: str) -> bool:
@@ -69,7 +69,7 @@ def _has_own_route(url: str) -> bool:
 def follow_callers(
     pool: Pool, pools: Collection[Pool], living: Nodes, leaving: Collection[str], now: float
 ) -> None:
-    """Want a node cell of `pool` on each node that has agents of its runs, and set `pool.local`."""
+    """Mark a node cell of `pool` as wanted on each node that hosts agents of its runs, and set `pool.local`."""
     nodes = {
         member.node
         for other in pools
@@ -94,7 +94,7 @@ def follow_callers(
 
 
 def may_read(name: str, reader: PoolSpec | None, specs: Collection[PoolSpec]) -> bool:
-    """Whether a cell on another node may have a secret. A model's key is only for AIP's own agents that name it."""
+    """Return whether a cell on another node may read a secret. A model's key goes only to AIP's own agents that use it."""
     from aip.orchestration.parse.agents import MODEL_AGENTS
 
     def has(config: Mapping[str, Any]) -> bool:

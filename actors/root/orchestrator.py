@@ -1,4 +1,4 @@
-"""The orchestrator: the root of the tree of actors. It declares what should run, and supervisors start it.
+"""The orchestrator: the root of the supervision tree. It declares what should run, and supervisors start it.
 
 It is a detached, named actor, which Ray restarts however often it ends.
 
@@ -12,7 +12,7 @@ It is a detached, named actor, which Ray restarts however often it ends.
     └─ runs      runs-0, …; each active run     one supervisor a run, transient
 
 Its state is a journal of declarations (`records/declarations.py`). After a restart it adopts the running children as they are,
-and starts the missing ones. Its parts answer most requests (`clients/orchestrator.py`): `pools.py`, `admission.py`,
+and starts the missing ones. Its components answer most requests (`clients/orchestrator.py`): `pools.py`, `admission.py`,
 `service_updates.py`, `schedules.py`, `project_quotas.py` and `retention/`.
 
 Every start and end of a cell makes a new membership (`records/membership.py`). Messages between agents do not pass through this
@@ -107,11 +107,12 @@ GENERATIONS_PER_TERM = 1 << 20
 ADOPTED_WITHIN_S = 10.0
 OPEN_AGAIN_S = 1.0
 POLICY_AGAIN_S = 10.0
-# After a drain. Then the program that asked for it has died, and the platform ends itself.
+# If the platform still runs this long after a drain, the program that requested the drain has died, and the platform stops
+# itself.
 ENDED_WITHIN_S = 60.0
 # Children of `control` that start at their first use: a platform without effects, durable messages or payments needs none.
 EFFECTS, BROKER, BANK = EffectsClient.process, BrokerClient.process, BankClient.process
-# An application imports their modules only then.
+# An embedding application imports their modules only at that first use.
 ON_DEMAND = {
     EFFECTS: "aip.actors.effects.process:EffectGateway",
     BROKER: "aip.actors.broker.process:Broker",
@@ -140,7 +141,7 @@ class Orchestrator(Process):
             threading.Thread(target=self._open_after_restart, name="aip-open", daemon=True).start()
 
     def _open_after_restart(self) -> None:
-        """Call `open` until it arrives: a call is lost while Ray still takes this actor for dead."""
+        """Call `open` repeatedly until it takes effect: calls are lost while Ray still considers this actor dead."""
         import ray
 
         me = ray.get_runtime_context().current_actor
@@ -187,7 +188,8 @@ class Orchestrator(Process):
         if not declarations.knows_plain_results:
             old = plain_pools(home, declarations.pools.values(), stores.CHECKPOINTS.at(home))
             self._write(Kind.PLAIN_RESULTS, _encode(old))
-        await self._journal.synced()  # Not a majority: this process starts the members.
+        # Wait only for the local sync, not for a majority: this process starts the members.
+        await self._journal.synced()
         self.started_at = time.time()
         self._mark_used()
         self.backups = ScheduledBackups(home, note)
@@ -198,11 +200,12 @@ class Orchestrator(Process):
         self.quotas.clients = self.membership.clients
         self._set_up_tree()
         self.readiness = Readiness(self, self.control, self._journal.journal.check, self._close)
-        self._set_up_pools(pool_supervisors)  # Before the first wait, in which a child may start.
+        # This must precede the first `await`, during which a child may start.
+        self._set_up_pools(pool_supervisors)
         await self.readiness.look()
         self.task(self._keep_policy_active())
         await self._restore()
-        self.task(self._review_effects(""))  # Processes may have ended with the last orchestrator.
+        self.task(self._review_effects(""))  # Processes may have died with the previous orchestrator.
         self._set_up_runs()
         self._begin()
 
@@ -250,7 +253,7 @@ class Orchestrator(Process):
         )
 
     def _begin(self) -> None:
-        """Bind the requests of all parts, and start the supervisors and the upkeep."""
+        """Register the request handlers of all components, and start the supervisors and background tasks."""
         kill_fallback = RayKillFallback(self._supervisors, self.feed.note)
         self.methods |= {
             **handlers_of(self.pools, self.runs, self.updates, self.schedules, self.vendors),
@@ -284,7 +287,7 @@ class Orchestrator(Process):
         self.task(keep_removing(self.site.health, self.peers.socket, self._supervisors))
 
     def _write(self, kind: int, payload: bytes) -> None:
-        """Journal a record and apply it. The declarations change in no other way."""
+        """Journal a record and apply it. This is the only way in which the declarations change."""
         self._journal.append((kind, payload))
         self._declarations.apply(Record(0, 0, kind, payload))
 
@@ -309,7 +312,7 @@ class Orchestrator(Process):
     ) -> Branch:
         """Make a supervisor.
 
-        One that comes `after` another continues its generations, since a used generation is refused for ever.
+        A supervisor that replaces `after` continues its generation numbers, since a generation can never be reused.
         """
         first = self.generation * GENERATIONS_PER_TERM if after is None else after.next_generation
         ordered = strategy is not Strategy.ONE_FOR_ONE
@@ -355,7 +358,7 @@ class Orchestrator(Process):
 
     async def _keep_policy_active(self) -> None:
         """Keep a policy active, and enter each new one in the audit log."""
-        noted, home = 0, self.site.home
+        logged, home = 0, self.site.home
         inputs = (
             rollout.folder(home) / rollout.VERSIONS,
             home.root / FILE,
@@ -369,13 +372,13 @@ class Orchestrator(Process):
                     continue
                 await asyncio.to_thread(rollout.ensure_active, self.site.home)
                 versions = await asyncio.to_thread(rollout.load_versions, rollout.folder(self.site.home))
-                if versions.active is not None and versions.number != noted:
-                    noted = versions.number
+                if versions.active is not None and versions.number != logged:
+                    logged = versions.number
                     kind = "policy.rolled_back" if versions.failed is not None else "policy.activated"
                     detail = {
                         "revision": versions.active.revision,
                         "digest": versions.active.digest,
-                        "number": noted,
+                        "number": logged,
                     }
                     self.feed.note(kind, "policy", detail)
                 seen = stamps
@@ -385,22 +388,26 @@ class Orchestrator(Process):
             await next_tick(WATCH_EVERY_S)
 
     async def _on_demand(self, name: str) -> None:
-        """A first start on a full disk would fail again and again, until `control` gives up all its children."""
+        """Start a process at its first use, once new work is admitted.
+
+        On a full disk the first start would keep failing until `control` gave up on all its children.
+        """
         if name not in self.control.names:
             await asyncio.to_thread(resolve_name, ON_DEMAND[name])
             await self.readiness.admit()
         await self._want(name)
 
     async def _want(self, name: str) -> None:
-        for one in self._brokers() if name == BROKER else [name]:
-            if one not in self.control.living:
-                self.control.add(Child(ChildSpec(one), resolve_name(ON_DEMAND[name])))
+        for process in self._brokers() if name == BROKER else [name]:
+            if process not in self.control.living:
+                self.control.add(Child(ChildSpec(process), resolve_name(ON_DEMAND[name])))
 
     def _brokers(self) -> list[str]:
         return list(map(process_of, range(self.site.limits.broker_partitions)))
 
     async def _child_changed(self, name: str, living: Living | None, reason: str) -> None:
-        if not name.startswith(RUN_HOST):  # Its runs are watched over that connection.
+        # Keep a run host's connection, since its runs are watched through it.
+        if not name.startswith(RUN_HOST):
             self.peers.forget(name)
         if name == AuditClient.process:
             self.readiness.audit_log_changed()
@@ -415,11 +422,11 @@ class Orchestrator(Process):
             self.task(self._review_effects(name))
 
     async def _review_effects(self, ended: str) -> None:
-        with contextlib.suppress(AIPError):  # A shard that starts reviews them all.
+        with contextlib.suppress(AIPError):  # A restarting shard reviews all effects anyway.
             await ShardClient(self.peers).review_effects(ended)
 
     async def _supervisor_gave_up(self, name: str, reason: str) -> None:
-        """Replace a supervisor that gave up, after a pause. The rest of the tree is not affected."""
+        """Replace a supervisor that exceeded its restart limit, after a pause. The rest of the tree is not affected."""
         self.feed.note("supervisor.gave_up", name, {"reason": reason[:1000]})
         await asyncio.sleep(30.0)
         pool = self._pools.get(name.removeprefix("pool-"))
@@ -432,7 +439,7 @@ class Orchestrator(Process):
             self.host.restart_orchestrator()
 
     async def _restore(self) -> None:
-        """Declare the pools of the journal, with the processes that survived the last orchestrator."""
+        """Restore the pools from the journal, and adopt the processes that survived the previous orchestrator."""
         pools = list(self._declarations.pools.values())
         alive = await asyncio.to_thread(self.host.survivors)
         self.cluster.adopt(alive)
@@ -444,7 +451,7 @@ class Orchestrator(Process):
         for name in ON_DEMAND:
             if name in alive or has_work.get(name):
                 await self._want(name)
-        # Runs that may be at work on calls from outside: they count as cells.
+        # Surviving service runs may be handling outside calls, so they are adopted like cells.
         self._serving = [spec.run for spec in pools if run_process(spec.run) in alive]
         for spec in pools:
             self.pools.restore(spec, alive)
@@ -468,7 +475,7 @@ class Orchestrator(Process):
         self.membership.adopt_clients()
         await self.pools.adopted()
 
-    # Requests that span its parts
+    # Requests that span several components
 
     @handles(OrchestratorClient.join)
     async def _join(self, name: str, agents: int = 0) -> bytes:
@@ -560,15 +567,15 @@ class Orchestrator(Process):
         return drained
 
     def _working(self) -> dict[str, Role]:
-        """The living processes that send or handle messages."""
-        senders = [name for one in self.run_supervisors.of_processes() for name in one.living]
+        """Return the running processes that send or handle messages, with their role in a drain."""
+        senders = [name for branch in self.run_supervisors.of_processes() for name in branch.living]
         senders += self.control.living.keys() & self._brokers()
-        found = dict.fromkeys(senders, Role.SENDER)
+        roles = dict.fromkeys(senders, Role.SENDER)
         for name, pool in self._pools.items():
             is_own = pool.spec.at_control and not (pool.spec.data or pool.spec.code_root)
             role = Role.OWN_AGENTS if is_own else Role.AGENTS
-            found |= dict.fromkeys(self.pools.supervisors[name].living, role)
-        return found
+            roles |= dict.fromkeys(self.pools.supervisors[name].living, role)
+        return roles
 
     def _stop_platform(self) -> None:
         self.host.stop_platform(self.site)
@@ -576,10 +583,12 @@ class Orchestrator(Process):
     # Status
 
     def _count_agents(self) -> int:
-        """Agents on this node by their cells' health pages, on others by the last heartbeat; and those of clients."""
-        here = {page.name: page.agents for page in read_all(self.site.health)}
+        """Count all agents: local cells by their health pages, remote cells by their last heartbeat, and clients by their
+        leases.
+        """
+        local = {page.name: page.agents for page in read_all(self.site.health)}
         return sum(lease.agents for lease in self.membership.clients.values()) + sum(
-            here.get(cell, load) if self.membership.node_of(cell) == CONTROL else load
+            local.get(cell, load) if self.membership.node_of(cell) == CONTROL else load
             for pool in self._pools.values()
             for cell, load in pool.load.items()
         )

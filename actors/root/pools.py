@@ -1,4 +1,4 @@
-"""The orchestrator's pools (`records/pool.py`): their declaration, their cells' supervisors, and the names of services."""
+"""Manages the orchestrator's pools (`records/pool.py`): their declarations, their cells' supervisors, and service names."""
 
 from __future__ import annotations
 
@@ -47,7 +47,8 @@ from .project_quotas import ProjectQuotas
 from .spreading import IdleCores, Spreading
 from .well_known import well_known_manifests, well_known_pool
 
-CELLS_WITHIN_S = 120.0  # A run waits so long for all its cells. A cloud takes about that for a machine.
+# How long a run waits for all its cells. A cloud takes about this long to start a machine.
+CELLS_WITHIN_S = 120.0
 LOOK_EVERY_S = 0.1
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -66,7 +67,7 @@ class Pools:
     declarations: Declarations
     write: Callable[[int, bytes], None]
     by_name: dict[str, Pool]
-    supervisors: dict[str, Branch]  # By the name of their pool.
+    supervisors: dict[str, Branch]  # Each pool's supervisor, by pool name.
     new_supervisor: Callable[..., Branch]
     cluster: ClusterNodes
     colocation: Colocation
@@ -76,7 +77,7 @@ class Pools:
     mark_used: Callable[[], None]
     naming: asyncio.Lock = field(default_factory=asyncio.Lock)  # Held while names are compared and declared.
     ending: set[str] = field(default_factory=set)  # The pools of services whose names are being retracted.
-    _well_known: set[str] = field(default_factory=set)  # Such types that this process has declared.
+    _well_known: set[str] = field(default_factory=set)  # The well-known types that this process has declared.
     _idle_cores: IdleCores = field(default_factory=IdleCores)
 
     @cached_property
@@ -105,14 +106,14 @@ class Pools:
         return [pool.spec for pool in self.by_name.values()]
 
     async def add_for(self, spec: RunSpec) -> None:
-        """Declare the pools of a run, which holds them from now on."""
+        """Declare a run's pools, and keep them alive for the run."""
         self.colocation.begin(spec.run, spec.pools)
         older = older_types(spec)
         await asyncio.gather(*(self._add(use, older, spec.run) for use in spec.pools))
         self._follow_callers()
 
     async def _add(self, use: PoolUse, predecessors: Mapping[str, Sequence[str]], run: str = "") -> None:
-        """Register the types of some code, and keep one cell of it warm."""
+        """Declare a pool, register its types, and keep one of its cells warm."""
         self.mark_used()
         declared = use.spec
         refuse_in_lockdown(self.process.kill_check, f"pool:{declared.pool}")
@@ -124,7 +125,7 @@ class Pools:
         if merged != pool.spec:
             self.write(Kind.POOL, _encode(merged))
             pool.spec = merged
-            # The process of a service has its types from its specification.
+            # A service's process reads its types from its specification instead.
             await asyncio.gather(*(self._send_types(cell, pool) for cell in pool.members if not merged.run))
         for successor in declared.types.keys() & predecessors.keys():
             known = self.declarations.predecessors.get(successor, ())
@@ -147,7 +148,7 @@ class Pools:
         return self.by_name[spec.pool]
 
     async def _send_types(self, cell: str, pool: Pool) -> None:
-        """Try until the cell has them, or has ended: its successor gets them at its start."""
+        """Send the pool's types to a cell, retrying until it has them or has exited. A successor gets them when it starts."""
         client, until = CellClient(self.process.peers, cell, timeout_s=1.0), time.monotonic() + TIMEOUT_S
         while cell in pool.members:
             try:
@@ -160,7 +161,7 @@ class Pools:
     async def _deploy_well_known(self, project: str) -> None:
         """Deploy the agents with well-known addresses in a project. Raises `NotFound` if there is no such project.
 
-        Each orchestrator does so once: what the last one declared may be of an older AIP.
+        Each orchestrator does this once, because the previous one's declarations may come from an older AIP version.
         """
         self.quotas.check_project(project)
         manifests = await asyncio.to_thread(well_known_manifests, project)
@@ -170,12 +171,12 @@ class Pools:
     # Services
 
     def run_of(self, service: PoolSpec) -> str:
-        """The run that has the names of this plan's service; "" if there is none."""
+        """Return the id of the run that currently serves this service's names, or "" if there is none."""
         same = self.by_name.get(service.pool)
         return "" if same is None else same.spec.run
 
     def order_on(self, service: PoolSpec) -> KillOrder | None:
-        """The kill order that stops a whole service."""
+        """Return the kill order that stops the whole service, if there is one."""
         kind, config = next(iter(service.configs.items()))
         plan = kind.partition("@")[0].removesuffix(f".{config['agent']}")
         order = self.process.kill_check.order_on(f"run/{service.run}", f"{PLAN}{plan}")
@@ -185,7 +186,7 @@ class Pools:
         return [pool for pool in self.by_name.values() if pool.spec.run == run]
 
     async def refuse_taken_names(self, service: PoolSpec, own: str = "") -> None:
-        """Raise `UsageError` if others are called by a name of a new service, or if its plan is one already.
+        """Raise `UsageError` if a new service's names are already taken, or if its plan is already running as a service.
 
         `own` is the run that is to be updated.
         """
@@ -203,12 +204,12 @@ class Pools:
         for pool in self.by_name.values():
             if pool.spec.run not in ("", own):
                 refuse_taken(service.types, pool.spec.types, pool.spec.run)
-        known = await RegistryClient(self.process.peers).manifests()
-        names = (one.name for one in known if not one.in_plans_only)
+        records = await RegistryClient(self.process.peers).manifests()
+        names = (record.name for record in records if not record.in_plans_only)
         refuse_taken(service.types, [name for name in names if name.partition("@")[2] != service.pool])
 
     async def declare_service(self, service: PoolUse) -> None:
-        """Make the agents of a service known, which the process of its run hosts."""
+        """Register a service's agents, which its run's process hosts."""
         before = self.by_name.get(service.spec.pool)
         for kind in before.spec.types.keys() - service.spec.types.keys() if before else ():
             await RegistryClient(self.process.peers).retract(kind)
@@ -216,7 +217,7 @@ class Pools:
         self.process.task(self.membership.publish())
 
     async def end_service(self, pool: Pool) -> None:
-        """Forget the names of a service whose run has ended."""
+        """Release the names of a service whose run has ended."""
         ended, empty = pool.spec, msgspec.structs.replace(pool.spec, types={}, configs={})
         self.write(Kind.POOL, _encode(empty))
         pool.spec = empty
@@ -231,7 +232,7 @@ class Pools:
     # Cells
 
     def restore(self, spec: PoolSpec, alive: Collection[str]) -> None:
-        """Take up a pool of the journal, with the cells that survived the last orchestrator."""
+        """Restore a pool from the journal, and adopt its cells that survived the previous orchestrator."""
         pool = self._pool(spec)
         pool.adopt((name for name in alive if name.startswith(f"cell-{spec.pool}-")), time.monotonic())
         self._reconcile(pool)
@@ -265,13 +266,13 @@ class Pools:
         if pool.spec.together:
             await self.membership.is_complete.wait()  # Until then the nodes of the other cells are not known.
             return await self.colocation.where(pool.spec)
-        if own := node_of_cell(cell):
+        if home_node := node_of_cell(cell):
             await self.cluster.now()
-            if own not in self.cluster.living:
-                raise PlatformUnavailable(f"{own} was lost")
-            return on_node(self.cluster.living[own]["NodeID"])
+            if home_node not in self.cluster.living:
+                raise PlatformUnavailable(f"{home_node} was lost")
+            return on_node(self.cluster.living[home_node]["NodeID"])
         nodes = self._staying()
-        # Ray packs single cells, so that nodes become empty.
+        # Leave a pool's only cell to Ray, which packs cells tightly so that nodes can become empty.
         if (
             len(nodes) < 2
             or pool.spec.at_control
@@ -282,7 +283,7 @@ class Pools:
         return on_node(nodes[node]["NodeID"], soft=True, _spill_on_unavailable=True)
 
     def _follow_callers(self) -> bool:
-        """Start and end node cells. True if the membership has changed."""
+        """Start and stop node cells to follow their callers. Return True if the membership has changed."""
         pools, cluster, has_changed = self.by_name.values(), self.cluster, False
         for pool in pools if cluster.living else ():
             if pool.node_cells or (pool.spec.at_control and pool.runs and len(cluster.living) > 1):
@@ -295,7 +296,7 @@ class Pools:
         return has_changed
 
     async def adopted(self) -> None:
-        """Complete the first membership. Without their node cells in it, calls under way would be cut off."""
+        """Publish the first membership. It must include the node cells, or calls in progress would be cut off."""
         if any(pool.node_cells for pool in self.by_name.values()):
             await self.cluster.now()
         self.membership.is_complete.set()
@@ -330,12 +331,13 @@ class Pools:
                 nodes, starting = self._staying(), pool.serving() - pool.members.keys()
                 coming, room = pool.coming(self.cells_max()), self.spreading.cells_with_room(pool, nodes)
                 to_come = max(
-                    0, reach - int(sum(one["Resources"].get(slots_of(kind), 0) for one in nodes.values()))
+                    0, reach - int(sum(node["Resources"].get(slots_of(kind), 0) for node in nodes.values()))
                 )
                 fit = max(0, self.spreading.free_slots(kind, nodes) + to_come) // pool.density
-                # A hint for more than the autoscaler may start has no effect. Cells that wait for a node have.
+                # The autoscaler ignores a hint beyond its maximum, but it does react to cells that wait for a node.
                 is_hinted = coming <= fit and not kind
-                # Cells spread best once the nodes of the others are known, but a new node ends if it stays empty.
+                # Cells spread best if each waits until the earlier ones are placed, but a new node is removed if it stays
+                # empty.
                 has_new_nodes |= bool(to_come) and room < coming + len(starting)
                 placed = max(0, room - len(starting)) if has_new_nodes or not starting else 0
                 if more := min(coming, fit if to_come and not is_hinted else placed):
@@ -347,7 +349,7 @@ class Pools:
         await self.membership.publish()
 
     async def child_changed(self, name: str, living: Living | None) -> None:
-        """Make a new membership, if the child that has started or ended is a cell or the process of a service."""
+        """Publish a new membership if the child that started or exited is a cell or a service's process."""
         for pool in self.by_name.values():
             serves = pool.spec.run and name == run_process(pool.spec.run)
             if serves or name in pool.members or name in self.supervisors[pool.spec.pool].names:
@@ -364,7 +366,7 @@ class Pools:
                 return
 
     async def wake(self, address: str) -> str:
-        """Start a cell for an agent. For one of a service, return the run that hosts it instead."""
+        """Start a cell for an agent and return "". For a service's agent, return the run that hosts it instead."""
         kind = address.partition("/")[0]
         if is_well_known(kind) and kind not in self._well_known:
             await self._deploy_well_known(project_of(kind))
@@ -408,19 +410,19 @@ class Pools:
     # Sizes
 
     async def resize(self, now: float, waiting: Mapping[str, int]) -> None:
-        """Start and end cells as the agents need them, and replace those on nodes that leave.
+        """Start and stop cells as the agents need them, and replace the cells on draining nodes.
 
-        `waiting` has the calls at vendor gates, by run.
+        `waiting` maps each run to its number of calls that wait at vendor gates.
         """
         draining = self._draining()
         self._make_room(now)
         self._grow_busy(now)
-        most, nodes = self.cells_max(), self._staying()
+        limit, nodes = self.cells_max(), self._staying()
         is_one_machine = self.cluster.has_room_here and len(nodes) < 2
         self._idle_cores.look(now)
         for pool in list(self.by_name.values()):
             pool.waiting = sum(calls for run, calls in waiting.items() if run in pool.runs)
-            cells_max = self.spreading.cells_max(pool, most, nodes, now)
+            cells_max = self.spreading.cells_max(pool, limit, nodes, now)
             if is_one_machine:
                 cells_max = self._idle_cores.cells_max(pool, cells_max)
             if pool.resize(now, cells_max) | pool.replace_cells_on(self.cluster.leaving, now):
@@ -432,7 +434,7 @@ class Pools:
         nodes = self._staying()
         if self.cluster.has_room_here and len(nodes) < 2:
             return
-        # Slots under a quota or for a price were granted for the agents' number.
+        # Skip pools whose slots are limited by a quota or paid for: those slots were granted for the number of agents.
         pools = [
             pool
             for name, pool in self.by_name.items()
@@ -445,7 +447,7 @@ class Pools:
             self._reconcile(pool)
         if (
             self.spreading.free_slots("", nodes) < 0
-        ):  # Other work waits for slots, and gets those of spare cells.
+        ):  # Other work is waiting for slots, so let spare cells drain and release theirs.
             for pool in self.by_name.values():
                 pool.busy.clear()
 
@@ -470,14 +472,16 @@ class Pools:
         return list(self._staying().values())
 
     def cells_max(self) -> int:
-        """A few cells share the cores of one machine, and those in an application would all share one thread."""
+        """Return the most cells a pool may have: few on a single machine, and one in an application, where cells share a
+        thread.
+        """
         if self.process.site.is_embedded:
             return 1
         return max(4, 2 * (os.cpu_count() or 1)) if self.cluster.has_room_here else CHILDREN_MAX
 
 
 def _ray_options(spec: PoolSpec, slots: int) -> dict[str, Any]:
-    """Ray's options for a cell of a pool: slots on a node, or a place on the control node."""
+    """Return the Ray options for a pool's cell. It takes slots on a node unless it runs on the control node."""
     options: dict[str, Any] = {"num_cpus": spec.cpu}
     if not spec.at_control:
         options |= {"resources": {slots_of(spec.node): slots}, "scheduling_strategy": "DEFAULT"}

@@ -1,6 +1,7 @@
-"""Tries deployed code before it serves, as Ray tasks on the control node, each in a new process of its runtime environment.
+"""Test-starts deployed code before it serves. Each test is a Ray task in a new process on the control node.
 
-The trial of `on_start` ends where it first needs the platform. A real agent's timers, messages and effects would be done twice.
+The task uses the code's runtime environment. The test of `on_start` stops as soon as it needs the platform, because otherwise
+the agent's timers, messages and effects would happen twice.
 """
 
 from __future__ import annotations
@@ -27,11 +28,11 @@ from aip.storage.settings import Home
 from ..base.host import on_node
 from ..records.pool import INSTALL_S, PoolSpec
 
-CAUSE_CHARS_MAX = 1_000  # The end of pip's output has the reason.
+CAUSE_CHARS_MAX = 1_000  # The error keeps the end of pip's output, which has the reason.
 
 
 async def in_environment(runtime_env: Mapping[str, Any], home: Home, work: Callable[[], Any]) -> Any:
-    """The result of `work` in that environment. Raises its errors, and `PlanInvalid` if it cannot run."""
+    """Run `work` in the runtime environment and return its result. Raises its errors, or `PlanInvalid` if it cannot run."""
     import ray
 
     here = on_node(ray.get_runtime_context().get_node_id())
@@ -43,8 +44,8 @@ async def in_environment(runtime_env: Mapping[str, Any], home: Home, work: Calla
         finally:
             ray.cancel(task, force=True)
     except (ray.exceptions.RayError, ValueError, TypeError, TimeoutError) as error:
-        said = [line.strip() for line in str(error).splitlines()]
-        cause = "\n".join([line for line in said if line.startswith("ERROR")] or said)[-CAUSE_CHARS_MAX:]
+        lines = [line.strip() for line in str(error).splitlines()]
+        cause = "\n".join([line for line in lines if line.startswith("ERROR")] or lines)[-CAUSE_CHARS_MAX:]
         raise PlanInvalid(
             f"the new version cannot be installed or run: {cause or f'no answer within {INSTALL_S:g} s'}",
             hint="check its dependencies; the platform's Python needs pip and a package index",
@@ -64,7 +65,7 @@ def _run(home: Path, work: Callable[[], Any]) -> Any:
 
 
 class _NeedsPlatform(BaseException):
-    """Ends the trial of `on_start`, also through an `except Exception`."""
+    """Stops the test of `on_start`. It is a `BaseException`, so that `except Exception` does not catch it."""
 
 
 class _TrialTurn:
@@ -77,7 +78,7 @@ class _TrialTurn:
     @property
     def agent(self) -> str:
         reader = sys._getframe(2).f_globals["__name__"]
-        # `ctx.log` and `LLMAgent` take any address. The user's code may look up its key, and would fail on this one.
+        # `ctx.log` and `LLMAgent` accept any address. User code may look up its key, and would fail on this placeholder.
         if sys._getframe(1).f_code.co_name == "agent" and not reader.startswith("aip."):
             raise _NeedsPlatform
         return "preflight/any"
@@ -87,7 +88,7 @@ class _TrialTurn:
 
 
 def try_agents(pool: PoolSpec, timeout_s: float) -> None:
-    """Make and start an agent of each type. Raises `PlanInvalid`."""
+    """Create and start one agent of each of the pool's types. Raises `PlanInvalid` if any fails."""
 
     async def start(kind: AgentType) -> None:
         try:

@@ -6,15 +6,15 @@ cells and calls.
     a cell      for waiting messages starts only if the project has slots for it
     a call      draws on the money that the project's runs leave of the day's quota (`ledger.py`)
 
-Idle cells that are kept warm do not count: they end when their project needs the slots. Every check and its effect on the usage
-are one step, so that of two requests which fit only one at a time the second is refused.
+Idle cells that are kept warm do not count: they are stopped when their project needs the slots. Each check updates the usage in
+the same step, so if only one of two concurrent requests fits, the second is refused.
 
 The usage of runs is read from the catalog when a project is first checked, and kept up to date from then on. A run counts from
-its submission to its end. Runs that a run starts are part of it: their agents are counted once, in the plan that names them,
-and the task that started them pays for them. Running agents are reported by their cells once a second, so that a restarted
-orchestrator learns of them and ends none.
+its submission to its end. Child runs are part of their parent: their agents are counted once, in the plan that names them, and
+the task that started them pays for them. Cells report their running agents once a second, so a restarted orchestrator learns of
+them and stops none.
 
-The home's own project has quotas only for what comes through its gateway. Its owner starts as many agents as there is room for.
+The default project has quotas only for work that comes through its gateway. Its owner may start as many agents as fit.
 """
 
 from __future__ import annotations
@@ -56,9 +56,9 @@ from ..records.pool import Pool
 from ..records.run_spec import RunSpec, folder, ownership, read_spec, write_spec
 from .ledger import LedgerKeeper, Note
 
-# Agents of an ended run stop within moments, so that the next submission need not be refused.
+# How long a submission waits for an ended run's agents to stop before it is refused.
 LEAVES_WITHIN_S = 10.0
-ENDS_WITHIN_S = 0.5  # Its watchers see the end of a run before its files have it.
+ENDS_WITHIN_S = 0.5  # Watchers see a run's end slightly before its files record it.
 LOOK_AGAIN_S = 0.2
 
 
@@ -71,14 +71,14 @@ class ProjectQuotas:
         store: Callable[[RunSpec], Awaitable[None]] | None = None,
         note: Note = lambda *_: None,
     ) -> None:
-        """`store` writes the specification of a run, and `note` an entry of the audit log."""
+        """`store` writes a run's specification, and `note` writes an audit entry."""
         self._home = home
         self._store = store or (lambda run: asyncio.to_thread(write_spec, home, run))
         self._projects = ProjectStore(home)
         self._pools = pools
         self.clients: Container[str] = ()  # Cells of programs that have joined the platform.
         self.ledger = LedgerKeeper(home, term, self, self._is_there, note)
-        # By tenant, of projects that have been checked.
+        # The usage of each project that has been checked, by tenant.
         self._usages: dict[str, asyncio.Task[ProjectUsage]] = {}
         self._agents_by_run: dict[str, Counter[str]] = {}  # Cell -> its agents by run, as last reported.
 
@@ -93,12 +93,12 @@ class ProjectQuotas:
         self._project(tenant)
 
     async def usage(self, tenant: str) -> ProjectUsage:
-        known = self._usages.get(tenant)
-        if known is None or (known.done() and known.exception() is not None):
-            known = self._usages[tenant] = asyncio.ensure_future(
+        loading = self._usages.get(tenant)
+        if loading is None or (loading.done() and loading.exception() is not None):
+            loading = self._usages[tenant] = asyncio.ensure_future(
                 asyncio.to_thread(tally_of, self._home, tenant)
             )
-        usage = await asyncio.shield(known)
+        usage = await asyncio.shield(loading)
         usage.of_today = self.ledger.state.of_run
         return usage
 
@@ -117,15 +117,15 @@ class ProjectQuotas:
             await self.count(run.run, run.project)
 
     async def goes_on(self, run: str, is_bound: bool, usd_micro: int | None) -> None:
-        """Count an ended run that continues, or a higher budget. Raises `QuotaExceeded`."""
-        known = await asyncio.to_thread(ownership, self._home, run)
-        demand = known.demand
-        if known.submitted_by.startswith("run/"):
-            return  # It is part of that run, and spends its budget.
+        """Count an ended run that resumes, or a run's raised budget, against the quota. Raises `QuotaExceeded`."""
+        owner = await asyncio.to_thread(ownership, self._home, run)
+        demand = owner.demand
+        if owner.submitted_by.startswith("run/"):
+            return  # A child run is part of its parent, and spends the parent's budget.
         if usd_micro is not None and usd_micro > (demand.usd_micro or usd_micro):
             demand = msgspec.structs.replace(demand, usd_micro=usd_micro)
-        await self._admit(run, known.project, demand, is_bound)
-        if demand != known.demand:
+        await self._admit(run, owner.project, demand, is_bound)
+        if demand != owner.demand:
             await asyncio.to_thread(self._keep_demand, run, demand)
 
     def _keep_demand(self, run: str, demand: Demand) -> None:
@@ -153,11 +153,11 @@ class ProjectQuotas:
             await asyncio.sleep(LOOK_AGAIN_S)
 
     def _is_leaving(self, tenant: str, usage: ProjectUsage) -> bool:
-        """Whether an ended run is still counted: itself, its agents, or cells that have not reported that they are empty."""
+        """Return whether an ended run still counts: itself, its agents, or cells that have not yet reported being empty."""
         living = self._living(tenant)
         return (
-            any(one and usage.demand_of(one) is None for one in +living.agents)
-            or any(self.has_ended(one) for one in usage.unfinished)
+            any(run and usage.demand_of(run) is None for run in +living.agents)
+            or any(self.has_ended(run) for run in usage.unfinished)
             or any(
                 not pool.runs and not any(self._agents_by_run.get(cell) for cell in pool.members)
                 for pool in map(self._pools.__getitem__, +living.slots)
@@ -168,7 +168,7 @@ class ProjectQuotas:
         return _last_view(self._home, run) is not None
 
     async def ended(self, run: str) -> None:
-        """Update the usage after a run has ended or rests."""
+        """Update the usage after a run has ended or been passivated."""
         if self._usages:
             await self.count(run, ownership(self._home, run).project)
         self.ledger.run_left(run)
@@ -184,7 +184,7 @@ class ProjectQuotas:
     # Agents and cells
 
     def _is_there(self, holder: str) -> bool:
-        """Whether the cell that holds a budget lease is still running, in that generation."""
+        """Return whether the cell that holds a budget lease is still running with the same generation."""
         if holder in self.clients:
             return True
         name, _, generation = holder.partition("#")
@@ -193,7 +193,7 @@ class ProjectQuotas:
         return record is not None and f"{record.generation}" == generation
 
     def _living(self, tenant: str, *, warm: bool = False) -> LiveAgents:
-        """Running agents and cells of a project. Idle cells count only with `warm`, the owner's own agents never."""
+        """Return a project's running agents and slots. Idle cells count only with `warm`, the owner's agents never."""
         living, now = LiveAgents(), time.monotonic()
         for name, pool in self._pools.items() if tenant else ():
             if project_of_pool(name) != tenant:
@@ -205,26 +205,26 @@ class ProjectQuotas:
         return living
 
     def make_room(self) -> None:
-        """End idle cells, the longest idle first, of projects that exceed their quota of slots with them."""
+        """Stop idle cells, longest idle first, in projects where they push the slots over the quota."""
         if not self._usages:
             return
         try:
             projects = self._projects.page().projects
         except (AIPError, OSError):
-            return  # A check of the project reports the error.
+            return  # The project's next quota check reports the error.
         now = time.monotonic()
-        for tenant, asked in self._usages.items():
-            most = projects[tenant].quota.slots if tenant in projects else None
-            if most is None or not asked.done() or asked.exception() is not None:
+        for tenant, loading in self._usages.items():
+            limit = projects[tenant].quota.slots if tenant in projects else None
+            if limit is None or not loading.done() or loading.exception() is not None:
                 continue
-            usage, living = asked.result(), self._living(tenant, warm=True)
+            usage, living = loading.result(), self._living(tenant, warm=True)
             idle = [self._pools[name] for name in living.slots if self._pools[name].is_idle(now)]
             for pool in sorted(idle, key=lambda pool: pool.idle_since):
                 slots = usage.agents_and_slots(living)[1]
-                if slots <= most:
+                if slots <= limit:
                     break
                 del living.slots[pool.spec.pool]
-                # If the number does not fall, a waiting run of the project is to use these slots.
+                # If the count does not fall, the slots are reserved for one of the project's waiting runs.
                 if usage.agents_and_slots(living)[1] < slots:
                     pool.end_if_idle()
 
@@ -237,10 +237,10 @@ class ProjectQuotas:
             raise SenderNotAllowed(f"{peer} may not ask for agents of {cell}")
         pool = self._pools[pool_of(cell)]
         tenant = project_of_pool(pool.spec.pool)
-        known = self._agents_by_run[cell] = Counter(inside)
+        counts = self._agents_by_run[cell] = Counter(inside)
         project = self._project(tenant)
         if not runs or (project.quota.agents is None and project.quota.slots is None):
-            known.update(runs)
+            counts.update(runs)
             self._set_load(pool, cell)
             return [None] * len(runs)
         usage = await self.usage(tenant)
@@ -252,17 +252,17 @@ class ProjectQuotas:
         answers = usage.admit_agents(
             project.name, quota, pool.spec.pool, density, runs, self._living(tenant), here
         )
-        known.update(run for run, answer in zip(runs, answers, strict=True) if answer is None)
+        counts.update(run for run, answer in zip(runs, answers, strict=True) if answer is None)
         self._set_load(pool, cell)
         return [None if answer is None else to_record(answer) for answer in answers]
 
     def _set_load(self, pool: Pool, cell: str) -> None:
-        """Record the agents of a cell: it is busy from the first request on."""
+        """Update a cell's load at once, so that it counts as busy from its first request."""
         if cell in pool.members:
             pool.load[cell] = self._agents_by_run[cell].total()
 
     def limits_slots(self, tenant: str) -> bool:
-        """Whether a project has a quota of slots. One that cannot be read may have."""
+        """Return whether a project has a slot quota. If the project cannot be read, assume that it has."""
         try:
             return bool(tenant) and self._project(tenant).quota.slots is not None
         except (AIPError, OSError):
@@ -272,13 +272,13 @@ class ProjectQuotas:
         """Check whether the project may have another cell for this agent's messages. Raises `QuotaExceeded`."""
         tenant = project_of_pool(pool.spec.pool)
         quota = self._project(tenant).quota if tenant else Quota()
-        own = pool.pins.get(address)
-        is_there = own in pool.wanted if own else bool(pool.wanted - set(pool.pins.values()))
+        pinned = pool.pins.get(address)
+        is_there = pinned in pool.wanted if pinned else bool(pool.wanted - set(pool.pins.values()))
         if quota.slots is None or pool.spec.at_control or is_there:
             return
         usage, living = await self.usage(tenant), self._living(tenant)
         _, used = usage.agents_and_slots(living)
-        living.slots[pool.spec.pool] += 1 if own else pool.density
+        living.slots[pool.spec.pool] += 1 if pinned else pool.density
         _, then = usage.agents_and_slots(living)
         if then > max(used, quota.slots):
             raise exceeded(tenant, "slots", quota.slots, used, then - used)
@@ -286,7 +286,7 @@ class ProjectQuotas:
     # Money of calls
 
     def money(self, tenant: str, now: float) -> tuple[int, int]:
-        """A project's quota of money, and what its runs take of it today. Its `usage` has been awaited."""
+        """Return a project's daily money quota and the part that its runs take today. `usage` must have been awaited first."""
         quota = self._project(tenant).quota.usd_a_day
         return (AMOUNT_MAX, 0) if quota is None else (quota, self._usages[tenant].result().usd_micro(now))
 
@@ -306,7 +306,9 @@ class ProjectQuotas:
     async def _money_today(self, tenant: str) -> dict[str, int]:
         usage, now, ledger = await self.usage(tenant), time.time(), self.ledger.state
         by_run = ledger.today(now).runs
-        unspent = (max(0, (one.usd_micro or 0) - by_run.get(run, 0)) for run, one in usage.unfinished.items())
+        unspent = (
+            max(0, (demand.usd_micro or 0) - by_run.get(run, 0)) for run, demand in usage.unfinished.items()
+        )
         return {
             "spent": ledger.spending.report(tenant, now, 1)["total"][USD],
             "reserved": sum(unspent) + ledger.of_calls(project_account(tenant), now)[1],
@@ -314,7 +316,7 @@ class ProjectQuotas:
 
 
 def runs_of(home: Home, tenant: str) -> Iterator[str]:
-    """The runs of a project, newest first."""
+    """Yield a project's run ids, newest first."""
     for place in sorted(home.runs.iterdir(), reverse=True) if home.runs.is_dir() else ():
         try:
             if ownership(home, place.name).project == tenant:
@@ -335,23 +337,23 @@ def tally_of(home: Home, tenant: str) -> ProjectUsage:
 
 
 def count_run(home: Home, run: str, usage: ProjectUsage) -> None:
-    """Enter a run as its files describe it now."""
+    """Update `usage` for one run from its files."""
     try:
-        known = ownership(home, run)
+        owner = ownership(home, run)
     except NotFound:
         usage.withdrawn(run)
         return
-    if known.submitted_by.startswith("run/"):
+    if owner.submitted_by.startswith("run/"):
         return
     view = _last_view(home, run)
     if view is None:
-        usage.began(run, known.demand)
+        usage.began(run, owner.demand)
     else:
         usage.ended(run, view.get("finished_at_s") or 0.0, int(view["spend"]["spent"].get(USD, 0)))
 
 
 def _last_view(home: Home, run: str) -> dict[str, Any] | None:
-    """The last view of an ended run; None for one that is active or waits."""
+    """Return the final view of an ended run, or None if the run is active or waiting."""
     try:
         view: dict[str, Any] = json.loads(read_file(folder(home, run) / VIEW_FILE))
     except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""Whether the platform can journal and audit new work (semantics F2, F5). The orchestrator looks once a second, and when asked.
+"""Checks whether the platform can journal and audit new work (semantics F2, F5), once a second and on request.
 
     problem                                               new work              `/v1/ready`
     the disk is full (`aip/runtime/journal/disk_space.py`)        refused               no
@@ -8,11 +8,12 @@
     a core process restarts, or is silent for 5 s         goes on, or waits     no
     a core process has been starting for 5 s              goes on, or waits     no
 
-The core processes are the children of `control`, the shard and the control node's agent. A cell or a run holds up only its own
+The core processes are the children of `control`, the shard and the control node's agent. A cell or a run delays only its own
 work.
 
-The verdict travels with the membership (`is_closed`), so that it costs a message nothing. Clients, the broker and runs check it
-at their `ReadyGate`, and ask here only while it is closed. Messages between agents are work in progress, and go on.
+The result is published with the membership (`is_closed`), so it adds no cost to a message. Clients, the broker and runs check
+it at their `ReadyGate`, and ask the orchestrator only while it is closed. Messages between agents are work in progress, and
+continue.
 """
 
 from __future__ import annotations
@@ -39,9 +40,9 @@ from ..records.frozen import SILENT_S, is_alive
 from ..records.health import read_pulses
 
 LOOK_EVERY_S = 1.0
-LOOK_AGAIN_S = 0.05  # While a caller waits for the audit log.
+LOOK_AGAIN_S = 0.05  # The polling interval while a caller waits for the audit log.
 ANSWER_S = 0.5
-START_S = 100.0  # For the audit log to start. A client waits two minutes for an answer.
+START_S = 100.0  # How long to wait for the audit log to start. A client waits two minutes for an answer.
 
 
 class Readiness:
@@ -52,7 +53,7 @@ class Readiness:
         check_journal: Callable[[], None],
         on_change: Callable[[bool], None],
     ) -> None:
-        """`control` supervises the audit log. `on_change` gets whether the platform is closed; at first it is."""
+        """`control` supervises the audit log. `on_change` is called with whether the platform is closed, as it is at first."""
         self._root = root
         self._control = control
         self._check_journal = check_journal
@@ -61,7 +62,7 @@ class Readiness:
         self._is_closed = True
         self._is_full = False
         self._looking: asyncio.Task[None] | None = None
-        self._refusal: AIPError | None = None  # Of new work.
+        self._refusal: AIPError | None = None  # The reason why new work is refused, if it is.
         self._delay: AIPError | None = None
         self._silent_since_s: dict[str, float] = {}
         self._starting_since_s: dict[str, float] = {}
@@ -72,7 +73,7 @@ class Readiness:
             await self.look()
 
     async def look(self) -> None:
-        """Bring the verdict up to date, by a look that begins after this call. Callers at the same time share it."""
+        """Update the readiness with a check that begins after this call. Concurrent callers share one check."""
         if self._looking is not None and not self._looking.done():
             await asyncio.wait([self._looking])
         if self._looking is None or self._looking.done():
@@ -95,7 +96,7 @@ class Readiness:
     @handles(OrchestratorClient.audited)
     async def audited(self) -> None:
         if self._is_full and AuditClient.process not in self._control.living:
-            await asyncio.to_thread(self._reserve.make_room)  # No cure works without the log.
+            await asyncio.to_thread(self._reserve.make_room)  # Every remedy needs the audit log.
         until = time.monotonic() + START_S
         while (problem := self._audit_problem()) is not None:
             failure = self._control.start_errors.get(AuditClient.process)
@@ -111,13 +112,13 @@ class Readiness:
 
     @property
     def refusal(self) -> AIPError | None:
-        """The reason why new work is refused, as of the last look."""
+        """The reason why new work is refused, as of the last check."""
         return self._refusal or (
             self._audit_problem() if AuditClient.process in self._control.start_errors else None
         )
 
     def stall(self) -> PlatformUnavailable | None:
-        """The reason why work waits for a core process, by the health pages as they are now."""
+        """Return an error if the current health pages show a core process that is restarting, slow to start or unresponsive."""
         now_s, core = time.monotonic(), sorted({*self._control.names, ShardClient.process, CONTROL})
         pulses = read_pulses(self._root.site.health, core)
         starting = (pulse.name for pulse in pulses if pulse.is_starting)
@@ -134,7 +135,7 @@ class Readiness:
                 )
         return None
 
-    # Looking
+    # Checks
 
     async def _look(self) -> None:
         refusal = await self._disk_problem()
@@ -194,16 +195,16 @@ class Readiness:
 
 
 def _cause(failure: Exception) -> Exception:
-    """The error of a start, without Ray's wrapper."""
+    """Return the error of a failed start, without Ray's wrapper."""
     return typed(getattr(failure, "cause", failure))
 
 
 def _is_lasting(failure: Exception) -> bool:
-    """Whether a start has failed by an error of its own. A process may also be killed, or lack the log's lock or room for now."""
+    """Return whether a start failed permanently, rather than from a kill, a held log lock or a full disk."""
     cause = getattr(failure, "cause", None)
     return cause is not None and not isinstance(cause, LogHeld) and not is_no_room(cause)
 
 
 def _copy(error: AIPError) -> AIPError:
-    """An exception that is raised again and again would gather all its tracebacks."""
+    """Copy an error before raising it, because an exception that is raised repeatedly accumulates tracebacks."""
     return from_record(to_record(error))

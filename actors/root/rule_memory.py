@@ -1,7 +1,7 @@
-"""The memory of rules in the orchestrator, beside the ledger (`aip/governance/policy/rule_memory.py`).
+"""Keeps the state that policy rules remember (`aip/governance/policy/rule_memory.py`), in the orchestrator's process.
 
-One process decides the order of all reservations, so a sum holds across cells and nodes. A change is durable before
-it is answered.
+One process orders all reservations, so a sum is consistent across cells and nodes. A change is durable before it is
+acknowledged.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ from ..ipc.request import handles
 
 
 class RuleMemoryKeeper:
-    """The journal is opened by its first use."""
+    """Serves requests to the rule memory. The journal is opened on first use."""
 
     def __init__(self, home: Home, clock: Callable[[], float]) -> None:
         self._folder, self._clock = stores.RULE_MEMORY.at(home), clock
         self._home = home
-        self._is_stale = False  # The journal has what the state has removed.
+        self._is_stale = False  # Whether the journal still contains data that was removed from the state.
 
     @cached_property
     def _state(self) -> RuleMemory:
@@ -66,7 +66,7 @@ class RuleMemoryKeeper:
         project, rules = await asyncio.to_thread(stored_rules, self._home, run)
         if (peer := PEER.get()) and project_of_pool(
             pool_of(peer.name)
-        ):  # The home's own agents serve all projects.
+        ):  # The default project's agents serve all projects.
             _check_peer(project)
         return rules
 
@@ -76,8 +76,8 @@ class RuleMemoryKeeper:
         for change in changes:
             _check_peer(parts_of(change.conversation).tenant if isinstance(change, Remember) else tenant)
             state.check(change, now)
-        self._journal.append(*((CHANGE, encode((now, one))) for one in changes))
-        totals = {key: total for one in changes for key, total in state.change(one, now).items()}
+        self._journal.append(*((CHANGE, encode((now, change))) for change in changes))
+        totals = {key: total for change in changes for key, total in state.change(change, now).items()}
         await self._journal.durable()
         return totals
 
@@ -110,6 +110,6 @@ def _is_client() -> bool:
 
 
 def _check_peer(tenant: str) -> None:
-    """A cell reaches only the memory of its own project."""
+    """Raise `SenderNotAllowed` if the calling cell belongs to a project other than `tenant`."""
     if not _is_client() and (peer := PEER.get()) and tenant != project_of_pool(pool_of(peer.name)):
         raise SenderNotAllowed(f"{peer} may not use the memory of the rules of another project")

@@ -1,12 +1,12 @@
 """The queue of accepted runs that wait for slots. Projects take fair turns (`aip/governance/projects/fair_scheduler.py`).
 
-The orchestrator enqueues each accepted run, also after a restart. In its turn a run is passed on to `slot_markets.py`, which
-starts it; at once if it needs no ordinary slots: its agents live on the control node or on nodes of a kind, or it is part of
-another run. A run with a journal has begun before, and keeps its slots even when the orchestrator restarts. The queue itself is
-not stored: it follows from the orchestrator's journal.
+The orchestrator enqueues each accepted run, also after a restart. When its turn comes, a run is passed to `slot_markets.py`,
+which starts it. A run that needs no ordinary slots is passed on at once: its agents run on the control node or on special
+nodes, or it is part of another run. A run with a journal has begun before, and keeps its slots even when the orchestrator
+restarts. The queue itself is not stored, but rebuilt from the orchestrator's journal.
 
-A run that rested or ended has released its slots. To continue, it waits in the same queue: `claim` is repeated until its turn
-has come (`RunQueued`). A place that is not claimed for `CLAIM_S` is given up. Cancelling needs no turn.
+A run that was passivated or has ended has released its slots. To resume, it waits in the same queue: `claim` raises `RunQueued`
+and is retried until its turn comes. A place that is not claimed for `CLAIM_S` is dropped. Cancelling needs no turn.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from ..records.run_spec import Ownership, folder, ownership
 from .autoscaler_hints import LINE
 
 CLAIM_S = 10.0
-CAPACITY_FRESH_S = 1.0  # Ray takes longer to tell the slots than a small run takes.
+CAPACITY_FRESH_S = 1.0  # How long the slot count is cached. Asking Ray takes longer than a small run does.
 GROWTH = 2  # A long queue requests this multiple of the current slots, up to the maximum of the cluster.
 
 Start = Callable[[str], Awaitable[None]]
@@ -42,26 +42,26 @@ class RunQueue:
 
     async def begin(self, run: str) -> None:
         """Start a run when its turn comes. Returns once it is queued or started."""
-        known = ownership(self._home, run)
-        if not known.demand.ordinary().slots:
+        owner = ownership(self._home, run)
+        if not owner.demand.ordinary().slots:
             await self._start(run)
         elif self._has_begun(run):
-            self._scheduler.began(run, *self._scheduling_of(known))
+            self._scheduler.began(run, *self._scheduling_of(owner))
             await self._start(run)
         else:
-            self._scheduler.enqueue(run, *self._scheduling_of(known))
+            self._scheduler.enqueue(run, *self._scheduling_of(owner))
             await self.start_fitting()
 
     async def claim(self, run: str) -> None:
-        """Return if it is the turn of a run that is to continue. Raises `RunQueued` if not."""
-        known = ownership(self._home, run)
-        if not known.demand.ordinary().slots or (
+        """Claim slots for a run that is to resume. Raises `RunQueued` if it is not yet its turn."""
+        owner = ownership(self._home, run)
+        if not owner.demand.ordinary().slots or (
             self._scheduler.holds(run) and run not in self._claimed_until
         ):
             return
         if self._has_begun(run):
             self._claimed_until[run] = time.monotonic() + CLAIM_S
-            self._scheduler.enqueue(run, *self._scheduling_of(known))
+            self._scheduler.enqueue(run, *self._scheduling_of(owner))
             await self.start_fitting()
         if not self._scheduler.holds(run):
             raise RunQueued(f"run {run} waits for slots that others have", retry_after_s=1)
@@ -79,13 +79,13 @@ class RunQueue:
         return (folder(self._home, run) / "journal").is_dir()
 
     async def ended(self, run: str) -> None:
-        """Release the slots of a run that is over or rests."""
+        """Release the slots of a run that has ended or is passivated."""
         self._scheduler.ended(run)
         await self.start_fitting()
 
     @property
     def short(self) -> dict[str, int]:
-        """Slots that the cluster would need in all, for the next run and for a queue that doubles the current slots."""
+        """The total slots that the cluster would need: for the next run, and for the queued runs up to twice the capacity."""
         capacity = self._scheduler.capacity
         more = self._scheduler.short_within(GROWTH * capacity)
         return {**self._scheduler.short, **({f"{LINE}{capacity}": more} if more > capacity else {})}
@@ -109,10 +109,10 @@ class RunQueue:
 
     async def _start_next(self) -> None:
         for run in self._scheduler.start_next():
-            if run not in self._claimed_until:  # Its claim starts it.
+            if run not in self._claimed_until:  # A claimed run is started by its next `claim`.
                 await self._start(run)
 
     def _scheduling_of(self, known: Ownership) -> tuple[str, int, int, PoolAgents | None]:
-        """A run as the scheduler sees it: its project, weight and slots."""
+        """Return the scheduler's view of a run: its project, slots, weight and agents per pool."""
         project, demand = known.project or DEFAULT, known.demand.ordinary()
         return project, demand.slots, self._projects.weight(project), demand.rooms or None

@@ -1,4 +1,4 @@
-"""The supervisors of runs, and the choice of their processes (`runs/host.py`).
+"""Supervises runs, and decides which process each runs in (`runs/host.py`).
 
 Each active run has a supervisor of its own, so that a run that keeps failing stops no other. Runs share `limits.run_hosts`
 processes, by a hash of their names. A host starts with its first run, and ends after `limits.idle_pool_s` without one.
@@ -36,7 +36,7 @@ from ..records.run_spec import RunSpec, folder
 from ..runs.host import RunHost, RunProcess
 from .membership import MembershipPublisher
 
-# Of a run that shares a process. At each of them its start or one step takes some tenths of a second.
+# The limits for a run that shares a process. At any of these sizes, its start or one step takes some tenths of a second.
 SHARED_SPEC_BYTES_MAX = 256 * 2**10
 SHARED_JOURNAL_BYTES_MAX = 4 * 2**20
 SHARED_AGENTS_MAX = 1_000
@@ -65,16 +65,16 @@ class RunSupervisors:
     def __init__(
         self, process: Process, hosts: Branch, membership: MembershipPublisher, on_change: OnChange
     ) -> None:
-        """`on_change` hears of the runs that have a process of their own."""
+        """`on_change` is called when a run that has its own process starts or exits."""
         self.process = process
         self.hosts = hosts
         self.membership = membership
         self.on_change = on_change
         self._runs: dict[str, _Supervised] = {}
-        self._survivors: set[str] = set()  # Processes of single runs that the last orchestrator has left.
-        self._used_at: dict[str, float] = {}  # By host.
+        self._survivors: set[str] = set()  # Dedicated run processes that survived the previous orchestrator.
+        self._used_at: dict[str, float] = {}  # When each host was last used.
         self._first_generation = hosts.next_generation
-        self.generations_used = 0  # By any run that is no longer here.
+        self.generations_used = 0  # The most generations that any finished run has used.
         self._added = asyncio.Event()
 
     def adopt(self, alive: Collection[str]) -> None:
@@ -88,14 +88,14 @@ class RunSupervisors:
 
     async def start(self, spec: RunSpec, journal_bytes: int) -> None:
         """Start a run, unless it is supervised already."""
-        while (known := self._runs.get(spec.run)) is not None:
-            if not known.is_leaving:
+        while (supervised := self._runs.get(spec.run)) is not None:
+            if not supervised.is_leaving:
                 return
-            await known.ended.wait()  # It holds the journal.
+            await supervised.ended.wait()  # The exiting process still holds the journal.
         name = run_process(spec.run)
         is_alone = name in self._survivors or needs_own_process(spec, journal_bytes)
         self._survivors.discard(name)
-        # Generations must grow under one name only, so new runs use up none.
+        # Generations need to increase only per run name, so a new run starts at the first.
         generation = self._first_generation + (self.generations_used if journal_bytes else 0)
         self._runs[spec.run] = _Supervised(self, spec, generation, is_alone)
         added, self._added = self._added, asyncio.Event()
@@ -109,13 +109,13 @@ class RunSupervisors:
             await self._runs[run].branch.started(run_process(run), timeout_s)
 
     async def stop(self, run: str) -> None:
-        if (known := self._runs.get(run)) is not None:
-            await known.stop()
+        if (supervised := self._runs.get(run)) is not None:
+            await supervised.stop()
 
     def expect_end(self, run: str) -> None:
-        """Take the end of this run's process for no failure."""
-        if (known := self._runs.get(run)) is not None and known.living is not None:
-            known.living.leaving = True
+        """Mark the coming exit of this run's process as expected, so that it does not count as a failure."""
+        if (supervised := self._runs.get(run)) is not None and supervised.living is not None:
+            supervised.living.leaving = True
 
     def forget(self, known: _Supervised) -> None:
         used = known.branch.next_generation - self._first_generation
@@ -129,14 +129,14 @@ class RunSupervisors:
         return run in self._runs
 
     def starts_at_once(self, run: str) -> bool:
-        """Whether the run waits neither in a queue nor for a new process."""
-        known = self._runs.get(run)
-        return known is not None and not known.is_alone and known.host in self.hosts.living
+        """Return whether the run can start without waiting in a queue or for a new process."""
+        supervised = self._runs.get(run)
+        return supervised is not None and not supervised.is_alone and supervised.host in self.hosts.living
 
     # Processes
 
     async def living_host(self, name: str) -> Living:
-        """Start a host, if need be. Raises the error of its start."""
+        """Return a running host, starting it if necessary. Raises the error of a failed start."""
         while (living := self.hosts.living.get(name)) is None or living.leaving:
             self._want_host(name)
             if living is not None:
@@ -152,28 +152,28 @@ class RunSupervisors:
         if name not in self.hosts.names:
             self._used_at[name] = time.monotonic()
             self.membership.run_processes.add(name)
-            # The supervisors of its runs ask for the next one.
+            # A host is not restarted automatically: its runs' supervisors request a new one.
             self.hosts.add(Child(ChildSpec(name, Restart.TEMPORARY, SHUTDOWN_S), RunHost))
 
     def end_idle_hosts(self, now: float) -> None:
         self.hosts.forget_finished()
-        used = {one.host for one in self._runs.values() if not one.is_alone}
+        used = {run.host for run in self._runs.values() if not run.is_alone}
         for name in self.hosts.living.keys() - used:
             if now - self._used_at[name] > self.process.site.limits.idle_pool_s:
                 self.hosts.living[name].leaving = True
                 self.hosts.remove(name)
 
     def of_processes(self) -> list[Branch]:
-        """The supervisors whose children are actors."""
-        return [self.hosts, *(one.branch for one in self._runs.values() if one.is_alone)]
+        """Return the supervisors whose children are separate processes: the hosts and the dedicated runs."""
+        return [self.hosts, *(run.branch for run in self._runs.values() if run.is_alone)]
 
     def tree(self) -> list[ProcessTree]:
-        """The hosts, and each run with the pid of its process."""
-        return [*self.hosts.tree(), *(row for one in self._runs.values() for row in one.branch.tree())]
+        """Return the status rows of the hosts, and of each run with the pid of its process."""
+        return [*self.hosts.tree(), *(row for run in self._runs.values() for row in run.branch.tree())]
 
 
 class _Supervised:
-    """A run with its supervisor, whose `ChildProcesses` it is: an actor, or a place in a host."""
+    """A run and its supervisor. It serves as the supervisor's `ChildProcesses`, starting the run as an actor or in a host."""
 
     def __init__(self, runs: RunSupervisors, spec: RunSpec, generation: int, is_alone: bool) -> None:
         process = runs.process
@@ -227,9 +227,9 @@ class _Supervised:
 
     async def adopt(self, name: str) -> Living | None:
         if not self.is_alone:
-            return None  # `start` finds a run that its host has.
+            return None  # `start` picks up a run that is already in its host.
         if self._may_be_hosted:
-            # Its journal may have grown large in a host, under the last orchestrator.
+            # The run may still be in a host, where its journal grew large under the previous orchestrator.
             with contextlib.suppress(NotSent, CellLost):
                 if await self._client.has.once(self.run):
                     self.is_alone = False
@@ -248,7 +248,7 @@ class _Supervised:
                 epoch = self._runs.membership.epoch
                 generation = await self._client.start.once(self.run, generation, epoch, self._is_nested)
                 break
-            except NotSent:  # Its supervisor is yet to hear of its death.
+            except NotSent:  # The host has died, but its supervisor has not noticed yet.
                 await asyncio.sleep(LOOK_AGAIN_S)
             except CellLost:
                 self._host_died()
@@ -279,7 +279,7 @@ class _Supervised:
         if self.is_alone:
             await self._actors.leave(living)
         else:
-            with contextlib.suppress(NotSent, CellLost):  # `watch` reports it.
+            with contextlib.suppress(NotSent, CellLost):  # `watch` reports the lost host.
                 await self._client.stop.once(self.run, living.info["generation"])
 
     def kill(self, living: Living) -> None:

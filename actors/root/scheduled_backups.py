@@ -1,16 +1,16 @@
-"""Makes the backups of the section `backups` in aip.yaml (docs/operate/backup.md).
+"""Makes the backups that the `backups` section of aip.yaml schedules (docs/operate/backup.md).
 
     1  write       `aip backup` runs as a child process, so it takes neither memory nor time from the orchestrator
     2  prune       the oldest files of this platform's series go, down to `keep`
     3  hand over   the owner's `command` gets the file
 
 Guarantees
-    Never missed    A backup is due if the schedule has had a time since the last one, or the folder lacks the last one.
+    Never missed    A backup is due if a scheduled time has passed since the last one, or its file is missing.
     Never fewer     Files are pruned only after a new one is complete, and only if its audit log verifies.
     Repeated        A step that fails is tried again after `RETRY_S`, and when the settings change. A failing command gets the
                     same file until the next backup is due, so its retries push no older backup out.
 
-The progress is a file that replicas have too, so the next head on Kubernetes continues the series.
+The progress is stored in a replicated file, so the next head on Kubernetes continues the series.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from ..records.live_settings import LiveSettings
 
 LOOK_EVERY_S = 5.0
 RETRY_S = 600.0
-OUTPUT_BYTES_MAX = 64 * 2**10  # The end of a program's error output that is read.
+OUTPUT_BYTES_MAX = 64 * 2**10  # How much of the end of a program's error output is read.
 FAILURE_CHARS_MAX = 500
 _PLACEHOLDER = re.compile(f"{re.escape(FILE_WORD)}|{re.escape(FOLDER_WORD)}")
 
@@ -56,7 +56,7 @@ class _ErrorText(msgspec.Struct):
 
 
 class _ErrorLine(msgspec.Struct):
-    """The last line of a command of AIP that fails under `-o json`."""
+    """The last line that a failing `aip` command prints with `-o json`."""
 
     error: _ErrorText
 
@@ -85,11 +85,11 @@ class ScheduledBackups:
 
     async def keep(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_EVERY_S)  # First: a start has more urgent work.
+            await asyncio.sleep(LOOK_EVERY_S)  # Sleep first, since startup work is more urgent.
             await self.look()
 
     async def keep_measuring(self) -> None:
-        """Read the status beside `keep`, since a backup may take hours."""
+        """Refresh the backup metrics. This runs separately from `keep`, since a backup may take hours."""
         while True:
             status = backup_status(self._home, self._settings.value, self._clock())
             self._measures = [
@@ -112,17 +112,18 @@ class ScheduledBackups:
                 progress = await self._record(await self._write(settings, progress, now_s))
             if not progress.is_handed_over:
                 await self._finish(settings, progress)
-            elif progress.failure:  # Other settings have made the failed backup needless.
+            elif progress.failure:  # A change of settings has made the failed backup unnecessary.
                 await self._record(replace(progress, failure=""))
-        except (Unavailable, OSError, RuntimeError) as error:  # uvloop starts one process at a time.
+        # uvloop raises RuntimeError on concurrent spawns.
+        except (Unavailable, OSError, RuntimeError) as error:
             failure = error.message if isinstance(error, Unavailable) else str(error)
             self._retry_s = min(self._clock() + RETRY_S, settings.next_s(now_s))
-            # The audit log is kept for good, and a command's output may have secrets.
+            # Log only the first line: the audit log is permanent, and a command's output may contain secrets.
             self._note("backup.failed", NAME, {"error": failure.partition("\n")[0][:FAILURE_CHARS_MAX]})
             await self._record(replace(progress, failure=failure.replace("\n", ": ")))
 
     async def _record(self, progress: Progress) -> Progress:
-        """Memory has the progress in any case: a full disk must not stop the backups, nor repeat them."""
+        """Save the progress. It is kept in memory even if the write fails, so a full disk neither stops nor repeats backups."""
         self._progress = progress
         try:
             await asyncio.to_thread(write_progress, self._home, progress)
@@ -164,9 +165,10 @@ class ScheduledBackups:
         return Progress(progress.series, progress.since_s, now_s, str(file), damage=damage)
 
     async def _finish(self, settings: BackupSettings, progress: Progress) -> None:
-        """Prune first, so that a command which mirrors the folder removes the old files too."""
+        """Prune old backups, then run the owner's command, so that a command which mirrors the folder also removes old files."""
         file = Path(progress.file)
-        if not progress.damage:  # Else the older files may have the only intact audit log.
+        # If the new backup is damaged, older files may have the only intact audit log.
+        if not progress.damage:
             await asyncio.to_thread(_prune, file, progress.series, settings.keep)
         if settings.command:
             values = {FILE_WORD: str(file), FOLDER_WORD: str(file.parent)}
@@ -180,7 +182,7 @@ class ScheduledBackups:
 
 
 def _is_due(settings: BackupSettings, progress: Progress, now_s: float) -> bool:
-    """A backup from the future is one of a clock that was wrong, and must not put off the next ones."""
+    """Return whether a backup is due. A last backup dated in the future came from a wrong clock, and delays nothing."""
     file = Path(progress.file)
     is_there = file.parent == Path(settings.folder) and file.exists()
     return not is_there or not progress.written_s - RETRY_S <= now_s < settings.next_s(progress.written_s)
@@ -191,7 +193,7 @@ def _is_of_series(name: str, series: str) -> bool:
 
 
 def _prepare(home: Home, folder: Path, series: str) -> None:
-    """Make the folder, and remove the drafts of killed backups. A missing parent may be a disk that is not mounted."""
+    """Create the folder, and remove killed backups' partial files. The parent must exist, as it may be an unmounted disk."""
     if folder.resolve().is_relative_to(home.root.resolve()):
         raise Unavailable(f"{folder} is inside the data directory; choose a folder on another disk")
     if not folder.parent.is_dir():
@@ -212,7 +214,7 @@ def _prune(newest: Path, series: str, keep: int) -> None:
 async def _run(
     name: str, words: Sequence[str], environment: Mapping[str, str], folder: Path, timeout_s: float
 ) -> tuple[int, str]:
-    """Run a program that ends with this process. Returns its exit code, and the last line of its error output."""
+    """Run a program that is killed if this process exits. Return its exit code and the last line of its error output."""
     with tempfile.TemporaryFile() as errors:
         child = await start_child(
             words[0], words[1:], dict(environment), folder, errors.fileno(), asyncio.subprocess.DEVNULL

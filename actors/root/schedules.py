@@ -1,17 +1,17 @@
 """Schedules: starts the runs that are due. This is part of the orchestrator.
 
-`aip.orchestration.schedules` decides which runs are due. The order of these steps makes each planned time exactly one run,
-whenever the process ends:
+`aip.orchestration.schedules` decides which runs are due. The order of these steps gives exactly one run per planned time, no
+matter when the process crashes:
 
     1  journal the `Progress` with the time in `owed`    ended before: the time is due again
     2  submit under the key `schedule/NAME/TIME`         ended before: the time is still owed
     3  journal the `Progress` without it                 ended before: submitted again, and the key answers with the same run
 
-All records are in the orchestrator's one journal, where a record is never durable before those in front of it. The end of a run
-is not journaled: after a restart it follows from the run's last view.
+All records go into the orchestrator's single journal, where a record never becomes durable before earlier ones. A run's end is
+not journaled: after a restart it is read from the run's last view.
 
-A schedule's plan is parsed, checked and packed when the schedule is created. That `RunSpec` is stored in a home of its own,
-since it is no run; each run copies it under an id that follows from the planned time.
+A schedule's plan is parsed, checked and packed when the schedule is created. The resulting `RunSpec` is a template, and is
+stored apart from real runs. Each run copies it under an id derived from the planned time.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ from ..ipc.request import handles
 from ..records.declarations import Kind, ScheduleEntry
 from ..records.run_spec import RunSpec, folder, read_spec, renamed, write_spec
 
-LOOK_S = 5.0  # A changed clock, or a laptop that slept, is noticed this late at most.
+LOOK_S = 5.0  # The longest sleep, which bounds how late a clock change or a laptop's suspend is noticed.
 UPCOMING_SHOWN = 5
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -79,8 +79,9 @@ class Schedules:
         self._note = note
         self._trigger = trigger
         self._held_before_s = last_restore(home).held_before_s
-        self._resting: set[str] = set()  # Runs without a process that wait for a person.
-        self._troubles: dict[str, str] = {}  # By schedule. One that lasts for a day is audited once.
+        self._resting: set[str] = set()  # Passivated runs, which wait for a person without a process.
+        # Each schedule's last error, so that a lasting one is audited once.
+        self._troubles: dict[str, str] = {}
         self._lock = asyncio.Lock()
         self._changed = asyncio.Event()
 
@@ -119,8 +120,8 @@ class Schedules:
     async def _serve(self, entry: ScheduleEntry) -> None:
         schedule = entry.schedule
         if self._entries.get(schedule.name) is not entry:
-            return  # It was removed while other schedules were handled.
-        # The end of a run may set it to 0 in the meantime, which the minimum below keeps.
+            return  # The schedule was removed while others were being handled.
+        # A run's end may set `look_at` to 0 meanwhile, and the `min` below preserves that.
         entry.look_at = inf
         try:
             self._keep(entry, core.restored(schedule, entry.progress, self._held_before_s))
@@ -131,19 +132,19 @@ class Schedules:
                 await self._start(entry, at)
             wake_at = core.wake_at(schedule, entry.progress)
             if entry.progress.owed:
-                # It waits for a run's end, which needs no notification.
+                # The schedule is waiting for a run to end, so poll instead of relying on a notification.
                 wake_at = min(wake_at, time.time() + LOOK_S)
             entry.look_at = min(entry.look_at, wake_at)
             self._troubles.pop(schedule.name, None)
         except (AIPError, OSError) as error:
-            # What was not started is still owed.
+            # Runs that were not started remain owed.
             if self._troubles.get(schedule.name) != (trouble := str(error)[:1000]):
                 self._troubles[schedule.name] = trouble
                 self._note("schedule.trouble", schedule.name, {"error": trouble})
             entry.look_at = time.time() + LOOK_S
 
     async def _ended_runs(self, progress: Progress) -> set[str]:
-        """The runs that have ended. A run without a process may only rest, which its last view shows."""
+        """Return the runs that have ended. A run without a process may just be passivated, so its last view decides."""
         ended = set()
         for run in progress.running:
             if self._is_active(run):
@@ -159,11 +160,11 @@ class Schedules:
         try:
             state = json.loads(read_file(folder(self._home, run) / VIEW_FILE))["state"]
         except FileNotFoundError:
-            return True  # Its files were deleted.
+            return True  # The run's files were deleted.
         return state in ENDED
 
     async def _start(self, entry: ScheduleEntry, at: float) -> str:
-        """Submit the run of one planned time. A permanent error gives the time up; a temporary one is raised."""
+        """Submit the run for one planned time. A permanent error skips that time; a temporary error is raised."""
         schedule = entry.schedule
         try:
             if schedule.trigger and self._trigger:
@@ -203,26 +204,26 @@ class Schedules:
             raise UsageError(f"limit of {core.SCHEDULES_MAX} schedules reached", hint="remove some")
 
     async def follow(self, run: str, *, has_ended: bool = False) -> None:
-        """Give a service the schedules of its stored specification. One that stays keeps its pause and its runs."""
+        """Sync a service's schedules with its stored spec. A schedule that remains keeps its pause and its runs."""
         async with self._lock:
             last = await asyncio.to_thread(last_view, self._home, run)
             has_ended |= last is not None and last["state"] in ENDED  # A cancellation may overtake an update.
             wanted = {} if has_ended else _declared(await asyncio.to_thread(read_spec, self._home, run))
-            own = {name: entry for name, entry in self._entries.items() if entry.schedule.service == run}
-            for name in own.keys() - wanted.keys():
+            current = {name: entry for name, entry in self._entries.items() if entry.schedule.service == run}
+            for name in current.keys() - wanted.keys():
                 self._write(Kind.SCHEDULE_REMOVED, name.encode())
             for name, (new, template) in wanted.items():
-                if (old := own.get(name)) and old.schedule == new:
-                    del own[name]
+                if (old := current.get(name)) and old.schedule == new:
+                    del current[name]
                     continue
                 if template:
                     await asyncio.to_thread(write_spec, self._templates, template)
                 if old and (old.schedule.cron, old.schedule.timezone) != (new.cron, new.timezone):
-                    # Earlier times of the new rule were not missed.
+                    # Skip past times of the new rule, which must not count as missed.
                     self._keep(old, msgspec.structs.replace(old.progress, upto=time.time()))
                 self._write(Kind.SCHEDULE, _encode(new))
             await self._settled()
-            for old in (one for one in own.values() if one.schedule.template):
+            for old in (entry for entry in current.values() if entry.schedule.template):
                 await asyncio.to_thread(shutil.rmtree, folder(self._templates, old.schedule.template), True)
 
     # Commands
@@ -235,29 +236,29 @@ class Schedules:
 
     @handles(OrchestratorClient.schedule_create)
     async def _create(self, schedule: Schedule, template: RunSpec) -> ScheduleView:
-        made = core.checked(schedule)
+        checked = core.checked(schedule)
         async with self._lock:
-            known = self._entries.get(made.name)
-            if known is None:
+            entry = self._entries.get(checked.name)
+            if entry is None:
                 if len(self._entries) >= core.SCHEDULES_MAX:
                     raise UsageError(
                         f"limit of {core.SCHEDULES_MAX} schedules reached", hint="aip schedule rm NAME"
                     )
                 await asyncio.to_thread(write_spec, self._templates, template)
-                self._write(Kind.SCHEDULE, _encode(made))
+                self._write(Kind.SCHEDULE, _encode(checked))
                 await self._settled()
-            elif known.schedule != made:
+            elif entry.schedule != checked:
                 raise UsageError(
-                    f"name: there is a schedule {made.name!r} already",
-                    hint=f"give another --name, or end it: aip schedule rm {made.name}",
+                    f"name: there is a schedule {checked.name!r} already",
+                    hint=f"give another --name, or end it: aip schedule rm {checked.name}",
                 )
-        return await self._show(made.name)
+        return await self._show(checked.name)
 
     @handles(OrchestratorClient.schedules)
     async def _list(self, project: str | None = None) -> list[ScheduleView]:
         now = time.time()
-        found = (one for _, one in sorted(self._entries.items()) if project in (None, one.schedule.project))
-        return [core.view(one.schedule, one.progress, now) for one in found]
+        entries = (row for _, row in sorted(self._entries.items()) if project in (None, row.schedule.project))
+        return [core.view(entry.schedule, entry.progress, now) for entry in entries]
 
     @handles(OrchestratorClient.schedule_show)
     async def _show(self, name: str) -> ScheduleView:
@@ -330,12 +331,15 @@ class Schedules:
 
 
 def _declared(spec: RunSpec) -> dict[str, tuple[Schedule, RunSpec | None]]:
-    decoded = ((msgspec.msgpack.decode(one, type=Schedule), runs) for one, runs in spec.schedules)
-    return {one.name: (msgspec.structs.replace(one, service=spec.run), runs) for one, runs in decoded}
+    decoded = ((msgspec.msgpack.decode(encoded, type=Schedule), runs) for encoded, runs in spec.schedules)
+    return {
+        schedule.name: (msgspec.structs.replace(schedule, service=spec.run), runs)
+        for schedule, runs in decoded
+    }
 
 
 def made(template: RunSpec, schedule: Schedule, at: float, now: float) -> RunSpec:
-    """The run of one planned time: the prepared specification under its own id.
+    """Return the run for one planned time: a copy of the template with its own id.
 
     The time is an input of the run if the plan declares one for it.
     """

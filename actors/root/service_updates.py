@@ -1,4 +1,4 @@
-"""The orchestrator's side of an update of a service (`runs/service_update.py`): it starts the new version, then switches."""
+"""The orchestrator's side of a service update (`runs/service_update.py`): starts the new version, then switches to it."""
 
 from __future__ import annotations
 
@@ -37,18 +37,18 @@ from .project_quotas import ProjectQuotas
 from .undefined_names import refuse_new_typos
 from .update_watch import ROLLED_BACK_BY, UpdateWatch
 
-CELLS_S = 80.0  # For the cells of an update to start. Its client waits two minutes in all.
-RUN_S = 10.0  # For a process of the run that is being restarted.
+CELLS_S = 80.0  # How long an update waits for its cells to start. Its client waits two minutes in all.
+RUN_S = 10.0  # How long an update waits for a run's process that is restarting.
 
 
 @dataclass(eq=False)
 class ServiceUpdates:
     process: Process
-    active: Container[str]  # Runs.
+    active: Container[str]  # The ids of the active runs.
     pools: Pools
     runs: Runs
     quotas: ProjectQuotas
-    admit: Callable[[], Awaitable[None]]  # Returns if new work may begin.
+    admit: Callable[[], Awaitable[None]]  # Returns when new work may begin.
 
     def __post_init__(self) -> None:
         self.watch = UpdateWatch(self.process, self.pools, self._roll_back)
@@ -100,7 +100,8 @@ class ServiceUpdates:
                 )
             if is_watched:
                 await asyncio.to_thread(refuse_new_typos, self.process.site.home, known, spec)
-            if preflight:  # Not for an update that is denied: `on_start` may change the service's data.
+            # This comes after the checks above, since `on_start` may change the service's data.
+            if preflight:
                 await self._try_agents(spec, run)
             fresh = updated(known, spec)
             await self._replace(known, fresh, is_bound, INSTALL_S if preflight else CELLS_S, is_watched)
@@ -147,11 +148,12 @@ class ServiceUpdates:
         assert service is not None
         async with self._one_at_a_time(service):
             known = await asyncio.to_thread(read_spec, self.process.site.home, bad.run)
-            if known.on_trial is None or known.on_trial != bad.on_trial:  # A person was faster.
+            if known.on_trial is None or known.on_trial != bad.on_trial:  # A person has updated it meanwhile.
                 self.watch.follow(known)
                 return
             before = known.on_trial.before
-            # Retention leaves its code from now on. It is gone only if `update_watch_s` was raised after it had passed.
+            # Mark the old bundle as used, so that retention keeps it. It can be gone only if `update_watch_s` was raised after
+            # the watch had expired.
             if before.bundle and not await asyncio.to_thread(
                 renewed, self.process.site.home.code / before.bundle
             ):
@@ -172,7 +174,7 @@ class ServiceUpdates:
             await in_environment(pool.runtime_env, site.home, work)
 
     async def _first(self, spec: RunSpec, is_bound: bool, preflight: bool) -> str:
-        """Start a service; with `preflight` once its cells run, which may have to install packages."""
+        """Start a new service. With `preflight`, first wait for its cells, which may have to install packages."""
         try:
             if preflight:
                 await self.runs.refuse_unplaceable(spec)
@@ -203,11 +205,11 @@ class ServiceUpdates:
         await self.pools.membership.publish()
 
     async def _switch(self, known: RunSpec, fresh: RunSpec, is_bound: bool) -> None:
-        """Put an update in force. It raises only while the old version is."""
+        """Activate an update. If this raises, the old version is still active."""
         run, service, shard = fresh.run, service_pool(fresh), ShardClient(self.process.peers)
         assert service is not None
         keyed = keyed_successions(known, fresh)
-        for kind, older in keyed.items():  # Refuses while a version is on trial.
+        for kind, older in keyed.items():  # This call fails while a canary is running.
             await shard.versions(successor=kind, older=older, share=100)
         async with self.pools.naming:
             if self.pools.run_of(service.spec) != run:
@@ -218,9 +220,10 @@ class ServiceUpdates:
                 await shard.succeed(successor=kind, predecessors=older, by=fresh.updated_by)
             try:
                 if run in self.active:
-                    with contextlib.suppress(PlatformUnavailable):  # Its next process reads the new spec.
+                    # The run's next process reads the new spec.
+                    with contextlib.suppress(PlatformUnavailable):
                         await RunClient(self.process.peers, run).update.within(RUN_S)()
-            except UsageError:  # It has begun to end.
+            except UsageError:  # The run has begun to end.
                 await self.quotas.accept(known, is_bound=False)
                 raise
             await self.pools.declare_service(service)
@@ -230,7 +233,7 @@ class ServiceUpdates:
             self.process.feed.note("run.rolled_back", run, msgspec.structs.asdict(fresh.rollback))
             with contextlib.suppress(OSError):
                 self._logs.append(run, ROLLED_BACK_BY, fresh.rollback.agent, "ERROR", str(fresh.rollback), ())
-        with contextlib.suppress(AIPError):  # Then the next call does.
+        with contextlib.suppress(AIPError):  # On failure, the service's next call restarts it.
             await self.runs.bring_back(run)
 
     def _release_version(self, current: RunSpec, other: RunSpec) -> None:
@@ -246,12 +249,12 @@ class ServiceUpdates:
                 pool.release(run, time.monotonic(), self.active.__contains__)
 
     async def _refresh_cells(self, known: RunSpec, fresh: RunSpec) -> None:
-        """Have cells from before an update look up the plan's names again, and end tool servers that were edited."""
+        """Make cells from before an update drop their cached plan names, and stop the tool servers that were edited."""
         home = self.process.site.home
         servers = await asyncio.to_thread(lambda: list(edited_tool_servers(home, known, fresh)))
         for name in [name for use in fresh.pools for name in self.pools.by_name[use.spec.pool].members]:
             cell = CellClient(self.process.peers, name)
-            with contextlib.suppress(NotSent, CellLost, AIPError):  # Its successor knows neither.
+            with contextlib.suppress(NotSent, CellLost, AIPError):  # A restarted cell has no stale state.
                 await cell.forget_plan.once(fresh.run)
                 await cell.retire.once(servers)
         await self.pools.membership.publish()

@@ -1,8 +1,9 @@
-"""Runs that wait for slots on nodes of a kind, and their payments. `aip/governance/projects/slot_market.py` decides.
+"""Queues runs for slots on special node kinds, and charges for them. The rules are in `aip/governance/projects/slot_market.py`.
 
-A run comes here when it has its ordinary slots (`run_queue.py`). It starts at once unless runs bid for the slots of its kind of
-node. Once a second the waiting runs that fit are started. The money of a run that bids is held before it starts; if that fails,
-the run waits on. A run that has begun does not queue again: after it rested, or a restart, it goes on at the price of then.
+A run arrives here once it has its ordinary slots (`run_queue.py`). It starts at once unless runs are bidding for slots on its
+kind of node. Once a second, the waiting runs that fit are started. A bidding run's money is held before it starts; if that
+fails, the run keeps waiting. A run that has begun does not queue again: after passivation or a restart, it resumes at the price
+that applies then.
 
 The markets are in memory only. After a restart of the orchestrator the bank still holds the money, and runs keep their price.
 """
@@ -31,7 +32,7 @@ Start = Callable[[str], Awaitable[None]]
 
 
 class Money(Protocol):
-    """The bank: `SlotMoney`, or one in the same process."""
+    """The interface to the bank, implemented by `SlotMoney` or by a bank in the same process."""
 
     async def of(self, projects: Collection[str]) -> dict[str, int]: ...
 
@@ -54,29 +55,29 @@ class SlotMarkets:
         self._home = home
         self._projects = ProjectStore(home)
         self._start = start
-        self._capacity = capacity  # Slots of a kind of node, including used ones.
+        self._capacity = capacity  # Returns a node kind's slots, including used ones.
         self._money = money
         self._note = note
         self._is_unpaid = is_unpaid  # Whether runs may have ended that have not paid for their slots.
         self._markets: defaultdict[str, SlotMarket] = defaultdict(SlotMarket)  # By kind of node.
-        self._going_on: dict[str, Bidder] = {}  # Runs that begin again, until they have a price.
+        self._going_on: dict[str, Bidder] = {}  # Resumed runs that have no price yet.
 
     async def begin(self, run: str) -> None:
         """Start a run, or queue it for slots on its kind of node."""
-        known = ownership(self._home, run)
-        demand, project = known.demand, known.project or DEFAULT
+        owner = ownership(self._home, run)
+        demand, project = owner.demand, owner.project or DEFAULT
         if not demand.kinds:
             await self._start(run)
             return
         if not await asyncio.to_thread((folder(self._home, run) / "journal").is_dir):
-            # One that needs several kinds queues for the first of them, and is counted in all.
+            # A run that needs several kinds queues for the first, and is counted in all of them.
             kinds = [demand.bid.kind] if demand.bid else sorted(set(demand.kinds))
             for kind in kinds:
                 market = self._markets[kind]
                 if (demand.bid or market.is_open) and not market.holds(run):
                     market.enqueue(run, project, demand.on(kind), self._projects.weight(project))
                     return
-        await self._go(run, known)
+        await self._go(run, owner)
 
     async def _go(self, run: str, known: Ownership) -> None:
         """Start a run, whose slots count from now on."""
@@ -89,19 +90,19 @@ class SlotMarkets:
         await self._start(run)
 
     def refuse_waiting(self, run: str) -> None:
-        """Raise `RunQueued` for a run that waits here: an act of a person does not start it before its turn."""
+        """Raise `RunQueued` if the run is waiting here, so that a person's command cannot start it before its turn."""
         if any(market.waits(run) for market in self._markets.values()):
             raise RunQueued(f"run {run} waits for slots on its kind of node", retry_after_s=1)
 
     def ended(self, run: str) -> None:
-        """Release the slots of a run that is over or rests."""
+        """Release the slots of a run that has ended or is passivated."""
         self._is_unpaid |= self._going_on.pop(run, None) is not None  # It may have paid before.
         for market in self._markets.values():
             self._is_unpaid |= market.prices.get(run, 0) > 0
             market.ended(run)
 
     async def keep(self) -> None:
-        """Start and charge runs. Call it when the runs of the last orchestrator are known here."""
+        """Start and charge runs in a loop. Call this only after the previous orchestrator's runs have been registered."""
         while True:
             try:
                 await self.look()
@@ -114,7 +115,9 @@ class SlotMarkets:
         if self._is_unpaid:
             self._is_unpaid = False
             try:
-                await self._money.pay_others({run for one in self._markets.values() for run in one.prices})
+                await self._money.pay_others(
+                    {run for market in self._markets.values() for run in market.prices}
+                )
             except BaseException:
                 self._is_unpaid = True
                 raise
@@ -124,14 +127,15 @@ class SlotMarkets:
                 await self._clear(kind, market, {run: self._going_on[run] for run in going_on})
 
     async def _clear(self, kind: str, market: SlotMarket, going_on: Mapping[str, Bidder]) -> None:
-        projects = {one.project for one in (*market.bidders.values(), *going_on.values())}
+        projects = {bidder.project for bidder in (*market.bidders.values(), *going_on.values())}
         money = await self._money.of(projects) if projects else {}
-        for run, one in going_on.items():
-            with contextlib.suppress(NoFunds):  # Others of its project took the money: the next look knows.
-                await self._hold(market, one, min(one.bid(money), market.price(money)))
+        for run, bidder in going_on.items():
+            # Another run of the project took the money. The next round retries.
+            with contextlib.suppress(NoFunds):
+                await self._hold(market, bidder, min(bidder.bid(money), market.price(money)))
                 self._going_on.pop(run, None)
         capacity = await asyncio.to_thread(self._capacity, kind)
-        bidders = dict(market.bidders)  # Not before: others may have come meanwhile.
+        bidders = dict(market.bidders)  # Copy only after the awaits, during which bidders may have arrived.
         for run in market.start_next(capacity, money):
             if run in bidders:
                 try:
@@ -140,34 +144,34 @@ class SlotMarkets:
                     if market.holds(run):
                         market.ended(run)
                         market.enqueue(run, bidders[run].project, bidders[run].demand)
-            if market.holds(run):  # Else it waits on, or was cancelled meanwhile.
+            if market.holds(run):  # Otherwise the run keeps waiting, or was cancelled meanwhile.
                 await self._go(run, await asyncio.to_thread(ownership, self._home, run))
 
     async def _hold(self, market: SlotMarket, bidder: Bidder, price: int) -> None:
-        """Hold a run's money until its deadline. What is held from before stays, at its price."""
+        """Hold enough of a run's money to pay until its deadline. An existing hold stays, at its original price."""
         bid, slots = bidder.demand.bid, bidder.demand.slots
         assert bid is not None
-        whole = cost(price, slots, bid.deadline_s)
-        held = await self._money.hold(bidder.run, bidder.project, bid.kind, whole, bid.deadline_s)
+        total = cost(price, slots, bid.deadline_s)
+        held = await self._money.hold(bidder.run, bidder.project, bid.kind, total, bid.deadline_s)
         if bidder.run in market.prices:
-            market.prices[bidder.run] = price if held == whole else affordable(held, slots, bid.deadline_s)
-        else:  # It has ended meanwhile.
+            market.prices[bidder.run] = price if held == total else affordable(held, slots, bid.deadline_s)
+        else:  # The run has ended meanwhile.
             self._is_unpaid = True
 
     def rows(self) -> dict[str, dict[str, int]]:
-        """By kind of node: the runs that have bought slots or bid for them, and the highest bid that waits."""
+        """Return, for each node kind, the numbers of running and waiting runs and the highest waiting bid."""
         return {
             kind: {
                 "running": len(market.prices),
                 "waiting": len(market.bidders),
-                "highest_bid": max((one.limit for one in market.bidders.values()), default=0),
+                "highest_bid": max((bidder.limit for bidder in market.bidders.values()), default=0),
             }
             for kind, market in self._markets.items()
             if market.is_open
         }
 
     def row(self, run: str) -> SlotBid | None:
-        """The kind of node for which a run waits or pays, its bid and its price; None for other runs."""
+        """Return the node kind, bid and price of a run that waits for or pays for slots, or None for other runs."""
         for kind, market in self._markets.items():
             if market.waits(run) or run in market.prices:
                 bidder = market.bidders.get(run)

@@ -1,10 +1,10 @@
 """Spreads the cells of a pool over the nodes, and adds cells and nodes for a pool whose cells are busy.
 
-A cell is busy while its event loop wants a processor. Calls that wait for a vendor need none, so they add no cell or node.
-A turn that has begun stays in its cell: a further cell helps the work that begins after it.
+A cell is busy while its event loop is using or waiting for a CPU. Calls that wait for a vendor need no CPU, so they add no cell
+or node. A turn that has begun stays in its cell, so an added cell helps only later work.
 
-On a platform of one machine, agents at the default density get a further cell only for a core that is idle (`IdleCores`).
-Without one, the cell would take its time from the others, and make their batches smaller.
+On a single machine, agents at the default density get another cell only if a core is idle (`IdleCores`). Otherwise the new cell
+would take CPU time from the others, and make their batches smaller.
 """
 
 from __future__ import annotations
@@ -20,22 +20,25 @@ from aip.storage.settings import DEFAULT_LIMITS
 from ..nodes.cluster import slots_of
 from ..records.pool import Pool
 
-BUSY = 0.8  # Of the time, in the mean of a pool's cells.
-BUSY_FOR_S = 10.0  # Longer than a start with its imports.
-GATE_WITHIN_S = 20.0  # By then the calls of new agents wait at their gate, if they have to.
-WAITING_FOR_S = 5.0  # Each burst of calls waits a moment for its slots, also if the vendor has room.
-AGENTS_OF_CELL_MIN = 4  # Fewer are not spread evenly by a hash.
-CORE_IDLE = 0.75  # Of the time. A core counts as idle beside the platform's housekeeping.
+BUSY = 0.8  # The fraction of time, averaged over its cells, from which a pool counts as busy.
+BUSY_FOR_S = 10.0  # How long a pool must stay busy before it grows. This is longer than a cell's startup.
+# The time within which new agents' calls reach their vendor gate, if they have to wait there.
+GATE_WITHIN_S = 20.0
+# How long calls must wait before the vendor counts as the limit. Every burst waits briefly.
+WAITING_FOR_S = 5.0
+AGENTS_OF_CELL_MIN = 4  # The fewest agents per cell. A hash does not spread fewer evenly.
+# The idle fraction from which a core counts as idle, allowing for the platform's housekeeping.
+CORE_IDLE = 0.75
 Nodes = Mapping[str, Mapping[str, Any]]
 
 
 class IdleCores:
-    """The cores of this machine that had no work of any program between the last two looks."""
+    """Counts this machine's cores that were idle between the last two samples."""
 
     def __init__(self, read_idle_s: Callable[[], float | None] = idle_cpu_s) -> None:
         self._read_idle_s = read_idle_s
-        self._last: tuple[float, float] | None = None  # The time of the last look, and the idle time then.
-        self._left: int | None = None  # None: the system does not tell.
+        self._last: tuple[float, float] | None = None  # The last sample's time and idle seconds.
+        self._left: int | None = None  # Unclaimed idle cores, or None if the system does not report them.
 
     def look(self, now: float) -> None:
         if (idle_s := self._read_idle_s()) is None:
@@ -46,7 +49,7 @@ class IdleCores:
         self._last, self._left = (now, idle_s), max(0, int(idle_cores + 1 - CORE_IDLE))
 
     def cells_max(self, pool: Pool, most: int) -> int:
-        """The cells that a pool may have now. Those that it lacks take idle cores. A density that was set is obeyed."""
+        """Return how many cells a pool may have, claiming an idle core for each new one. An explicit density overrides this."""
         if self._left is None or pool.spec.density or pool.density != DEFAULT_LIMITS.density:
             return most
         cells = len(pool.serving())
@@ -60,7 +63,7 @@ class Spreading:
     pools: Collection[Pool]
     short: dict[str, int] = field(
         default_factory=dict
-    )  # For the autoscaler: the slots in all that busy pools need.
+    )  # The total slots that busy pools need, for the autoscaler.
     _chosen: dict[str, str] = field(default_factory=dict)  # The nodes of cells that are starting.
     _busy_since: dict[Pool, float] = field(default_factory=dict)
 
@@ -69,24 +72,30 @@ class Spreading:
         return _room(kind, nodes) - sum(sum(map(pool.slots, pool.wanted)) for pool in same)
 
     def cells_max(self, pool: Pool, most: int, nodes: Nodes, now: float) -> int:
-        """The cells that a pool's number of agents may ask for: only those that have room, while a vendor is its limit."""
+        """Return how many cells a pool may request.
+
+        While a vendor is its bottleneck, it gets only cells that fit existing nodes.
+        """
         cells, since = len(pool.serving()), now if pool.waiting_since is None else pool.waiting_since
         pool.waiting_since = since if pool.waiting else None
         if pool.spec.density or pool.spec.at_control or sum(pool.load.values()) <= cells * pool.density:
             pool.vendor_bound_until = None
             return most
         if pool.waiting and now - since >= WAITING_FOR_S:
-            pool.vendor_bound_until = now + 3 * GATE_WITHIN_S  # Also while the agents of an ended run stop.
+            # This also covers an ended run's agents stopping.
+            pool.vendor_bound_until = now + 3 * GATE_WITHIN_S
         elif pool.vendor_bound_until is None:
-            has_vendor = any(one.spec.at_control and not one.runs.isdisjoint(pool.runs) for one in self.pools)
+            has_vendor = any(
+                other.spec.at_control and not other.runs.isdisjoint(pool.runs) for other in self.pools
+            )
             pool.vendor_bound_until = now + has_vendor * GATE_WITHIN_S
         if now >= pool.vendor_bound_until and not pool.waiting:
             return most
         return min(most, cells + max(0, self.free_slots(pool.spec.node, nodes)) // pool.density)
 
     def cells_with_room(self, pool: Pool, nodes: Nodes) -> int:
-        """How many cells of the pool fit beside the cells that are running."""
-        free = {name: int(one["Resources"].get(slots_of(pool.spec.node), 0)) for name, one in nodes.items()}
+        """Return how many more of the pool's cells fit beside the running cells."""
+        free = {name: int(node["Resources"].get(slots_of(pool.spec.node), 0)) for name, node in nodes.items()}
         for other in self.pools:
             for cell, member in other.members.items():
                 if member.node in free and not other.spec.at_control:
@@ -94,15 +103,15 @@ class Spreading:
         return sum(max(0, slots) // pool.density for slots in free.values())
 
     def choose(self, pool: Pool, cell: str, nodes: Nodes) -> str | None:
-        """The node for a cell that starts now; None if none has room."""
-        starting = {one for other in self.pools for one in other.wanted - other.members.keys()} - {cell}
-        self._chosen = {one: node for one, node in self._chosen.items() if one in starting}
+        """Choose the node for a cell that is starting, or return None if no node has room."""
+        starting = {name for other in self.pools for name in other.wanted - other.members.keys()} - {cell}
+        self._chosen = {name: node for name, node in self._chosen.items() if name in starting}
         if ranked := self._ranked(pool, nodes):
             self._chosen[cell] = ranked[0][-1]
         return self._chosen.get(cell)
 
     def _ranked(self, pool: Pool, nodes: Nodes) -> list[tuple[bool, int, str]]:
-        """The nodes with room for a cell: whether all their processors are busy, and how many cells of the pool they have."""
+        """Rank the nodes with room for a cell, as (all CPUs are busy, number of the pool's cells, node name), best first."""
         used, own, busy = Counter[str](), Counter[str](), Counter[str]()
         for other in self.pools:
             for cell in other.wanted:
@@ -117,7 +126,7 @@ class Spreading:
         )
 
     def grow_busy(self, pools: Collection[Pool], nodes: Nodes, now: float) -> list[Pool]:
-        """Add a cell to each of these pools that has been busy for a while, or ask for a node. Returns those that have grown."""
+        """Add a cell to each pool that has been busy for a while, or request a node for it. Return the pools that grew."""
         self._busy_since = {pool: self._busy_since.get(pool, now) for pool in pools if _is_busy(pool)}
         self.short, grown = {}, []
         for pool in [pool for pool, since in self._busy_since.items() if now - since >= BUSY_FOR_S]:

@@ -1,7 +1,7 @@
-"""Finds names that the functions of an agent's code read and nothing defines, without running it. Mostly these are typos.
+"""Statically finds names that an agent's functions read but that are never defined. These are mostly typos.
 
-It reads the modules of the agents and those that they import from the same folder. A module that may get its names in another way
-(`import *`, `globals()`, `exec`) or expects to miss one (`except NameError`) is left out, and so is one that does not compile.
+It reads the agents' modules and the modules that they import from the same folder. It skips a module that may define names
+dynamically (`import *`, `globals()`, `exec`), expects a missing name (`except NameError`), or does not compile.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from ..records.run_spec import RunSpec
 
 SOURCE_BYTES_MAX = (
     2**20
-)  # Of all modules, nearest to the agents first: about a second of the orchestrator's time.
+)  # The total source read, nearest to the agents first. It takes about a second of the orchestrator's time.
 MODULES_MAX = 500
-NAMED_MAX = 10  # In an error.
+NAMED_MAX = 10  # The most names listed in an error.
 
 _DYNAMIC = frozenset({"globals", "vars", "exec", "NameError", "builtins", "global_enum"})
 # `_` and `ngettext` come from `gettext.install`.
@@ -41,11 +41,11 @@ class Undefined(NamedTuple):
 
 
 def refuse_new_typos(home: Home, known: RunSpec, fresh: RunSpec) -> None:
-    """Raise `PlanInvalid` for undefined names that an update adds. Those that the service has run with are its own affair."""
-    if not (found := sorted(set(_of_service(home, fresh)))):
+    """Raise `PlanInvalid` if an update adds undefined names. Names that were already undefined are ignored."""
+    if not (undefined := sorted(set(_of_service(home, fresh)))):
         return
-    before = {one.name for one in _of_service(home, known)}
-    if new := [f"{one.file}:{one.line}: {one.name!r}" for one in found if one.name not in before]:
+    before = {use.name for use in _of_service(home, known)}
+    if new := [f"{use.file}:{use.line}: {use.name!r}" for use in undefined if use.name not in before]:
         raise PlanInvalid(
             f"the new version uses names that are not defined, so nothing was changed: {'; '.join(new[:NAMED_MAX])}",
             hint="correct or import each; one that is set from outside its module needs a first value there",
@@ -53,7 +53,7 @@ def refuse_new_typos(home: Home, known: RunSpec, fresh: RunSpec) -> None:
 
 
 def _of_service(home: Home, spec: RunSpec) -> Iterator[Undefined]:
-    modules: dict[str, set[str]] = {}  # By bundle.
+    modules: dict[str, set[str]] = {}  # The agents' module names, by bundle.
     for pool in (use.spec for use in spec.pools):
         for kind, entry in pool.types.items():
             inner = pool.configs.get(kind, {}) if is_sandboxed(entry) else {}
@@ -66,23 +66,25 @@ def _of_service(home: Home, spec: RunSpec) -> Iterator[Undefined]:
 def undefined_names(folder: Path, modules: Iterable[str]) -> Iterator[Undefined]:
     files = list(dict.fromkeys(file for name in sorted(modules) for file in _files(folder, name.split("."))))
     left_bytes = SOURCE_BYTES_MAX
-    for file in islice(files, MODULES_MAX):  # The list grows.
+    for file in islice(files, MODULES_MAX):  # The list grows as imports are found.
         try:
             if (size_bytes := file.stat().st_size) > left_bytes:
                 continue
             left_bytes -= size_bytes
             source = decode_source(file.read_bytes())
-            with warnings.catch_warnings(action="ignore"):  # The author has seen them at the import.
+            with warnings.catch_warnings(action="ignore"):  # The author saw these warnings on import.
                 tree, table = parse(source), symtable.symtable(source, file.name, "exec")
         except (OSError, SyntaxError, ValueError, RecursionError, MemoryError):
             continue
-        files += [one for one in dict.fromkeys(_imported(tree, file, folder)) if one not in files]
+        files += [path for path in dict.fromkeys(_imported(tree, file, folder)) if path not in files]
         if not any(map(_is_dynamic, ast.walk(tree))):
-            yield from (Undefined(str(file.relative_to(folder)), *one) for one in _missing(tree, table))
+            yield from (
+                Undefined(str(file.relative_to(folder)), *missing) for missing in _missing(tree, table)
+            )
 
 
 def _files(base: Path, parts: list[str]) -> Iterator[Path]:
-    """The files that an import of this module runs."""
+    """Yield the files that importing this module would execute."""
     for part in filter(str.isidentifier, parts):
         yield from filter(Path.is_file, (base / f"{part}.py", base / part / "__init__.py"))
         base /= part
@@ -91,13 +93,13 @@ def _files(base: Path, parts: list[str]) -> Iterator[Path]:
 def _imported(tree: ast.Module, file: Path, folder: Path) -> Iterator[Path]:
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
-            yield from (one for alias in node.names for one in _files(folder, alias.name.split(".")))
+            yield from (path for alias in node.names for path in _files(folder, alias.name.split(".")))
         elif isinstance(node, ast.ImportFrom) and node.level <= len(file.relative_to(folder).parts):
             base, parts = (
                 file.parents[node.level - 1] if node.level else folder,
                 (node.module or "").split("."),
             )
-            yield from (one for alias in node.names for one in _files(base, [*parts, alias.name]))
+            yield from (path for alias in node.names for path in _files(base, [*parts, alias.name]))
 
 
 def _is_dynamic(node: ast.AST) -> bool:
@@ -127,19 +129,19 @@ def _missing(tree: ast.Module, module: symtable.SymbolTable) -> Iterator[tuple[s
                 lines.setdefault(name, table.get_lineno())
     reads = _reads(tree) if lines else []
     for name, first in lines.items():
-        if found := [node.lineno for node in reads if node.id == name and node.lineno >= first]:
-            yield name, min(found)
+        if numbers := [node.lineno for node in reads if node.id == name and node.lineno >= first]:
+            yield name, min(numbers)
 
 
 def _reads(tree: ast.Module) -> list[ast.Name]:
-    """The names that are read, but not in a variable's annotation, which never runs, or in a `try` that catches all."""
+    """Return the name nodes, except those in variable annotations, which never run, and in a `try` that catches everything."""
     nodes = list(ast.walk(tree))
-    harmless: list[ast.AST] = [one.annotation for one in nodes if isinstance(one, ast.AnnAssign)]
-    for one in nodes:
-        if isinstance(one, ast.Try) and any(map(_catches_all, one.handlers)):
-            harmless += one.body
-    skipped = {part for one in harmless for part in ast.walk(one)}
-    return [one for one in nodes if isinstance(one, ast.Name) and one not in skipped]
+    harmless: list[ast.AST] = [node.annotation for node in nodes if isinstance(node, ast.AnnAssign)]
+    for node in nodes:
+        if isinstance(node, ast.Try) and any(map(_catches_all, node.handlers)):
+            harmless += node.body
+    skipped = {part for node in harmless for part in ast.walk(node)}
+    return [node for node in nodes if isinstance(node, ast.Name) and node not in skipped]
 
 
 def _catches_all(handler: ast.ExceptHandler) -> bool:

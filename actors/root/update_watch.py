@@ -1,12 +1,12 @@
 """Watches each update of a service for `limits.update_watch_s`, and rolls back one whose work fails (semantics R14).
 
-    1  the update's one write also stores the version before it, and how that one's work has ended
-    2  the cells of the new version and the broker are asked once a second; `aip/runtime/state/update_trial.py` has the rule
+    1  the update's single write also stores the previous version, with its failure counts as a baseline
+    2  the cells of the new version and the broker are polled once a second; `aip/runtime/state/update_trial.py` has the rule
     3  the rollback is an update to the stored version, whose one write also stores the reason
     4  the broker retries the service's messages that have failed since the update: at once, and when its last turns have ended
 
-Both steps that last are in the run's specification, so a new orchestrator goes on with them. It lacks only the counts of cells
-that have ended.
+The results of steps 1 and 3 are stored in the run's specification, so a new orchestrator continues from them. It loses only the
+counts of cells that have exited.
 """
 
 from __future__ import annotations
@@ -35,17 +35,18 @@ from ..records.run_spec import OnTrial, Rollback, RunSpec, read_spec
 from .pools import Pools
 
 LOOK_EVERY_S = 1.0
-COUNT_S = 5.0  # A cell that takes longer is asked again at the next look.
-RETRY_AFTER_S = (2.0, 120.0)  # The rollback. Turns of the bad version may be at work for so long.
-# The beginnings of error codes. A refusal stays final.
+COUNT_S = 5.0  # The timeout for a cell's counts. A slower cell is asked again at the next check.
+# The delays of the retries after a rollback. The bad version's turns may run until the second.
+RETRY_AFTER_S = (2.0, 120.0)
+# The prefixes of the error codes that are retried. Refusals stay final.
 RETRIED = ("agent", "user", "payload", "capability", "steps", "model.rejected", AgentLost.code)
-NEWS_S = 86_400.0  # Of a rollback, for receivers of notifications that were out of reach.
+NEWS_S = 86_400.0  # How long a rollback stays listed, for notification receivers that were unreachable.
 ROLLED_BACK_BY = "aip:rollback"
 _AWAY = (AIPError, NotSent, CellLost, TimeoutError, OSError)
 
 
 class UpdateWatch:
-    """`roll_back` puts the version before this one in force, unless the service has changed since."""
+    """Watches service updates. `roll_back` restores the previous version, unless the service has changed since."""
 
     def __init__(
         self, process: Process, pools: Pools, roll_back: Callable[[RunSpec, Rollback], Awaitable[None]]
@@ -55,43 +56,46 @@ class UpdateWatch:
         self._roll_back = roll_back
         self._specs: dict[
             str, RunSpec
-        ] = {}  # By run: those on trial, and those that a rollback has restored.
-        self._counts: dict[str, dict[str, dict[str, Outcomes]]] = {}  # By run, process of a cell, and type.
+        ] = {}  # The specs of services that are being watched or were rolled back, by run.
+        # Outcomes by run, cell process and type.
+        self._counts: dict[str, dict[str, dict[str, Outcomes]]] = {}
         self._has_read = asyncio.Event()
         self._retried_until_s: dict[str, float] = {}
-        self._problems: dict[str, str] = {}  # The last one of each run, which the audit log has.
+        self._problems: dict[str, str] = {}  # Each run's last problem that was written to the audit log.
 
     async def trial_of(self, known: RunSpec, fresh: RunSpec) -> OnTrial | None:
-        """Begin to count for an update. One that changes no agent leaves the trial as it is."""
+        """Start counting outcomes for an update, and return its baseline. An update that changes no agent keeps the old watch."""
         if fresh.types == known.types:
             return known.on_trial
         if not self._process.site.limits.update_watch_s:
             return None
         counts = (await self._count(known, _judged(known).values(), restart=True)).values()
-        await self._count(fresh, _judged(fresh).values(), restart=True)  # It may have been in force before.
+        await self._count(fresh, _judged(fresh).values(), restart=True)  # This version may have run before.
         before = msgspec.structs.replace(known, on_trial=None, rollback=None)
         lost = await self._lost(known, self._process.clock() - self._process.site.limits.update_watch_s)
         old = {name: _of(kind, counts).with_lost(lost[name]) for name, kind in _judged(known).items()}
-        baseline = {name: (one.turns, one.failures, one.rejected) for name, one in old.items()}
+        baseline = {
+            name: (outcomes.turns, outcomes.failures, outcomes.rejected) for name, outcomes in old.items()
+        }
         return OnTrial(before, self._process.clock(), baseline)
 
     def follow(self, spec: RunSpec) -> None:
-        """Go on with the specification that is in force now."""
-        known = self._specs.get(spec.run)
-        if known is None or known.on_trial != spec.on_trial:
+        """Switch to watching the specification that has just become active."""
+        previous = self._specs.get(spec.run)
+        if previous is None or previous.on_trial != spec.on_trial:
             self._counts.pop(spec.run, None)
         self._specs[spec.run] = spec
 
     async def keep(self) -> None:
         for run in {pool.spec.run for pool in self._pools.by_name.values()} - {""}:
-            with contextlib.suppress(AIPError):  # The start of the run reports it.
+            with contextlib.suppress(AIPError):  # The run's start reports the error.
                 spec = await asyncio.to_thread(read_spec, self._process.site.home, run)
                 self._specs.setdefault(run, spec)
         self._has_read.set()
-        looks: dict[str, asyncio.Task[None]] = {}  # A rollback may take minutes, and must delay no other.
+        checks: dict[str, asyncio.Task[None]] = {}  # A rollback may take minutes, and must delay no other.
         while True:
-            looks = {run: look for run, look in looks.items() if not look.done()}
-            looks |= {run: self._process.task(self._look(run)) for run in self._specs.keys() - looks.keys()}
+            checks = {run: look for run, look in checks.items() if not look.done()}
+            checks |= {run: self._process.task(self._look(run)) for run in self._specs.keys() - checks.keys()}
             await next_tick(LOOK_EVERY_S)
 
     async def _look(self, run: str) -> None:
@@ -100,25 +104,25 @@ class UpdateWatch:
         is_watched = trial is not None and now < trial.since_s + self._process.site.limits.update_watch_s
         is_news = spec.rollback is not None and now < spec.rollback.at_s + NEWS_S
         if not (is_watched or is_news) or not self._pools.served_by(run):
-            for known in (self._specs, self._counts, self._retried_until_s, self._problems):
-                known.pop(run, None)
+            for table in (self._specs, self._counts, self._retried_until_s, self._problems):
+                table.pop(run, None)
             return
         try:
             if is_watched and (rollback := await self._verdict(spec)) is not None:
                 await self._roll_back(spec, rollback)
             elif is_news:
                 await self._retry(spec)
-        except _AWAY as error:  # A kill order, for example. The next look tries again.
+        except _AWAY as error:  # For example, a kill order refuses it. The next check retries.
             if self._problems.get(run) != (problem := str(error)[:500]):
                 self._problems[run] = problem
                 self._process.feed.note("run.rollback_waits", run, {"error": problem})
 
     async def _retry(self, spec: RunSpec) -> None:
-        """Each period has a fixed end, so a message that fails in the old version too is not retried for ever."""
+        """Retry messages that failed since the update. Each period has a fixed end, so no message is retried forever."""
         rollback, process = spec.rollback, self._process
         assert rollback is not None
         ends_s = (rollback.at_s + after_s for after_s in RETRY_AFTER_S)
-        until_s = max((one for one in ends_s if one <= process.clock()), default=0.0)
+        until_s = max((end_s for end_s in ends_s if end_s <= process.clock()), default=0.0)
         if until_s <= self._retried_until_s.get(spec.run, 0.0):
             return
         for cause in RETRIED if stores.has_messages(process.site.home) else ():
@@ -128,11 +132,16 @@ class UpdateWatch:
 
     @handles(OrchestratorClient.rollbacks)
     async def _rollbacks(self) -> list[dict[str, Any]]:
-        await self._has_read.wait()  # One that is missing would be told again.
+        await self._has_read.wait()  # A rollback missing from the list would later be announced twice.
         return [
-            {"run": one.run, "plan": one.plan, "project": one.project, **msgspec.structs.asdict(one.rollback)}
-            for one in self._specs.values()
-            if one.rollback is not None
+            {
+                "run": spec.run,
+                "plan": spec.plan,
+                "project": spec.project,
+                **msgspec.structs.asdict(spec.rollback),
+            }
+            for spec in self._specs.values()
+            if spec.rollback is not None
         ]
 
     async def _verdict(self, spec: RunSpec) -> Rollback | None:
@@ -156,40 +165,40 @@ class UpdateWatch:
         return None
 
     async def _lost(self, spec: RunSpec, since_s: float) -> Counter[str]:
-        """The dead letters of each agent whose last attempt has lost its process."""
-        found = Counter[str]()
+        """Count, for each agent, the dead letters whose last attempt lost its process."""
+        lost = Counter[str]()
         if stores.has_messages(self._process.site.home):
             with contextlib.suppress(*_AWAY):
                 chosen = Selection(AgentLost.code, spec.plan, since_s)
-                asked = BrokerClient(self._process.peers).failures.once(chosen, spec.project)
-                for row in await asyncio.wait_for(asked, COUNT_S):
+                request = BrokerClient(self._process.peers).failures.once(chosen, spec.project)
+                for row in await asyncio.wait_for(request, COUNT_S):
                     if row["kind"] == "failed":
-                        found[row["agent"].removeprefix(f"{spec.plan}.")] += row["count"]
-        return found
+                        lost[row["agent"].removeprefix(f"{spec.plan}.")] += row["count"]
+        return lost
 
     async def _count(
         self, spec: RunSpec, kinds: Collection[str], *, restart: bool = False
     ) -> dict[str, dict[str, Outcomes]]:
-        """The counts of each process of a cell that answers."""
+        """Collect the outcome counts from each cell process that answers."""
         found = {}
 
         async def ask(name: str, generation: int) -> None:
             with contextlib.suppress(*_AWAY):
-                asked = CellClient(self._process.peers, name).outcomes.once(list(kinds), restart)
-                found[f"{name}#{generation}"] = await asyncio.wait_for(asked, COUNT_S)
+                request = CellClient(self._process.peers, name).outcomes.once(list(kinds), restart)
+                found[f"{name}#{generation}"] = await asyncio.wait_for(request, COUNT_S)
 
         uses = (use for use in spec.pools if not use.spec.types.keys().isdisjoint(kinds))
         pools = filter(None, (self._pools.by_name.get(use.spec.pool) for use in uses))
         await asyncio.gather(
-            *(ask(name, cell.generation) for one in pools for name, cell in one.members.items())
+            *(ask(name, cell.generation) for pool in pools for name, cell in pool.members.items())
         )
         return found
 
 
 def _judged(spec: RunSpec) -> dict[str, str]:
-    """The types of a service's own agents, by name. Errors of models and tool servers count where they end a turn."""
+    """Return the types of a service's own agents, by name. Model and tool server errors count only through failed turns."""
     return {name: kind for name, kind in spec.types.items() if not name.startswith(("models.", "tools."))}
 
 
 def _of(kind: str, counts: Collection[dict[str, Outcomes]]) -> Outcomes:
-    return summed(one[kind] for one in counts if kind in one)
+    return summed(by_type[kind] for by_type in counts if kind in by_type)

@@ -1,4 +1,4 @@
-"""The orchestrator's vendor gates (`aip/models/routing/vendor_gate.py`): their requests and metrics."""
+"""Request handlers and metrics for the orchestrator's vendor gates (`aip/models/routing/vendor_gate.py`)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Vendors:
         self.gates = VendorGates()
 
     def await_survivors(self) -> None:
-        """Let the cells of the last orchestrator report their slots before any is given out."""
+        """Delay granting slots until the cells that survived the previous orchestrator have reported theirs."""
         self.gates = VendorGates(time.monotonic() + SILENT_S)
 
     @handles(OrchestratorClient.vendor_shares)
@@ -30,16 +30,16 @@ class Vendors:
 
     @handles(OrchestratorClient.waiting)
     async def _waiting(self) -> dict[str, list[Waiting]]:
-        found: dict[str, list[Waiting]] = {}
+        by_run: dict[str, list[Waiting]] = {}
         for (run, name, reason), calls in sorted(self.gates.waiting().items()):
-            found.setdefault(run, []).append({"name": name, "reason": reason, "calls": calls})
-        return found
+            by_run.setdefault(run, []).append({"name": name, "reason": reason, "calls": calls})
+        return by_run
 
     def waiting_by_run(self) -> Counter[str]:
-        found: Counter[str] = Counter()
+        by_run: Counter[str] = Counter()
         for (run, _, _), calls in self.gates.waiting().items():
-            found[run] += calls
-        return found
+            by_run[run] += calls
+        return by_run
 
     def measures(self) -> Iterator[Measure]:
         reasons: Counter[str] = Counter()

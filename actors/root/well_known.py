@@ -1,4 +1,4 @@
-"""The pool of AIP's agents with well-known addresses (`WELL_KNOWN`). A project has one, from the first message on."""
+"""The pool of AIP's built-in agents with well-known addresses (`WELL_KNOWN`). A project gets it with the first message."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ def well_known_pool(project: str) -> PoolSpec:
 
 
 def well_known_manifests(project: str) -> dict[str, dict[str, Any]]:
-    """The manifests of its types. This imports their classes."""
+    """Return the manifests of the well-known agent types. This imports their classes."""
     from aip.agent import manifest
 
-    found = {}
+    manifests = {}
     for name, use in WELL_KNOWN.items():
         module, _, attribute = use.partition(":")
-        found[well_known(name, project)] = manifest(getattr(import_module(module), attribute))
-    return found
+        manifests[well_known(name, project)] = manifest(getattr(import_module(module), attribute))
+    return manifests

@@ -1,7 +1,7 @@
-"""The requests of cells to a run's ledger (`budget.py`), and what of them goes into the run's journal (semantics R4).
+"""Handles cells' requests to a run's ledger (`budget.py`), and journals the spending (semantics R4).
 
-A repeated attempt gets the answers of finished calls from records and does not pay them again. So spending is journaled when
-it is settled, and does not wait for the end of its attempt. Only the count of bare messages waits.
+A repeated attempt replays the recorded answers of finished calls, and does not pay for them again. So spending is journaled as
+soon as it is settled, not at the end of the attempt. Only the count of plain messages waits until then.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ REPORT_AGAIN_S = 0.2
 class RunAccounts:
     def __init__(self, run: str, plan: Plan, driver: RunDriver, tenant: str = "") -> None:
         self._tenant = tenant
-        self._refused: set[str] = set()  # Units of which the plan had too little for the last call.
-        self.changed = asyncio.Event()  # Its limits or its spending.
+        self._refused: set[str] = set()  # The units for which the plan's budget refused the last call.
+        self.changed = asyncio.Event()  # Set when the limits or the spending change.
         self._id = run
         self._driver = driver
         self._take(plan)
@@ -63,7 +63,7 @@ class RunAccounts:
         return self._ledger
 
     def update(self, plan: Plan) -> None:
-        """Go on with the updated plan of a service, whose limits the journal has."""
+        """Switch to a service's updated plan, whose limits are already journaled."""
         self._take(plan)
         self.changed.set()
         self._ledger.replace_limits(self._run.ledger.statement(self._id).limits)
@@ -72,12 +72,12 @@ class RunAccounts:
 
     def _plan_account(self, *, by_period: bool) -> Account:
         limits = self._run.ledger.statement(self._id).limits
-        chosen = {name: most for name, most in limits.items() if "." in name or not by_period}
+        chosen = {name: limit for name, limit in limits.items() if "." in name or not by_period}
         return plan_account(self._tenant, self._plan.name, self._id, chosen)
 
     async def report(self, ledger: PlatformLedgerClient) -> None:
-        """Keep the platform's ledger informed of the limits, and of those that run low. Most runs with tasks tell it nothing."""
-        told, account = None, self._plan_account(by_period=False)
+        """Keep reporting the run's limits, and which are running low, to the platform's ledger. Most task runs report nothing."""
+        reported, account = None, self._plan_account(by_period=False)
         is_watched = self._plan.serves or self._run.spent or any("." in name for name in account.limits)
         while True:
             self.changed.clear()
@@ -90,11 +90,11 @@ class RunAccounts:
                 if unit in self._refused or is_low(used, account.limits[unit])
             }
             terms = Terms(account, low, tuple(sorted(self._refused)))
-            if terms != told and (told or low or is_watched):
+            if terms != reported and (reported or low or is_watched):
                 try:
                     await ledger.report_terms(terms)
-                    told = terms
-                except AIPError:  # The orchestrator is away, or its disk is full.
+                    reported = terms
+                except AIPError:  # The orchestrator is unreachable, or its disk is full.
                     self.changed.set()
             await asyncio.sleep(REPORT_AGAIN_S)
             await self.changed.wait()
@@ -107,9 +107,10 @@ class RunAccounts:
         self.changed.set()
 
     def spent_by(self, dispatch: msg.Dispatch) -> dict[str, int]:
-        """Amounts that the task's account has spent since the last report. Parallel attempts of the task share the account.
+        """Return what the task's account has spent since the last report. Parallel attempts of a task share the account.
 
-        Messages go on when the tasks that sent them have ended. The next attempt that is paid by the plan reports what they cost.
+        Messages can outlive the task that sent them. Their cost is reported with the next attempt that the plan's budget pays
+        for.
         """
         spent = Counter(self._ledger.newly_spent(dispatch.budget_account))
         for account in () if dispatch.budget else self._ledger.drawn_on():
@@ -125,7 +126,7 @@ class RunAccounts:
         self._admit(account, holder)
         granted = self._ledger.draw(account, holder, spent, wanted, at_least)
         self._answered(at_least, granted.refusal)
-        if self._has_periods:  # The ledger of a task with its own budget does not name them.
+        if self._has_periods:  # The ledger omits period limits for a task with its own budget.
             granted.left.update(self._plan_account(by_period=True).limits)
         return granted
 
@@ -137,14 +138,14 @@ class RunAccounts:
             and not spent.keys() <= MESSAGE_COST.keys()
         ):
             self._driver.flush()
-            # A long lease has reported a part of its spending with its draws, and attempts may have ended since.
+            # A long lease has already reported part of its spending with its draws, and attempts may have ended since.
             self._journal(account, self._ledger.unreported(self._account(account), spent))
             await self._driver.written()
 
     @handles(PayerClient.holds)
     async def holds(self, changes: list[Reserve | Release], /) -> list[ErrorRecord | None]:
         with self._driver.one_write():
-            answers = [self._change(one) for one in changes]
+            answers = [self._change(change) for change in changes]
         await self._driver.written()
         return answers
 
@@ -172,7 +173,7 @@ class RunAccounts:
         return await self._ledger.queue.news(holder)
 
     def charge_lost(self, holds: Iterable[str], cells: Iterable[CellRecord]) -> None:
-        """Charge those of `holds` in full whose cells are not among the living `cells`: their calls can have cost that much."""
+        """Charge in full the `holds` whose cells are no longer among `cells`, since their calls may have cost that much."""
         living = {f"{cell.cell_id}#{cell.generation}" for cell in cells}
         self._ledger.queue.drop_cells(living.__contains__)
         for name in holds:
@@ -190,13 +191,14 @@ class RunAccounts:
         self._ledger.split(account, part, limits)
 
     def _account(self, account: str) -> str:
-        """The account of a task, from that or a part of it."""
+        """Return the task's account, given that account or one of its parts."""
         return account_of(self._id, task_of(account))
 
     def _admit(self, account: str, holder: str) -> None:
         _check_holder(holder)
         task = self._run.tasks.get(task_of(account))
-        if task is not None and not task.spec.budget:  # It may have ended; its messages are still paid.
+        # The task may have ended, but its messages are still paid for.
+        if task is not None and not task.spec.budget:
             self._ledger.begin(self._account(account), task.generation, {})
 
     def _unhold(self, name: str, account: str, spent: dict[str, int]) -> None:
@@ -217,7 +219,7 @@ class RunAccounts:
 
 
 def _check_holder(holder: str) -> None:
-    """Raise `SenderNotAllowed` if a process spends under another name than its own."""
+    """Raise `SenderNotAllowed` if the calling process tries to spend under another holder's name."""
     peer = PEER.get()
     if peer is not None and holder != str(peer):
         raise SenderNotAllowed(f"{peer} may not spend as {holder}")

@@ -1,4 +1,4 @@
-"""The attempts of a run in its process (`run.py`): calls of agents, runs of other plans, and the requests of their work."""
+"""Executes a run's attempts in its process (`run.py`): agent calls and child runs, and the requests that they send back."""
 
 from __future__ import annotations
 
@@ -55,11 +55,11 @@ from .shared import Shared
 from .sub_run import LentBudgets, child_spec, outcome, outputs_of
 from .values import RunValues
 
-INPUT_CHARS_MAX = 2_000  # Of an attempt's input, in its error.
+INPUT_CHARS_MAX = 2_000  # How much of an attempt's input its error includes.
 
 
 class AttemptedRun(Protocol):
-    """An `ActiveRun`, as far as its attempts use it. An update replaces its plan and agents, so attempts keep no copy."""
+    """The part of `ActiveRun` that attempts use. An update replaces its plan and agents, so attempts must not cache them."""
 
     run: str
     name: str
@@ -95,7 +95,7 @@ class AttemptedRun(Protocol):
 
 
 class RunAttempts:
-    """Performs the machine's commands to start attempts, and submits their outcomes to it."""
+    """Executes the run state machine's commands to start attempts, and reports their outcomes back to it."""
 
     def __init__(self, active: AttemptedRun, shared: Shared) -> None:
         self._active = active
@@ -129,7 +129,7 @@ class RunAttempts:
         lease, name = dispatch.lease, dispatch.attempt
         try:
             if active.needs_cells and active.machine.run.tasks[dispatch.task].spec.heartbeat_s is None:
-                with contextlib.suppress(TimeoutError):  # It takes only a tenth of a time limit.
+                with contextlib.suppress(TimeoutError):  # Wait for at most a tenth of the time limit.
                     async with asyncio.timeout(
                         dispatch.deadline_s and (dispatch.deadline_s - time.time()) / 10
                     ):
@@ -153,7 +153,7 @@ class RunAttempts:
             active.driver.submit(msg.Succeeded(name, lease, value, active.accounts.spent_by(dispatch)))
 
     async def _sub_run(self, start: msg.StartRun) -> None:
-        """Start a run of another plan, or find it again, and wait for its end."""
+        """Start a child run of another plan, or reattach to it after a restart, and wait for its end."""
         active = self._active
         lease, name, account = start.lease, start.attempt, start.budget_account
         key = f"{start.idempotency_key}#{start.number}"
@@ -164,9 +164,9 @@ class RunAttempts:
             if active.accounts.has_budget:
                 active.ledger.begin(account, active.machine.run.tasks[start.task].generation, start.budget)
             if start.budget:
-                made = active.spec.plans[start.plan]
-                asked = parse(made.plan_source, made.plan_file, DEFAULT_LIMITS).limits.budget
-                lent = self._lent.lend(account, child, start.budget, asked)
+                template = active.spec.plans[start.plan]
+                wanted = parse(template.plan_source, template.plan_file, DEFAULT_LIMITS).limits.budget
+                lent = self._lent.lend(account, child, start.budget, wanted)
             spec = child_spec(active.spec, start.plan, key, start.arguments, lent)
             spec = msgspec.structs.replace(spec, untrusted=active.plan.labels.get(PLAN_SETTING, ""))
             active.policy.labels.pass_on(active.run, child)
@@ -194,10 +194,11 @@ class RunAttempts:
                 spent = active.ledger.newly_spent(account)
             value = await active.values.stored(codec.encode(outputs_of(view, child)))
         except asyncio.CancelledError:
-            # If this process is leaving, its successor finds the child again. A kill order includes the child anyway.
+            # Do not cancel the child if this process is exiting, since its successor reattaches, or under a kill order, which
+            # covers the child anyway.
             if not active.driver.closed and active.kill_order() is None:
                 act = RunClient(active.peers, child, timeout_s=1.0).act
-                with contextlib.suppress(AIPError):  # It has ended.
+                with contextlib.suppress(AIPError):  # The child has already ended.
                     await act("cancel", f"run/{active.run}", reason=f"{name} was cancelled")
             active.driver.submit(
                 msg.Failed(name, lease, to_record(Cancelled(f"attempt {name} was cancelled")), {})
@@ -257,11 +258,11 @@ class RunAttempts:
             return await active.cell.follow(envelope, self._listener(dispatch)) or b"\xc0"
         except Overtaken as late:
             if late.details.get("message_id") != envelope.id:
-                raise  # A call that the agent made.
-            again = dispatch  # It has not started, so this is still the same attempt.
+                raise  # The error belongs to a call that the agent made.
+            again = dispatch  # The message never started, so resending it is the same attempt.
         except InputNeeded as needed:
-            # A run has people, but neither a model of its caller's nor open folders.
-            declined = {one.id: None for one in questions_in(needed) if one.kind != "question"}
+            # A run can ask people, but has no caller's model or open folders to offer, so it declines those requests.
+            declined = {question.id: None for question in questions_in(needed) if question.kind != "question"}
             if not declined or declined.keys() <= dispatch.answers.keys():
                 raise
             again = msgspec.structs.replace(dispatch, answers={**dispatch.answers, **declined})
@@ -286,10 +287,11 @@ class RunAttempts:
         active = self._active
         run = active.machine.run
         known_as = (
-            (one, one.task.cleans.attempt if one.task.cleans else one.id) for one in run.in_flight.values()
+            (flight, flight.task.cleans.attempt if flight.task.cleans else flight.id)
+            for flight in run.in_flight.values()
         )
-        one = next((one for one, id in known_as if id == attempt), None)
-        grants = [] if one is None else grants_for(run, one.task, one.unit)
+        flight = next((flight for flight, id in known_as if id == attempt), None)
+        grants = [] if flight is None else grants_for(run, flight.task, flight.unit)
         return [grant.by for grant in grants if grant.digest == digest]
 
     @handles(RunClient.add_tasks)
@@ -306,11 +308,11 @@ class RunAttempts:
 
 
 def _with_input(error: AIPError, dispatch: msg.Dispatch | msg.StartRun) -> ErrorRecord:
-    """The error with its attempt, and the beginning of the attempt's input."""
+    """Return the error's record, with the attempt number and the beginning of the attempt's input added."""
     error.details.update(attempt=dispatch.number, unit=dispatch.unit)
-    given = plain(dispatch.arguments)
-    text = json.dumps(given, ensure_ascii=False)
-    error.details["input"] = given if len(text) <= INPUT_CHARS_MAX else f"{text[:INPUT_CHARS_MAX]}…"
+    arguments = plain(dispatch.arguments)
+    text = json.dumps(arguments, ensure_ascii=False)
+    error.details["input"] = arguments if len(text) <= INPUT_CHARS_MAX else f"{text[:INPUT_CHARS_MAX]}…"
     return to_record(error)
 
 
@@ -319,12 +321,12 @@ def _check_added_tasks(run: Run, spec: RunSpec, attempt: str, source: bytes) -> 
 
     Raises `PlanInvalid`.
     """
-    adder = next((one.task for one in run.in_flight.values() if one.id == attempt), None)
+    adder = next((flight.task for flight in run.in_flight.values() if flight.id == attempt), None)
     fresh = None if adder is None else not_yet_added(run, adder, source)
     if adder is None or fresh is None:
-        return  # The attempt has ended, or this is a repetition. The machine decides which.
+        return  # The attempt has ended, or the request is a repeat. The state machine decides which.
     added = added_specs(run, adder, fresh)
-    siblings = {one.name: one.spec for one in adder.added}
+    siblings = {task.name: task.spec for task in adder.added}
     tasks = {**run.plan.tasks, **siblings, adder.name: adder.spec, **added}
     if problems := check(replace(run.plan, tasks=tasks), spec.manifests()):
         raise invalid(problems)

@@ -1,19 +1,19 @@
 """The live budget of a run: its ledger, and the cells that spend from it (semantics R4).
 
-The run's machine reserves a task's own budget as a whole, and learns what an attempt spent when it ends. In between agents
-spend in other processes, from budget leases that `LedgerClient` takes from the `RunLedger` in the run's process. There are two
-kinds of account:
+The run's state machine reserves a task's own budget as a whole, and learns what an attempt spent when it ends. In between,
+agents in other processes spend from budget leases, which `LedgerClient` takes from the `RunLedger` in the run's process. There
+are two kinds of account:
 
     a task with its own budget   a ledger of its own; all of it is earmarked in the plan's ledger, so that no other task spends it
     any other task               an account under the plan's limits
 
-A call whose price is known only afterwards (`ctx.reserve`) takes no lease. It has a *hold*, a reservation of its own at the
-ledger, which is in the journal before the call begins. A hold whose cell is lost is charged in full. One that only
-other holds keep from fitting waits for them (`hold_queue.py`).
+A call whose price is known only afterwards (`ctx.reserve`) takes no lease. It gets a *hold*: its own reservation in the ledger,
+which is journaled before the call begins. A hold whose cell is lost is charged in full. A hold that would fit but for other
+holds waits for them (`hold_queue.py`).
 
-After a restart of the run's process its ledger begins with the spending and the holds in the journal. Leases that survived report
-their whole spending with their next request or when they close, and what the ledger has not heard of is charged then. The name of
-a lease's reservation includes the life of its ledger, so that a lease never settles another ledger's reservation.
+After a restart of the run's process, the ledger starts from the journaled spending and holds. Surviving leases report their
+total spending with their next request or when they close, and any unrecorded part is charged then. A lease's reservation name
+includes its ledger's `life` number, so that a lease never settles another ledger's reservation.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from ..clients.ledger import Grant, Reserve
 from ..clients.ledger import cell_of as cell_of
 from .hold_queue import HoldQueue
 
-# Parts of an account (`ctx.split`) that a repeated call finds again. Each has about a kilobyte.
+# The most parts (`ctx.split`) kept per account for repeated calls to find again. Each takes about a kilobyte.
 PARTS_KEPT_MAX = 10_000
 
 
@@ -53,15 +53,15 @@ class RunLedger:
         self._own: dict[str, tuple[Ledger, int, str]] = {}
         self._reported: dict[str, dict[str, int]] = {}
         self._drawn_on: set[str] = set()  # Accounts that may have spent something since `newly_spent`.
-        self._parts: dict[str, dict[str, None]] = {}  # By account, the oldest first.
-        self.holds: dict[str, Hold] = {}  # By name: `cell#generation+number`.
+        self._parts: dict[str, dict[str, None]] = {}  # Each account's parts, oldest first.
+        self.holds: dict[str, Hold] = {}  # Holds by name: `cell#generation+number`.
         self.queue = HoldQueue(self)
-        self._cells: set[str] = set()  # That may have leases or holds.
+        self._cells: set[str] = set()  # The cells that may have leases or holds.
 
     def begin(self, account: str, generation: int, budget: Amounts) -> None:
         """Open the account of an attempt. `budget` is what the task's own budget still allows, if it has one."""
-        known = self._own.get(account)
-        if known is not None and known[1] != generation:
+        entry = self._own.get(account)
+        if entry is not None and entry[1] != generation:
             self.end(account)
         if account in self._reported:
             return
@@ -76,11 +76,11 @@ class RunLedger:
         self._own[account] = (own, generation, earmark.id if not isinstance(earmark, Exception) else "")
 
     def end(self, account: str) -> None:
-        """Close the account of a task. What its earmark did not spend returns to the plan."""
-        known = self._own.pop(account, None)
-        if known is not None:
+        """Close a task's account, and return the unspent part of its earmark to the plan."""
+        entry = self._own.pop(account, None)
+        if entry is not None:
             self._parts.pop(account, None)
-            ledger, _, earmark = known
+            ledger, _, earmark = entry
             if earmark:
                 self._plan.settle(earmark, ledger.statement(account).spent)
             self._reported.pop(account, None)
@@ -117,14 +117,14 @@ class RunLedger:
     def draw(self, account: str, holder: str, spent: Amounts, wanted: Amounts, at_least: Amounts) -> Grant:
         self._cells.add(holder)
         drawn = self.payer_of(account).grant(LeaseRequest(account, holder, spent, wanted, at_least))
-        given = drawn.reservation
+        granted = drawn.reservation
         refusal = None if drawn.refusal is None else to_record(drawn.refusal)
-        name = f"{self._life}:{given.id}"
-        amounts, spent = dict(given.amounts), dict(given.spent)
-        return Grant(name, given.account, given.holder, amounts, spent, refusal, dict(drawn.left))
+        name = f"{self._life}:{granted.id}"
+        amounts, spent = dict(granted.amounts), dict(granted.spent)
+        return Grant(name, granted.account, granted.holder, amounts, spent, refusal, dict(drawn.left))
 
     def settle(self, account: str, holder: str, reservation: str, spent: Amounts) -> bool:
-        """Close a lease, and return whether it was open. One of an earlier ledger is charged with its whole spending."""
+        """Close a lease, and return whether it was open. A lease from an earlier ledger is charged its total spending."""
         life, _, name = reservation.partition(":")
         ledger = self.payer_of(account)
         if int(life) != self._life:
@@ -132,11 +132,11 @@ class RunLedger:
         try:
             ledger.settle(name, spent)
         except NotFound:
-            return False  # Settled before; the answer was lost.
+            return False  # The lease was already settled, but the reply was lost.
         return True
 
     def hold(self, name: str, account: str, amounts: Amounts) -> ErrorRecord | None:
-        """Reserve the most that one call can cost, or return the refusal. A repetition changes nothing."""
+        """Reserve the maximum cost of one call, or return the refusal. Idempotent."""
         if name not in self.holds:
             ledger = self.payer_of(account)
             self._cells.add(cell_of(name))
@@ -147,7 +147,7 @@ class RunLedger:
         return None
 
     def adopt(self, name: str, account: str, amounts: Amounts) -> None:
-        """Take over the hold of a call that has begun, whatever room there is. The plan pays for an account that is not open."""
+        """Adopt the hold of a call in progress, even if it exceeds the limits. The plan pays if the account is not open."""
         ledger, account = (
             (self.payer_of(account), account) if account in self._reported else (self._plan, self._run)
         )
@@ -155,7 +155,7 @@ class RunLedger:
         self.holds[name] = Hold(account, amounts, ledger, opened.reservation.id)
 
     def limits(self, name: str, unit: str) -> bool:
-        """Whether the plan, or an account that pays for this hold, has a limit in a unit."""
+        """Return whether the plan, or an account that pays for this hold, limits `unit`."""
         hold = self.holds.get(name)
         payers = [
             (self._plan, self._run),
@@ -164,7 +164,7 @@ class RunLedger:
         return any(ledger.available(account, unit) is not None for ledger, account in payers)
 
     def unhold(self, name: str, account: str, spent: Amounts) -> None:
-        """Charge what the call has cost, and free the rest. A repetition changes nothing."""
+        """Charge the call's actual cost, and release the rest of its hold. Idempotent."""
         check_amounts(spent)
         if (hold := self.holds.pop(name, None)) is not None:
             hold.ledger.settle(hold.reservation, spent)
@@ -176,7 +176,7 @@ class RunLedger:
         ledger.settle(ledger.grant(LeaseRequest(account, holder, spent, {}, {})).reservation.id, spent)
 
     def newly_spent(self, account: str) -> dict[str, int]:
-        """Amounts that the account has spent since the last call."""
+        """Return what the account has spent since the last call of this method."""
         reported = self._reported.get(account)
         if reported is None:
             return {}
@@ -186,88 +186,90 @@ class RunLedger:
         return dict(Counter(spent) - Counter(reported))
 
     def mark_reported(self, account: str, spent: Amounts) -> None:
-        """Leave these amounts out of the next `newly_spent`, as far as that would have them."""
+        """Exclude these amounts from the next `newly_spent`, up to what it would report."""
         if part := self.unreported(account, spent):
             self._reported[account] = dict(Counter(self._reported[account]) + Counter(part))
 
     def unreported(self, account: str, spent: Amounts) -> dict[str, int]:
-        """The part of these amounts that the next `newly_spent` would give."""
+        """Return the part of these amounts that the next `newly_spent` would report."""
         reported = self._reported.get(account)
         if reported is None:
             return {}
-        known = self._own.get(account)
-        total = (self._plan if known is None else known[0]).statement(account).spent
+        entry = self._own.get(account)
+        total = (self._plan if entry is None else entry[0]).statement(account).spent
         return dict((Counter(total) - Counter(reported)) & Counter(spent))
 
     def drawn_on(self) -> list[str]:
-        """The accounts under the plan's limits that may have spent something since `newly_spent`."""
+        """Return the accounts without their own budget that may have spent something since `newly_spent`."""
         return [account for account in self._drawn_on if account not in self._own]
 
     def spent(self) -> dict[str, int]:
-        """Amounts that the run has spent since this ledger began, including running tasks."""
+        """Return what the run has spent since this ledger was opened, including by running tasks."""
         total = Counter(self._plan.statement(self._run).spent)
         for account, (own, _, _) in self._own.items():
             total.update(own.statement(account).spent)
         return dict(total)
 
     def taken(self, unit: str) -> tuple[int, int]:
-        """Spending and reservations together, and the part of it that is settled."""
-        whole = self._plan.statement(self._run)
-        spent = self._spent_before.get(unit, 0) + whole.spent.get(unit, 0)
-        return spent + whole.reserved.get(unit, 0), spent - self._plan.unsettled.get(unit, 0)
+        """Return the amount of `unit` that is spent or reserved, and the part of that which is settled."""
+        statement = self._plan.statement(self._run)
+        spent = self._spent_before.get(unit, 0) + statement.spent.get(unit, 0)
+        return spent + statement.reserved.get(unit, 0), spent - self._plan.unsettled.get(unit, 0)
 
     def used_up(self) -> str:
-        """The unit of which closed leases have spent all that the plan allows; "" while each has some left."""
+        """Return a unit whose plan limit is exhausted by settled spending, or "" if there is none."""
         for unit, limit in self._plan.statement(self._run).limits.items():
             if self.taken(unit)[1] - self._spent_before.get(unit, 0) >= limit:
                 return unit
         return ""
 
     def lost(self, is_there: Callable[[str], bool]) -> None:
-        """Charge leases and holds whose cells have ended with all that they were granted."""
+        """Charge the leases and holds of dead cells in full."""
         if gone := {cell for cell in self._cells if not is_there(cell)}:
             self._cells -= gone
             self.queue.drop_cells(is_there)
-            for holder in {one.holder for one in self._plan.reservations() if cell_of(one.holder) in gone}:
+            for holder in {
+                lease.holder for lease in self._plan.reservations() if cell_of(lease.holder) in gone
+            }:
                 self._plan.lost(holder)
                 self.holds.pop(holder, None)
                 self.queue.ended(holder)
 
     def set_limits(self, limits: Mapping[str, int]) -> None:
         """Change the limits, but not below what is spent and leased."""
-        whole = self._plan.statement(self._run)
+        statement = self._plan.statement(self._run)
         for unit, limit in limits.items():
-            used = whole.spent.get(unit, 0) + whole.reserved.get(unit, 0)
+            used = statement.spent.get(unit, 0) + statement.reserved.get(unit, 0)
             self._plan.limit(self._run, unit, max(used, limit - self._spent_before.get(unit, 0)))
 
     def replace_limits(self, limits: Amounts) -> None:
-        """Take the limits of an updated plan, also those below what is spent."""
+        """Apply an updated plan's limits, even if they are below what is already spent."""
         left = {unit: max(0, limit - self._spent_before.get(unit, 0)) for unit, limit in limits.items()}
         self._plan.replace_limits(self._run, left)
 
     def split(self, account: str, part: str, limits: Amounts) -> None:
-        """Open a part of an account for an agent to which the work is passed on. It ends with the account."""
+        """Open a sub-account for an agent to which work is delegated. It closes with its parent account."""
         self.payer_of(account).part(account, part, limits)
         run, task, *_ = account.split("/")
         self._parts.setdefault(f"{run}/{task}", {})[part] = None
 
     def close_parts(self, account: str, most: int) -> None:
-        """Close the oldest parts of an account beyond `most`, except those in use. Their spending stays the account's."""
+        """Close an account's oldest parts beyond `most`, except those in use. Their spending still counts for the account."""
         parts = self._parts.get(account, {})
         if len(parts) <= most:
             return
         for part in list(islice(parts, len(parts) - most)):
-            with contextlib.suppress(UsageError):  # It has reservations, or parts of its own.
+            with contextlib.suppress(UsageError):  # The part has reservations or sub-parts.
                 self.payer_of(account).close(part)
                 del parts[part]
 
     def payer_of(self, account: str) -> Ledger:
-        """The ledger of an account, or of the account that it is a part of."""
+        """Return the ledger that pays for an account or for a part of it. Raises `NotFound` if the account is not open."""
         above = account
         while above not in self._reported:
             above = parent_of(above)
             if not above:
                 raise NotFound(f"nothing of {self._run} works on the account {account}")
         self._drawn_on.add(above)
-        known = self._own.get(above)
-        return self._plan if known is None else known[0]
+        entry = self._own.get(above)
+        return self._plan if entry is None else entry[0]

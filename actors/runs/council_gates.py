@@ -1,4 +1,4 @@
-"""The gates of a run that a council decides: the run asks the clerk, and takes a decision only with f + 1 signatures."""
+"""Handles a run's gates that a council decides. The run asks the clerk, and accepts only decisions with f + 1 signatures."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ ASK_AGAIN_S = 1.0
 
 
 class GatedRun(Protocol):
-    """An `ActiveRun`, as far as its gates use it."""
+    """The part of `ActiveRun` that council gates use."""
 
     site: NodePaths
     peers: Peers
@@ -45,18 +45,18 @@ class CouncilGates:
         self._run = run
         self._driver = driver
         self._project = tenant or DEFAULT
-        # The run must not rest before the council has these questions.
+        # The run must not be passivated before these tasks have delivered their questions.
         self.asking: set[asyncio.Task[None]] = set()
 
     def open(self, gate: msg.OpenGate) -> None:
-        """Put the question of a gate to its council, if it has one. After a restart the council knows it already."""
+        """Send a gate's question to its council, if it has one. Sending it again after a restart is harmless."""
         if (council := council_of(gate.approvers)) and (question := self._question(council, gate.task)):
             task = self._run.task(self._ask(council, question))
             self.asking.add(task)
             task.add_done_callback(self.asking.discard)
 
     def _question(self, council: str, name: str) -> Question | None:
-        """The question with which a task waits for this council now."""
+        """Return the question on which the task is currently waiting for this council, if any."""
         run = self._driver.machine.run
         task = run.tasks.get(name)
         if task is None or task.state is not TaskState.WAITING or task.gate is None or task.spec.gate is None:

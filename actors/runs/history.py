@@ -1,7 +1,7 @@
 """Durations of tasks in earlier runs of a plan, from their journals: a new run starts the longest tasks first.
 
-Only ended runs count, which have a last view. They are searched newest first by the plan's name, within limits, since the new
-run waits for it. Unreadable journals are skipped and reported: a damaged old journal must not prevent a run.
+Only ended runs count, which are those with a final view. They are searched newest first by plan name, and the search is bounded
+because the new run waits for it. Unreadable journals are skipped and reported: a damaged old journal must not prevent a run.
 """
 
 from __future__ import annotations
@@ -24,54 +24,54 @@ from aip.runtime.journal import log as journal
 from aip.storage.at_rest import read_file
 from aip.storage.settings import DEFAULT_LIMITS, Home
 
-RUNS_MAX = 3  # The newest count most, and a thousand steps take about 30 ms to read.
-LOOKED_AT_MAX = 50  # Runs of other plans in between.
-FILE_BYTES_MAX = 8 * 2**20  # Of a view, and of a journal: a plan of 20,000 tasks.
-# Measurements serve the next runs of their plan for this many times as long as it took to read them.
+RUNS_MAX = 3  # The most earlier runs read. A thousand steps take about 30 ms to read.
+LOOKED_AT_MAX = 50  # The most ended runs examined, including those of other plans.
+FILE_BYTES_MAX = 8 * 2**20  # The largest view or journal that is read, enough for a plan of 20,000 tasks.
+# Measurements are cached for this multiple of the time that it took to read them.
 FRESH_TIMES = 1_000
 
 Earlier = tuple[Plan, list[dict[str, Any]]]
 
 
 class History:
-    """The measurements that the runs of one process share. Threads may use it."""
+    """Caches task durations from earlier runs, for all runs in a process. Thread-safe."""
 
     def __init__(self, home: Home) -> None:
         self._home = home
-        self._recent: dict[str, tuple[float, Measured]] = {}  # By the name of the plan, with their expiry.
+        self._recent: dict[str, tuple[float, Measured]] = {}  # Plan name -> (expiry time, measurements)
 
     def weights(
         self, run: str, plan: Plan, inputs: Mapping[str, Any]
     ) -> tuple[dict[str, float] | None, dict[str, str]]:
-        """Seconds by task, if earlier runs tell; and the runs that could not be read, with the reason."""
+        """Return each task's expected seconds (None without history), and the unreadable runs with their errors."""
         now, began_s = time.monotonic(), time.thread_time()
-        recent = {name: one for name, one in self._recent.items() if now < one[0]}
+        recent = {name: entry for name, entry in self._recent.items() if now < entry[0]}
         if plan.name in recent:
             return weights(plan, recent[plan.name][1], inputs), {}
-        found, unreadable = _earlier(self._home, run, plan)
-        measured = measure(reversed(found))
-        if found:
+        earlier, unreadable = _earlier(self._home, run, plan)
+        measured = measure(reversed(earlier))
+        if earlier:
             until = now + FRESH_TIMES * (time.thread_time() - began_s)
             self._recent = {**recent, plan.name: (until, measured)}
         return weights(plan, measured, inputs), unreadable
 
 
 def _earlier(home: Home, run: str, plan: Plan) -> tuple[list[Earlier], dict[str, str]]:
-    found: list[Earlier] = []
+    earlier: list[Earlier] = []
     unreadable: dict[str, str] = {}
     for folder in _ended(home, run, plan.name):
         try:
             if _plan_name(folder) == plan.name:
-                found.append(_read(folder, plan))
+                earlier.append(_read(folder, plan))
         except (AIPError, OSError, ValueError) as error:
             unreadable[folder.name] = str(error)[:200]
-        if len(found) >= RUNS_MAX:
+        if len(earlier) >= RUNS_MAX:
             break
-    return found, unreadable
+    return earlier, unreadable
 
 
 def _ended(home: Home, run: str, plan: str) -> Iterator[Path]:
-    """The folders of ended runs, newest first, since a run's name begins with its time. The catalog knows those of the plan."""
+    """Yield the folders of ended runs, newest first. If the catalog is available, only this plan's runs are listed."""
     with reading(home, exact=False) as catalog:
         names = None if catalog is None else catalog.of_plan(plan, LOOKED_AT_MAX)
     if names is None:

@@ -1,15 +1,16 @@
-"""Holds that wait for the room that other holds take (semantics R4″).
+"""Queues budget holds that fit only once other holds are released (semantics R4″).
 
     a hold does not fit, and                                 then
     would not fit if nothing were reserved                   it is refused
     another hold of that account can end without it          it waits
     each of them belongs to a caller of a hold that waits    it is refused: they would wait for each other
 
-Holds wait in one line for each limit, and a new one joins the line even if it fits, so that small ones do not starve a large
-one. A hold whose caller has a hold goes first, since the caller's room returns only after it. Other circles, such as through a
+There is one queue per limit. A new hold joins the queue even if it fits, so that small holds do not starve a large one. A hold
+whose caller also has a hold goes first, since the caller's hold is released only after it. Other deadlocks, such as through a
 mailbox, end after `STALLED_S`.
 
-Nothing here is durable. A cell hears which of its holds are decided (`news`) and asks for them again; only then is one journaled.
+Nothing here is durable. A cell learns which of its holds are decided (`news`) and requests them again; only then is a hold
+journaled.
 """
 
 from __future__ import annotations
@@ -27,23 +28,24 @@ from aip.orchestration.budget import Amounts
 from ..clients.ledger import WAITS, Reserve, cell_of
 
 WAITING_MAX = 200_000  # Twice the items of the largest `for_each`.
-STALLED_S = 900.0  # In which no hold has begun or ended. Longer than a model's answer takes.
-NEWS_S = 1.0  # Room that comes from a lease or a higher limit is noticed after it.
+# Waiting holds are refused if none begins or ends for this long. It exceeds any model call.
+STALLED_S = 900.0
+NEWS_S = 1.0  # The polling interval that notices budget freed by a lease or a raised limit.
 
 Limit = tuple[str, str]  # An account and a unit.
 
 
 class Room(Protocol):
-    """A ledger, as far as its queue uses it."""
+    """The part of a ledger that its hold queue uses."""
 
     def has(self, name: str) -> bool: ...
     def grant(self, hold: Reserve) -> ErrorRecord | None: ...
     def unhold(self, name: str, account: str, spent: Amounts) -> None: ...
     def accounts_of(self, hold: Reserve) -> Iterator[str]:
-        """The accounts whose limits apply to a hold."""
+        """Yield the accounts whose limits apply to a hold."""
 
     def fillers(self, hold: Reserve, account: str, unit: str) -> Iterator[str]:
-        """The names of the holds that take the room of one of these limits, the newest first."""
+        """Yield the names of the holds that count against this account's limit in `unit`, newest first."""
 
 
 class HoldQueue:
@@ -54,16 +56,17 @@ class HoldQueue:
         self._lines: dict[Limit, OrderedDict[str, Reserve]] = {}
         self._waiting: dict[str, Limit] = {}
         self._granted: dict[str, Reserve] = {}
-        self._holders: Counter[str] = Counter()  # The turns and agents of those.
+        self._holders: Counter[str] = Counter()  # The turns and agents that have granted holds.
         self._blocked: Counter[str] = Counter()  # The turns and callers of the holds that wait.
-        self._decided: dict[str, dict[str, ErrorRecord | None]] = {}  # By cell, until it asks again.
+        # Decisions by cell, kept until it asks again.
+        self._decided: dict[str, dict[str, ErrorRecord | None]] = {}
         self._listeners: dict[str, asyncio.Event] = {}
 
     def __len__(self) -> int:
         return len(self._waiting)
 
     def ask(self, hold: Reserve) -> ErrorRecord | None:
-        """Grant a hold, or return its refusal or `WAITS`. A repetition keeps its place."""
+        """Grant a hold (None), or return its refusal or `WAITS`. A repeated request keeps its place in the queue."""
         if hold.name in self._waiting:
             return WAITS
         if hold.name in (decided := self._decided.get(cell_of(hold.name), {})):
@@ -81,7 +84,7 @@ class HoldQueue:
         return self.ask(hold)
 
     def ended(self, name: str) -> None:
-        """Forget a hold that is settled or given up, and pass its room on."""
+        """Forget a settled or abandoned hold, and let the waiting holds use its budget."""
         self._decided.get(cell_of(name), {}).pop(name, None)
         if name in self._waiting:
             self._advance(self._leave(name))
@@ -92,7 +95,7 @@ class HoldQueue:
                 self._advance(limit)
 
     def drop_cells(self, is_there: Callable[[str], bool]) -> None:
-        """Free the holds of lost cells that have not heard of them."""
+        """Drop lost cells' waiting holds, and release the granted holds that those cells never learned of."""
         if gone := {cell for cell in self._decided if not is_there(cell)}:
             for name in [name for name in self._waiting if cell_of(name) in gone]:
                 self._leave(name)
@@ -100,7 +103,7 @@ class HoldQueue:
                 self._ledger.unhold(name, "", {})
 
     async def news(self, cell: str) -> list[str]:
-        """The holds of a cell whose wait is over, as soon as there is one and after `NEWS_S` at the latest."""
+        """Return the names of a cell's decided holds, waiting up to `NEWS_S` if there are none yet."""
         if not self._decided.get(cell):
             listener = self._listeners[cell] = asyncio.Event()
             with suppress(TimeoutError):
@@ -114,11 +117,11 @@ class HoldQueue:
             self._advance(limit)
 
     def _advance(self, limit: Limit) -> None:
-        while line := self._lines.get(limit):
-            hold = next(iter(line.values()))
+        while queue := self._lines.get(limit):
+            hold = next(iter(queue.values()))
             try:
                 refusal = self._grant(hold)
-            except AIPError as error:  # Its task has ended.
+            except AIPError as error:  # The hold's task has ended.
                 refusal = to_record(error)
             else:
                 if refusal is not None and self._can_wait(hold, refusal):
@@ -140,27 +143,30 @@ class HoldQueue:
         return refusal
 
     def _can_wait(self, hold: Reserve, refusal: ErrorRecord) -> bool:
-        said, (account, unit) = refusal.details, _limit_of(refusal)
-        if said["spent"] + said["wanted"] > said["limit"] or self._clock() - self._moved_at > STALLED_S:
+        details, (account, unit) = refusal.details, _limit_of(refusal)
+        if (
+            details["spent"] + details["wanted"] > details["limit"]
+            or self._clock() - self._moved_at > STALLED_S
+        ):
             return False
         for name in self._ledger.fillers(hold, account, unit):
-            known = self._granted.get(name)  # The journal does not say whose a hold is.
-            if known is None or not (self._blocked[known.turn] or self._blocked[known.agent]):
+            other = self._granted.get(name)  # A hold restored from the journal has no known owner.
+            if other is None or not (self._blocked[other.turn] or self._blocked[other.agent]):
                 return True
         return False
 
     def _is_nested(self, hold: Reserve) -> bool:
-        return any(self._holders[one] for one in (hold.turn, *hold.callers))
+        return any(self._holders[name] for name in (hold.turn, *hold.callers))
 
     def _lines_of(self, hold: Reserve) -> Iterator[Limit]:
-        """The limits on a hold's account and above it for which holds wait."""
+        """Yield the limits, on a hold's account or its parents, for which other holds are queued."""
         for account in self._ledger.accounts_of(hold) if self._lines else ():
             yield from ((account, unit) for unit in hold.amounts if (account, unit) in self._lines)
 
     def _join(self, hold: Reserve, limit: Limit) -> None:
-        line = self._lines.setdefault(limit, OrderedDict())
-        line[hold.name], self._waiting[hold.name] = hold, limit
-        line.move_to_end(hold.name, last=not self._is_nested(hold))
+        queue = self._lines.setdefault(limit, OrderedDict())
+        queue[hold.name], self._waiting[hold.name] = hold, limit
+        queue.move_to_end(hold.name, last=not self._is_nested(hold))
         self._blocked.update((hold.turn, *hold.callers))
         self._decided.setdefault(cell_of(hold.name), {})
 

@@ -1,9 +1,9 @@
 """The processes of runs. Most runs share a `RunHost`; a service or a large run has a `RunProcess` (`root/run_supervisors.py`).
 
-In a host each run keeps what others know it by: its name `run-RUN`, its generation, its socket and its proof of identity. So
-cells, clients and the checks of senders need not know where a run lives. Only calls through Ray go to the host's actor.
+In a host, each run keeps its own identity: its name `run-RUN`, its generation, its socket and its proof of identity. So cells,
+clients and sender checks need not know where a run lives. Only calls through Ray go to the host's actor.
 
-A run that cannot start fails alone. The death of a host is the death of each of its runs, which continue from their journals.
+A run that cannot start does not affect the others. If a host dies, all its runs restart from their journals.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ from .shared import Shared
 
 REFRESH_EVERY_S = 2.0
 WAITING_EVERY_S = 1.0
-FILES_OF_RUN = 16  # Its journal, its socket, and connections to a few cells and clients.
-RUNS_MAX = 4_000  # Of a host, which looks at each ten times a second.
+FILES_OF_RUN = 16  # Open files per run: its journal, its socket, and connections to a few cells and clients.
+RUNS_MAX = 4_000  # The most runs per host, which checks each of them ten times a second.
 
 
 async def _every(pause_s: float, work: Callable[[], Awaitable[None]]) -> None:
@@ -50,12 +50,12 @@ async def _every(pause_s: float, work: Callable[[], Awaitable[None]]) -> None:
 
 
 class _WithRuns(Process):
-    """The upkeep of runs, done once for all in a process."""
+    """The base class of processes that host runs. It does the periodic upkeep once for all of them."""
 
     role = "run"
 
     async def opened(self) -> None:
-        self.runs: dict[str, ActiveRun] = {}  # Those that have begun.
+        self.runs: dict[str, ActiveRun] = {}  # The runs that have begun, by id.
         self._spent_by_ended: Counter[str] = Counter()
         self.shared = Shared(self)
         await self.shared.open()
@@ -82,7 +82,7 @@ class _WithRuns(Process):
 
     async def _refresh_membership(self) -> None:
         """Request memberships that this process missed. The orchestrator pushes each only once."""
-        # Their cells are in every membership that is asked for after this.
+        # List the holds first, so that any membership requested afterwards includes their cells if they are alive.
         holds = {run: run.holds() for run in self.runs.values()}
         is_newest = False
         with contextlib.suppress(AIPError):
@@ -108,11 +108,11 @@ class _WithRuns(Process):
 
     @handles(WorkerClient.drain)
     async def _drain(self, step: Step) -> Work:
-        each = await asyncio.gather(*(run.drain(step) for run in self.runs.values()))
+        works = await asyncio.gather(*(run.drain(step) for run in self.runs.values()))
         if step == Step.FLUSH:
             await self.feed.flush()
-        agents = tuple(agent for work in each for agent in work.agents)[:NAMED_MAX]
-        return Work(any(work.is_busy for work in each), agents, sum(work.turns_ended for work in each))
+        agents = tuple(agent for work in works for agent in work.agents)[:NAMED_MAX]
+        return Work(any(work.is_busy for work in works), agents, sum(work.turns_ended for work in works))
 
     def counts(self) -> tuple[int, int, int, int]:
         return 0, 0, 0, sum(run.attempts for run in self.runs.values())
@@ -130,7 +130,7 @@ class _WithRuns(Process):
 
 
 class RunProcess(_WithRuns):
-    """A process for one run, whose name it has."""
+    """A process dedicated to one run, and named after it."""
 
     def __init__(self, site: NodePaths, name: str, generation: int, run: str) -> None:
         super().__init__(site, name, generation)
@@ -160,12 +160,12 @@ class _Hosted:
 
 
 class RunHost(_WithRuns):
-    """A process for many runs."""
+    """A process that many runs share."""
 
     async def opened(self) -> None:
         await super().opened()
         self._hosted: dict[str, _Hosted] = {}
-        self._endpoints: dict[str, Endpoint] = {}  # By the name of their run's process.
+        self._endpoints: dict[str, Endpoint] = {}  # Each run's endpoint, by its process name.
         files_max = open_files_max(os.getpid()) or RUNS_MAX * FILES_OF_RUN
         self._runs_max = min(RUNS_MAX, files_max // FILES_OF_RUN)
 
@@ -181,9 +181,9 @@ class RunHost(_WithRuns):
         check_sender(OrchestratorClient.process)
         await self._catch_up(epoch)
         while (hosted := self._hosted.get(run)) is not None and hosted.leaving.is_set():
-            await hosted.left.wait()  # It holds the journal.
+            await hosted.left.wait()  # The exiting run still holds the journal.
         if hosted is None:
-            # The parent of a nested run has a place, and would wait for ever.
+            # Always admit a child run: its parent occupies a place, and would otherwise wait forever.
             if len(self._hosted) >= self._runs_max and not is_nested:
                 raise PlatformUnavailable(
                     f"{self.name} has {self._runs_max} runs, its limit: this one waits for a place",
@@ -195,7 +195,7 @@ class RunHost(_WithRuns):
         return hosted.generation
 
     async def _host(self, run: str, hosted: _Hosted) -> None:
-        """Take a run from its start to its end, and release all that it has opened."""
+        """Host a run from its start to its end, then release everything that it opened."""
         name = run_process(run)
         peers = self.peers_as(lambda: PeerIdentity(name, hosted.generation))
         active = ActiveRun(self.shared, run, hosted.generation, peers, hosted.leaving.set)

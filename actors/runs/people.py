@@ -1,8 +1,8 @@
-"""The people of a run: for whom its messages are sent, and who may decide its gates.
+"""The people of a run: on whose behalf its messages are sent, and who may decide its gates.
 
-A person at the command line can open the home: their runs need no credential, and have the owner's rights in the home's own
-project. People at a gateway are named in the run's specification. Their role in the project is looked up for each attempt, so
-that it ends when it is revoked. An access key keeps its role, since its person need not be a member.
+A person at the command line can open the data directory, so their runs need no credential, and have the owner's rights in the
+default project. People who use a gateway are named in the run's specification. Their project role is looked up for each
+attempt, so that revoking it takes effect. An access key keeps its role, since its person need not be a member.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ from aip.storage.settings import Home
 
 from ..records.run_spec import RunSpec, submitter_of
 
-Members = Callable[[], Mapping[str, Sequence[str]]]  # Persons with their roles in the active policy.
+Members = Callable[[], Mapping[str, Sequence[str]]]  # Returns each person's roles in the active policy.
 
 
 class RunPeople:
     def __init__(
         self, home: Home, spec: RunSpec, credentials: Credentials, members: Members, epoch: Callable[[], int]
     ) -> None:
-        """`epoch` is that of the newest kill order. An order that revokes credentials voids those issued before it."""
+        """`epoch` returns the newest kill order's epoch. An order that revokes credentials voids those issued before it."""
         self._book = ProjectStore(home)
         self._project = spec.project
         self._submitter = submitter_of(home, spec)
@@ -45,32 +45,34 @@ class RunPeople:
 
     @property
     def person(self) -> str:
-        """For whom the run works."""
+        """The person on whose behalf the run works."""
         return self._credentials.owner if self._submitter is None else self._submitter.person
 
     def credential(self, deadline: float, may: Sequence[str] = ()) -> str:
-        """The credential for a message with this deadline, limited to the capabilities that its task `may` ask for; "" for the
-        owner."""
-        who, conditions = self._submitter, []
+        """Issue the credential for a message with this deadline, limited to the capabilities in `may`.
+
+        Returns "" if the run works for the owner without any limit.
+        """
+        submitter, conditions = self._submitter, []
         if may:
             conditions.append(condition(MAY, may))
-        if who is not None and who.may:
-            conditions.append(condition(CALL, who.may))
-        if who is None and not conditions:
+        if submitter is not None and submitter.may:
+            conditions.append(condition(CALL, submitter.may))
+        if submitter is None and not conditions:
             return ""
         person = Claims(self._credentials.owner, (OWNER_ROLE,))
-        if who is not None:
-            roles = _in_project(_members_of(self._book, self._project), who.person, who.role)
-            person = Claims(who.person, roles, attributes_of(who.attributes))
+        if submitter is not None:
+            roles = _in_project(_members_of(self._book, self._project), submitter.person, submitter.role)
+            person = Claims(submitter.person, roles, attributes_of(submitter.attributes))
         claims = msgspec.structs.replace(
             person, project=self._project, epoch=self._epoch(), expires_at=end_after(deadline)
         )
         return self._credentials.issue(claims, conditions)
 
     def for_caller(self, credential: str, deadline: float) -> str:
-        """The credential for a call from outside that the run passes on: its caller's, limited as the run is.
+        """Return the credential for an outside call that the run forwards: the caller's, with the run's own limits added.
 
-        What the caller's key may call was checked when the call arrived, under the name that it has outside.
+        The limits of the caller's key were already checked when the call arrived, against the agent's external name.
         """
         limits = [condition(CALL, self._submitter.may)] if self._submitter and self._submitter.may else []
         if not credential and not limits:
@@ -81,19 +83,19 @@ class RunPeople:
             )
             claims = msgspec.structs.replace(claims, expires_at=end_after(deadline))
             return self._credentials.issue(claims, limits)
-        known = self._credentials.verify(credential)
-        if not known.call and not limits:
+        caller = self._credentials.verify(credential)
+        if not caller.call and not limits:
             return credential
-        limits += [condition(MAY, sorted(patterns)) for patterns in known.may]
-        return self._credentials.issue(known.claims, limits)
+        limits += [condition(MAY, sorted(patterns)) for patterns in caller.may]
+        return self._credentials.issue(caller.claims, limits)
 
     def roles_of(self, person: str, role: str = "", of_call: Sequence[str] = ()) -> frozenset[str]:
-        """The roles of a person for this run: see the function `roles_of`."""
+        """Return a person's roles for this run. See the module's function `roles_of`."""
         owner = self._credentials.owner
         return roles_of(self._book, self._project, owner, self._members(), person, role, of_call)
 
     def has_anybody(self, role: str) -> bool:
-        """Whether a known person has this role."""
+        """Return whether any known person has this role."""
         return role in _held_roles(self._book, self._project, self._members())
 
     @property
@@ -111,26 +113,26 @@ def roles_of(
     role: str = "",
     of_call: Sequence[str] = (),
 ) -> frozenset[str]:
-    """The roles of a person, from the project and the policy's `members`. `role` is that of their access key.
+    """Return a person's roles, from the project and the policy's `members`. `role` is the role of their access key.
 
-    `of_call` are the approvers of a capability's own `approval=`, which needs no policy. In the home's own project the owner
-    stands in for each of these roles that no person has, at the command line or with an admin's key, as the console has.
+    `of_call` lists the approvers in a capability's own `approval=`, which needs no policy. In the default project the owner
+    gets each of these roles that no person has, when acting at the command line or with an admin key, as the console does.
     """
     is_owner = not project and person == owner and role not in (str(Role.USER), str(Role.APPROVER))
-    found = {
+    roles = {
         *_in_project(_members_of(book, project), person, role),
         *members.get(spelled_in(members, person), ()),
     }
     if is_owner:
-        found.add(OWNER_ROLE)
+        roles.add(OWNER_ROLE)
     if is_owner and of_call and role in ("", str(Role.ADMIN)):
-        wanted = {one.removeprefix(ROLE) for one in of_call if one.startswith(ROLE)}
-        found |= wanted - _held_roles(book, project, members)
-    return frozenset(found)
+        wanted = {approver.removeprefix(ROLE) for approver in of_call if approver.startswith(ROLE)}
+        roles |= wanted - _held_roles(book, project, members)
+    return frozenset(roles)
 
 
 def _held_roles(book: ProjectStore, project: str, members: Mapping[str, Sequence[str]]) -> set[str]:
-    """The roles that a known person has. People with access keys are not known before they come."""
+    """Return the roles that some known person has. People with access keys are unknown until they make a request."""
     held = {role for roles in members.values() for role in roles}
     held.update(name for role in _members_of(book, project).values() for name in role.included)
     return held if project else held | {OWNER_ROLE}
@@ -142,6 +144,6 @@ def _in_project(members: Mapping[str, Role], person: str, role: str) -> tuple[st
 
 
 def _members_of(book: ProjectStore, project: str) -> Mapping[str, Role]:
-    """The members of a project; none if it was removed."""
-    found = book.page().projects.get(project or DEFAULT)
-    return {} if found is None else found.members
+    """Return a project's members, or an empty mapping if the project was removed."""
+    entry = book.page().projects.get(project or DEFAULT)
+    return {} if entry is None else entry.members

@@ -1,4 +1,4 @@
-"""Lets the work of an attempt outlast a full disk."""
+"""Lets an attempt survive a full disk."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ T = TypeVar("T")
 
 
 async def across_full_disk(gate: ReadyGate, work: Callable[[], Awaitable[T]]) -> T:
-    """Do the work, and again after a full disk has ended it, as after a crash.
+    """Run `work`. If a full disk makes it fail, wait for free space and run it again, as after a crash.
 
-    A write that is only larger than the free space fails with its typed error: repeating the work would cost money, and not help.
+    If the disk is not full and the write is merely too large, its error is raised: a retry would cost money and not help.
     """
     while True:
         try:

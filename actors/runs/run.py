@@ -1,5 +1,7 @@
-"""A run in its process (`host.py`). `aip.orchestration.run` decides what happens next, and `ActiveRun` does it: it calls agents
-(`attempts.py`), stores values, keeps the budget, and answers people.
+"""Executes one run inside its process (`host.py`).
+
+`aip.orchestration.run` decides what happens next, and `ActiveRun` does it: it calls agents (`attempts.py`), stores values,
+keeps the budget, and answers people's requests.
 
     input ──► machine.handle ──► events ──► journal (one write) ──► commands ──► messages, timers, artifacts ──► inputs …
 
@@ -81,13 +83,14 @@ from .spending import SpendReporter
 from .sub_run import within_budget
 from .values import RunValues
 
-REPORT_S = 10.0  # The registry may be restarting. The end of the run waits for it.
+REPORT_S = 10.0  # How long a run's end waits to report evidence to a registry that may be restarting.
 LINGER_S = 1.0  # A run stays this long after the end, so that watching clients can read the last view.
 START_AGAIN_S = 0.5
-# A view has all tasks. After each, watchers wait this many times as long as it took, so that they do not slow a large run.
+# A view includes all tasks. After each view, watchers wait this multiple of its build time, so that they do not slow a large
+# run.
 VIEW_PAUSE_TIMES = 20
-VIEW_PAUSE_S_MIN = 0.1  # A person reads no faster. The end of a run is shown at once.
-LOOK_AGAIN_FACTOR = 4  # Times the age of a doubt, for which a run rests.
+VIEW_PAUSE_S_MIN = 0.1  # The shortest pause between views. The end of a run is shown at once.
+LOOK_AGAIN_FACTOR = 4  # A passivated run rechecks an effect in doubt after this multiple of the doubt's age.
 RESTING = frozenset({RunState.HELD, RunState.PAUSED, RunState.SERVING})
 
 
@@ -98,7 +101,7 @@ class ActiveRun:
     def __init__(
         self, shared: Shared, run: str, generation: int, peers: Peers, depart: Callable[[], None]
     ) -> None:
-        """`peers` prove the run's own name. `depart` asks the process to close this run."""
+        """`peers` authenticate as the run itself. `depart` asks the process to close this run."""
         process = shared.process
         self.run, self.name, self.generation = run, run_process(run), generation
         self.peers, self.depart = peers, depart
@@ -124,14 +127,14 @@ class ActiveRun:
         self._has_cells = asyncio.Event()
         self._is_leaving = False
         self._version = 0
-        self._journaled: tuple[int, RunView] | None = None  # The view of the journal up to a record.
-        self._last_view: RunView | None = None  # Of an ended run: its watchers and its file share one.
+        self._journaled: tuple[int, RunView] | None = None  # A journal index, and the view up to it.
+        self._last_view: RunView | None = None  # An ended run's view, cached for watchers and its file.
         self._next_view_s = 0.0
         self._waiting: list[Waiting] = []
         self._reputation: dict[str, int] = {}  # Weights of the plan's agents in votes and auctions.
 
     async def open(self) -> None:
-        """Read the run's files, and make `methods`. `close` must follow, also after an error."""
+        """Read the run's files, and build `methods`. `close` must be called afterwards, even if this fails."""
         unreadable = await asyncio.to_thread(self._open_files)
         self._opened.push_async_callback(self.driver.journal.close)
         for run, why in unreadable.items():
@@ -149,7 +152,7 @@ class ActiveRun:
         self.methods |= CellClient.deliver.by(self.cell.receive)
 
     def _open_files(self) -> Mapping[str, str]:
-        """Read the specification and the history, and open the journal. Returns the earlier runs that cannot be read."""
+        """Read the specification and history, and open the journal. Return the earlier runs that could not be read."""
         home = self.site.home
         self._spec_version = spec_version(home, self.run)
         self.spec = spec = read_spec(home, self.run)
@@ -200,7 +203,7 @@ class ActiveRun:
         self._cell_drain = CellDrain(self.cell)
 
     def task(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
-        """Start a task that ends with this run at the latest."""
+        """Start an asyncio task that is cancelled when this run closes."""
         task = asyncio.ensure_future(work)
         self._tasks.add(task)
         task.add_done_callback(self._task_done)
@@ -212,7 +215,7 @@ class ActiveRun:
             self._shared.process.report_failure(self.name, error)
 
     def next_sequence(self) -> int:
-        """The number of the run's next message, of an attempt or of a call that it passes on."""
+        """Return the sequence number for the run's next message, whether an attempt or a forwarded call."""
         self._sequence += 1
         return self._sequence
 
@@ -224,7 +227,7 @@ class ActiveRun:
         return RunPeople(self.site.home, spec, policy.credentials, policy.members, self.kill_check.epoch)
 
     async def _succeed(self, spec: RunSpec) -> None:
-        """Let the run's agents continue those of its older code."""
+        """Register the run's agents as successors of those from its older code, so that they inherit their states."""
         shard = ShardClient(self.peers)
         await asyncio.gather(*(shard.succeed(new, older) for new, older in successions(spec)))
 
@@ -255,15 +258,15 @@ class ActiveRun:
             # A run that was still queued in a backup is held too.
             at_s = self.spec.submitted_at if restore.holds(self.spec.submitted_at) else time.time()
             step = self.machine.accept(self.run, source, inputs, self.spec.submitted_by, at_s)
-        remove_file(self._view_path())  # A run that ended before continues now.
+        remove_file(self._view_path())  # A run that had ended is resuming, so its final view is stale.
         self.ledger = self.accounts.open(self.generation)
         self.driver.apply(step)
         if self.spec.updated_by:
-            with contextlib.suppress(UsageError):  # It is ending, with the plan of its journal.
+            with contextlib.suppress(UsageError):  # The run is already ending under its journaled plan.
                 self._journal_update(self.spec, self.plan)
 
     def _is_durable(self, agent: str | None, capability: str) -> bool:
-        """An agent that the registry has chosen has no description here, and may be durable."""
+        """Return whether a capability may be durable. An agent chosen by the registry has no manifest here, so it may be."""
         manifests = self.spec.manifests()
         return not self.spec.rehearsal and (
             agent not in manifests or may_be_durable(manifests[agent], capability)
@@ -271,7 +274,7 @@ class ActiveRun:
 
     @property
     def needs_cells(self) -> bool:
-        """Whether its agents fill several cells, which are not there yet. A turn would stay in the first one."""
+        """Whether the run needs several cells that have not started yet. Turns begun now would all stay in the first cell."""
         density = self.site.limits.density
         return not self._has_cells.is_set() and any(
             len(use.warm) > (use.spec.density or density) for use in self.spec.pools
@@ -280,19 +283,19 @@ class ActiveRun:
     async def _start_replicas(self) -> None:
         """Start the replicas that run from the beginning."""
         if self.needs_cells:
-            with contextlib.suppress(AIPError):  # Then they start as the first one fills.
+            with contextlib.suppress(AIPError):  # On failure, more cells start as the first one fills.
                 await self._orchestrator.start_cells(self.run)
         self._has_cells.set()
         warm = [address for pool in self.spec.pools for address in pool.warm]
         if (
             len(warm) > self.site.limits.density
-        ):  # Thousands of starts would wait behind attempts, and time out.
+        ):  # Let the attempts go first: thousands of starts would queue behind them and time out.
             while self.driver.due_s <= time.time() and not self.driver.over:  # noqa: ASYNC110 - a long step goes on
                 await asyncio.sleep(START_AGAIN_S)
             busy = {
-                self.agents.of(one.agent, one.replica)
-                for one in self.machine.run.in_flight.values()
-                if one.agent
+                self.agents.of(attempt.agent, attempt.replica)
+                for attempt in self.machine.run.in_flight.values()
+                if attempt.agent
             }
             warm = [address for address in warm if address not in busy]
         await asyncio.gather(*(self._start_replica(address) for address in warm))
@@ -302,7 +305,7 @@ class ActiveRun:
         while self.machine.run.state in (RunState.RUNNING, RunState.HELD):
             start = self.cell.request(
                 f"run/{self.run}",
-                PASSED_ON,  # In no order: with a number it could overtake a task or a call.
+                PASSED_ON,  # Unordered: with a sequence number it could overtake a task or a call.
                 address,
                 "aip.start",
                 {},
@@ -310,17 +313,19 @@ class ActiveRun:
                 conversation=self.run,
                 tenant=self.spec.project,
                 credential=self.people.credential(time.time() + self.site.limits.call_timeout_s),
-                labels=tuple(one for one in self.plan.labels.items() if one[0] in (PLAN_SETTING, PLAN_RULES)),
+                labels=tuple(
+                    label for label in self.plan.labels.items() if label[0] in (PLAN_SETTING, PLAN_RULES)
+                ),
             )
             try:
                 await self.cell.dispatch(start)
                 return
             except AIPError as error:
                 if not error.retryable:
-                    return  # A call of this replica reports the error.
+                    return  # The first call to this replica reports the error.
             await asyncio.sleep(START_AGAIN_S)
 
-    # Upkeep, by its process
+    # Upkeep, called by the run's process
 
     @property
     def attempts(self) -> int:
@@ -352,7 +357,7 @@ class ActiveRun:
             self._wake_watchers()
 
     def sweep(self) -> None:
-        """End the run under a kill order, whatever its agents do, and let it rest if it only waits."""
+        """Apply any kill order to the run, whatever its agents do, and passivate the run if it is only waiting."""
         self.cell.sweep()
         self.check_kill_order()
         if not self.driver.over and self._has_waited():
@@ -360,23 +365,24 @@ class ActiveRun:
             self.task(self._rest())
 
     async def refresh(self, holds: list[str]) -> None:
-        """Charge those of `holds` whose cells are no members, and look for an update and resolved effects."""
+        """Charge the `holds` whose cells have left the membership, and check for a service update and resolved effects."""
         with contextlib.suppress(AIPError, NotSent, CellLost):
             if holds:
                 self.accounts.charge_lost(holds, self.placement.membership.cells())
             if self.spec.serves and not self.driver.over:
-                await self._update()  # The orchestrator may have ended before it told of one.
+                await self._update()  # The orchestrator may have died before it announced an update.
             await self._take_resolved()
-        begin_new_log(log_path(self.site.home.runs, self.run))  # Lines of other nodes have no cell here.
+        # Rotate the log here, since lines from other nodes have no local cell to do it.
+        begin_new_log(log_path(self.site.home.runs, self.run))
 
     async def _take_resolved(self) -> None:
-        """Go on with the work whose effects are no longer in doubt, or whose events have come."""
+        """Resume the work whose effects are no longer in doubt, or whose awaited events have arrived."""
         waits, ended = awaited(self.machine.run).values(), list[str]()
-        if doubts := [one.digest for one in waits if one.is_doubt]:
+        if doubts := [wait.digest for wait in waits if wait.is_doubt]:
             ended += await ShardClient(self.peers).resolved.once(doubts)
-        if names := sorted({one.event for one in waits if one.event}):
+        if names := sorted({wait.event for wait in waits if wait.event}):
             ready = set(await BrokerClient(self.peers).ready_events(self.spec.project, names))
-            ended += (one.digest for one in waits if one.event in ready)
+            ended += (wait.digest for wait in waits if wait.event in ready)
         for id in () if self.driver.over else ended:
             self.driver.submit(msg.Resolved(id))
 
@@ -395,7 +401,7 @@ class ActiveRun:
                 try:
                     self._store.drop(self.run, command.refs)
                 except OSError as error:
-                    if not is_no_room(error):  # Else they stay until the run is removed.
+                    if not is_no_room(error):  # On a full disk the artifacts stay until the run is removed.
                         raise
             case msg.Finish():
                 self.driver.over = True
@@ -419,10 +425,10 @@ class ActiveRun:
         changed.set()
 
     def check_kill_order(self) -> None:
-        """Submit a kill order on this run, if there is one.
+        """Apply any kill order on this run to its state machine.
 
-        This is also checked before each failure: if an order stopped an agent of the run, the run must end as killed, not as
-        failed. A service is only paused, until the lift (K13).
+        This is also called before each failure is reported: if an order stopped one of the run's agents, the run must end as
+        killed, not as failed. A service is only paused until the order is revoked (K13).
         """
         if self.driver.over:
             return
@@ -442,12 +448,12 @@ class ActiveRun:
         return self.machine.run.state is RunState.PAUSED and self.machine.run.moved_by == BY_KILL_ORDER
 
     def kill_order(self) -> KillOrder | None:
-        """The order in force that ends the whole run."""
+        """Return the active kill order that ends the whole run, if there is one."""
         if not self.kill_check.standing:
             return None
-        # The lineage forgets the plan of a run after some 100,000 later runs.
+        # Name the plan explicitly: the lineage forgets a run's plan after about 100,000 later runs.
         order = self.kill_check.order_on(
-            f"run/{self.run}", *(PLAN + one for one in plans_of(self.spec, self.plan.name))
+            f"run/{self.run}", *(PLAN + name for name in plans_of(self.spec, self.plan.name))
         )
         return order if order is not None and order.level >= ENDING else None
 
@@ -464,7 +470,7 @@ class ActiveRun:
         await self.feed.flush()
         await asyncio.gather(asyncio.sleep(LINGER_S), self._report_evidence())
         if not self.driver.over:
-            return  # A person has continued the run in the meantime.
+            return  # A person has resumed the run meanwhile.
         await self._report_end(str(command.state), self.machine.next_expiry_s() or 0.0)
 
     async def _report_end(self, state: str, wake_at: float) -> None:
@@ -479,14 +485,14 @@ class ActiveRun:
     # Reputation
 
     async def _report_evidence(self) -> None:
-        """Tell the registry what this run says of its agents."""
+        """Report this run's ratings of its agents to the registry."""
         try:
-            found = await asyncio.to_thread(
+            evidence = await asyncio.to_thread(
                 evidence_of, self.site.home, self.run, self.policy.credentials.owner
             )
-            if found is not None:
-                await self._registry.report.within(REPORT_S)(found)
-        except (AIPError, OSError) as error:  # `aip reputation rebuild` reads it from the journal.
+            if evidence is not None:
+                await self._registry.report.within(REPORT_S)(evidence)
+        except (AIPError, OSError) as error:  # `aip reputation rebuild` can recover it from the journal.
             self.feed.note("run.evidence_lost", self.run, {"error": str(error)[:1_000]})
 
     async def _read_reputation(self) -> None:
@@ -501,9 +507,10 @@ class ActiveRun:
                 await self._read_reputation()
 
     def _has_waited(self) -> bool:
-        """Whether the run has only waited for a person, a time or a call from outside, for `limits.idle_run_s`."""
+        """Return whether the run has done nothing but wait (for a person, a time or a call) for `limits.idle_run_s`."""
         driver, run, idle_s = self.driver, self.machine.run, self.site.limits.idle_run_s
-        if self.kill_order() is not None or self.machine.is_restored:  # Its slots are free once it rests.
+        # Passivate soon, to free the run's slots.
+        if self.kill_order() is not None or self.machine.is_restored:
             idle_s = min(idle_s, LINGER_S)
         at_work = driver.attempts or driver.inbox or self.cell.host.turns or self.ledger.holds
         if (
@@ -518,22 +525,23 @@ class ActiveRun:
         return time.monotonic() - self._busy_at_s > idle_s
 
     async def _rest(self) -> None:
-        """Leave the process, and end the run's agents.
+        """Passivate the run: leave the process, and stop the run's agents.
 
         A person's command, a timer of the orchestrator or a call starts the run again, which continues from its journal.
         """
-        # From now on calls wait with their senders, for the next process.
+        # From here on, calls wait at their senders until the run's next process starts.
         await self.cell.host.stop_all()
         await self.driver.durable()
         await with_room(lambda: asyncio.to_thread(self._write_view))
         await self.feed.flush()
         if not self.driver.over or self.cell.host.turns or self.cell.router.stalls.any:
-            # A person has acted in the meantime, or a call has come.
+            # A person has acted meanwhile, or a call has arrived, so the run stays active.
             self.driver.over = self.cell.host.closing = False
             remove_file(self._view_path())
             return
         run, due_s, now_s = self.machine.run, self.driver.due_s, time.time()
-        for gate in awaited(run):  # An outcome may come late, and by itself. The run looks ever more rarely.
+        # An outcome may arrive late without notice, so recheck with growing intervals.
+        for gate in awaited(run):
             due_s = min(due_s, now_s + LOOK_AGAIN_FACTOR * (now_s - (run.tasks[gate].started_at_s or now_s)))
         if self.machine.is_restored:
             await self._report_end(str(RunState.HELD), 0.0)
@@ -548,17 +556,17 @@ class ActiveRun:
 
     @handles(RunClient.addresses)
     async def _addresses(self) -> dict[str, tuple[str, int]]:
-        replicas = {name: one.replicas_max for name, one in self.plan.agents.items() if one.key is None}
+        replicas = {name: agent.replicas_max for name, agent in self.plan.agents.items() if agent.key is None}
         return {name: (self.agents.of(name), replicas.get(name, 1)) for name in self.spec.types}
 
     @handles(RunClient.models)
     async def _models(self) -> list[Any]:
-        return served((name, one.config) for name, one in self.plan.agents.items())
+        return served((name, agent.config) for name, agent in self.plan.agents.items())
 
     # Calls from outside (`service.py`)
 
     def passed_on(self, envelope: Envelope, agent: str) -> Envelope:
-        """The message in the run's name. Raises `Unavailable` and `BudgetExceeded`."""
+        """Return the envelope rewritten for forwarding in the run's name. Raises `Unavailable` and `BudgetExceeded`."""
         if (order := self.kill_order()) is not None:
             raise refusal(order)
         self.check_kill_order()
@@ -590,11 +598,12 @@ class ActiveRun:
             origin=self.cell.name,
             run=run,
             budget=account_of(run, agent) if self.accounts.has_budget else "",
-            idempotency_key=envelope.idempotency_key or envelope.id,  # Also of its repetition with answers.
+            # A resend with answers has the same key.
+            idempotency_key=envelope.idempotency_key or envelope.id,
             conversation=served_session(envelope, run),
             causation=envelope.id,
             credential=self.people.for_caller(envelope.credential, max(deadline, envelope.deadline_max)),
-            # A person's call stays one: the ids of its questions go by that.
+            # A person's call keeps its empty chain, because the ids of its questions depend on that.
             chain=(*envelope.chain, envelope.recipient) if envelope.chain else (),
             labels=passed_labels(envelope, self.plan.labels, agent),
             incarnation=0,
@@ -612,7 +621,7 @@ class ActiveRun:
         place = f" ({location})" if (location := error.details.get("location")) else ""
         text = f"{call.capability} failed{place}: {error.message} [{error.code}]"
         text += f"; {error.hint}" if error.hint else ""
-        with contextlib.suppress(OSError):  # A full disk must not take the place of the caller's error.
+        with contextlib.suppress(OSError):  # A full disk must not replace the caller's error.
             self._shared.logs.append(
                 self.run,
                 call.recipient,
@@ -635,12 +644,13 @@ class ActiveRun:
             self.machine.check_update()
             spec = await asyncio.to_thread(read_spec, home, self.run)
             plan = within_budget(parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS), spec)
-            await self._succeed(spec)  # First: an agent of a new type would begin without its state.
+            # This must come first, or an agent of a new type would start without its state.
+            await self._succeed(spec)
             self._journal_update(spec, plan)
             self.spec, self.plan, self._spec_version = spec, plan, version
             self.agents, self.people = Addresses(spec, plan), self._people_of(spec)
             self.cell.host.types.update(service_types(spec, self))
-            if self._reporting.done():  # It had no budget so far.
+            if self._reporting.done():  # The previous plan had no budget.
                 self._reporting = self.task(self._report_spending())
             self._busy_at_s, self.driver.over = time.monotonic(), False
             remove_file(self._view_path())
@@ -665,23 +675,23 @@ class ActiveRun:
     def _current_view(self) -> RunView:
         if self.driver.is_ahead:
             return self._journaled_view()
-        shown, version = self._last_view, self._version
-        if shown is None or shown["version"] != version:
+        result, version = self._last_view, self._version
+        if result is None or result["version"] != version:
             outputs = self.machine.outputs() if self.machine.run.state is RunState.SUCCEEDED else None
-            shown = {
+            result = {
                 **view(self.machine),
                 "outputs": outputs,
                 "plan_file": self.spec.plan_file,
                 "version": version,
             }
             if not self.machine.run.has_ended and (folders := self.spec.folders()):
-                shown["folders"] = folders
+                result["folders"] = folders
             if self.spec.rehearsal:
-                shown["rehearsal"] = self.spec.rehearsal.view
+                result["rehearsal"] = self.spec.rehearsal.view
             if self._waiting and not self.driver.over:
-                shown["waiting"] = self._waiting
-            self._last_view = shown if self.machine.run.has_ended else None
-        return {**shown, "fsyncs": self.driver.journal.syncs}
+                result["waiting"] = self._waiting
+            self._last_view = result if self.machine.run.has_ended else None
+        return {**result, "fsyncs": self.driver.journal.syncs}
 
     def _journaled_view(self) -> RunView:
         index = self.driver.journal.journal.last_index
@@ -694,19 +704,20 @@ class ActiveRun:
         if wait_s > 0 and after >= 0:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(min(wait_s, 30.0)):
-                    if self._version == after:  # A higher one is from before a restart.
+                    if self._version == after:  # A higher `after` dates from before a restart.
                         await self._changed.wait()
                     async with asyncio.timeout(self._next_view_s - time.monotonic()):
                         await self._stopped.wait()
         if self._shared.process.replicas is not None and self.machine.run.state is RunState.SUCCEEDED:
-            await self.driver.journal.durable()  # Its outputs are acknowledged by this answer.
+            # This answer acknowledges the outputs, so replicate them first.
+            await self.driver.journal.durable()
         began_s = time.thread_time()
         with self._at_work:
-            shown = self._current_view()
+            result = self._current_view()
         self._next_view_s = time.monotonic() + max(
             VIEW_PAUSE_S_MIN, VIEW_PAUSE_TIMES * (time.thread_time() - began_s)
         )
-        return shown
+        return result
 
     @handles(RunClient.short)
     async def _short_view(self) -> RunView:
@@ -738,7 +749,7 @@ class ActiveRun:
             and self.kill_order() is None
             and await has_open_messages(self.peers, self.site.home, self.spec)
         )
-        if self._is_leaving:  # The orchestrator takes it for ended, and would not go on with it.
+        if self._is_leaving:  # The orchestrator considers the run ended, and would not resume it.
             raise NotOpen(f"run {self.run} is leaving its process", hint="try again")
         if self.driver.is_ahead:
             raise DiskFull(f"the disk has no room for the journal of run {self.run}")
@@ -763,7 +774,7 @@ class ActiveRun:
                 credential = self.people.credential(time.time())
                 rules = self.plan.labels.get(PLAN_RULES, "")
                 self.policy.rules.check_correction(asked, arguments, credential, self.spec.project, rules)
-        elif verb == "resolved":  # Work that is told so wrongly finds its effect in doubt again.
+        elif verb == "resolved":  # If this is wrong, the resumed work finds its effect in doubt again.
             asked = awaited(self.machine.run).get(task)
             input = msg.Resolved(asked.digest if asked and asked.is_doubt else "")
         elif verb == "retry":
@@ -774,7 +785,7 @@ class ActiveRun:
             input = msg.Cancel(by, reason, has_messages)
         elif verb == "release":
             input = msg.Release(by)
-        elif verb == "resolve":  # The original has done the work, and its compensations too.
+        elif verb == "resolve":  # The original platform already did the work and its compensations.
             if not self.machine.is_restored:
                 raise UsageError(f"run {self.run} is not held after a restore")
             input = msg.Kill(by, "it ended after the backup, so it is not run again")
@@ -783,7 +794,7 @@ class ActiveRun:
         else:
             raise UsageError(f"a run has no action {verb[:80]!r}")
         inputs: list[msg.Input] = [input]
-        if self._is_suspended and verb == "pause":  # A person's pause outlasts the lift.
+        if self._is_suspended and verb == "pause":  # A person's pause must outlast the kill order.
             inputs.insert(0, msg.Resume(by, {}))
         elif self._is_suspended and verb == "resume" and (order := self.kill_order()) is not None:
             raise refusal(order)
@@ -799,7 +810,7 @@ class ActiveRun:
             self.driver.over = False
             remove_file(self._view_path())
         self.driver.apply(step)
-        # An answer to an agent may be personal, and the log keeps what it has.
+        # Leave out `answer`: it may be personal, and the audit log is permanent.
         details = {"reason": reason, "budget": budget, "task": task, "all": all, "fresh": fresh}
         details |= {"keep": keep, "approve": verb == "decide" and approve, "comment": comment}
         detail = {"by": by, **{name: value for name, value in details.items() if value}}
@@ -812,7 +823,7 @@ class ActiveRun:
         if verb in (
             "decide",
             "cancel",
-        ):  # A receipt or a restore needs the entry, also if this process dies now.
+        ):  # A receipt or a restore needs this entry, even if the process dies right now.
             await asyncio.wait([self.task(self.feed.flush(durable=True))], timeout=1.0)
         return self._current_view()
 
@@ -835,6 +846,6 @@ class ActiveRun:
 
 
 def weighs_reputation(plan: Plan) -> bool:
-    """Whether votes or auctions of the plan may depend on reputation. Tasks that agents add may do so."""
-    hows = [how for task in plan.tasks.values() for how in (task.vote, task.market) if how is not None]
-    return plan.limits.dynamic_tasks > 0 or any(how.by_reputation for how in hows)
+    """Return whether the plan's votes or auctions may depend on reputation. Tasks that agents add always count as such."""
+    rules = [rule for task in plan.tasks.values() for rule in (task.vote, task.market) if rule is not None]
+    return plan.limits.dynamic_tasks > 0 or any(rule.by_reputation for rule in rules)

@@ -3,13 +3,13 @@
     caller ──► desk.helper/ada ──► greeter@…/RUN.helper:ada
                the run's process    a cell
 
-`PLAN.AGENT` is a type of agents like a deployed class, so every client, message and agent can call it, under any key. The process
-of the run hosts it and passes each call on in the run's name: names of the plan, grants, budget and kill orders hold as for a
-task. The call keeps its person, deadline, idempotency key, answers and approvals; parts of a stream, progress, log lines,
-questions and errors come back the same way, and a caller who leaves cancels it there.
+`PLAN.AGENT` is an agent type like a deployed class, so every client, message and agent can call it, under any key. The run's
+process hosts it and forwards each call in the run's name, so the plan's names, grants, budget and kill orders apply as for a
+task. The call keeps its person, deadline, idempotency key, answers and approvals. Stream parts, progress, log lines, questions
+and errors come back the same way, and if the caller goes away, the forwarded call is cancelled.
 
-A service rests like a run that waits for a person: its pool is a member of the platform without a cell, and the first message for
-it has the orchestrator start the run's process and the cells of its agents, at the same time.
+An idle service is passivated like a run that waits for a person. Its pool stays in the membership without a cell, and its next
+message makes the orchestrator start the run's process and its agents' cells in parallel.
 """
 
 from __future__ import annotations
@@ -51,12 +51,12 @@ from aip.runtime.waits import CANCEL
 from ..records.pool import SERVICE, PoolSpec, service_pool_name
 from ..records.run_spec import PoolUse, RunSpec
 
-# Versions that a call follows. Updates may come faster than an agent starts, while a person saves a file again and again.
+# The most version changes that one call follows. Updates may come faster than an agent starts, if a person keeps saving a file.
 MOVES_MAX = 100
 
 
 def service_pool(spec: RunSpec) -> PoolUse | None:
-    """The types under which others call the agents of a run; None for a run with tasks.
+    """Return the pool of types through which others call a service's agents, or None for a run with tasks.
 
     The pool has the same name in each run of the plan, so that an address lasts longer than a run.
     """
@@ -65,16 +65,18 @@ def service_pool(spec: RunSpec) -> PoolUse | None:
     pool = service_pool_name(spec.project, spec.plan)
     kinds = {name: f"{spec.plan}.{name}@{pool}" for name in spec.serves}
     manifests = spec.manifests()
-    for name, own in manifests.items():
-        triggers = [one for one in spec.triggers if one["agent"] == name]
-        if triggers or "triggers" in own:  # Never those that users' code has claimed.
-            manifests[name] = {**own, "triggers": triggers}
+    for name, manifest in manifests.items():
+        triggers = [trigger for trigger in spec.triggers if trigger["agent"] == name]
+        if triggers or "triggers" in manifest:  # Overwrite any triggers that user code has claimed.
+            manifests[name] = {**manifest, "triggers": triggers}
     # All agents of a chat share its workspace. An approved command must find the files that it was approved for.
     if spec.chat_approvals == "background" and WORKSPACE not in spec.types:
-        manifests = {name: {**own, "chat_approvals": "background"} for name, own in manifests.items()}
+        manifests = {
+            name: {**manifest, "chat_approvals": "background"} for name, manifest in manifests.items()
+        }
     if WORKSPACE in spec.types:
-        manifests = {name: {**own, "takes_any_file": True} for name, own in manifests.items()}
-    made = PoolSpec(
+        manifests = {name: {**manifest, "takes_any_file": True} for name, manifest in manifests.items()}
+    pool_spec = PoolSpec(
         pool,
         dict.fromkeys(kinds.values(), SERVICE),
         "",
@@ -82,17 +84,17 @@ def service_pool(spec: RunSpec) -> PoolUse | None:
         at_control=True,
     )
     return PoolUse(
-        made, {kind: {**manifests[name], "type": f"{spec.plan}.{name}"} for name, kind in kinds.items()}
+        pool_spec, {kind: {**manifests[name], "type": f"{spec.plan}.{name}"} for name, kind in kinds.items()}
     )
 
 
 def served_names(types: Iterable[str]) -> set[tuple[str, str]]:
-    """Every name under which such types can be called, each with its project."""
+    """Return every (project, name) pair under which these types can be called."""
     return {(project_of(kind), name) for kind in types for name in (base_type(kind), plain_type(kind))}
 
 
 def refuse_taken(types: Iterable[str], taken: Iterable[str], service: str = "") -> None:
-    """Raise `UsageError` if one of the `taken` types has a name of these. `service`: the run that has them."""
+    """Raise `UsageError` if any of `types` shares a name with one of `taken`. `service` is the run that owns `taken`."""
     both = served_names(types) & served_names(taken)
     if both:
         name = min(both)[1]
@@ -107,25 +109,25 @@ def refuse_taken(types: Iterable[str], taken: Iterable[str], service: str = "") 
 
 
 def passed_labels(envelope: Envelope, of_plan: Mapping[str, str], agent: str) -> tuple[tuple[str, str], ...]:
-    """The labels of a call that is passed on. Approvals stay if they are those of a message, directly or through agents."""
-    given = dict(envelope.labels)
-    given.pop(PLAN_RULES, None)  # Those of a caller's plan end here.
-    labels = {**given, **of_plan, "task": agent}
-    if given.get(PLAN_SETTING) == "deny":  # The stricter of both plans holds.
+    """Return the labels for a forwarded call. Approvals are kept only if they belong to a durable message."""
+    incoming = dict(envelope.labels)
+    incoming.pop(PLAN_RULES, None)  # The rules of the caller's plan do not apply here.
+    labels = {**incoming, **of_plan, "task": agent}
+    if incoming.get(PLAN_SETTING) == "deny":  # The stricter of the two plans wins.
         labels[PLAN_SETTING] = "deny"
-    if labels.pop("attempt", None):  # The call leaves the run that it works for.
+    if labels.pop("attempt", None):  # The call is leaving the run that made it.
         labels |= causes_label(work_ids(envelope.labels, envelope.run))
     labels.pop(APPROVED, None)
     if not envelope.chain and not envelope.sender.startswith("client/"):
         labels[RELAYED] = "1"
-    is_of_broker = envelope.origin.startswith(BROKER) or (envelope.chain and "attempt" not in given)
-    if is_of_broker and "message" in given and (grants := Grants.of(envelope)):
-        labels |= {"message": given["message"], **dict(grants.as_labels())}
+    is_of_broker = envelope.origin.startswith(BROKER) or (envelope.chain and "attempt" not in incoming)
+    if is_of_broker and "message" in incoming and (grants := Grants.of(envelope)):
+        labels |= {"message": incoming["message"], **dict(grants.as_labels())}
     return tuple(labels.items())
 
 
 def is_clean_up(envelope: Envelope) -> bool:
-    """Whether the broker has sent this call to cancel the work of a message."""
+    """Return whether the broker sent this call to cancel a message's work."""
     return envelope.origin.startswith(BROKER) and CANCEL in dict(envelope.labels)
 
 
@@ -137,15 +139,15 @@ def refuse_begun_before(envelope: Envelope, spec: RunSpec) -> None:
 
 
 class ServedRun(Protocol):
-    """The process of a run, as far as calls from outside use it."""
+    """The part of `ActiveRun` that calls from outside use."""
 
     cell: Cell
 
     def passed_on(self, envelope: Envelope, agent: str) -> Envelope:
-        """The message in the run's name. Raises what refuses it."""
+        """Return the envelope rewritten for forwarding in the run's name, or raise the reason for refusing it."""
 
     def charge_calls(self, agent: str) -> None:
-        """Take down what the calls to an agent have spent."""
+        """Journal what the calls to an agent have spent."""
 
     def log_failure(self, call: Envelope, agent: str, error: AIPError) -> None:
         """Write the error of a call to the run's log."""
@@ -156,9 +158,7 @@ class ServiceAgent(Agent):
 
     reentrant: ClassVar[bool] = True
     open_ended: ClassVar[bool] = True
-    _passes_on = (
-        True  # The labels of a clean-up and of a probe are for the agent behind it (`turns/handling.py`).
-    )
+    _passes_on = True  # Clean-up and probe labels are meant for the target agent (`turns/handling.py`).
     run: ClassVar[ServedRun]
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
@@ -198,7 +198,7 @@ class ServiceAgent(Agent):
                         async for part in parts:
                             yield codec.decode(part)
                     return
-                except Upgraded as moved:  # Before its first part.
+                except Upgraded as moved:  # This is raised only before the first part.
                     envelope = self._followed(envelope, moved, moves)
         except AIPError as error:
             self._failed(cause, error)
@@ -207,7 +207,7 @@ class ServiceAgent(Agent):
             run.charge_calls(agent)
 
     def _followed(self, envelope: Envelope, moved: Upgraded, moves: int) -> Envelope:
-        """The call to the version to which an update has moved its agent.
+        """Return the envelope readdressed to the version to which an update has moved its agent.
 
         The caller never gets `Upgraded`: it would call that address itself, outside of the run.
         """
@@ -230,7 +230,7 @@ class ServiceAgent(Agent):
 
 
 class NoCheckpoints:
-    """`Checkpoints` of agents that only pass calls on: nothing is kept of the many keys that are called once."""
+    """A `Checkpoints` that stores nothing, for forwarding agents, whose many keys are often called only once."""
 
     def __init__(self) -> None:
         self._incarnations = count(1)
@@ -242,7 +242,7 @@ class NoCheckpoints:
         raise _stateless(agent)
 
     async def release(self, agent: str, incarnation: int) -> None:
-        """It was never held."""
+        """Do nothing, since `activate` holds nothing."""
 
     async def begin_effect(
         self, agent: str, incarnation: int, key: str, name: str, idempotent: bool
@@ -261,7 +261,7 @@ def _stateless(agent: str) -> UsageError:
 
 
 def service_types(spec: RunSpec, run: ServedRun) -> dict[str, AgentType]:
-    """The types that the process of a run hosts."""
+    """Return the forwarding agent types that a service's process hosts."""
     use = service_pool(spec)
     if use is None:
         return {}
@@ -272,7 +272,7 @@ def service_types(spec: RunSpec, run: ServedRun) -> dict[str, AgentType]:
 
 
 def _message() -> Envelope:
-    """The message that the current turn handles."""
+    """Return the envelope that the current turn is handling."""
     turn = CURRENT.get()
     assert turn is not None
     return turn.envelope

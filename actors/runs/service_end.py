@@ -1,4 +1,4 @@
-"""The end of a service whose messages wait: its agents stay until the broker has delivered their clean-ups."""
+"""Ends a service that has pending messages. Its agents keep running until the broker has delivered the clean-up calls."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ..clients.broker import BrokerClient
 from ..ipc.peers import Peers
 from ..records.run_spec import RunSpec
 
-ASK_S = 5.0  # A person waits for the answer to a cancellation.
+ASK_S = 5.0  # The broker's timeout is short, since a person is waiting for the cancellation.
 LOOK_S, LOOK_S_MAX = 0.05, 5.0
 NAMED_MAX = 5
 _OPEN = ("accepted", "working", "asking", "held", "scheduled")
@@ -27,7 +27,7 @@ class CleanUpFailed(AIPError):
 
 
 async def has_open_messages(peers: Peers, home: Home, spec: RunSpec) -> bool:
-    """Whether the service has to wait for clean-ups. A broker that does not answer may have some."""
+    """Return whether the service must wait for clean-ups. If the broker does not answer, assume that it must."""
     if not stores.has_messages(home, spec.project):
         return False
     try:
@@ -38,7 +38,7 @@ async def has_open_messages(peers: Peers, home: Home, spec: RunSpec) -> bool:
 
 
 async def end_messages(peers: Peers, run: str, since_s: float, tell: Callable[[str], None]) -> None:
-    """Return when all clean-ups are done. Raises `CleanUpFailed` when all have ended, and some are not done."""
+    """Wait until all clean-ups have ended. Raises `CleanUpFailed` if some of them did not succeed."""
     broker, pause_s = BrokerClient(peers), LOOK_S
     while states := await broker.end_work_of(run, since_s):
         waiting = [id for id, state in states.items() if state in _OPEN]

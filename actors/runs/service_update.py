@@ -1,4 +1,4 @@
-"""Updates of a service: its run goes on with another plan and other code (semantics R14).
+"""Updates a service: its run continues with a new plan and new code (semantics R14).
 
     1  the cells of the new version start                      the old version serves; a failure up to here changes nothing
     2  the run's specification is replaced, in one write       from here on every process of the run has the new version
@@ -6,9 +6,10 @@
     4  the run journals the new plan, and passes calls to it   its process stays, and so do the calls in flight
     5  the names of the service are declared anew              the cells of the old version end when they are empty
 
-The orchestrator takes these steps. After a crash behind step 2 the run's process completes 3 and 4, and its next start 5.
+The orchestrator takes these steps. After a crash that follows step 2, the run's process completes steps 3 and 4, and its next
+start completes step 5.
 
-An agent is the same across updates by its name in the plan, whatever its class and its configuration become.
+An agent's identity across updates is its name in the plan, even if its class or configuration changes.
 """
 
 from __future__ import annotations
@@ -23,26 +24,27 @@ from aip.storage.settings import Home
 
 from ..records.run_spec import RunSpec, address_of, renamed
 
-# Of each agent. The checkpoint shard knows all older ones; these are for updates that it has missed.
+# The older versions remembered per agent. The checkpoint shard knows all of them; these cover updates that it has missed.
 VERSIONS_KEPT = 3
 
 
 def updated(known: RunSpec, new: RunSpec) -> RunSpec:
-    """The specification with which the run of `known` goes on as the submission `new`."""
+    """Return the specification with which the run of `known` continues after it is updated to the submission `new`."""
     earlier = dict(known.earlier)
-    # A model has no state, and its successor would wait for the longest answer of the old one.
+    # Skip models: a model has no state, and its successor would have to wait for the old one's longest answer.
     stateful = {name: kind for name, kind in known.types.items() if not name.startswith("models.")}
     for name, last in stateful.items():
         older = dict.fromkeys((last, *earlier.get(name, known.predecessors.get(last, ()))))
         earlier[name] = [kind for kind in older if kind != new.types.get(name)][:VERSIONS_KEPT]
-    # For spawned agents, which have no name. A type that is still in use keeps them, and any other has one successor.
+    # Spawned agents have no name, so they move by type. They stay if their type is still in use, and otherwise move to its one
+    # successor.
     successors = {old: new.types[name] for name, old in reversed(stateful.items()) if name in new.types}
     predecessors: dict[str, list[str]] = {}
     for old, kind in successors.items():
         if old not in new.types.values():
             predecessors.setdefault(kind, []).append(old)
     usd_micro = new.demand.usd_micro
-    if usd_micro is not None:  # A person may have raised it.
+    if usd_micro is not None:  # A person may have raised the budget.
         usd_micro = max(usd_micro, known.demand.usd_micro or 0)
     return msgspec.structs.replace(
         new,
@@ -55,36 +57,36 @@ def updated(known: RunSpec, new: RunSpec) -> RunSpec:
         predecessors=predecessors,
         earlier={name: older for name, older in earlier.items() if older},
         updated_by=new.submitted_by,
-        rollback=known.rollback,  # Its retries and its notification may be due.
+        rollback=known.rollback,  # Its retries and notification may still be due.
     )
 
 
 def successions(spec: RunSpec) -> Iterator[tuple[str, list[str]]]:
-    """Each lineage of the run's agents that continues older ones, with these (`aip/runtime/state/succession.py`)."""
+    """Yield each agent lineage of the run with the older lineages that it continues (`aip/runtime/state/succession.py`)."""
     for name, older in spec.earlier.items():
         if name in spec.types:
             yield f"{spec.types[name]}/{spec.run}.{name}", [f"{kind}/{spec.run}.{name}" for kind in older]
     for kind, older in spec.predecessors.items():
-        yield f"{kind}/{spec.run}", [f"{one}/{spec.run}" for one in older]
+        yield f"{kind}/{spec.run}", [f"{old}/{spec.run}" for old in older]
 
 
 def older_types(spec: RunSpec) -> dict[str, list[str]]:
-    """By type, the older ones whose cells may pass messages on to it."""
-    found = {kind: list(older) for kind, older in spec.predecessors.items()}
+    """Map each type to the older types whose cells may forward messages to it."""
+    by_type = {kind: list(older) for kind, older in spec.predecessors.items()}
     for name, kind in spec.types.items():
         if older := spec.earlier.get(name):
-            found[kind] = list(dict.fromkeys([*found.get(kind, ()), *older]))
-    return found
+            by_type[kind] = list(dict.fromkeys([*by_type.get(kind, ()), *older]))
+    return by_type
 
 
 def keyed_successions(known: RunSpec, fresh: RunSpec) -> dict[str, list[str]]:
-    """The new types of agents with a `key`, which belong to no run, each with the type that it continues."""
-    found = {}
+    """Map each new type of an agent with a `key` (which belongs to no run) to the old type that it continues."""
+    by_type = {}
     for name in _keyed(fresh):
         old = known.types.get(name)
         if name in _keyed(known) and old and old not in fresh.types.values() and not is_well_known(old):
-            found[fresh.types[name]] = [old]
-    return found
+            by_type[fresh.types[name]] = [old]
+    return by_type
 
 
 def _keyed(spec: RunSpec) -> list[str]:
@@ -93,8 +95,10 @@ def _keyed(spec: RunSpec) -> list[str]:
 
 
 def edited_tool_servers(home: Home, known: RunSpec, fresh: RunSpec) -> Iterator[str]:
-    """The addresses of tool servers whose command names a file that was edited. Their type does not change with it."""
-    before, now = ({k: c for use in one.pools for k, c in use.spec.configs.items()} for one in (known, fresh))
+    """Yield the addresses of tool servers whose command names an edited file. Such an edit does not change their type."""
+    before, now = (
+        {k: c for use in spec.pools for k, c in use.spec.configs.items()} for spec in (known, fresh)
+    )
     for name, kind in fresh.types.items():
         if name.startswith("tools.") and "packed" in now.get(kind, ()) and kind in before:
             old, new = (home.code / configs[kind].get("packed", "") for configs in (before, now))
@@ -105,5 +109,5 @@ def edited_tool_servers(home: Home, known: RunSpec, fresh: RunSpec) -> Iterator[
 def _content(file: Path) -> bytes | None:
     try:
         return file.read_bytes() if file.is_file() else None
-    except (OSError, ValueError):  # Most words of a command are no paths.
+    except (OSError, ValueError):  # Most words of a command are not paths.
         return None

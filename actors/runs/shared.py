@@ -18,7 +18,7 @@ from ..guard.principal import PrincipalCheck
 from .history import History
 from .spending import WatchedUnits
 
-SYNCS_MAX = 16  # Journals that are synced at the same time. A file system commits them together.
+SYNCS_MAX = 16  # The most journals synced at once. A file system commits concurrent syncs together.
 
 
 class Shared:

@@ -24,11 +24,11 @@ TELL_TIMEOUT_S = 1.0
 
 
 class WatchedUnits:
-    """The units that the trigger watches, by the current aip.yaml; none while it is off."""
+    """Returns the budget units that the spend-rate trigger watches according to aip.yaml, or none if it is off."""
 
     def __init__(self, home: Home) -> None:
         self._home = home
-        self._seen: object = self  # Differs from every stamp of a file.
+        self._seen: object = self  # This sentinel differs from every file stamp.
         self._units: frozenset[str] = frozenset()
 
     def __call__(self) -> frozenset[str]:
@@ -40,7 +40,7 @@ class WatchedUnits:
         return self._units
 
     def _read(self) -> KillSettings:
-        """The settings in force. The kill switch reports an invalid file."""
+        """Return the active kill settings, or the last valid ones. The kill switch itself reports an invalid file."""
         try:
             return kill_settings.load(self._home)
         except SettingsInvalid:
@@ -48,7 +48,7 @@ class WatchedUnits:
 
 
 class SpendReporter:
-    """`units` are those to report, and `spent` returns the run's totals by unit."""
+    """Reports a run's spending to the kill switch. `units` returns the units to report, and `spent` the totals by unit."""
 
     def __init__(
         self,
@@ -81,5 +81,5 @@ class SpendReporter:
                 async with asyncio.timeout(TELL_TIMEOUT_S):
                     await self._kill.observe.once("spent", run=self._run, unit=unit, amount=amount)
             except (TimeoutError, AIPError, NotSent, CellLost):
-                return  # The kill switch is away, and receives the sum later.
+                return  # The kill switch is unreachable, and gets the amount with a later report.
             self._reported[unit] = total

@@ -1,10 +1,9 @@
 """Runs that a run starts for its tasks (`plan: ./other.yaml`).
 
-A child is a run like any other: accepted by the orchestrator, in its own process, with its own journal. Its id follows from the
-parent's id and the attempt's key and number, so that a parent which continues after a crash finds the child that it had
-started; a retry is another child. Its budget is lent: it can spend what its parent's task has left, except for what other
-children of the task hold, and the task pays for it. It is cancelled with the attempt, and a kill order on the parent includes
-it.
+A child is a run like any other: the orchestrator accepts it, and it has its own process and journal. Its id is derived from the
+parent's id and the attempt's key and number, so a parent that resumes after a crash finds the child that it had started; a
+retry starts a new child. A child borrows its budget: it can spend what its parent's task has left, minus what the task's other
+children hold, and the task pays for it. It is cancelled with the attempt, and a kill order on the parent covers it.
 """
 
 from __future__ import annotations
@@ -45,39 +44,39 @@ from ..clients.run import RunClient
 from ..ipc.peers import Peers
 from ..records.run_spec import RunSpec, child_id, renamed
 
-LOOK_S = 10.0  # Per request to a child, which answers at once after a change.
-AWAY_S = 0.5  # Between requests to a child without a process, which is being restarted or rests.
+LOOK_S = 10.0  # The long-poll timeout for a child's view. The child answers at once after a change.
+AWAY_S = 0.5  # The polling interval for a child without a process, which is restarting or passivated.
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 def child_spec(parent: RunSpec, path: str, key: str, arguments: Any, budget: Mapping[str, int]) -> RunSpec:
-    """The specification of a child. Raises `UsageError` if the arguments are not the plan's inputs."""
-    made = parent.plans.get(path)
-    if made is None:
+    """Return a child run's specification. Raises `UsageError` if the arguments do not match the plan's inputs."""
+    template = parent.plans.get(path)
+    if template is None:
         raise NotFound(f"this run was submitted without the plan {path}", hint="submit it again")
     child = child_id(parent.run, key)
-    given = resolve_inputs(parse(made.plan_source, made.plan_file, DEFAULT_LIMITS), arguments or {})
+    inputs = resolve_inputs(parse(template.plan_source, template.plan_file, DEFAULT_LIMITS), arguments or {})
     return msgspec.structs.replace(
-        made,
+        template,
         run=child,
-        inputs=_encode(given),
-        pools=[renamed(use, made.run, child) for use in made.pools],
+        inputs=_encode(inputs),
+        pools=[renamed(use, template.run, child) for use in template.pools],
         submitted_by=f"run/{parent.run}",
         idempotency_key=f"{parent.run}\0{key}",
         budget=dict(budget),
         causes=(parent.run, *parent.causes),
         project=parent.project,
         submitter=parent.submitter,
-        demand=Demand(),  # It is part of the parent's.
+        demand=Demand(),  # The parent's demand includes the child's.
     )
 
 
 def within_budget(plan: Plan, spec: RunSpec) -> Plan:
-    """The plan, limited to what its slots leave of its budget, or to the budget that it was lent.
+    """Return the plan with its budget reduced by the maximum cost of its slots, or capped at what its parent lent it.
 
-    No person resumes one that was lent a budget with more, so that it fails when that is spent, and the parent decides what
-    follows. The plan also gets its parent's `untrusted`, and the label of its own rules.
+    A run on a lent budget cannot be resumed with more. It fails when the budget is spent, and the parent decides what follows.
+    The plan also gets its parent's `untrusted` setting, and the label of its own rules.
     """
     if spec.rules or PLAN_RULES in plan.labels:
         label = rules_label(spec.run, spec.rules) if spec.rules else ""
@@ -97,7 +96,7 @@ def within_budget(plan: Plan, spec: RunSpec) -> Plan:
 
 
 class LentBudgets:
-    """Reservations of one run's children on its tasks' budgets."""
+    """Tracks the shares of each task's budget that are lent to its child runs."""
 
     def __init__(self) -> None:
         self._held: dict[str, dict[str, dict[str, int]]] = {}  # account -> child -> amounts
@@ -105,7 +104,7 @@ class LentBudgets:
     def lend(
         self, account: str, child: str, left: Mapping[str, int], asked: Mapping[str, int]
     ) -> dict[str, int]:
-        """The child's share of what the task has left: the budget of its plan, or all. Raises `BudgetExceeded`."""
+        """Lend a child the budget that its plan asks for, or else all that the task has left. Raises `BudgetExceeded`."""
         others = [amounts for name, amounts in self._held.get(account, {}).items() if name != child]
         share: dict[str, int] = {}
         for unit, amount in left.items():
@@ -127,7 +126,7 @@ class LentBudgets:
 async def outcome(
     peers: Peers, home: Home, child: str, on_waiting: Callable[[bool, str], None] = lambda *_: None
 ) -> RunView:
-    """The last view of a child, once it has ended. `on_waiting` is told whether it waits for approvals or sleeps, and why."""
+    """Wait for a child to end, and return its final view. `on_waiting` reports whether, and why, the child is waiting."""
     was_waiting = False
     async for view in views(peers, home, child):
         is_waiting = view.get("is_waiting", False)
@@ -138,7 +137,7 @@ async def outcome(
 
 
 async def views(peers: Peers, home: Home, run: str) -> AsyncIterator[RunView]:
-    """The views of a run: one after each change, the last when it has ended."""
+    """Yield a run's view after each change, until the run has ended."""
     version = -1
     view: RunView | None
     while True:
@@ -163,14 +162,14 @@ def _stored(home: Home, run: str) -> RunView | None:
 
 
 def outputs_of(view: RunView, child: str) -> Any:
-    """The outputs of a run that succeeded. Raises the error of any other end."""
+    """Return the outputs of a run that succeeded, or raise the error of one that did not."""
     if view["state"] == "succeeded":
         return view["outputs"]
-    if shown := view.get("error"):
-        known: dict[str, Any] = {
-            key: one for key, one in shown.items() if key in ErrorRecord.__struct_fields__
+    if stored := view.get("error"):
+        fields: dict[str, Any] = {
+            key: value for key, value in stored.items() if key in ErrorRecord.__struct_fields__
         }
-        error = from_record(ErrorRecord(**known))
+        error = from_record(ErrorRecord(**fields))
         error.details["run"] = child
         raise error
     kinds: dict[str, type[AIPError]] = {"cancelled": Cancelled, "killed": Killed}

@@ -1,1 +1,1 @@
-"""What faces outside programs: the gateway on Ray Serve, the issuer of cards, and guarded MCP servers."""
+"""The interfaces for outside programs: the gateway on Ray Serve, the issuer of agent cards, and guarded MCP servers."""

@@ -36,34 +36,34 @@ from . import shared_port
 MODULE = "aip.actors.serving.deployment"
 APPLICATION = "aip-gateway"
 NAMESPACE = "serve"
-CONTROLLER = "serve-controller"  # The name of its health page.
+CONTROLLER = "serve-controller"  # The name of the health page of Serve's controller.
 HEAD = "node:__internal_head__"
 DEPLOY_S = 240.0  # Two replicas take 100 s on a machine that is overloaded.
-PROXY_READY_S = 60.0  # With its own 5 s, Serve kills a proxy that is still starting on a busy machine.
+PROXY_READY_S = 60.0  # With its default of 5 s, Serve kills a proxy that is still starting on a busy machine.
 HEALTH_EVERY_S = 2.0
-POLL_S = 0.1  # Whether the replicas run. Serve's own is a second.
-# Both are ten times a second by default, and each round of the controller asks Ray's control store three times. To replace a
-# replica takes some rounds, for which the short period of the health check makes up.
+POLL_S = 0.1  # How often to check whether the replicas are running. Serve's default is a second.
+# By default the control loop and the metrics export run ten times a second, and each loop queries Ray's control store three
+# times. The slower loop delays replacing a replica, which the frequent health check makes up for.
 SERVE_PERIODS = {
     "RAY_SERVE_CONTROL_LOOP_INTERVAL_S": "0.5",
     "RAY_SERVE_METRICS_EXPORT_INTERVAL_MS": "2000",
-    "RAY_SERVE_EVENT_LOOP_MONITORING_INTERVAL_S": "60",  # Each look lists all tasks, of which a stream has three.
+    "RAY_SERVE_EVENT_LOOP_MONITORING_INTERVAL_S": "60",  # Each check lists all tasks, three per stream.
 }
-# The start of a gateway takes three rounds of a new controller, which are shorter for so long.
+# Starting a gateway takes three control loops, so a new controller loops every `START_ROUND_S` for its first `START_S`.
 START_S, START_ROUND_S = 10.0, 0.05
-DEPLOYMENT = worker.SERVE  # This variable gives the deployment to the replicas.
+DEPLOYMENT = worker.SERVE  # The environment variable that passes the deployment to the replicas.
 
 
 @dataclass(frozen=True, slots=True)
 class Deployment:
     """The configuration of the gateway. `places` are `aip.gateway.listen.Endpoint`s as plain values."""
 
-    app: str  # "module:function", which is called with the home and `places`, and returns an ASGI app.
+    app: str  # A "module:function" that takes the `Home` and `places`, and returns an ASGI app.
     places: tuple[dict[str, Any], ...]
     replicas: int = 1
     serve_port: int = 0
-    url: str = ""  # Where clients reach it.
-    public: tuple[str, ...] = ()  # Types of agents that are public beside those of gateway.yaml.
+    url: str = ""  # The URL at which clients reach the gateway.
+    public: tuple[str, ...] = ()  # Agent types that are public in addition to those in gateway.yaml.
 
 
 def record_path(home: Home) -> Path:
@@ -71,7 +71,7 @@ def record_path(home: Home) -> Path:
 
 
 def read(home: Home) -> Deployment | None:
-    """The deployment of the running platform; None without a gateway."""
+    """Return the running platform's gateway deployment, or None if it has no gateway."""
     running = launcher.find(home)
     try:
         data = json.loads(record_path(home).read_bytes())
@@ -95,7 +95,7 @@ def up(home: Home, wanted: Deployment) -> None:
         )
     if wanted.replicas > 1:  # Only Linux distributes connections among the listeners of a shared port.
         require_linux("several replicas of the gateway", "leave out --replicas")
-    if wanted.serve_port:  # Ray brings HAProxy only there.
+    if wanted.serve_port:  # Ray ships HAProxy only for Linux.
         require_linux("--serve-port", "leave it out")
     former = read(home)
     _check_ports(home, wanted)
@@ -136,9 +136,9 @@ def down(home: Home) -> None:
 
 
 def state(home: Home) -> dict[str, Any]:
-    """The state of the deployment, as Serve reports it."""
-    found: dict[str, Any] = json.loads(_in_ray(home, "state"))
-    return found
+    """Return the state of the deployment, as Serve reports it."""
+    status: dict[str, Any] = json.loads(_in_ray(home, "state"))
+    return status
 
 
 def _in_ray(home: Home, *words: str) -> bytes:
@@ -154,12 +154,12 @@ def _in_ray(home: Home, *words: str) -> bytes:
         **({"PYTHONPATH": path} if path else {}),
     }
     try:
-        done = run_driver(running, MODULE, [words[0], running.address, *words[1:]], environment, DEPLOY_S)
+        result = run_driver(running, MODULE, [words[0], running.address, *words[1:]], environment, DEPLOY_S)
     except TimeoutError:
         raise PlatformUnavailable(f"the gateway was not ready after {DEPLOY_S:g} s") from None
-    if done.code:
-        raise PlatformUnavailable(f"the gateway did not start:\n{done.error_tail}", hint="see `aip doctor`")
-    return done.output.strip().rpartition(b"\n")[2]
+    if result.code:
+        raise PlatformUnavailable(f"the gateway did not start:\n{result.error_tail}", hint="see `aip doctor`")
+    return result.output.strip().rpartition(b"\n")[2]
 
 
 # Inside Ray
@@ -179,7 +179,7 @@ _watching: list[asyncio.Task[None]] = []
 
 
 def watch_controller() -> None:
-    """Give Serve's controller a health page: if it freezes, no replica gets a successor. Serve calls this there."""
+    """Give Serve's controller a health page, since a frozen controller replaces no replicas. Serve calls this inside it."""
 
     async def beat() -> None:
         async with watched(Home.find().platform / "health", CONTROLLER):
@@ -204,7 +204,7 @@ def _deploy(address: str, wanted: Deployment) -> None:
     if wanted.serve_port:
         environment |= {"RAY_SERVE_ENABLE_HA_PROXY": "1", "RAY_SERVE_THROUGHPUT_OPTIMIZED": "1"}
         environment["RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S"] = str(PROXY_READY_S)
-        os.environ |= environment  # Serve reads them at its import, in this process too.
+        os.environ |= environment  # Serve reads these on import, also in this process.
     import ray
     from ray import serve
     from ray.serve._private import client
@@ -249,13 +249,13 @@ def _print_state(address: str) -> None:
     from ray import serve
 
     ray.init(address=address, namespace=NAMESPACE, log_to_driver=False, logging_level="ERROR")
-    found = serve.status().applications.get(APPLICATION)
-    if found is None:
+    app = serve.status().applications.get(APPLICATION)
+    if app is None:
         print(json.dumps({"status": "NOT_STARTED", "replicas": {}}))
         return
-    deployment = found.deployments["gateway"]
+    deployment = app.deployments["gateway"]
     replicas = {str(state): count for state, count in deployment.replica_states.items()}
-    print(json.dumps({"status": str(found.status.value), "replicas": replicas, "message": found.message}))
+    print(json.dumps({"status": str(app.status.value), "replicas": replicas, "message": app.message}))
 
 
 def _shut_down(address: str) -> None:
@@ -272,7 +272,7 @@ def main() -> None:
     parser.add_argument("address")
     parser.add_argument("wanted", nargs="?", default="{}")
     options = parser.parse_args()
-    signal.alarm(int(DEPLOY_S))  # The caller gives up then, and cannot end a child of the fork server.
+    signal.alarm(int(DEPLOY_S))  # The caller times out then, and cannot kill a child of the fork server.
     os.chdir(Home.find().root)  # Ray puts this folder on the import path of the replicas.
     match options.verb:
         case "up":

@@ -5,16 +5,16 @@ outside system:
 
     request ──► this process: envelope ──► kill orders, principal, policy, budget ──► mailbox ──► the agent ──► server
 
-So a call takes the road of every message, and costs no request to another process. The platform is there for the rest: it
+So a call passes the same checks as every message, without a request to another process. The platform does the rest: it
 distributes policy and kill orders, keeps the audit log, and lists the agent (`aip agents list`, `aip top`).
 
     the platform        calls
-    answers             take the road
+    answers             go through the guard
     is restarted        wait until it is back
     is not running      start one, and wait. It gets no environment of ours, which holds the secrets of the server
 
-No call reaches the server while the platform does not answer: what nobody could stop, and no log would show, does not happen.
-While this process is joined, the platform does not end itself as idle.
+No call reaches the server while the platform does not answer, because such a call could be neither stopped nor audited. While
+this process is joined, the platform does not stop itself as idle.
 """
 
 from __future__ import annotations
@@ -73,28 +73,28 @@ from ..runs.budget import RunLedger
 
 RENEW_EVERY_S = 5.0
 JOIN_TIMEOUT_S = 10.0  # An orchestrator that was killed is back within some seconds.
-LEAVE_TIMEOUT_S = 0.5  # The client waits for the end of this process.
+LEAVE_TIMEOUT_S = 0.5  # This is short, because the client is waiting for this process to exit.
 
 Action = Callable[[], Awaitable[Any]]
 
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """The source of a call. Without a `person` it is the home's owner. Kill orders on the address `program` cover it."""
+    """The source of a call. `person` defaults to the platform's owner. Kill orders on the address `program` cover the call."""
 
     conversation: str
     program: str = ""
     person: Claims | None = None
     may: Sequence[str] = ()
     labels: tuple[tuple[str, str], ...] = ()
-    account: str = ""  # At the orchestrator. The action spends from it.
+    account: str = ""  # The account in the orchestrator's ledger that the action spends from.
 
 
 @dataclass(slots=True)
 class _OpenCall:
     action: Action
     cost: Mapping[str, int]
-    ended: asyncio.Event | None = None  # From the beginning of its turn on.
+    ended: asyncio.Event | None = None  # Created when the call's turn begins, and set when it ends.
 
 
 class OutsideAgent(Agent):
@@ -115,9 +115,9 @@ class OutsideAgent(Agent):
 
 
 class GuardCell:
-    """A client cell with an `OutsideAgent` of each of these types, and its connection to the platform.
+    """A client cell that hosts one `OutsideAgent` for each type in `kinds`, and keeps its connection to the platform.
 
-    `budget` is that of this process alone. `starts`: whether a call starts a platform if none runs.
+    `budget` applies to this process alone. If `starts` is set, a call starts a platform when none is running.
     """
 
     def __init__(
@@ -131,15 +131,15 @@ class GuardCell:
         self._home = home
         self._kinds = kinds
         self._starts = starts
-        self.methods = handlers_of(self)  # Of its endpoint.
-        self._calls: dict[str, _OpenCall] = {}  # By number, until they are over.
+        self.methods = handlers_of(self)  # The request handlers of this cell's endpoint.
+        self._calls: dict[str, _OpenCall] = {}  # The calls in progress, by number.
         self._numbers = map(str, count(1))
         self.name = f"client-{os.getpid()}-{random.getrandbits(24):06x}"
         self._budget = dict(budget or {})
         self._feed = AuditFeed(self.name, self._send_audit, time.time)
         self._cell: Cell | None = None
         self._peers: _PlatformPeers | None = None
-        self._membership = Membership(epoch=0)  # Only to know whether calls may begin.
+        self._membership = Membership(epoch=0)  # Used only to know whether calls may begin.
         self._endpoint: Endpoint | None = None
         self._reaching: asyncio.Task[None] | None = None
         self._joining = asyncio.Lock()
@@ -165,12 +165,12 @@ class GuardCell:
     # Calls ----------------------------------------------------------------------------------------------------------
 
     def encoded(self, arguments: Any) -> bytes:
-        """The arguments for `call`, once the cell has `joined`. Raises `InvalidPayload`."""
+        """Encode the arguments for `call`. `joined` must have returned first. Raises `InvalidPayload`."""
         assert self._cell is not None
         return codec.encode(arguments, self._cell.limits)
 
     def keeps_result(self, kind: str, capability: str) -> bool:
-        """Whether rules remember the results of a capability, once the cell has `joined`."""
+        """Return whether policy rules remember a capability's results. `joined` must have returned first."""
         return self._policy.rules.keeps_result(self.address(kind), capability)
 
     async def call(
@@ -183,7 +183,7 @@ class GuardCell:
         timeout_s: float,
         cost: Mapping[str, int] | None = None,
     ) -> None:
-        """Send a call through the guard, and run `action` as its turn. Ends after the action; raises the refusal."""
+        """Send a call through the guard, and run `action` as its turn. Return after the action, or raise the guard's refusal."""
         assert self._cell is not None
         await self._gate.admit(timeout_s)
         key = next(self._numbers)
@@ -194,7 +194,7 @@ class GuardCell:
         )
         envelope = self._cell.request(
             f"client/{self.name}",
-            PASSED_ON,  # Calls of a client are in no order.
+            PASSED_ON,  # A client's calls are unordered.
             self.address(kind),
             capability,
             msgspec.Raw(arguments),
@@ -218,7 +218,7 @@ class GuardCell:
             )
             raise
         except Refused as refusal:
-            if call.ended is not None:  # The guard has noted its own refusals.
+            if call.ended is not None:  # Refusals before the turn are audited by the guard.
                 detail = {
                     "sender": envelope.sender,
                     "capability": capability,
@@ -238,7 +238,8 @@ class GuardCell:
     async def _open_cell(self, limits: Limits) -> None:
         fence = Fence(stores.KILL.at(self._home), self.name)
         self._kill_check = KillCheck.at(fence, (f"node:{CONTROL}",))
-        # This cell reaches its own agents only. As their servers have processes of their own, they are pinned like such agents.
+        # This cell reaches only its own agents. Their servers are separate processes, so they are pinned like process-isolated
+        # agents.
         pool = self._kinds[0]
         membership = Membership(
             epoch=1,
@@ -291,11 +292,11 @@ class GuardCell:
     # The platform ---------------------------------------------------------------------------------------------------
 
     def open(self) -> None:
-        """Begin to look for the platform, and start one if there is none."""
+        """Start joining the platform in the background, starting one if none is running."""
         self._tasks.append(asyncio.create_task(self._keep_joined()))
 
     async def joined(self) -> None:
-        """Return while the platform answers. Raises `PlatformUnavailable` where it cannot be started."""
+        """Wait until this cell is connected to the platform. Raises `PlatformUnavailable` if none can be reached or started."""
         if (
             self._cell is not None
             and self._peers is not None
@@ -307,8 +308,8 @@ class GuardCell:
         await asyncio.shield(self._reaching)
 
     async def _keep_joined(self) -> None:
-        """Join, and renew that. A platform that was ended is started again by the next call, not by this."""
-        with contextlib.suppress(AIPError):  # The first call reports it.
+        """Join the platform, and keep renewing the lease. A stopped platform is restarted by the next call, not by this loop."""
+        with contextlib.suppress(AIPError):  # The first call reports the error.
             await self.joined()
         while True:
             await asyncio.sleep(RENEW_EVERY_S)
@@ -327,7 +328,7 @@ class GuardCell:
             raise PlatformUnavailable(f"the platform in {self._home.root} has started, and does not answer")
 
     async def _join_running(self) -> bool:
-        """Join the platform of this home. False if none runs, or none that answers."""
+        """Join the data directory's platform. Return False if none is running or it does not answer."""
         record = find(self._home)
         if record is None:
             return False
@@ -343,7 +344,7 @@ class GuardCell:
         return True
 
     async def _join(self, record: PlatformRecord) -> None:
-        """Tell the platform that this process is here, with its agent."""
+        """Register this process and its agents with the platform."""
         sockets = sockets_of(record)
         is_new = self._peers is None or self._peers.socket(self.name).parent != sockets
         with contextlib.closing(Peers(sockets)) as new:
@@ -363,7 +364,7 @@ class GuardCell:
         self._membership = decode(membership)
 
     async def _start_agents(self) -> None:
-        """Have the agents listed before their first calls. A refusal is the first call's, too."""
+        """Start the agents, so that they are listed before their first call. Errors are ignored, since that call reports them."""
         assert self._cell is not None
         for kind in self._kinds:
             start = self._cell.request(f"client/{self.name}", PASSED_ON, self.address(kind), "aip.start", {})
@@ -380,12 +381,12 @@ class GuardCell:
 
     @handles(CellClient.agent)
     async def _agent(self, address: str) -> AgentView | None:
-        found = None if self._cell is None else self._cell.host.agents.get(address)
-        return None if found is None else found.describe(self.name)
+        activation = None if self._cell is None else self._cell.host.agents.get(address)
+        return None if activation is None else activation.describe(self.name)
 
     @handles(CellClient.breakers)
     async def _breakers(self) -> list[BreakerView]:
-        """This cell has none, since the model sees at once that a server fails."""
+        """Return no breakers: this cell has none, since the model sees a server's failure at once."""
         return []
 
     async def leave(self, timeout_s: float = LEAVE_TIMEOUT_S) -> None:
@@ -409,7 +410,7 @@ class GuardCell:
 
 
 class _PlatformPeers(Peers):
-    """Connections that follow the home to its next platform, with the requests that are being repeated."""
+    """Connections that can move to the data directory's next platform, so that retried requests follow it."""
 
     def move(self, sockets: Path) -> None:
         self.close()
@@ -417,7 +418,7 @@ class _PlatformPeers(Peers):
 
 
 class _OwnLedger(Peers):
-    """The ledger of this one connection, in the place of a run's process."""
+    """An in-process ledger for this client's own budget. It stands in for a run's process."""
 
     def __init__(self, name: str, limits: Mapping[str, int]) -> None:
         super().__init__(Path())

@@ -1,11 +1,11 @@
-"""A program that runs under `aip guard`, and how the `aip mcp guard` processes below it find what they share with it.
+"""Describes a program that runs under `aip guard`, so that its `aip mcp guard` subprocesses can share these with it:
 
     kill order    each call has the program's address, `guard.NAME/PID`, in its chain
     labels        each call names one conversation
     budget        each process spends from one account at the orchestrator
     transcript    `aip guard` writes it, and the others send it their steps
 
-MCP clients start their servers with a reduced environment. So the variable is also looked for in that of each ancestor.
+MCP clients start their servers with a reduced environment, so `AIP_GUARD` is also looked up in each ancestor's environment.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from .proxy_transcript import Part, ProxyTranscript
 
 VARIABLE = "AIP_GUARD"
 CURE = "raise `--budget` of `aip guard`"
-OPEN_STEPS_MAX = 10_000  # Those of killed servers never end.
+OPEN_STEPS_MAX = 10_000  # This bounds the steps of killed servers, which never end.
 
 
 class GuardedProgram(msgspec.Struct, frozen=True):
-    """The value of the variable. `cell` is that of `aip guard`, and also names the conversation."""
+    """The value of `AIP_GUARD`. `cell` names the cell of `aip guard`, and also the conversation."""
 
     home: str
     cell: str
@@ -40,14 +40,14 @@ class GuardedProgram(msgspec.Struct, frozen=True):
 
 
 def enclosing_program() -> GuardedProgram | None:
-    """The guarded program that this process is a part of. Raises `UsageError`."""
-    found = os.environ.get(VARIABLE)
-    for ancestor in () if found else psutil.Process().parents():
-        with suppress(*process_errors()):  # It has ended, or is another user's.
-            if found := ancestor.environ().get(VARIABLE):
+    """Return the guarded program that this process belongs to, if any. Raises `UsageError` if `AIP_GUARD` is invalid."""
+    value = os.environ.get(VARIABLE)
+    for ancestor in () if value else psutil.Process().parents():
+        with suppress(*process_errors()):  # The ancestor has exited, or is another user's.
+            if value := ancestor.environ().get(VARIABLE):
                 break
     try:
-        return msgspec.json.decode(found, type=GuardedProgram) if found else None
+        return msgspec.json.decode(value, type=GuardedProgram) if value else None
     except msgspec.DecodeError:
         raise UsageError(f"{VARIABLE} was not set by this version of `aip guard`", hint="unset it") from None
 

@@ -1,8 +1,8 @@
 """An outside MCP server that a client has started through `aip mcp guard`, as the agent `tools.NAME` (`guard_cell.py`).
 
-All servers of one client program are one conversation for the labels of data (`governance/session_labels.py`): after a secret was
-read through one of them, a policy can keep it from the others. Below `aip guard` they also share the program's budget, kill order
-and transcript (`guarded_program.py`), and take no call once `aip guard` has ended.
+For data labels, all servers of one client program share one conversation (`governance/session_labels.py`): after a secret is
+read through one of them, a policy can keep it from the others. Under `aip guard` they also share the program's budget, kill
+orders and transcript (`guarded_program.py`), and accept no call once `aip guard` has exited.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ class GuardedServer:
         self.cell = GuardCell(Home(Path(program.home)) if program else home, [self._kind], budget)
 
     async def dispatch(self, call: Call, client: str = "") -> None:
-        """Send a call to the agent, on behalf of the person whose account this is. Returns when it is over.
+        """Send a call to the agent on behalf of this account's user, and wait until it ends.
 
-        `client` is what the client calls itself. Raises the refusal.
+        `client` is the name that the MCP client reports. Raises the guard's refusal.
         """
         await self.cell.joined()
         arguments = self.cell.encoded(call.arguments())
@@ -71,7 +71,7 @@ class GuardedServer:
             raise
 
     async def _call_in(self, program: GuardedProgram, call: Call, client: str, arguments: bytes) -> None:
-        """Make a call at the program's expense, as a step of its transcript."""
+        """Make a call that is charged to the program's budget and recorded as a step in its transcript."""
         is_paid = False
 
         async def pay_and_send() -> Any:
@@ -82,7 +82,7 @@ class GuardedServer:
                 is_paid = True
             return await self._answered(call)
 
-        # After a restart of the platform, `aip guard` joins it with its next renewal.
+        # After a platform restart, `aip guard` rejoins only at its next renewal, so the timeout allows for that.
         steps = ProgramClient(self.cell.peers(), program.cell, timeout_s=2 * RENEW_EVERY_S)
         try:
             number = await steps.begin_step(self.cell.address(self._kind), call.capability, arguments)
@@ -112,7 +112,7 @@ class GuardedServer:
 
 
 def _client_program() -> str:
-    """The program that started this process, for as long as it runs."""
+    """Return a conversation id that identifies the parent process for as long as it runs."""
     parent = os.getppid()
     try:
         return f"mcp-{parent}-{psutil.Process(parent).create_time():.0f}"

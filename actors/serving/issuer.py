@@ -1,6 +1,6 @@
-"""The platform as an issuer: cards and credentials of its agents, and the list of those that it revoked.
+"""Issues cards and verifiable credentials for the platform's agents, and publishes the list of revoked credentials.
 
-It works on files alone, like the kill switch's service, so no process lives for it:
+It works on files alone, like the kill switch's service, so it needs no process of its own:
 
     platform/issuer.pem    the key, whose public half is the platform's `did:key`. If nodes hold it, signing needs them
     state/credentials      the journal of issued and revoked credentials (`aip.identity.status.IssuedCredentials`)
@@ -9,7 +9,7 @@ Guarantees
   - Issuing and revoking are entries of the audit log first. A crash in between leaves an entry without its act.
   - A credential counts as revoked once `revoke` has returned, or a kill order of `revoke` or above on its agent is in force. It
     stays so after the order was lifted, as all that was issued before (semantics K10).
-  - Agents' keys are derived when somebody asks for them, never in a cell.
+  - Agents' keys are derived on request, never in a cell.
 """
 
 from __future__ import annotations
@@ -54,16 +54,17 @@ from ..keys.issuing import is_spread, issuing_key
 from ..records.deployed_types import TypeRecord, deployed_types
 from ..records.name_resolution import resolve, unknown
 
-LIST_S = 3_600.0  # A verifier may believe an old list so long at most.
-VERSION_S = 300.0  # A status list that nodes sign is valid for this much less, at most.
+LIST_S = 3_600.0  # The longest time for which a verifier may trust a status list.
+VERSION_S = 300.0  # When nodes sign, times are rounded down to this, which shortens a list's validity.
 LIST_PATH = "/v1/credentials/status"
-HELD_S, HELD_EVERY_S = 10.0, 0.05  # Another command that issues takes milliseconds.
+# How long, and how often, to retry a journal that another command has locked.
+HELD_S, HELD_EVERY_S = 10.0, 0.05
 
 Json = dict[str, Any]
 
 
 class Change(NamedTuple):
-    """An audit entry, written before what it says is done."""
+    """An audit entry, which is written before the change that it describes."""
 
     kind: str
     subject: str
@@ -74,7 +75,7 @@ Record = Callable[[Sequence[Change]], None]  # Returns when the entries are on t
 
 
 def issuer_of(home: Home, clock: Callable[[], float] = time.time) -> Issuer:
-    """The issuer of a home, under the address of its gateway if one is open."""
+    """Return the data directory's issuer, with the gateway's URL if a gateway is running."""
     from . import deployment as gateway
 
     opened = gateway.read(home)
@@ -89,7 +90,7 @@ class Issuer:
         clock: Callable[[], float] = time.time,
         rng: random.Random | None = None,
     ) -> None:
-        """`url`: the gateway's, where others read the status list; "" without one."""
+        """`url` is the gateway's URL, where others read the status list, or "" if there is no gateway."""
         self._home = home
         self._url = url
         self._clock = clock
@@ -101,14 +102,17 @@ class Issuer:
 
     @property
     def key(self) -> SigningKey:
-        if is_spread(self._home):  # It may be spread or replaced while a gateway has this issuer.
+        if is_spread(self._home):  # The key may be split among nodes or replaced while a gateway runs.
             self._whole_key = None
             return issuing_key(self._home)
         self._whole_key = self._whole_key or issuing_key(self._home)
         return self._whole_key
 
     def public_time(self) -> float:
-        """The time for documents that are signed whenever they are read. Nodes sign and log each version once."""
+        """Return the timestamp for documents that are signed on each read.
+
+        If nodes hold the key, it is rounded down, so that they sign and log each version only once.
+        """
         now = self._clock()
         return now - now % VERSION_S if is_spread(self._home) else now
 
@@ -127,23 +131,23 @@ class Issuer:
     # Agents -----------------------------------------------------------------------------------------------------------
 
     def card(self, address: str) -> Json:
-        """The signed card of an agent. Raises `NotFound`."""
-        full, known = self._agent(address)
-        shown = f"{base_type(full)}/{full.partition('/')[2]}"
-        made: Card = card(
+        """Return an agent's signed card. Raises `NotFound`."""
+        full, deployed = self._agent(address)
+        name = f"{base_type(full)}/{full.partition('/')[2]}"
+        unsigned: Card = card(
             did_of(self.key_of_agent(full).public_key()),
-            shown,
-            known.manifest,
+            name,
+            deployed.manifest,
             owner=self.did,
             version=full.partition("/")[0].partition("@")[2].rpartition(".")[2],
             project=project_of(full) or DEFAULT,
             url=self._url,
             credentials=self.valid(full),
         )
-        return made.signed(self.key, self.public_time())
+        return unsigned.signed(self.key, self.public_time())
 
     def _agent(self, address: str) -> tuple[str, TypeRecord]:
-        """The whole address of an agent, and its deployed type."""
+        """Return an agent's fully qualified address and its deployed type."""
         types = deployed_types(stores.REGISTRY.at(self._home))
         full = resolve(check_address(address), [{"type": name} for name in types])
         kind = full.partition("/")[0]
@@ -152,12 +156,15 @@ class Issuer:
         return full, types[kind]
 
     def valid(self, address: str = "") -> Iterator[Json]:
-        """The valid credentials of one agent, or of all. Those of a key that was replaced have no status list any more."""
+        """Yield the valid credentials of one agent, or of all.
+
+        Those signed with a replaced key have no status list, and are skipped.
+        """
         revoked, now, did = self.revoked(), self._clock(), self.did
-        for one in self._issued():
-            is_wanted = not address or agent_name(one.address) == agent_name(address)
-            if is_wanted and one.until > now and one.place not in revoked:
-                document = json.loads(one.document)
+        for issued in self._issued():
+            is_wanted = not address or agent_name(issued.address) == agent_name(address)
+            if is_wanted and issued.until > now and issued.place not in revoked:
+                document = json.loads(issued.document)
                 if document["issuer"] == did:
                     yield document
 
@@ -167,23 +174,23 @@ class Issuer:
         self, address: str, kind: Kind, claims: Mapping[str, Any], life_s: float, record: Record
     ) -> Json:
         """Issue a credential about an agent. Raises `Killed` while its credentials are void."""
-        full, known = self._agent(address)
+        full, deployed = self._agent(address)
         now, orders = self._clock(), self._fence.orders()
         if (order := orders.against(_about(full))) and LEVEL_RULES[order.level].credentials is Treatment.VOID:
             raise refusal(order)
-        said: Json = {"agent": agent_name(full), **claims}
+        statements: Json = {"agent": agent_name(full), **claims}
         if kind is Kind.CAPABILITY:
-            said["capabilities"] = sorted(known.manifest["capabilities"])
+            statements["capabilities"] = sorted(deployed.manifest["capabilities"])
         elif kind is Kind.REPUTATION:
-            said["reputation"] = self._reputation(full, now)
+            statements["reputation"] = self._reputation(full, now)
         with self._journal() as (journal, state):
             place = state.new_place(self._rng, now)
             name = f"urn:uuid:{uuid.UUID(int=self._rng.getrandbits(128), version=4)}"
-            made = credential.issue(
+            document = credential.issue(
                 self.key,
                 kind,
                 did_of(self.key_of_agent(full).public_key()),
-                said,
+                statements,
                 name=name,
                 now=now,
                 until=now + life_s,
@@ -196,12 +203,12 @@ class Issuer:
                 "expires_at": now + life_s,
             }
             record([Change("credential.issued", full, detail)])
-            issued = Issued(place, name, full, orders.epoch, now + life_s, json.dumps(made).encode())
+            issued = Issued(place, name, full, orders.epoch, now + life_s, json.dumps(document).encode())
             journal.append(*state.issued(issued))
-        return made
+        return document
 
     def _reputation(self, address: str, now: float) -> Json:
-        """An agent's reputation with somebody who has no runs here. Raises `NotFound`."""
+        """Return an agent's reputation as seen by someone who has no runs here. Raises `NotFound`."""
         records = Reputations()
         replay(open_copy(stores.REPUTATION.at(self._home), REPUTATION_FORM), records)
         marks = records.marks(record_name(address), now)
@@ -209,25 +216,25 @@ class Issuer:
             raise NotFound(
                 f"nothing is known yet of the work of {agent_name(address)}", hint="see `aip reputation`"
             )
-        found: Json = msgspec.to_builtins(summary(marks))
-        return found
+        scores: Json = msgspec.to_builtins(summary(marks))
+        return scores
 
     def revoke(self, document: Mapping[str, Any], record: Record) -> None:
         """Revoke a credential of this platform. Idempotent. Raises `NotFound`."""
         name = document.get("id")
         with self._journal() as (journal, state):
-            found = [one for one in state.by_place.values() if one.id == name]
-            if not found:
+            matches = [issued for issued in state.by_place.values() if issued.id == name]
+            if not matches:
                 raise self._not_issued(name)
-            if not found[0].revoked:
-                record([Change("credential.revoked", found[0].address, {"credential": name})])
-                journal.append(*state.revoked(found[0].place))
+            if not matches[0].revoked:
+                record([Change("credential.revoked", matches[0].address, {"credential": name})])
+                journal.append(*state.revoked(matches[0].place))
 
     def present(self, document: Mapping[str, Any], audience: str) -> Json:
-        """A presentation of a credential by its subject, an agent of this platform. Raises `NotFound`."""
+        """Return a presentation of a credential, signed by its subject, an agent of this platform. Raises `NotFound`."""
         subject = document.get("credentialSubject")
         subject = subject if isinstance(subject, dict) else {}
-        issued = (one.address for one in self._issued() if one.id == document.get("id"))
+        issued = (entry.address for entry in self._issued() if entry.id == document.get("id"))
         address = next(issued, subject.get("agent"))
         key = self.key_of_agent(address) if isinstance(address, str) else None
         if key is None or did_of(key.public_key()) != subject.get("id"):
@@ -242,20 +249,20 @@ class Issuer:
 
     @property
     def list_url(self) -> str:
-        """The name of the list. Without a gateway nobody can fetch it, and it is passed on as a file."""
+        """The status list's URL. Without a gateway the list cannot be fetched, and is passed on as a file."""
         return f"{self._url}{LIST_PATH}" if self._url else f"{self.did}#status"
 
     def status_list(self, url: str = "", life_s: float | None = LIST_S) -> Json:
-        """The signed list, under the name that a credential has for it."""
+        """Return the signed status list. `url` is the name by which a credential refers to it."""
         now = self.public_time()
         until = None if life_s is None else now + life_s
         return list_credential(url or self.list_url, self.revoked(), self.key, now, until)
 
     def status_list_of(self, document: Mapping[str, Any]) -> Json:
-        """The list that a credential of this platform names, without an end, to be passed on as a file. Raises `NotFound`."""
+        """Return the status list that a credential refers to, with no expiry, for passing on as a file. Raises `NotFound`."""
         name, status = document.get("id"), document.get("credentialStatus")
         url = status.get("statusListCredential") if isinstance(status, dict) else None
-        if not isinstance(url, str) or all(one.id != name for one in self._issued()):
+        if not isinstance(url, str) or all(issued.id != name for issued in self._issued()):
             raise self._not_issued(name)
         return self.status_list(url, life_s=None)
 
@@ -265,14 +272,14 @@ class Issuer:
         )
 
     def revoked(self) -> frozenset[int]:
-        """The places of revoked credentials. They are computed again after each change of the journal and of the kill orders."""
+        """Return the status list indexes of revoked credentials. The result is cached until the journal or kill orders change."""
         seen = (
             [(path.name, _size_bytes(path)) for path in journal_files(self._folder)],
             self._fence.revision(),
         )
         if seen != self._revoked[0]:
             orders = self._fence.orders()
-            places = (one.place for one in self._issued() if one.revoked or _is_void(one, orders))
+            places = (issued.place for issued in self._issued() if issued.revoked or _is_void(issued, orders))
             self._revoked = (seen, frozenset(places))
         return self._revoked[1]
 
@@ -285,7 +292,7 @@ class Issuer:
 
     @contextmanager
     def _journal(self) -> Iterator[tuple[Journal, IssuedCredentials]]:
-        """The journal, for this writer alone. What the block appends is on the disk when it ends."""
+        """Open the journal with an exclusive lock. Records appended in the block are on disk when it ends."""
         deadline = time.monotonic() + HELD_S
         while True:
             try:
@@ -313,14 +320,14 @@ class Issuer:
 def _size_bytes(path: Path) -> int:
     try:
         return path.stat().st_size
-    except FileNotFoundError:  # A snapshot has replaced it.
+    except FileNotFoundError:  # A snapshot has replaced the file.
         return 0
 
 
 def _about(address: str) -> Envelope:
-    """A message to an agent, for which kill orders are looked up."""
+    """Return a dummy message to the agent, for looking up the kill orders that cover it."""
     return Envelope("", MessageKind.TELL, "", address, "", b"", tenant=project_of(address))
 
 
-def _is_void(one: Issued, orders: KillOrders) -> bool:
-    return one.epoch < orders.void_since(_about(one.address))
+def _is_void(issued: Issued, orders: KillOrders) -> bool:
+    return issued.epoch < orders.void_since(_about(issued.address))

@@ -2,7 +2,7 @@
 
     request ──► envelope ──► kill orders, principal, policy ──► turn: reserve ──► vendor ──► client ──► settle ──► transcript
 
-The agents live in the process that has the client's connection (`guard_cell.py`), so the bytes of an answer cross no other one.
+The agents live in the process that has the client's connection (`guard_cell.py`), so an answer passes through no other process.
 A kill order stops the turn, which closes the connection to the vendor.
 """
 
@@ -24,11 +24,11 @@ from .guard_cell import GuardCell, Origin
 from .proxy_transcript import ProxyTranscript
 
 KINDS = tuple(f"models.{vendor}" for vendor in ROUTES)
-CALL_TIMEOUT_S = 3_600.0  # As the longest `timeout_s` of a plan's model.
+CALL_TIMEOUT_S = 3_600.0  # This equals the longest `timeout_s` that a plan's model may have.
 
 
 class ModelProxy:
-    """The model calls of one account. Without `records_text` its transcript has only models and usage."""
+    """Forwards one account's model calls. Without `records_text`, its transcript has only model names and usage."""
 
     def __init__(
         self, cell: GuardCell, budget: SharedBudget, transcript: ProxyTranscript, *, records_text: bool = True
@@ -37,7 +37,7 @@ class ModelProxy:
         self.transcript = transcript
         self.spent: Counter[str] = Counter()
         self.estimated = 0  # Calls that were charged their whole reservation.
-        self.shortened = 0  # Answers that have reached a limit which the proxy has set.
+        self.shortened = 0  # Answers cut short by a token limit that the proxy added.
         self._cell = cell
         self._records_text = records_text
 
@@ -69,12 +69,12 @@ class ModelProxy:
             self.estimated += not used.reported
             self.shortened += bool(exchange.added) and result["finish"] == "length"
             failure = failure or exchange.failure
-            asked, error = request.as_step() | exchange.added, to_record(failure) if failure else None
+            step, error = request.as_step() | exchange.added, to_record(failure) if failure else None
             if not self._records_text:
-                asked, result = {"model": request.model}, {"model": request.model, "usage": result["usage"]}
+                step, result = {"model": request.model}, {"model": request.model, "usage": result["usage"]}
             if error is not None:
                 message = error.message if self._records_text else ""
                 error = msgspec.structs.replace(
                     error, message=message, details=result if used.requests else {}
                 )
-            part.model(at_s, cell.address(kind), request.capability, asked, result, error)
+            part.model(at_s, cell.address(kind), request.capability, step, result, error)

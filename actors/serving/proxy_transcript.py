@@ -1,7 +1,7 @@
 """The transcript of a guarded program or a gateway key, in the format of durable work (`aip/runtime/transcripts/transcript.py`).
 
-It is only read, never replayed. A tool's step is on record before it starts; a model's is recorded at its end. A transcript that
-is full, or whose entry was lost or erased, is followed by a new one.
+The transcript is only for reading, and is never replayed. A tool step is recorded before it starts, and a model step when it
+ends. If a transcript is full, has lost an entry or was erased, a new one continues it.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from aip.runtime.transcripts.transcript import (
 )
 
 PART_BYTES_MAX = 32 * 2**20  # The shard keeps a transcript in memory while it grows.
-BEHIND_BYTES_MAX = 2**20  # Of entries on their way to the shard. With more, new calls wait.
+BEHIND_BYTES_MAX = 2**20  # The most bytes of entries in flight to the shard. Beyond that, new calls wait.
 
 _log = logging.getLogger("aip.proxy")
 _encode = msgspec.msgpack.Encoder().encode
@@ -60,10 +60,10 @@ class Part:
         self, at_s: float, target: str, capability: str, request: Any, result: Any, error: ErrorRecord | None
     ) -> None:
         self._number += 1
-        asked = Request.of(self._number, _encode(request))
-        added = asked.added_to(Request() if capability == EMBED else self._request)
+        current = Request.of(self._number, _encode(request))
+        added = current.added_to(Request() if capability == EMBED else self._request)
         if capability != EMBED:
-            self._request = asked
+            self._request = current
         name = f"{target}.{capability}"
         self.write(StepBegun(self._number, at_s, "model", name, b"", target, capability, request=added))
         self.end_step(self._number, None if error else _encode(result), error)
@@ -81,7 +81,7 @@ class Part:
         self.write(StepEnded(number, time.time(), result, error, replays=False))
 
     def end(self, state: State, result: Any) -> asyncio.Future[Any]:
-        """Steps in progress may still end afterwards."""
+        """Record the transcript's outcome. Steps in progress may still end afterwards."""
         self._state = state
         return self.write(Outcome(time.time(), state, _encode(result)))
 
@@ -105,7 +105,7 @@ class Part:
 
 
 class ProxyTranscript:
-    """`work` describes each part, but for its id."""
+    """A transcript that is stored as a chain of parts. `work` describes every part, except for its id."""
 
     def __init__(self, steps: Callable[[], Steps], work: Work) -> None:
         self.last_id = ""
@@ -115,7 +115,7 @@ class ProxyTranscript:
         self._opening = asyncio.Lock()
 
     async def part(self) -> Part:
-        """The part for the next step."""
+        """Return the part that takes the next step, opening a new one if necessary."""
         if self._part is not None:
             await self._part.catch_up()
         if self._part is not None and self._part.has_room:
@@ -127,8 +127,8 @@ class ProxyTranscript:
                 if self._part is not None:
                     self._part.end("succeeded", {"continued_in": id})
                 self._part = Part(steps, id, attempt)
-                given = {"continues": self.last_id} if self.last_id else {}
-                self._part.write(Attempt(time.time(), self.work.agent, "", arguments=_encode(given)))
+                arguments = {"continues": self.last_id} if self.last_id else {}
+                self._part.write(Attempt(time.time(), self.work.agent, "", arguments=_encode(arguments)))
                 self.last_id = id
             return self._part
 

@@ -1,4 +1,4 @@
-"""TCP ports that all processes of one platform share, and no other program joins.
+"""Opens TCP ports that all processes of one platform share, and that no other program can join.
 
 Replicas of a gateway open the same port with SO_REUSEPORT. Linux allows this to every process of the same account (socket(7)):
 a second platform could open "its" gateway there, and each would receive some clients of the other. So a process that opens a
@@ -37,42 +37,42 @@ class PortTaken(UserError):
 
 class Listener(NamedTuple):
     address: str
-    pid: int | None  # None: of another account, or of another container in this network.
+    pid: int | None  # None if the process belongs to another account or container.
 
 
 def bind_shared(host: str, port: int) -> socket.socket:
-    """A socket that shares its port. Raises `PortTaken`, and `UsageError` for an address that cannot be bound."""
-    made = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM)
+    """Return a socket bound with SO_REUSEPORT. Raises `PortTaken`, or `UsageError` if the address cannot be bound."""
+    sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM)
     try:
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-        made.bind((host, port))
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        sock.bind((host, port))
     except OSError as error:
-        made.close()
+        sock.close()
         if error.errno == errno.EADDRINUSE:
-            raise _port_taken(host, port, [one.pid for one in listeners(host, port)]) from None
+            raise _port_taken(host, port, [listener.pid for listener in listeners(host, port)]) from None
         raise UsageError(
             f"cannot listen at port {port} of {host}: {error.strerror}",
             hint="ports below 1024 are for root"
             if error.errno == errno.EACCES
             else "give an address of this machine with --host, or 0.0.0.0 for all",
         ) from None
-    return made
+    return sock
 
 
 def refuse_foreign_listener(home: Home, host: str, port: int) -> None:
-    """Raise `PortTaken` if a process outside of this home's platform listens there."""
-    found = [one.pid for one in listeners(host, port) if one.pid != os.getpid()]
-    if not found:
+    """Raise `PortTaken` if a process outside this data directory's platform listens on the port."""
+    pids = [listener.pid for listener in listeners(host, port) if listener.pid != os.getpid()]
+    if not pids:
         return  # The usual case. Finding the owners of processes takes half a second.
     record = read_record(home)
     ours = {process.pid for process in owned_processes(record)} if record else set()
-    if strangers := [pid for pid in found if pid not in ours]:
+    if strangers := [pid for pid in pids if pid not in ours]:
         raise _port_taken(host, port, strangers)
 
 
 def listeners(host: str, port: int) -> Iterator[Listener]:
-    """The listeners that clients of this address may reach."""
+    """Yield the existing listeners that could receive connections to this address."""
     address = resolved(host)
     for ip, pid in tcp_listeners(port):
         if overlap(ip, address):
@@ -80,13 +80,13 @@ def listeners(host: str, port: int) -> Iterator[Listener]:
 
 
 def resolved(host: str) -> str:
-    """The address that `bind_shared` binds."""
+    """Return the IP address that `bind_shared` would bind for `host`."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     return str(socket.getaddrinfo(host, None, family, socket.SOCK_STREAM)[0][4][0])
 
 
 def overlap(one: str, other: str) -> bool:
-    """Whether a client can reach both at one address. `::` includes IPv4, which is Linux's default (ipv6(7))."""
+    """Return whether two listening addresses overlap. `::` includes IPv4, which is Linux's default (ipv6(7))."""
     first, second = ip_address(one), ip_address(other)
     return first == second or any(
         wide.is_unspecified and (wide.version == 6 or narrow.version == 4)
@@ -100,7 +100,7 @@ def _port_taken(host: str, port: int, pids: list[int | None]) -> PortTaken:
 
 
 def described(pid: int | None) -> str:
-    """A process in words: the home of its platform, or its program."""
+    """Describe a process for an error message, by its platform's data directory or by its program name."""
     if pid is None:
         return "a process that this account cannot see"
     if home := _home_of(pid):
@@ -112,12 +112,12 @@ def described(pid: int | None) -> str:
 
 
 def _home_of(pid: int) -> str:
-    """AIP_HOME of the platform that a process is of, or "". Ray's workers overwrite their environment, its head does not."""
+    """Return the AIP_HOME of a process's platform, or "". The session leader is tried too: Ray's workers overwrite theirs."""
     try:
-        for one in (pid, os.getsid(pid)):
-            environment = psutil.Process(one).environ()
+        for candidate in (pid, os.getsid(pid)):
+            environment = psutil.Process(candidate).environ()
             if MARKER in environment:
                 return environment.get("AIP_HOME", "")
-    except process_errors():  # It has ended, or is another user's.
+    except process_errors():  # The process has exited, or is another user's.
         return ""
     return ""

@@ -1,8 +1,8 @@
 """The shard's list of effects in doubt (`aip.runtime.state.doubt`), and its review of the effects of dead processes.
 
-A process that dies reports nothing, and its last audit entries die with it. So the shard then compares the effects that the audit
-log has as begun with its own records. One with an outcome gets its missing entry (E5), and any other is in doubt. Effects pay
-nothing for this while their processes live.
+A process that dies reports nothing, and its last audit entries are lost with it. So the shard then compares the effects that
+the audit log shows as begun with its own records. An effect with a recorded outcome gets its missing audit entry (E5), and any
+other is in doubt. This adds no cost to effects while their processes are alive.
 
     resolve     `effect.resolved` in the audit log, synced → the outcome in the journal, synced → its usual audit entry
 """
@@ -36,11 +36,11 @@ from ..clients.effects import EffectsClient
 from ..clients.shard import ShardClient
 from ..ipc.request import handles
 
-LISTED_MAX = 1_000  # They fit one answer.
-SETTLE_S = 0.3  # Before a review, for entries that are on their way to the log.
-REVIEW_SHARE_MAX = 0.05  # Of the time: each review reads the log's newest segment.
+LISTED_MAX = 1_000  # The most doubts listed, so that they fit in one answer.
+SETTLE_S = 0.3  # The wait before a review, for entries still in flight to the audit log.
+REVIEW_SHARE_MAX = 0.05  # The largest share of time spent on reviews. Each reads the log's newest segment.
 AGAIN_S = 2.0
-_KEPT = codec.encode({"kept": True})  # Ends the record of a queued effect, which the broker sends again.
+_KEPT = codec.encode({"kept": True})  # This result ends a queued effect's record. The broker resends it.
 
 
 class ShardDoubts:
@@ -57,17 +57,17 @@ class ShardDoubts:
         self._keep = keep
         self._durable = durable
         self._members = members
-        self._resolving = asyncio.Lock()  # Of two people at once, only the one that counts is logged.
+        self._resolving = asyncio.Lock()  # If two people resolve at once, only the winner is logged.
         self._acting: set[str] = set()  # The processes that have begun effects.
         self._touched: set[str] | None = (
-            None  # Keys with a new record during a review, of which the log may not know yet.
+            None  # Keys recorded during a review, which the audit log may not show yet.
         )
         self._wanted = asyncio.Event()
         if len(table):
             self._wanted.set()
 
     def recorded(self, key: str) -> None:
-        """Take note that the present peer has begun or ended an effect."""
+        """Record that the calling process has begun or ended an effect."""
         if (peer := PEER.get()) is not None:
             self._acting.add(peer.name)
         if self._touched is not None:
@@ -98,19 +98,19 @@ class ShardDoubts:
 
     @handles(ShardClient.doubts)
     async def _doubts(self, project: str | None = None, id: str = "") -> list[Doubt]:
-        only_clients("list effects in doubt", besides="kill")  # That process notifies people.
-        found = (
-            one
-            for one in self._table.doubts.values()
-            if project in (None, one.project) and id in ("", one.id)
+        only_clients("list effects in doubt", besides="kill")  # The kill switch notifies people.
+        doubts = (
+            doubt
+            for doubt in self._table.doubts.values()
+            if project in (None, doubt.project) and id in ("", doubt.id)
         )
-        return list(islice(found, LISTED_MAX))
+        return list(islice(doubts, LISTED_MAX))
 
     @handles(ShardClient.resolved)
     async def _resolved(self, ids: list[str]) -> list[str]:
-        found = [id for id in ids if id not in self._table.doubts]
+        resolved = [id for id in ids if id not in self._table.doubts]
         await self._durable()
-        return found
+        return resolved
 
     @handles(ShardClient.resolve)
     async def _resolve(self, id: str, happened: bool, result: Any, by: str, comment: str) -> None:
@@ -120,10 +120,10 @@ class ShardDoubts:
             table.decide_resolve(id, happened, result)
             doubt = table.doubts[id]
             detail = doubt.audited() | {"by": by}
-            said = {"happened": happened, "comment": comment[:COMMENT_CHARS_MAX]}
-            said["result_sha256"] = hashlib.sha256(codec.encode(result)).hexdigest()
-            await feed.record("effect.resolved", doubt.agent, detail | said)
-            try:  # Its real outcome may have come meanwhile.
+            verdict = {"happened": happened, "comment": comment[:COMMENT_CHARS_MAX]}
+            verdict["result_sha256"] = hashlib.sha256(codec.encode(result)).hexdigest()
+            await feed.record("effect.resolved", doubt.agent, detail | verdict)
+            try:  # The real outcome may have arrived meanwhile.
                 self._keep(table.decide_resolve(id, happened, result))
             except AIPError as error:
                 feed.note("effect.resolution_void", doubt.agent, detail | {"error": error.message})
@@ -182,8 +182,8 @@ class ShardDoubts:
         from aip.governance.audit.erasure import Disclosure
 
         home = self._process.site.home
-        shown = Disclosure.of(home).disclosed
-        return [shown(dict(one)) for one in unended_effects(about_effects(log_path(home.audit)))]
+        disclose = Disclosure.of(home).disclosed
+        return [disclose(dict(entry)) for entry in unended_effects(about_effects(log_path(home.audit)))]
 
     def _left_open(self, entry: Mapping[str, Any], is_of_connector: bool) -> None:
         agent, detail = entry["subject"], entry["detail"]
@@ -191,7 +191,7 @@ class ShardDoubts:
         status, result = self._table.effect(agent, about["key"])
         if is_of_connector and result and result.endswith(_KEPT):
             return
-        if status == MADE:  # Only work that needs its lost result asks a person.
+        if status == MADE:  # The effect happened. A person is asked only if work needs its lost result.
             return
         if status in ("done", "failed"):
             self._process.feed.note(f"effect.{status}", agent, about | {"recovered": True})
@@ -209,8 +209,8 @@ class ShardDoubts:
             request=bytes.fromhex(detail.get("request", "")),
             **about,
         )
-        if (known := self._table.doubt_of(agent, doubt.key)) is None or doubt.request not in (
+        if (listed := self._table.doubt_of(agent, doubt.key)) is None or doubt.request not in (
             b"",
-            known.request,
+            listed.request,
         ):
             self._list(doubt, is_audited=False)

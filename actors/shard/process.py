@@ -1,15 +1,15 @@
 """A checkpoint shard: the last states of agents, their fencing incarnations and their effects, in one journal. Its process
 also keeps the recorded steps of durable work (`step_store.py`).
 
-Every answer was journaled before (semantics A2, A5, E1-E3). Activations come in batches, because ten thousand agents may start
-in one second. Effects wait for the fsync, states for the write; with replicas both wait for a majority. Intents and
-outcomes of effects come in batches too, each with its own answer.
+Every answer is journaled before it is sent (semantics A2, A5, E1-E3). Activations come in batches, because ten thousand agents
+may start in one second. Effects wait for the fsync, and states only for the write; with replicas both wait for a majority.
+Intents and outcomes of effects come in batches too, each with its own answer.
 
 A cell activates an agent for itself, and only the cell that holds an agent saves and releases it (B6). Effects are begun by
 that cell, or by the effect gateway, which has verified the cell's stamp.
 
-After an upgrade the shard has cells release the older versions until none is left. What remains follows from the journal, so
-that no crash loses it.
+After an upgrade the shard tells cells to release the agents of older versions until none is left. The remaining agents are
+derived from the journal, so a crash loses no progress.
 """
 
 from __future__ import annotations
@@ -45,13 +45,13 @@ from .step_store import StepStore
 from .trial_watch import TrialWatch
 
 RECORD_KIND = 1
-ANSWER_BYTES_MAX = 12 * 2**20  # An answer ends after this; one more result (8 MiB) still fits a packet.
+ANSWER_BYTES_MAX = 12 * 2**20  # An answer stops growing here, so one more result (8 MiB) still fits a packet.
 RETIRE_EVERY_S = 0.2
-RETIRE_AGAIN_S = 1.0  # The orchestrator or a cell did not answer, and is restarted.
-ERASED_STOP_S = 5.0  # Less than a client waits for an answer.
+RETIRE_AGAIN_S = 1.0  # The retry delay while the orchestrator or a cell is restarting.
+ERASED_STOP_S = 5.0  # How long an erasure waits for agents to stop. This is below the client's timeout.
 RETIRED_MAX = 10_000  # Agents per request to a cell.
-FINAL_EVERY_S = 60.0  # Of a day.
-SNAPSHOT_RECORDS = 200_000  # Replaying as many takes about a second.
+FINAL_EVERY_S = 60.0  # How often day-based expiry is checked.
+SNAPSHOT_RECORDS = 200_000  # Records between snapshots. Replaying this many takes about a second.
 
 
 class CheckpointShard(Process):
@@ -94,10 +94,10 @@ class CheckpointShard(Process):
         self._journal.journal.check()
 
     def _keep(self, *records: Record | None) -> None:
-        kept = [record for record in records if record is not None]
-        if kept:
-            self._journal.append(*((RECORD_KIND, encode_record(record)) for record in kept))
-            for record in kept:
+        present = [record for record in records if record is not None]
+        if present:
+            self._journal.append(*((RECORD_KIND, encode_record(record)) for record in present))
+            for record in present:
                 self._table.apply(record)
 
     @handles(ShardClient.activate)
@@ -106,10 +106,10 @@ class CheckpointShard(Process):
         for agent, cell, epoch, force in activations:
             _only(agent, cell)
             answer, record = self._table.decide_activate(agent, cell, epoch, force)
-            # One by one: a batch may name an agent twice. A write takes some microseconds.
+            # Journal each at once, since a batch may name an agent twice. A write takes microseconds.
             self._keep(record)
             answers.append(answer)
-        # Cells outlive a lost disk, unlike a power cut: an incarnation must not be given twice then.
+        # Cells survive a lost disk (unlike a power cut), so replicate first: an incarnation must never be issued twice.
         if self.replicas is not None:
             await self._journal.durable()
         return answers
@@ -133,10 +133,10 @@ class CheckpointShard(Process):
 
     @handles(ShardClient.begin)
     async def _begin_durably(self, intents: list[Intent], /) -> list[Granted]:
-        # A power cut must not take the answer of a model and leave the effect that it asked for (W5).
+        # Sync the steps first: a power cut must not lose a model's answer but keep the effect that it requested (W5).
         await self._steps.durable()
         answers = await self._begin(intents)
-        await self._journal.durable()  # Also the records on which an answer rests.
+        await self._journal.durable()  # This also syncs earlier records that an answer depends on.
         return answers
 
     @handles(ShardClient.end)
@@ -151,7 +151,7 @@ class CheckpointShard(Process):
         answer_bytes = 0
         for agent, incarnation, key, idempotent, cell in intents:
             if answer_bytes > ANSWER_BYTES_MAX:
-                break  # Recorded results are long. The caller repeats the others.
+                break  # Recorded results can be large. The caller resends the remaining intents.
             self._keep_before(agent, key, pending)
             try:
                 grant, record = self._table.decide_begin(agent, incarnation, key, idempotent, cell)
@@ -293,7 +293,7 @@ class CheckpointShard(Process):
         self._outdated.set()
 
     async def _expire(self) -> None:
-        """Forget the way back from upgrades that have proven themselves, and the effects whose time is over."""
+        """Periodically finalise upgrades that can no longer be rolled back, and drop expired effect records."""
         while True:
             self._keep(*self._table.decide_final(self.clock()), self._table.decide_day(self.clock()))
             await asyncio.sleep(FINAL_EVERY_S)
@@ -332,7 +332,7 @@ class CheckpointShard(Process):
                     await asyncio.sleep(RETIRE_AGAIN_S)
                 await asyncio.sleep(RETIRE_EVERY_S)
                 if self._outdated.is_set():
-                    # Another upgrade, or the way back, does not wait for turns of this one.
+                    # A new upgrade or rollback must not wait for this upgrade's turns to end.
                     self._outdated.clear()
                     outdated = self._table.outdated()
                 else:
@@ -341,15 +341,15 @@ class CheckpointShard(Process):
                     )
 
     async def _retire_each(self, outdated: dict[str, dict[str, int]]) -> None:
-        """Have each cell release its outdated agents. An agent that no running cell has is released here."""
+        """Tell each cell to release its outdated agents. Agents that no running cell has are released directly."""
         lost: Exception | None = None
         members = {cell.cell_id for cell in (await self._members()).cells()}
         for cell, agents in outdated.items():
-            asked = list(agents)[:RETIRED_MAX]
-            gone = asked
+            batch = list(agents)[:RETIRED_MAX]
+            gone = batch
             if cell in members:
                 try:
-                    gone = await CellClient(self.peers, cell).retire.once(asked)
+                    gone = await CellClient(self.peers, cell).retire.once(batch)
                 except (NotSent, CellLost) as error:
                     lost = error  # The other cells are still asked.
                     continue
@@ -358,7 +358,7 @@ class CheckpointShard(Process):
             raise lost
 
     async def _members(self) -> Membership:
-        """The membership of now. Requests to cells find their nodes by it."""
+        """Fetch the current membership, and use it to route requests to cells."""
         membership = await OrchestratorClient(self.peers).membership.once()
         self.peers.where = {cell.cell_id: cell.node for cell in membership.cells()}.get
         return membership
@@ -374,7 +374,7 @@ class CheckpointShard(Process):
 
 
 def _only(agent: str, *names: str) -> None:
-    """Raise `SenderNotAllowed` if the peer has none of these names. Checked after the fence, which has the more precise error."""
+    """Raise `SenderNotAllowed` unless the caller is one of `names`. Call it after the fence check, whose error is more exact."""
     peer = PEER.get()
     if peer is not None and peer.name not in names:
         raise SenderNotAllowed(f"{peer} does not hold {agent}")

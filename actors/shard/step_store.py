@@ -2,16 +2,16 @@
 
     cell ── ShardSteps ──► StepStore ──► journal `state/steps` ── after the attempt ──► a file in `state/transcripts`
 
-An entry is in the journal when it is answered, so it survives `kill -9`. It is synced with the next group commit, and before any
-effect begins: no effect outlives the answer of the model that asked for it.
+An entry is journaled before it is acknowledged, so it survives `kill -9`. It is synced with the next group commit, and before
+any effect begins, so an effect never outlives the model answer that requested it.
 
-Memory has the work that is in progress. Work that has ended or waits is written to its file in the background, and so is work
-that has been silent for long: its attempt may have died. A busy store gathers such work for some seconds, since many files share
-their syncs. Readers find it in the journal meanwhile.
+Work in progress is kept in memory. Work that has ended or is waiting is written to its transcript file in the background, and
+so is work that has long been silent, since its attempt may have died. A busy store batches such work for some seconds, so that
+many files share their syncs. Meanwhile readers find it in the journal.
 
-Transcripts leave when they are due (`transcripts/lifetime.py`), when their run ends, and with their person. Each of these finds
-its transcripts in the index, removes their files, then their records in the journal, and last their rows: after a crash in
-between, a repetition completes it.
+Transcripts are removed when they expire (`transcripts/lifetime.py`), when their run ends, and when their person is erased. Each
+removal finds its transcripts in the index, and deletes their files, then their journal records, and last their index rows.
+After a crash in between, repeating the removal completes it.
 """
 
 from __future__ import annotations
@@ -72,26 +72,27 @@ from ..clients.steps import Answer, Append, Open, Read, Request, ShardSteps
 from ..ipc.request import handles
 
 FILE_EVERY_S = 0.5
-GATHER_S = 5.0  # Ended work waits at most so long for its file while further entries come.
+GATHER_S = 5.0  # While entries keep arriving, ended work waits at most this long to be written to its file.
 FILED_AT_ONCE_MAX = 1_000
 SILENT_S = 600.0
-# The journal keeps what was filed until it is compacted: after so many filed bytes, if they are most of it, or so long
-# after something was filed. Work in progress alone causes no compaction, which would only write it again.
+# Entries that were written to files stay in the journal until it is compacted. That happens once they exceed `COMPACT_BYTES`
+# and half the journal, or `COMPACT_AFTER_S` after a file was written. Work in progress alone causes no compaction, which would
+# only rewrite it.
 COMPACT_BYTES = 16 * 2**20
 COMPACT_AFTER_S = 60.0
 SWEEP_EVERY_S = 2.0
-WORKS_OF_RUN = 100  # A look at the files of a run costs as much as one at so many works in memory.
+WORKS_OF_RUN = 100  # Checking one run's files costs as much as scanning this many transcripts in memory.
 PLANS_MAX = 1_000  # Plans with a cached `transcripts` setting.
-# After a start nothing is due for so long: work that a long stop has interrupted is sent again first.
+# Nothing expires for this long after a start, so that work interrupted by a long downtime is resent first.
 SWEEP_AFTER_START_S = 60.0
-# Of entries in one answer; one more, the largest, still fits a packet.
+# The most bytes of entries per answer. One more entry of the largest size still fits a packet.
 PAGE_BYTES_MAX = MESSAGE_BYTES_MAX // 3
 
 _DONE = Answer()
 
 
 class StepStore:
-    """`check` raises if the peer does not hold an agent. The journal is made by the first piece of durable work."""
+    """Stores the steps of durable work. `check` raises if the caller does not hold an agent. The journal is created lazily."""
 
     def __init__(
         self,
@@ -114,24 +115,25 @@ class StepStore:
         self._start_task = start_task
         self._note = note
         self._journal: StateJournal | None = None
-        self._entry_bytes = self._filed_bytes = 0  # In the journal, and those of them that have left memory.
-        self._resting: dict[str, None] = {}  # Works at hand that have ended or wait.
-        self._is_busy = False  # An entry has come since the last look for work to file.
+        # Entry bytes in the journal, and the part already in files.
+        self._entry_bytes = self._filed_bytes = 0
+        self._resting: dict[str, None] = {}  # The ids of in-memory work that has ended or is waiting.
+        self._is_busy = False  # Whether an entry has arrived since the last check for work to write out.
         self._gathers_until = 0.0
-        self._silent_at = 0.0  # The next look for silent ones.
-        self._runs: set[str] = set()  # Whose agents have had work at hand, until their end.
+        self._silent_at = 0.0  # The time of the next check for silent work.
+        self._runs: set[str] = set()  # Runs whose agents have had work in memory, until the runs end.
         self._compact_at: float | None = None
-        self._filing = asyncio.Lock()  # Held to write or remove logs.
-        self._changing: frozenset[str] = frozenset()  # Works whose requests wait, since they may be removed.
+        self._filing = asyncio.Lock()  # This lock is held while transcripts are written or removed.
+        self._changing: frozenset[str] = frozenset()  # Ids being changed or removed. Requests for them wait.
         self._started_s = clock()
-        self._lasting: dict[str, int] = {}  # Runs that had not ended, with the time of their stored view.
-        self._services: deque[str] = deque(maxlen=PLANS_MAX)  # Their runs, once they had durable work.
+        self._lasting: dict[str, int] = {}  # Runs last seen unfinished, with their stored view's change time.
+        self._services: deque[str] = deque(maxlen=PLANS_MAX)  # Service runs that have had durable work.
         self._plan_labels: dict[tuple[str, tuple[int, int]], Mapping[str, str]] = {}
         self._is_closed = False
         if self._folder.is_dir():
             self._opened()
             self._runs = {log.work.run for log in self.table.logs.values() if lifetime.is_in_run(log.work)}
-            self._compact_at = clock()  # The last process may have left what it had filed or removed.
+            self._compact_at = clock()  # The previous process may have left obsolete entries in the journal.
 
     def _opened(self) -> StateJournal:
         if self._journal is None:
@@ -172,7 +174,7 @@ class StepStore:
                 await self.file()
                 await self._end_runs()
                 await self._compact()
-            except (OSError, AIPError) as error:  # The journal has it all.
+            except (OSError, AIPError) as error:  # Nothing is lost, since the journal has everything.
                 self._not_filed(error)
             await self._journal.close()
 
@@ -197,7 +199,10 @@ class StepStore:
         return answers
 
     def _plain_entries(self, requests: list[Request], start: int) -> list[Record]:
-        """The records of the next requests, as far as these append small, new entries to work at hand. They share one write."""
+        """Return records for the consecutive requests from `start` that append small, new entries to work in memory.
+
+        The caller journals them in one write.
+        """
         records: list[Record] = []
         counts: dict[str, int] = {}
         logs, now = self.table.logs, self._clock()
@@ -217,7 +222,7 @@ class StepStore:
         if isinstance(request, Append):
             await self._append(request)
             return _DONE
-        # Files are small and read on the loop: filing must not come between a look at one and the decision.
+        # Files are small, and are read on the event loop so that no file write can come between the read and the decision.
         id = request.work.id if isinstance(request, Open) else request.id
         if isinstance(request, Open) and "message" in request.work.labels:
             request = Open(await self._of_message(request.work), request.first)
@@ -256,7 +261,7 @@ class StepStore:
             raise lifetime.ServiceEnded(f"this call of {work.capability} began in a service that has ended")
 
     async def _of_message(self, work: Work) -> Work:
-        """Work that the broker has delivered. Its envelope has neither the labels of its run's plan nor its sender's chain."""
+        """Complete work that the broker delivered, whose envelope lacks its plan's labels and its sender's chain."""
         labels = work.labels
         if lifetime.LABEL not in labels and RUN.match(work.run):
             labels = {**labels, **await self._kept_by_plan(work.run)}
@@ -264,7 +269,7 @@ class StepStore:
         return msgspec.structs.replace(work, labels=labels, is_private=is_private)
 
     async def _kept_by_plan(self, run: str) -> Mapping[str, str]:
-        """The label with the `transcripts` of a run's plan, if it has one. The update of a service may change it."""
+        """Return the `transcripts` label of a run's plan, if it has one. A service update may change it."""
         from ..records.run_spec import spec_version
 
         key = run, spec_version(self._home, run)
@@ -310,7 +315,7 @@ class StepStore:
         while True:
             for turn in range(round(SWEEP_EVERY_S / FILE_EVERY_S)):
                 await asyncio.sleep(FILE_EVERY_S)
-                # Each on its own: a full disk stops filing, and a sweep makes room.
+                # Each job fails independently: a full disk stops file writes, and a sweep must still free space.
                 for work in (self._file_if_due, self._compact_if_due, *(() if turn else (self.sweep,))):
                     if self._is_closed:
                         return
@@ -337,14 +342,14 @@ class StepStore:
         await self.file()
 
     async def file(self) -> None:
-        """Write the work that is not in progress to its files, and let it leave memory."""
+        """Write the work that is not in progress to its transcript files, and drop it from memory."""
         async with self._filing:
             now, logs = self._clock(), self.table.logs
             if now >= self._silent_at:
                 self._silent_at = now + SILENT_S / 10
                 self._resting = dict.fromkeys(logs)
-            found = (logs[id] for id in self._resting if id in logs)
-            due = [log for log in found if log.state != "running" or log.touched_s < now - SILENT_S]
+            candidates = (logs[id] for id in self._resting if id in logs)
+            due = [log for log in candidates if log.state != "running" or log.touched_s < now - SILENT_S]
             self._resting = dict.fromkeys(log.work.id for log in due)
             for start in range(0, len(due), FILED_AT_ONCE_MAX):
                 await self._file(due[start : start + FILED_AT_ONCE_MAX])
@@ -354,21 +359,21 @@ class StepStore:
         damaged: dict[str, Corrupt] = {}
 
         def write() -> None:
-            whole = []
+            complete = []
             for log in copies:
                 try:
-                    whole.append(joined(self.files.read(log.work.id), log))
-                except Corrupt as error:  # It must not keep the others in memory.
+                    complete.append(joined(self.files.read(log.work.id), log))
+                except Corrupt as error:  # One damaged file must not keep the others in memory.
                     damaged[log.work.id] = error
                     if log.first:  # The work must not go on without its first entries, which are lost.
                         self.files.remove_parts(log.work.id, self.files.parts_on_disk(log.work.id))
-                    whole.append(lifetime.erased(log, log.touched_s) if log.first else log)
-            self.files.write(whole, self._clock())
+                    complete.append(lifetime.erased(log, log.touched_s) if log.first else log)
+            self.files.write(complete, self._clock())
 
         await asyncio.to_thread(write)
         for error in damaged.values():
             self._not_filed(error)
-        # Not those to which an attempt has added meanwhile.
+        # Keep in memory any transcript that an attempt has added to meanwhile.
         self._leave([log.work.id for log, copy in zip(due, copies, strict=True) if log == copy])
 
     def _leave(self, ids: Sequence[str]) -> None:
@@ -393,7 +398,7 @@ class StepStore:
     # Removal --------------------------------------------------------------------------------------------------------
 
     async def sweep(self) -> None:
-        """Remove the transcripts that are due, and end those of runs that have ended."""
+        """Remove expired transcripts, and finalise those of runs that have ended."""
         await self._end_runs()
         now = self._clock()
         if now < self._started_s + SWEEP_AFTER_START_S:
@@ -410,7 +415,7 @@ class StepStore:
         lasts: dict[str, bool] = {}
 
         def after(log: Log) -> Log | None:
-            if log.due_s != due_s:  # It was opened or filed again.
+            if log.due_s != due_s:  # It was reopened or rewritten, and has a new expiry.
                 return log
             if log.work.labels.get("message") in open_messages:
                 return msgspec.structs.replace(log)
@@ -428,32 +433,32 @@ class StepStore:
     async def _end_runs(self) -> None:
         if (
             len(self._runs) > len(self.table.logs) // WORKS_OF_RUN
-        ):  # Else the search costs more than it saves.
+        ):  # Rebuild the set only when scanning memory is cheaper than checking each run's files.
             self._runs = {log.work.run for log in self.table.logs.values() if lifetime.is_in_run(log.work)}
-        at_hand = set(self._runs)
+        in_memory = set(self._runs)
 
         def ended() -> dict[str, float]:
-            found, lasting = {}, {}
-            for run in filter(RUN.match, {*at_hand, *self.files.awaited_runs()}):
+            ends, lasting = {}, {}
+            for run in filter(RUN.match, {*in_memory, *self.files.awaited_runs()}):
                 changed = last_view_changed(self._home, run) if (self._home.runs / run).is_dir() else -1
                 if changed != self._lasting.get(run) and (at_s := self._end_of(run)) is not None:
-                    found[run] = at_s
+                    ends[run] = at_s
                 else:
                     lasting[run] = changed
             self._lasting = lasting
-            return found
+            return ends
 
         for run, at_s in (await asyncio.to_thread(ended)).items():
             async with self._filing:
                 await self._end_run(run, at_s)
 
     def _end_of(self, run: str) -> float | None:
-        """When a run has ended; None while it lasts. A run that is not in this home has ended long ago."""
+        """Return when a run ended, or None if it has not. A run without a folder counts as having ended long ago."""
         if not (self._home.runs / run).is_dir():
             return 0.0
         try:
             view = last_view(self._home, run)
-        except (NotFound, ValueError):  # Such a view proves no end.
+        except (NotFound, ValueError):  # An unreadable view does not prove that the run has ended.
             return None
         return None if view is None or view["state"] not in ENDED else float(view["finished_at_s"] or 0.0)
 
@@ -469,8 +474,8 @@ class StepStore:
             return lifetime.after_its_run(log, now)
 
         filed = await asyncio.to_thread(self.files.index.ids, ("awaits", run))
-        at_hand = [id for id, log in self.table.logs.items() if log.work.run == run]
-        if await self._change([*filed, *at_hand], after):
+        in_memory = [id for id, log in self.table.logs.items() if log.work.run == run]
+        if await self._change([*filed, *in_memory], after):
             await self._compact()
         if not kept:
             self.files.forget_run(run)
@@ -482,7 +487,7 @@ class StepStore:
     ) -> int:
         """Remove a person's transcripts from files and journal, in one project or in all. Returns their number.
 
-        With `messages`, only those of the work for these. `unindexed` are further ones, which the index lacks.
+        With `messages`, only the transcripts of those messages are removed. `unindexed` lists further ids that the index lacks.
         """
         if self._journal is None:
             return 0
@@ -498,15 +503,15 @@ class StepStore:
                     kept.add(log.work.id)
                 return log
             erased.add(log.work.id)
-            is_over = log.state == "succeeded" and log.work.id not in at_hand
+            is_over = log.state == "succeeded" and log.work.id not in in_memory
             return None if is_over else lifetime.erased(log, now)
 
         async with self._filing:
             filed = await asyncio.to_thread(self.files.index.ids, person_key(person))
             logs = self.table.logs
-            at_hand = {id for id, log in logs.items() if is_meant(log)}
+            in_memory = {id for id, log in logs.items() if is_meant(log)}
             with _needing_room("the marks of erased work"):
-                await self._change([*filed, *at_hand, *filter(WORK.match, unindexed)], after)
+                await self._change([*filed, *in_memory, *filter(WORK.match, unindexed)], after)
                 if messages is None and self.table.spending.knows(person, tenant):
                     self._keep([UnnamedRecord(person, tenant)])
                 await self._compact()
@@ -514,7 +519,7 @@ class StepStore:
         return len(erased)
 
     async def erase_ended(self, ids: Sequence[str]) -> int:
-        """Erase those of these transcripts whose work has ended, and return their number. The work cannot be repeated."""
+        """Erase those of the given transcripts whose work has ended, and return their number. Erased work cannot be repeated."""
         if self._journal is None:
             return 0
         now, erased = self._clock(), set()
@@ -540,7 +545,7 @@ class StepStore:
 
         def after(log: Log) -> Log | None:
             work = log.work
-            # Another agent may take up again what the run has sent it.
+            # Keep unfinished work that the run sent to other agents, since they may resume it.
             is_over = lifetime.is_in_run(work) or lifetime.is_of_task(work) or log.state == "succeeded"
             is_over |= work.capability == REHEARSAL
             is_wanted = lifetime.outlasts_its_run(work) and not whatever_plans_say
@@ -557,22 +562,24 @@ class StepStore:
 
         async with self._filing:
             logs = self.table.logs
-            at_hand = [id for id, log in logs.items() if log.work.run in runs]
-            await self._change([*await asyncio.to_thread(filed, "run", "awaits"), *at_hand], after)
+            in_memory = [id for id, log in logs.items() if log.work.run in runs]
+            await self._change([*await asyncio.to_thread(filed, "run", "awaits"), *in_memory], after)
             copies = [id for id, log in logs.items() if log.work.labels.get(lifetime.ORIGINAL_RUN) in runs]
             await self._change([*await asyncio.to_thread(filed, "rehearsed"), *copies], without_original)
             if self._compact_at is not None:  # The journal has records of work that has left memory.
                 await self._compact()
 
     async def _change(self, ids: Sequence[str], after: Callable[[Log], Log | None]) -> int:
-        """Replace or remove transcripts, and return how many were removed. `after` runs in a thread, and gives the same log to
-        leave one as it is. The caller holds `_filing`."""
+        """Replace or remove transcripts, and return how many were removed. The caller must hold `_filing`.
+
+        `after` runs in a thread. It returns a new log, None to remove the transcript, or the same log to leave it unchanged.
+        """
         ids, removed = list(dict.fromkeys(ids)), 0
         for start in range(0, len(ids), FILED_AT_ONCE_MAX):
-            some = ids[start : start + FILED_AT_ONCE_MAX]
-            self._changing = frozenset(some)
+            batch = ids[start : start + FILED_AT_ONCE_MAX]
+            self._changing = frozenset(batch)
             try:
-                changed, gone = await asyncio.to_thread(self._change_files, some, after)
+                changed, gone = await asyncio.to_thread(self._change_files, batch, after)
                 self._leave([id for id in (*changed, *gone) if id in self.table.logs])
             finally:
                 self._changing = frozenset()
@@ -586,14 +593,14 @@ class StepStore:
         for id in ids:
             try:
                 log = self.table.whole(id, files.read(id))
-            except Corrupt:  # It serves no attempt, and may have what is to be removed.
+            except Corrupt:  # A damaged transcript is useless, and may contain the data to be removed.
                 files.remove_parts(id, files.parts_on_disk(id))
                 gone.append(id)
                 continue
             if log is None:
-                gone.append(id)  # A crash may have left its draft.
+                gone.append(id)  # A crash may have left its temporary file.
             elif log.is_erased and id in self.table.logs:
-                # A crash came between an erasure's file and its record.
+                # A crash came after the erasure's file was written, but before its journal record.
                 changed.append(log)
             elif (new := after(log)) is not log:
                 if new is None or new.is_erased:
@@ -602,7 +609,7 @@ class StepStore:
                     gone.append(id)
                 else:
                     changed.append(new)
-        files.remove(gone)  # First: it makes room.
+        files.remove(gone)  # Remove first, to free disk space for the writes.
         files.write(changed, self._clock())
         return [log.work.id for log in changed], gone
 

@@ -1,14 +1,14 @@
-"""Watches new versions of agents' code that are on trial, and ends each trial (`aip/runtime/state/trial.py` has the rule).
+"""Watches canaries of new agent code, and decides each one's outcome (`aip/runtime/state/trial.py` has the rule).
 
-    clearly worse          the version before continues all agents
+    clearly worse          the previous version takes back all agents
     too few turns          the share stays as it is, until a person decides
     neither, at the end    the new version gets all agents
 
-It runs in the process of the checkpoint shard, whose journal has the watch and, ten times in its course, what was counted. So
-after a crash the watch goes on, and its end is one record, as that of an upgrade by hand.
+It runs in the checkpoint shard's process, whose journal stores the watch and, ten times during it, the counts so far. So the
+watch continues after a crash, and it ends with a single record, like a manual upgrade.
 
-The cells of both versions are asked once a second, and count from the first time on. A cell reports once more when it ends. If it
-ends without a report, its process has crashed, which counts as a failed turn.
+The cells of both versions are polled once a second, and start counting at the first poll. A cell reports once more when it
+exits. If it exits without a report, it has crashed, which counts as a failed turn.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ from ..clients.shard import ShardClient
 from ..ipc.request import handles
 
 COUNT_EVERY_S = 1.0
-ENDED = ""  # Instead of a cell: all that have ended.
+ENDED = ""  # The key, in place of a cell's name, for the sum of all exited cells.
 
 
 @dataclass(slots=True)
 class Trial:
-    """The turns of both versions in a trial."""
+    """The turn counts of both versions during a canary."""
 
     since_s: float
     before: str
@@ -59,13 +59,13 @@ class TrialWatch:
         members: Callable[[], Awaitable[Membership]],
         switch: Callable[[Record], Awaitable[None]],
     ) -> None:
-        """`switch` journals a record, durably."""
+        """`switch` journals a record and waits until it is durable."""
         self._process = process
         self._table = table
         self._members = members
         self._switch = switch
-        self._trials: dict[str, Trial] = {}  # The last one of each version.
-        self._left: set[str] = set()  # Cells that have reported for the last time.
+        self._trials: dict[str, Trial] = {}  # The latest canary of each version.
+        self._left: set[str] = set()  # Cells that have sent their final report.
 
     async def keep(self) -> None:
         while True:
@@ -80,7 +80,7 @@ class TrialWatch:
                     self._process.feed.note("upgrade.waits", successor, {"error": str(error)[:500]})
 
     async def _look(self, successor: str) -> None:
-        """Count, and judge when another tenth of the watch has passed."""
+        """Update the counts, and judge the canary each time another tenth of the watch has passed."""
         upgrade = self._table.upgrades().get(successor)
         if upgrade is None or upgrade.watch is None:
             return
@@ -95,7 +95,7 @@ class TrialWatch:
         new, old = trial.total(successor), trial.total(upgrade.before)
         verdict = judge(new, old)
         if now < watch.until_s and not verdict.is_worse:
-            counts = {kind: dict(found) for kind, found in trial.counts.items()}
+            counts = {kind: dict(by_cell) for kind, by_cell in trial.counts.items()}
             going_on = msgspec.structs.replace(watch, looks=looks, counts=counts)
             await self._record(successor, upgrade, WatchRecord(successor, going_on))
             return
@@ -106,7 +106,8 @@ class TrialWatch:
             record, version = WatchRecord(successor, None), upgrade.before
         else:
             record, version = self._table.decide_whole(successor), successor
-        # Addresses without a digest mean this version from now on. Until the switch the other one passes messages on.
+        # From here on, addresses without a digest resolve to this version. Until the switch, the other version forwards
+        # messages.
         await RegistryClient(self._process.peers).make_newest(version)
         if await self._record(successor, upgrade, record):
             trial.verdict = verdict
@@ -131,19 +132,19 @@ class TrialWatch:
         return trial
 
     async def _count(self, trial: Trial, version: str, membership: Membership) -> None:
-        """Ask the cells of a version for their turns."""
-        found = trial.counts[version]
+        """Collect the turn counts from a version's cells."""
+        by_cell = trial.counts[version]
         cells = membership.pools.get(membership.types.get(version, ""), ())
         running = {f"{cell.cell_id}#{cell.generation}": cell.cell_id for cell in cells}
-        for name in found.keys() - running.keys() - {ENDED}:
-            found[ENDED] = total([found.get(ENDED, Tally()), found.pop(name), CRASH])
+        for name in by_cell.keys() - running.keys() - {ENDED}:
+            by_cell[ENDED] = total([by_cell.get(ENDED, Tally()), by_cell.pop(name), CRASH])
         for name, cell in running.items():
             try:
                 tally = await CellClient(self._process.peers, cell).count.once(version, trial.since_s)
             except (NotSent, CellLost):
-                continue  # The next membership says whether it has ended.
+                continue  # The next membership shows whether the cell has exited.
             if tally is not None and name not in self._left:
-                found[name] = tally
+                by_cell[name] = tally
 
     @handles(ShardClient.counted)
     async def counted(self, cell: str, generation: int, tallies: Mapping[str, tuple[float, Tally]]) -> None:
@@ -155,17 +156,17 @@ class TrialWatch:
             if upgrade.watch is None:
                 continue
             trial = self._trial(successor, upgrade)
-            for version, found in trial.counts.items():
+            for version, by_cell in trial.counts.items():
                 if version in tallies and tallies[version][0] == trial.since_s:
-                    found.pop(name, None)
-                    found[ENDED] = total([found.get(ENDED, Tally()), tallies[version][1]])
-            if any(name in found for found in upgrade.watch.counts.values()):
-                # The journal has the cell as running. The next platform would take it for one that has crashed.
-                counts = {kind: dict(found) for kind, found in trial.counts.items()}
+                    by_cell.pop(name, None)
+                    by_cell[ENDED] = total([by_cell.get(ENDED, Tally()), tallies[version][1]])
+            if any(name in by_cell for by_cell in upgrade.watch.counts.values()):
+                # The journal lists the cell as running, so the next platform would otherwise count it as crashed.
+                counts = {kind: dict(by_cell) for kind, by_cell in trial.counts.items()}
                 going_on = msgspec.structs.replace(upgrade.watch, counts=counts)
                 await self._record(successor, upgrade, WatchRecord(successor, going_on))
 
-    # For people -----------------------------------------------------------------------------------------------------
+    # Status
 
     @handles(ShardClient.trial)
     async def trial(self, successor: str) -> TrialView:
