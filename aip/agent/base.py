@@ -1,4 +1,4 @@
-"""`Agent`, with the manifest and the configuration of its classes."""
+"""The `Agent` base class, and the functions that build an agent class's manifest and validate its configuration."""
 
 from __future__ import annotations
 
@@ -43,16 +43,18 @@ class Agent:
     """
 
     reentrant: ClassVar[bool] = False  # Whether the next message may start while an earlier one awaits.
-    open_ended: ClassVar[bool] = False  # Whether `handle` takes what is not declared.
-    # Whether its state is a conversation: a client of the gateway that names no agent then gets one for its person alone.
+    open_ended: ClassVar[bool] = False  # Whether `handle` answers calls to undeclared capabilities.
+    # Whether the agent's state is a conversation. If so, a gateway client that names no agent gets a separate one for each
+    # person.
     keeps_conversation: ClassVar[bool] = False
-    tracks_labels: ClassVar[bool] = False  # Whether it stores `ctx.data_labels()` with each datum itself.
+    # Whether the agent itself stores `ctx.data_labels()` with its data.
+    tracks_labels: ClassVar[bool] = False
     # "plain": steps and effects return maps, lists and texts, as calls do, instead of their functions' own types.
     step_results: ClassVar[Literal["typed", "plain"]] = "typed"
     capabilities: ClassVar[Mapping[str, Capability]] = {}
-    # A pydantic model (or any type pydantic can validate) of what the plan configures.
+    # The type of the agent's configuration in a plan: a pydantic model, or any type that pydantic can validate.
     Config: ClassVar[Any] = None
-    config: Any = MappingProxyType({})  # Set before `on_start`.
+    config: Any = MappingProxyType({})  # The validated configuration, set before `on_start`.
 
     @property
     def agent_card(self) -> AgentCard:
@@ -67,18 +69,19 @@ class Agent:
             raise UsageError(
                 f"{cls.__name__}.step_results is {cls.step_results!r}", hint='write "typed" or "plain"'
             )
-        found = dict(cls.capabilities)
+        specs = dict(cls.capabilities)
         for name, value in cls.__dict__.items():
             mark: Mark | None = getattr(value, "__aip_capability__", None)
             if mark is not None:
                 spec = Capability.of(cls, name, value, mark)
-                if mark.durable is None and spec.name in found:  # As the one that it overrides.
-                    spec.terms = replace(spec.terms, durable=found[spec.name].terms.durable)
-                if spec.name in found and found[spec.name].method != name:
+                # Inherit `durable` from the overridden capability.
+                if mark.durable is None and spec.name in specs:
+                    spec.terms = replace(spec.terms, durable=specs[spec.name].terms.durable)
+                if spec.name in specs and specs[spec.name].method != name:
                     raise UsageError(f"{cls.__name__} has two capabilities named {spec.name!r}")
-                found[spec.name] = spec
-        cls.capabilities = found
-        for spec in found.values():  # An override without the mark has the terms of the capability too.
+                specs[spec.name] = spec
+        cls.capabilities = specs
+        for spec in specs.values():  # An undecorated override keeps the capability's effect and approval.
             method = inspect.getattr_static(cls, spec.method, None) if spec.terms.is_guarded else None
             if not hasattr(method, "__aip_function__") and (wrapped := guarded(method)) is not method:
                 setattr(cls, spec.method, wrapped)
@@ -114,11 +117,11 @@ class Agent:
         yield await self.handle(capability, arguments, ctx)
 
     def terms_of(self, capability: str) -> Terms:
-        """Return the terms (durable, effect, approval) of a capability that `handle` answers."""
+        """Return the options (durable, effect, approval) of a capability that `handle` answers."""
         return PLAIN
 
     def describe(self) -> Mapping[str, Any]:
-        """The capabilities of this agent, as in its manifest. Override it where they are only known at run time."""
+        """Return this agent's manifest. Override this method if the capabilities are only known at run time."""
         return manifest(type(self))
 
 
@@ -138,7 +141,7 @@ def _state_version(kind: type[Agent], given: str | None) -> None:
 
 
 def manifest(kind: type[Agent]) -> dict[str, Any]:
-    """The public description of an agent class: plain JSON, for plans, the registry and discovery."""
+    """Return the public description of an agent class as plain JSON, for plans, the registry and discovery."""
     return {
         "type": type_name(kind),
         "doc": _doc_of(kind),
@@ -170,16 +173,16 @@ def _is_ours(kind: type) -> bool:
 
 
 def _doc_of(kind: type[Agent]) -> str:
-    """The docstring of a class, or of a base class of its author. Those of AIP's and Python's bases describe another thing."""
-    for one in kind.__mro__:
-        is_foreign = _is_ours(one) or one.__module__.partition(".")[0] in sys.stdlib_module_names
-        if one.__doc__ and (one is kind or not is_foreign):
-            return inspect.cleandoc(one.__doc__)
+    """Return the docstring of the class or of its nearest user-defined base. Bases from AIP and Python are skipped."""
+    for cls in kind.__mro__:
+        is_foreign = _is_ours(cls) or cls.__module__.partition(".")[0] in sys.stdlib_module_names
+        if cls.__doc__ and (cls is kind or not is_foreign):
+            return inspect.cleandoc(cls.__doc__)
     return ""
 
 
 def _capability_doc(kind: type[Agent], spec: Capability) -> str:
-    """A capability's docstring. One that is inherited from AIP cannot say what the agent is for, so the author's comes first."""
+    """Return a capability's description. If it is inherited from AIP, the agent class's more specific docstring comes first."""
     authors = _doc_of(kind) if _is_ours(spec.owner) and not _is_ours(kind) else ""
     if not authors:
         return spec.doc
@@ -187,13 +190,13 @@ def _capability_doc(kind: type[Agent], spec: Capability) -> str:
 
 
 def _outputs(spec: Capability) -> dict[str, Any]:
-    """The schema of an answer; if it has aliases, also with the names of their fields, which the values in messages have."""
+    """Return the result's schema. If it uses aliases, add a second schema by field name, which is the form that messages use."""
     output, by_field = spec.output_schema(), spec.output_schema(by_alias=False)
     return {"output": output} if output == by_field else {"output": output, "output_by_field": by_field}
 
 
 def unknown_capability(kind: type[Agent], name: str) -> UnknownCapability:
-    """The error for an unknown capability, which lists the existing ones."""
+    """Build the error for an unknown capability, with a hint that lists the existing ones."""
     return UnknownCapability(
         f"{type_name(kind)} has no capability {name!r}",
         hint=f"it has: {', '.join(sorted(kind.capabilities)) or 'none that is declared'}",
@@ -201,7 +204,7 @@ def unknown_capability(kind: type[Agent], name: str) -> UnknownCapability:
 
 
 def configuration(kind: type[Agent], given: Mapping[str, Any]) -> Any:
-    """`given` as the class takes it: its `Config`, or the plain mapping. Raises `InvalidPayload` that names each wrong field."""
+    """Validate `given` as the class's `Config`, or copy it if there is none. `InvalidPayload` names each wrong field."""
     if kind.Config is None:
         return dict(given)
     return validated(_adapter(kind), given, "the configuration of", kind.__name__)

@@ -1,4 +1,4 @@
-"""`Context`: all that an agent can ask of the platform during a turn."""
+"""`Context`: the platform services that an agent can use while it handles a message."""
 
 from __future__ import annotations
 
@@ -56,13 +56,14 @@ Args = TypeVarTuple("Args")
 T = TypeVar("T")
 U = TypeVar("U")
 
-STEP = re.compile(r"[A-Za-z0-9_.:-]{1,100}\Z")  # Part of idempotency keys, which go into headers.
-# The name and the key of the innermost `ctx.effect` whose function the calling code belongs to.
+# Valid step names. They become part of idempotency keys, which go into headers.
+STEP = re.compile(r"[A-Za-z0-9_.:-]{1,100}\Z")
+# The name and key of the innermost `ctx.effect` whose function is running.
 ENCLOSING_EFFECT: ContextVar[str] = ContextVar("aip_enclosing_effect", default="")
 
 
 class EffectOptions(TypedDict, total=False):
-    """The keyword arguments that `Context.effect` takes for itself."""
+    """The keyword arguments that `Context.effect` consumes itself, instead of passing them to the function."""
 
     key: str | None
     idempotent: bool
@@ -89,16 +90,16 @@ class Context:
 
     @property
     def run(self) -> str:
-        """The run of a plan on whose behalf this turn works, or ""."""
+        """The id of the plan run that this turn belongs to, or "" outside of a run."""
         return self._turn.run
 
     @property
     def idempotency_key(self) -> str:
-        """The same for every attempt at the same piece of work: pass it on to outside systems."""
+        """The key that all attempts at this piece of work share. Pass it on to external systems."""
         return self._turn.idempotency_key
 
     def key(self, *parts: str | int | UUID | date | Enum) -> str:
-        """A key for an effect or a call that holds within this piece of work, in all its attempts.
+        """Build a key for an effect or a call. It is scoped to this piece of work, and is the same in every attempt.
 
             await ctx.effect("charge", pay, 10, key=ctx.key(month))
 
@@ -121,7 +122,7 @@ class Context:
 
     @property
     def restored(self) -> Any:
-        """In `on_start`: the state of the last `checkpoint`, or None for an agent that never made one."""
+        """The state saved by the last `checkpoint`, for use in `on_start`. None if the agent has never saved one."""
         return self._turn.restored
 
     @property
@@ -181,7 +182,7 @@ class Context:
     async def call_own(
         self, capability: str, arguments: Mapping[str, Any] | None = None, *, idempotency_key: str = ""
     ) -> Any:
-        """Call a capability of this agent itself, within this turn, as the tools of an `LLMAgent` are called.
+        """Call one of this agent's own capabilities within this turn, in the way that an `LLMAgent` calls its tools.
 
         It passes the guard, and is charged, limited in time and traced. It has the rest of this turn's time, or the capability's
         `timeout_s`. `idempotency_key` is as for `call`.
@@ -197,7 +198,7 @@ class Context:
             )
 
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any] | None = None) -> None:
-        """Send and do not wait for an answer: at most once (docs/reference/semantics.md, D2)."""
+        """Send a message without waiting for an answer. It is delivered at most once (docs/reference/semantics.md, D2)."""
         await _unbroken(self._turn).tell(target, capability, arguments or {})
 
     async def send(
@@ -234,8 +235,8 @@ class Context:
             every: The period, written like `after`. Then `at` or `after` is the first time. Whole days keep the local
                 hour of an `at` with a `ZoneInfo`.
             key: Names the timer for `cancel_timer`. It replaces this agent's timer with the same key.
-            cron: In place of those, such as `0 9 * * 1-5`.
-            timezone: Of `cron`, such as `Europe/Zurich`; UTC without it.
+            cron: A schedule in place of `at`, `after` and `every`, such as `0 9 * * 1-5`.
+            timezone: The time zone of `cron`, such as `Europe/Zurich`; by default UTC.
 
         Raises:
             UsageError: A time is invalid, both `at` and `after` are given, or a `key` has no time.
@@ -261,7 +262,7 @@ class Context:
         *,
         timeout_s: float | None = None,
     ) -> AsyncIterator[Any]:
-        """Iterate over the parts of an answer as they come, otherwise as `call`. Close the iterator to cancel it."""
+        """Like `call`, but iterate over the parts of the answer as they arrive. Close the iterator to cancel the call."""
         return _unbroken(self._turn).stream(target, capability, arguments or {}, timeout_s)
 
     @overload
@@ -331,7 +332,7 @@ class Context:
             return cast(T, await update(_unbroken(self._turn), function, args, kwargs))
 
     async def state(self) -> Any:
-        """A copy of the agent's `State`. In durable work this is a step, so a replay gets the same one."""
+        """Return a copy of the agent's `State`. In durable work this is a recorded step, so a replay gets the same value."""
         from .state import read
 
         async def current() -> Any:
@@ -340,7 +341,7 @@ class Context:
         return await (self.step("aip.state", current) if self._turn.is_durable else current())
 
     def handling(self, *errors: type[AIPError]) -> AbstractContextManager[None]:
-        """Let durable code get these waits as exceptions, which would otherwise suspend its work.
+        """Let durable code catch these errors, which would otherwise suspend the work.
 
             with ctx.handling(aip.EffectInDoubt):
                 try:
@@ -356,7 +357,7 @@ class Context:
         return self._turn.keys.handling([kind.code for kind in errors])
 
     async def now(self) -> datetime:
-        """The current time in UTC, as a step of durable work: a replay gets the same one."""
+        """Return the current time in UTC. This is a recorded step of durable work, so a replay gets the same time."""
         from datetime import UTC, datetime
 
         async def read() -> float:
@@ -365,13 +366,13 @@ class Context:
         return datetime.fromtimestamp(await self.step("aip.now", read), UTC)
 
     async def uuid(self) -> UUID:
-        """A new random UUID, as a step of durable work: a replay gets the same one."""
+        """Return a new random UUID. This is a recorded step of durable work, so a replay gets the same UUID."""
         from uuid import UUID
 
         return UUID(hex=await self.step("aip.uuid", _random_hex), version=4)
 
     async def random(self) -> Random:
-        """A generator of random numbers whose seed is a step of durable work: a replay draws the same ones. Not for secrets."""
+        """Return a random generator whose seed is a recorded step, so a replay draws the same numbers. Not for secrets."""
         from random import Random
 
         return Random(await self.step("aip.random", _random_hex))
@@ -419,14 +420,14 @@ class Context:
         keys, timeout_s = self._turn.keys, seconds_of(timeout, "wait_for_event")
         event_queue(name)
         with keys.waiting():
-            found = await self._turn.event(keys.numbered("aip.event"), name, timeout_s)
-            if not found:
+            events = await self._turn.event(keys.numbered("aip.event"), name, timeout_s)
+            if not events:
                 raise EventTimeout(f"the event {name} has not come within {timeout_s:g} s", event=name)
         if schema is None:
-            return found[0]
+            return events[0]
         from pydantic import TypeAdapter
 
-        return validated(TypeAdapter(schema), found[0], f"the event {name}")
+        return validated(TypeAdapter(schema), events[0], f"the event {name}")
 
     def progress(self, fraction: float | None = None, text: str = "") -> Awaitable[None]:
         """Report this turn's progress to its caller. Cheap; may be coalesced.
@@ -468,8 +469,8 @@ class Context:
         if schema is Message:
             from pydantic import TypeAdapter
 
-            given = await self._turn.ask_caller(Question(text=text, schema=MESSAGE_FIELD, name=name))
-            whole = text_message(given) if isinstance(given, str) else given
+            reply = await self._turn.ask_caller(Question(text=text, schema=MESSAGE_FIELD, name=name))
+            whole = text_message(reply) if isinstance(reply, str) else reply
             return validated(TypeAdapter(Message), whole, "the answer")
         if not isinstance(schema, Mapping):
             from pydantic import TypeAdapter
@@ -481,17 +482,17 @@ class Context:
             check = UntrustedSchema(fields, patterns=True)
         except SchemaUnusable as error:
             raise UsageError(f"the schema of a question cannot be used: {error}") from None
-        asked = text
+        prompt = text
         while True:
-            given = await self._turn.ask_caller(Question(text=asked, schema=fields, name=name))
-            answer = with_defaults(fields, given)
+            reply = await self._turn.ask_caller(Question(text=prompt, schema=fields, name=name))
+            answer = with_defaults(fields, reply)
             problems = "; ".join(check.problems(answer))
             if not problems:
                 try:
                     return answer if adapter is None else validated(adapter, answer, "the answer")
                 except InvalidPayload as wrong:
                     problems = wrong.message
-            asked, name = f"{text} ({problems})", ""  # Another question, so that the caller is asked again.
+            prompt, name = f"{text} ({problems})", ""  # A changed question makes the caller answer again.
 
     async def sample(self, prompt: str, *, system: str = "", tokens_max: int = 1_000, name: str = "") -> str:
         """Ask the caller's model (MCP sampling), as `question` asks a person. Callers without a model decline.
@@ -506,8 +507,8 @@ class Context:
         """
         from ..runtime.guard.question import Question
 
-        asked = Question(kind="sample", text=prompt, system=system, tokens_max=tokens_max, name=name)
-        answer = await self._turn.ask_caller(asked)
+        question = Question(kind="sample", text=prompt, system=system, tokens_max=tokens_max, name=name)
+        answer = await self._turn.ask_caller(question)
         if not isinstance(answer, str):
             raise InvalidPayload(f"the answer of the caller's model is a {type(answer).__name__}, not a text")
         return answer
@@ -517,12 +518,14 @@ class Context:
         from ..runtime.guard.question import Question
 
         answer = await self._turn.ask_caller(Question(kind="roots"))
-        if not isinstance(answer, list) or not all(isinstance(one, dict) and "uri" in one for one in answer):
-            raise InvalidPayload("the caller's folders are a list of objects with a `uri`")
+        if not isinstance(answer, list) or not all(
+            isinstance(root, dict) and "uri" in root for root in answer
+        ):
+            raise InvalidPayload("the caller's folders must be a list of objects with a `uri`")
         return answer
 
     async def spawn(self, kind: type | str, key: str | None = None) -> str:
-        """Start an agent of a type of the same code, and return its address.
+        """Start an agent of a type that is defined in the same code as this one, and return its address.
 
         Its `on_start` has succeeded when this returns. It inherits this agent's run, so a kill of the run reaches it.
         An agent of this agent's own class gets the same `config`, unless that class is also deployed without one.
@@ -570,7 +573,8 @@ class Context:
         )
         await (as_step or turn.checkpoint(marked(turn.instance, state)))
 
-    # A `ParamSpec` cannot stand beside the options, so a call is checked in full if it has options or keyword arguments.
+    # A `ParamSpec` cannot be combined with further keywords, so these overloads fully type-check a call that has either options
+    # or function keywords.
     @overload
     async def effect(
         self,
@@ -591,7 +595,7 @@ class Context:
     async def effect(self, name: str, action: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T: ...
     @overload
     async def effect(self, name: str, action: Mapping[str, Any], **options: Unpack[EffectOptions]) -> Any: ...
-    # In a call with both, only the positional arguments are checked.
+    # If a call has both options and function keywords, only its positional arguments are type-checked.
     @overload
     async def effect(
         self, name: str, action: Callable[..., Any], *, key: str | None, **kwargs: Any
@@ -679,7 +683,7 @@ class Context:
             if not callable(action):
                 return await self._turn.ask_effect(name, action, key, timeout_s)
 
-            is_own = action is own  # Else it asks for the outcome of an earlier effect.
+            is_own = action is own  # Any other action queries the outcome of an earlier effect.
 
             async def record(function: Callable[[], Any]) -> Any:
                 outer = ENCLOSING_EFFECT.get()
@@ -727,7 +731,7 @@ class Context:
         return Reservation(self._turn, amounts)
 
     async def split(self, name: str, **amounts: int) -> Context:
-        """Set a part of this turn's budget apart: a context whose calls, models and tools spend at most that much.
+        """Return a context with a share of this turn's budget: its calls, models and tools spend at most these amounts.
 
             draft = await ctx.split("draft", tokens=20_000, usd_micro=50_000)
             await draft.call("writer", "draft", {...})        # and all that the writer causes
@@ -766,10 +770,10 @@ class Context:
         """
         from ..file import links_in, load
 
-        return [load(one, *(await self._turn.read_file(one.link, True))[:2]) for one in links_in(text)]
+        return [load(file, *(await self._turn.read_file(file.link, True))[:2]) for file in links_in(text)]
 
     async def resource_updated(self, uri: str) -> None:
-        """Tell MCP clients that subscribe to a resource, such as "notes://ada", that it has changed. They read it again."""
+        """Notify the MCP clients that subscribe to a resource, such as "notes://ada", that it has changed."""
         await self._turn.resource_updated(uri)
 
     async def add_tasks(self, tasks: Mapping[str, Mapping[str, Any]]) -> None:
@@ -821,15 +825,15 @@ class Context:
         await self._turn.note(kind, detail or {}, person, personal or {})
 
     def agent_at(self, address: str) -> AgentRef:
-        """A proxy whose methods are calls: `await ctx.agent_at("greeter/ada").greet(name="Ada")`."""
+        """Return a proxy whose methods call the agent: `await ctx.agent_at("greeter/ada").greet(name="Ada")`."""
         return AgentRef(self, address)
 
     def model(self, name: str) -> ModelRef:
-        """A model of the plan's `models:`; `await ctx.model("writer").chat(messages=[...])`."""
+        """Return a proxy for a model in the plan's `models:`, as in `await ctx.model("writer").chat(messages=[...])`."""
         return ModelRef(self, f"models.{name}")
 
     def memory(self, name: str | None = None) -> AgentRef:
-        """A persistent memory: `await ctx.memory("ada").recall(query="where does Ada live?")`.
+        """Return a proxy for a persistent memory: `await ctx.memory("ada").recall(query="where does Ada live?")`.
 
         Args:
             name: The memory's name. Without one it is this agent's own: `guestbook/ada` has the memory `ada`. An agent of a run
@@ -838,7 +842,7 @@ class Context:
         return AgentRef(self, memory_address(self._turn.agent, name))
 
     def tool(self, name: str) -> AgentRef:
-        """A tool server of the plan's `tools:`; `await ctx.tool("git").git_log(repo_path=".")`.
+        """Return a proxy for a tool server in the plan's `tools:`, as in `await ctx.tool("git").git_log(repo_path=".")`.
 
         `await ctx.tool("notes").resources.read(uri="notes://ada")` reads one of its resources.
         """
@@ -846,7 +850,7 @@ class Context:
 
 
 def _unbroken(turn: Turn) -> Turn:
-    """Keep a turn from acting after it has broken a rule of `aip/v2`. The recorder does that for durable work."""
+    """Return the turn, or raise its error if it has violated a rule of `aip/v2`. For durable work the recorder checks this."""
     if turn.is_explicit and not turn.is_durable and turn.keys.misuse is not None:
         raise turn.keys.misuse
     return turn
@@ -875,12 +879,12 @@ async def _random_hex() -> str:
 
 
 def turn_of(ctx: Context) -> Turn:
-    """The turn behind a context, for AIP's own agents, adapters and sandboxes."""
+    """Return the turn behind a context, for use by AIP's built-in agents, adapters and sandboxes."""
     return ctx._turn
 
 
 class NarrowedContext(Context):
-    """The context that `ctx.only` returns: ready at once, and awaitable as that of `ctx.split`."""
+    """The restricted context that `ctx.only` returns. It can be used directly, or awaited like the result of `ctx.split`."""
 
     __slots__ = ()
 
@@ -900,7 +904,7 @@ class Reservation:
         self._spent: dict[str, int] | None = None
 
     def settle(self, **spent: int) -> None:
-        """Charge the actual amounts. More than was reserved is charged as well, since it was spent."""
+        """Charge the actual amounts, even if they exceed the reservation."""
         self._spent = _whole(spent, "settle")
 
     async def __aenter__(self) -> Self:

@@ -27,9 +27,7 @@ if TYPE_CHECKING:
     pass
 
 F = TypeVar("F", bound=Callable[..., Any])
-FUNCTIONS = (
-    "tools."  # Before the name of the attribute that holds a function of `tools`: no author's has a dot.
-)
+FUNCTIONS = "tools."  # Prefix of the attributes that hold `tools` functions. User attributes have no dot.
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +98,8 @@ def capability(
         )
 
     def mark(method: Any) -> Any:
-        if inspect.ismethod(method) or inspect.isbuiltin(method):  # These take no attributes.
+        # Bound methods and builtins accept no attributes.
+        if inspect.ismethod(method) or inspect.isbuiltin(method):
             method = functools.partial(method)
         method.__aip_capability__ = Mark(
             name, dict(cost or {}), timeout_s, resource, prompt, durable, effect, approval
@@ -122,15 +121,16 @@ class Capability:
     timeout_s: float | None
     context_parameter: str | None
     owner: type
-    offered_as: Mapping[str, Any]  # Its marks for MCP clients, as in the manifest; most have none.
+    # The manifest fields that offer it as an MCP resource or prompt; usually empty.
+    offered_as: Mapping[str, Any]
     terms: Terms = PLAIN
     _takes: Any = field(default=None, repr=False)
     _gives: Any = field(default=None, repr=False)
-    file_parameters: tuple[str, ...] = ()  # Known after `bind`.
+    file_parameters: tuple[str, ...] = ()  # The parameters that can hold files; set by the first `bind`.
     _gives_files: bool = False
     _is_for_model: bool = False
-    _defaults: Mapping[str, Any] = field(default_factory=dict)  # Those that are no `Field`.
-    _is_explicit: bool = False  # A model calls it under `aip/v2`.
+    _defaults: Mapping[str, Any] = field(default_factory=dict)  # Parameter defaults other than `Field`s.
+    _is_explicit: bool = False  # Whether a model calls the capability under `aip/v2`.
 
     @classmethod
     def of(cls, owner: type, method: str, function: Callable[..., Any], mark: Mark) -> Capability:
@@ -163,11 +163,11 @@ class Capability:
 
     @property
     def is_function(self) -> bool:
-        """Whether it is a function of the class's `tools`."""
+        """Whether this capability comes from a plain function in the class's `tools`."""
         return self.method.startswith(FUNCTIONS)
 
     def _build(self) -> None:
-        # Not at class definition: annotations may name things that are defined further down.
+        # The validators are built lazily, because annotations may name types that are defined after the class.
         from typing import Annotated, NotRequired
 
         from pydantic import ConfigDict, PydanticSchemaGenerationError, TypeAdapter
@@ -191,7 +191,7 @@ class Capability:
                     hint, defaults[parameter.name] = NotRequired[hint], parameter.default
                 fields[parameter.name] = hint
         self._defaults = defaults
-        # A dict of types that only exists at run time is more than a type checker can follow.
+        # A type checker cannot follow a `TypedDict` that is built at run time.
         make: Any = TypedDict
         arguments = make("arguments", fields)
         arguments.__pydantic_config__ = ConfigDict(extra="forbid", arbitrary_types_allowed=False)
@@ -213,23 +213,26 @@ class Capability:
             )
 
     def with_any_result(self) -> Capability:
-        """This capability without its return type, for a caller that gets the result as the method has returned it."""
+        """Return a copy that does not validate its result, for a caller that needs the method's raw return value."""
         if self._takes is None:
             self._build()
         return replace(self, _gives=_any_value())
 
     def for_model(self, is_explicit: bool) -> Capability:
-        """Return this capability as a model calls it. Under `aip/v1`, code may rely on shared defaults and field names."""
+        """Return a copy for calls by a model.
+
+        Under `aip/v1` it shares mutable defaults between calls and ignores field aliases.
+        """
         if self._takes is None:
             self._build()
         return replace(self, _is_for_model=True, _is_explicit=is_explicit)
 
     def gives_files(self, result: Any) -> bool:
-        """Whether a result that was `promised` may have an `aip.File`."""
+        """Return whether a result validated by `promised` may contain an `aip.File`."""
         return self._gives_files or type(result).__module__ == "aip.file"
 
     def bind(self, arguments: Any) -> dict[str, Any]:
-        """Arguments as the method takes them. Raises `InvalidPayload` that names each wrong one."""
+        """Validate the arguments and convert them to the method's types. `InvalidPayload` names each wrong argument."""
         if self._takes is None:
             self._build()
         bound: dict[str, Any] = validated(self._takes, arguments, self.name, "takes")
@@ -240,7 +243,7 @@ class Capability:
         return bound
 
     def with_defaults(self, arguments: Any) -> dict[str, Any]:
-        """The arguments with which the method would run. Raises `InvalidPayload`."""
+        """Return the validated arguments with defaults filled in. Raises `InvalidPayload`."""
         bound = self.bind(arguments)
         return bound | {name: value for name, value in self._defaults.items() if name not in bound}
 
@@ -298,7 +301,7 @@ def cannot_stream(message: str) -> UsageError:
 def _offered_as(
     where: str, function: Callable[..., Any], kind: str, mark: Mark, context_parameter: str | None
 ) -> dict[str, Any]:
-    """The marks of a capability that is a resource or a prompt. Raises `UsageError`."""
+    """Return the manifest fields of a capability that is an MCP resource or prompt. Raises `UsageError` if it cannot be one."""
     if mark.resource is None:
         if mark.prompt and kind == "stream":
             raise cannot_stream(f"{where}: a prompt cannot stream its answer")
@@ -308,7 +311,7 @@ def _offered_as(
     if kind == "stream":
         raise cannot_stream(f"{where}: a resource cannot stream its answer")
     try:
-        from ..base.formats.uri_template import UriTemplate  # Few agents have resources.
+        from ..base.formats.uri_template import UriTemplate  # Imported lazily: few agents have resources.
 
         variables = UriTemplate.parse(mark.resource).variables
     except UsageError as error:

@@ -1,4 +1,4 @@
-"""The files among the arguments and in the answer of a capability. Cells and sandboxes share this."""
+"""Handles the files in a capability's arguments and result. Both cells and sandboxes use this module."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from .context import Context, Turn
 from .folders import workspace_of
 
 BARE_BYTES_MIN = (
-    256  # Fewer bytes without a name are a key or a digest, which an approver can compare as they are.
+    256  # Shorter unnamed byte strings are keys or digests, which approvers can compare directly.
 )
-LINE_CHARS_MAX = 480  # `ctx.progress` cuts after 500.
+LINE_CHARS_MAX = 480  # `ctx.progress` truncates its text after 500 characters.
 
 
 def _linked(value: Any) -> tuple[bytes, list[File]]:
-    """A value with links in place of its files, encoded, and those files."""
+    """Encode a value with each file replaced by its link. Return the encoded bytes and the files."""
     files = []
 
-    def plain(one: Any) -> Any:
-        if not isinstance(one, File):
-            return codec.plain(one)
-        files.append(one)
-        return one.link
+    def plain(item: Any) -> Any:
+        if not isinstance(item, File):
+            return codec.plain(item)
+        files.append(item)
+        return item.link
 
     try:
         return msgspec.msgpack.encode(value, enc_hook=plain), files
@@ -42,9 +42,10 @@ def files_in(value: Any) -> list[File]:
 
 
 def bytes_as_links(arguments: Any) -> tuple[Any, list[File]]:
-    """Arguments as they were sent, with a link in place of each file that came as bytes, and those files.
+    """Replace each file that was sent as bytes with a link. Return the new arguments and the files.
 
-    For recipients whose parameters are not known here. All else stays visible, also further fields beside a file's bytes.
+    This serves recipients whose parameter types are unknown here. All other values stay visible, including extra fields next to
+    a file's bytes.
     """
     files: list[File] = []
 
@@ -56,25 +57,27 @@ def bytes_as_links(arguments: Any) -> tuple[Any, list[File]]:
         match value:
             case {"type": "blob" | "image" as kind, "data": str() | bytes() as data}:
                 name = str(value.get("name") or value.get("uri") or kind)
-                with suppress(InvalidPayload):  # It is no file.
+                with suppress(InvalidPayload):  # Invalid data is not treated as a file.
                     file = from_base64(name, data) if isinstance(data, str) else File(name, data)
                     if value == file.model_dump():
                         return link(file)
                     return {
-                        key: link(file) if key == "data" else shown(one, str(key))
-                        for key, one in value.items()
+                        key: link(file) if key == "data" else shown(item, str(key))
+                        for key, item in value.items()
                     }
             case bytes() if len(value) >= BARE_BYTES_MIN:
                 return link(File(name, value))
             case list():
-                return [shown(one, name) for one in value]
-        return {key: shown(one, str(key)) for key, one in value.items()} if isinstance(value, dict) else value
+                return [shown(item, name) for item in value]
+        return (
+            {key: shown(item, str(key)) for key, item in value.items()} if isinstance(value, dict) else value
+        )
 
     return shown(arguments, "file"), files
 
 
 async def load_files(turn: Turn, value: Any) -> None:
-    """Load the files that came as links. All of them are untrusted."""
+    """Load the content of the files in `value` that arrived as links. All files count as untrusted input."""
     for file in files_in(value):
         if is_link(file):
             load(file, *(await turn.read_file(file.link, True))[:2])
@@ -83,7 +86,7 @@ async def load_files(turn: Turn, value: Any) -> None:
 
 
 async def answer_with_files(turn: Turn, answer: Any, is_effect: bool = False) -> Any:
-    """An agent gets links, so that no record has the bytes. Any other caller gets the files."""
+    """Return the answer with links for a calling agent, so that no record holds the bytes. Other callers get the files."""
     encoded, files = _linked(answer)
     try:
         if not await turn.is_called_by_agent():
@@ -95,7 +98,7 @@ async def answer_with_files(turn: Turn, answer: Any, is_effect: bool = False) ->
     except AIPError:
         if not is_effect:
             raise
-        return answer  # It has happened, and its record keeps the bytes.
+        return answer  # The effect has already happened, so its record keeps the bytes instead.
     return codec.decode(encoded)
 
 
@@ -110,7 +113,7 @@ async def attached(turn: Turn, prompt: str, files: Sequence[File], agent: Any) -
 
 
 def report_left_out(ctx: Context, gaps: Iterable[str]) -> None:
-    """Tell a caller that gets only the answer what the model has not got. The broker keeps these lines with a message."""
+    """Report, as progress lines, which content was not passed to the model. The broker stores these lines with the message."""
     for gap in gaps:
         ctx.log.warning("left out: %s", gap)
         for line in textwrap.wrap(gap, LINE_CHARS_MAX, subsequent_indent="… "):

@@ -1,4 +1,4 @@
-"""The settings `knowledge` and `skills`, which name folders, and `workspace`.
+"""The agent settings `knowledge` and `skills`, which name folders, and the setting `workspace`.
 
 Each folder is served by an agent that is added to the plan, as `knowledge-handbook` for `knowledge: ./handbook`. Its capabilities
 are ordinary tools, so the guard, transcripts, sandboxes and other nodes need nothing of their own. The same holds for the one
@@ -15,13 +15,13 @@ from typing import Any
 
 from ..base.ids import SERVED_BY
 
-# In their schemas: tells these fields from an author's own of the same names.
+# These schema markers distinguish AIP's fields from user-defined fields with the same names.
 FOLDER: dict[str, Any] = {"x-aip-folder": True}
 HAS_WORKSPACE: dict[str, Any] = {"x-aip-workspace": True}
 
 
 def agent_name(setting: str, folder: str) -> str:
-    """The name of a folder's agent. An absolute path counts by its end, since the place of code differs between nodes."""
+    """Return the name of the agent that serves a folder. Only the last part of an absolute path is used, since nodes differ."""
     path = os.path.normpath(folder)
     path = os.path.basename(path) if os.path.isabs(path) else path
     plain = "-".join(re.findall("[a-z0-9]+", path.lower()[-30:]))
@@ -29,23 +29,23 @@ def agent_name(setting: str, folder: str) -> str:
 
 
 def folders_of(kind: type, config: Mapping[str, Any]) -> dict[str, str]:
-    """The folders of an agent by their settings: from its configuration, or else from attributes of its class, or "".
+    """Return an agent's folder for each setting: from its configuration, else from its class attribute, else "".
 
     A class without these settings has no entries.
     """
-    fields, found = getattr(getattr(kind, "Config", None), "model_fields", {}), {}
+    fields, folders = getattr(getattr(kind, "Config", None), "model_fields", {}), {}
     for setting in SERVED_BY:
         if setting in fields and fields[setting].json_schema_extra == FOLDER:
             value = config.get(setting, getattr(kind, setting, None))
             is_path = isinstance(value, str | os.PathLike) and "\n" not in str(value)
-            found[setting] = str(value) if is_path else ""
-    return found
+            folders[setting] = str(value) if is_path else ""
+    return folders
 
 
 def workspace_of(kind: type, config: Mapping[str, Any]) -> bool | None:
-    """Whether an agent has a workspace, by its configuration or else by its class; None if it does not know the setting.
+    """Return whether an agent's configuration, or else its class, enables a workspace. None means that it has no such setting.
 
-    Any other attribute or field of this name is the author's own.
+    Any other attribute or field named `workspace` is user-defined, and is ignored.
     """
     field = getattr(getattr(kind, "Config", None), "model_fields", {}).get("workspace")
     by_class = getattr(kind, "workspace", None) is True

@@ -1,4 +1,4 @@
-"""Plain functions as agents, and as the tools of one."""
+"""Wraps plain functions as agents, or as the tools of an agent."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 def agent_of(thing: Any) -> type[Agent]:
-    """An agent class: the class itself, or a plain callable as an agent with one capability of its name.
+    """Return an agent class unchanged, or wrap a plain callable in an agent class with one capability of the same name.
 
     Raises:
         UsageError: `thing` is neither, or is a class that has no capability and is not `open_ended`.
@@ -39,14 +39,14 @@ def agent_of(thing: Any) -> type[Agent]:
 
 
 def add_functions(kind: type[Agent], tools: Any) -> None:
-    """Make the functions among a class's `tools` its capabilities, in place of those of its base's `tools`."""
+    """Turn the functions in a class's `tools` into capabilities. They replace those inherited from a base class's `tools`."""
     if isinstance(tools, str) or inspect.isfunction(tools):
         if tools and (isinstance(tools, str) or "self" not in inspect.signature(tools).parameters):
             raise UsageError(f"{kind.__name__}.tools is not a list", hint="write tools = [one, another]")
         return
-    found = {name: spec for name, spec in kind.capabilities.items() if not spec.is_function}
+    specs = {name: spec for name, spec in kind.capabilities.items() if not spec.is_function}
     for tool in tools if isinstance(tools, Collection) else ():
-        if isinstance(tool, str) or any(_is_method_of(spec, tool) for spec in found.values()):
+        if isinstance(tool, str) or any(_is_method_of(spec, tool) for spec in specs.values()):
             continue
         function = tool.func if isinstance(tool, functools.partial) else tool
         if inspect.isclass(tool) or not callable(tool):
@@ -59,18 +59,18 @@ def add_functions(kind: type[Agent], tools: Any) -> None:
         rename = 'name it: aip.capability("its_name")(function)'
         if not CAPABILITY.match(name) or name == "lambda":
             raise UsageError(f"{kind.__name__}.tools: {own_name} is no name for a tool", hint=rename)
-        if name in found:
+        if name in specs:
             raise UsageError(f"{kind.__name__} has two capabilities named {name!r}", hint=rename)
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise cannot_stream(f"{kind.__name__}.tools: {name} yields, and a tool has one answer")
         method = _as_method(tool, name)
         setattr(kind, FUNCTIONS + name, method)
-        found[name] = Capability.of(kind, FUNCTIONS + name, method, method.__aip_capability__)
-    kind.capabilities = found
+        specs[name] = Capability.of(kind, FUNCTIONS + name, method, method.__aip_capability__)
+    kind.capabilities = specs
 
 
 def _is_method_of(spec: Capability, tool: Any) -> bool:
-    """Whether a tool is the method of a capability, which its class may have wrapped (`method_calls.py`)."""
+    """Return whether `tool` is the capability's method, which its class may have wrapped (see `method_calls.py`)."""
     method = getattr(spec.owner, spec.method)
     return tool is method or tool is getattr(method, "__wrapped__", None)
 
@@ -83,13 +83,13 @@ def _mark_of(thing: Any) -> Mark:
 
 
 def _as_method(thing: Any, name: str) -> Any:
-    """A callable as the capability `name`, with the options of its mark. Callers cannot set what a `partial` has bound."""
+    """Wrap a callable as a capability method, keeping its `@capability` options. Arguments bound by a `partial` are hidden."""
     outer, bound = thing, set[str]()
     while isinstance(outer, functools.partial):
         bound.update(outer.keywords)
         outer = outer.func
     inner = described = inspect.unwrap(outer)
-    outer, inner = (one if inspect.isroutine(one) else one.__call__ for one in (outer, inner))
+    outer, inner = (target if inspect.isroutine(target) else target.__call__ for target in (outer, inner))
     try:
         signature, hints = inspect.signature(thing), typing.get_type_hints(inner, include_extras=True)
     except (NameError, ValueError) as error:
@@ -106,7 +106,7 @@ def _as_method(thing: Any, name: str) -> Any:
         async def method(self: Agent, /, **arguments: Any) -> Any:
             return await thing(**arguments)
 
-    elif inspect.iscoroutinefunction(inner):  # A decorator either returns the coroutine, or runs it.
+    elif inspect.iscoroutinefunction(inner):  # The decorator may either return the coroutine or run it.
 
         async def method(self: Agent, /, **arguments: Any) -> Any:
             import asyncio
@@ -124,8 +124,8 @@ def _as_method(thing: Any, name: str) -> Any:
             f"{name} is a method without its object", hint="mark it with @aip.capability in its class"
         )
     me = inspect.Parameter("self", inspect.Parameter.POSITIONAL_ONLY)
-    free = (one for one in signature.parameters.values() if one.name not in bound)
-    parameters = [one.replace(annotation=hints.get(one.name, Any)) for one in free]
+    free = (parameter for parameter in signature.parameters.values() if parameter.name not in bound)
+    parameters = [param.replace(annotation=hints.get(param.name, Any)) for param in free]
     method.__signature__ = signature.replace(parameters=[me, *parameters])
     method.__annotations__ = hints
     method.__name__ = method.__qualname__ = name

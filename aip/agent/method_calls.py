@@ -1,4 +1,4 @@
-"""Keeps the terms of a guarded capability when code calls it as a method, as in `await self.refund(900)` (semantics G6).
+"""Enforces a capability's effect and approval when code calls it as a method, as in `await self.refund(900)` (semantics G6).
 
 A capability is *guarded* if it has `effect` or `approval`. Under `aip/v2` only the first row holds; other calls are refused.
 
@@ -31,16 +31,16 @@ from ..runtime.durable import guesses
 from ..runtime.terms import METHOD_CALL, Terms
 from .context import ENCLOSING_EFFECT, Context, turn_of
 
-Capability = Any  # `contract.py` defines the class, and imports this module.
+Capability = Any  # The real class cannot be imported: `contract.py` imports this module.
 
 PACKED_ERROR_CHARS_MAX = (
-    8_000  # The details of an error hold no longer text. A larger exception arrives as `AgentFailed`.
+    8_000  # Error details hold no longer text. A larger exception arrives as `AgentFailed`.
 )
 _KEY = re.compile(rf"{re.escape(METHOD_CALL)}[0-9a-f]{{16}}-\d+(~\d+)?\Z")
 
 
 class _Admitted(NamedTuple):
-    """A turn's own call of a guarded capability, with the functions of it that have been entered."""
+    """A call of a guarded capability that the turn has already authorised, and the functions that it has entered so far."""
 
     turn: Any
     spec: Capability
@@ -73,7 +73,7 @@ def guarded(function: Any) -> Any:
         with _in_place(_Call.of(function, args, kwargs)):
             return function(*args, **kwargs)
 
-    if inspect.isgeneratorfunction(function):  # Its class refuses it.
+    if inspect.isgeneratorfunction(function):  # Defining the class will reject a synchronous generator.
         return function
     if inspect.isasyncgenfunction(function):
         return functools.wraps(function)(call_stream)
@@ -82,7 +82,7 @@ def guarded(function: Any) -> Any:
 
 @contextmanager
 def admitted(turn: Any, spec: Capability, method: Any) -> Iterator[tuple[Capability, Any]]:
-    """Let a turn run the guarded capability that its message names. Yields the contract and the method for that."""
+    """Mark the guarded capability that the turn's message names as authorised. Yield the contract and the method to run."""
     token = _ADMITTED.set(_Admitted(turn, spec))
     try:
         if turn.sender == turn.agent and _KEY.search(turn.idempotency_key):
@@ -95,7 +95,7 @@ def admitted(turn: Any, spec: Capability, method: Any) -> Iterator[tuple[Capabil
 
 
 async def _with_types(method: Any, /, **arguments: Any) -> Any:
-    """Run a method for a caller that expects its own result or exception, and not their form in a message."""
+    """Run a method and pack its result or exception, so that the caller gets the original types back."""
     from ..runtime.transcripts import typed_values
 
     try:
@@ -120,7 +120,7 @@ def _in_place(call: _Call | None) -> Iterator[None]:
         return
     if not call.is_admitted:
         call.check()
-    # The overridden methods below this one belong to the same call.
+    # Overridden methods that are reached through `super()` belong to the same call.
     outer = _ADMITTED.get()
     entered = outer.entered if outer and call.is_admitted else ()
     token = _ADMITTED.set(call.spec and _Admitted(call.turn, call.spec, (*entered, call.function)))
@@ -133,7 +133,7 @@ def _in_place(call: _Call | None) -> Iterator[None]:
 
 @dataclass(frozen=True, slots=True)
 class _Call:
-    """A call of a guarded function within a turn. `spec` is None if the function is no capability of the turn's agent."""
+    """A call of a guarded function within a turn. `spec` is None if the function is not a capability of the turn's agent."""
 
     turn: Any
     function: Callable[..., Any]
@@ -159,7 +159,7 @@ class _Call:
             name, terms = mark.name or function.__name__, Terms(effect=mark.effect, approval=mark.approval)
         else:
             return None
-        if not terms.is_guarded:  # A subclass has declared it anew, without these terms.
+        if not terms.is_guarded:  # A subclass has redeclared the capability without effect or approval.
             return None
         call = cls(turn, function, name, terms, spec if agent is turn.instance else None, args, kwargs)
         if not call.is_admitted and (turn.is_explicit or guesses.is_collecting()):
@@ -175,18 +175,18 @@ class _Call:
 
     @property
     def is_admitted(self) -> bool:
-        """Whether this is the call that the turn has admitted. A function that calls itself makes a further one."""
-        known = _ADMITTED.get()
+        """Whether the turn has already authorised this call. A recursive call counts as a new call."""
+        current = _ADMITTED.get()
         return (
-            known is not None
-            and known.turn is self.turn
+            current is not None
+            and current.turn is self.turn
             and self.spec is not None
-            and known.spec.name == self.spec.name  # A model's call has a copy of the contract.
-            and self.function not in known.entered
+            and current.spec.name == self.spec.name  # Compare by name: a model's call uses a copy.
+            and self.function not in current.entered
         )
 
     def _arguments(self, with_defaults: bool) -> dict[str, Any]:
-        """The arguments by name, without the agent and the context. Raises `TypeError` as the call would."""
+        """Return the arguments by name, without the agent and the context. Raises `TypeError` as the call would."""
         bound = inspect.signature(self.function).bind(*self.args, **self.kwargs)
         if with_defaults:
             bound.apply_defaults()
@@ -198,7 +198,7 @@ class _Call:
         }
 
     def as_message(self) -> dict[str, Any] | None:
-        """The arguments for `ctx.call_own`, or None if a message could not stand for this call."""
+        """Return the arguments for `ctx.call_own`, or None if sending a message would not be equivalent to this call."""
         spec, turn = self.spec, self.turn
         if spec is None or spec.kind != "async" or turn.is_lifecycle or self._has_older_steps:
             return None
@@ -208,15 +208,15 @@ class _Call:
         if not spec.is_function and inspect.unwrap(resolved) is not inspect.unwrap(self.function):
             return None  # A message would run the method that overrides this one.
         arguments = self._arguments(with_defaults=False)
-        with suppress(AIPError, ValueError):  # Arrays raise `ValueError` for the truth of a comparison.
-            bound = spec.bind(codec.decode(codec.encode(arguments)))  # It has each `Field`'s default too.
+        with suppress(AIPError, ValueError):  # Comparing arrays raises `ValueError`.
+            bound = spec.bind(codec.decode(codec.encode(arguments)))  # This adds each `Field`'s default.
             if arguments.items() <= bound.items() and not spec.gives_files(None):
                 return arguments
         return None
 
     @property
     def _has_older_steps(self) -> bool:
-        """Whether a release that ran the method in place has begun this work, and may have recorded the method's steps."""
+        """Whether this work began on an older release, which ran the method directly and may have recorded the method's steps."""
         takes_context = self.spec is not None and self.spec.context_parameter is not None
         return takes_context and getattr(turn_of(self.turn.context), "ran_methods_in_place", False)
 
@@ -224,9 +224,10 @@ class _Call:
         from ..runtime.durable.arguments import digest_of
         from ..runtime.transcripts import typed_values
 
-        given = (value for value in (*self.args, *self.kwargs.values()) if isinstance(value, Context))
-        ctx: Context = next(given, None) or self.turn.context
-        # Work without records skips finished effects and items in a retry, so a number alone could name another call.
+        contexts = (value for value in (*self.args, *self.kwargs.values()) if isinstance(value, Context))
+        ctx: Context = next(contexts, None) or self.turn.context
+        # A retry of unrecorded work skips finished effects and items, so a sequence number alone could refer to a different
+        # call.
         about = f"{self.name} {ENCLOSING_EFFECT.get()}".encode(errors="replace") + digest_of(
             [codec.decode(codec.encode(arguments))]
         )
@@ -239,7 +240,9 @@ class _Call:
             raise typed_values.unpack_error(bytes.fromhex(packed)) from error
 
     def check(self) -> None:
-        """Raise `UsageError` unless this call may run in place, where it can neither wait nor be counted."""
+        """Raise `UsageError` unless this call may run directly, where it can neither wait for approval nor be counted by a
+        rule.
+        """
         if self._has_older_steps:
             return
         if why := self.turn.objection_to(self.name, self.terms, self._arguments(with_defaults=True)):
@@ -250,11 +253,11 @@ class _Call:
 
 
 def _is_agent(value: object) -> bool:
-    return hasattr(type(value), "agent_card")  # The module of `Agent` imports this one.
+    return hasattr(type(value), "agent_card")  # `Agent` cannot be imported here: its module imports this one.
 
 
 def _capability_of(kind: type, function: Callable[..., Any]) -> Capability | None:
-    """The capability of an agent class that this function implements, itself or as an overridden method."""
+    """Return the capability of an agent class that `function` implements, directly or as an overridden method."""
     inner = inspect.unwrap(function)
     spec: Capability
     for spec in getattr(kind, "capabilities", {}).values():

@@ -1,7 +1,7 @@
-"""Converts a tool's result for the model that has called it, before a message would lose its types. Pure.
+"""Converts a tool's result for the calling model, before message encoding loses its types. Performs no I/O.
 
-A message has times in UTC, and skips pydantic's serializers for JSON. A model gets pydantic's JSON instead, as it does under
-pydantic-ai. Bytes and files stay as they are, since they become pictures and links.
+Message encoding converts times to UTC and skips pydantic's JSON serializers. A model gets pydantic's JSON instead, as it does
+under pydantic-ai. Bytes and files are unchanged, since they later become images and links.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from ..runtime import codec
 from ..runtime.agent_error import sendable
 from ..storage.settings import DEFAULT_LIMITS
 
-ITEMS_MAX = 1_000_000  # An iterator may be endless.
+ITEMS_MAX = 1_000_000  # The most items read from an iterator, which may be endless.
 _BINARY = (bytes, bytearray, memoryview, File)
 _ANY: TypeAdapter[Any] = TypeAdapter(Any)
 
 
 def for_model(result: Any, by_alias: bool) -> Any:
-    """Return the result as values of JSON, bytes and files. Raises `InvalidPayload`."""
+    """Convert a result to JSON values, keeping bytes and files. Raises `InvalidPayload`."""
     try:
         return _converted(result, by_alias)
     except (TypeError, ValueError, RecursionError) as error:
@@ -40,7 +40,10 @@ def for_model(result: Any, by_alias: bool) -> Any:
 
 
 def without_numpy(value: Any, levels: int = DEFAULT_LIMITS.payload_depth_max) -> Any:
-    """Convert numpy's values before the check of a return type, which would read its integers as floats and round them."""
+    """Convert numpy values to Python values.
+
+    Otherwise the return type check would read numpy integers as floats and round them.
+    """
     kind = type(value)
     if levels and kind is dict:
         return {without_numpy(key, 0): without_numpy(item, levels - 1) for key, item in value.items()}
@@ -55,7 +58,8 @@ def _converted(value: Any, by_alias: bool) -> Any:
     if type(value) is str:
         return sendable(value)
     if type(value) is int:
-        return value if -(2**63) <= value < 2**64 else str(value)  # A message has no longer integers.
+        # MessagePack integers have at most 64 bits.
+        return value if -(2**63) <= value < 2**64 else str(value)
     if isinstance(value, Mapping):
         return {_key(key): _converted(item, by_alias) for key, item in value.items()}
     if isinstance(value, list | tuple | Set | deque | ValuesView):
@@ -71,7 +75,7 @@ def _simpler(value: Any, by_alias: bool) -> Any:
             raise ValueError(f"an iterator has more than {ITEMS_MAX} items")
         return items
     if isinstance(value, BaseModel) and type(value).model_dump is not BaseModel.model_dump:
-        return codec.plain(value)  # Its own `model_dump` may hide fields.
+        return codec.plain(value)  # The model's custom `model_dump` may hide fields.
     if hasattr(value, "__pydantic_serializer__"):
         fields = _ANY.dump_python(value, by_alias=by_alias or None)
         if _has_binary(fields):

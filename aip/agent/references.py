@@ -1,4 +1,4 @@
-"""Agents and models as objects whose methods are calls."""
+"""Proxy objects whose method calls become calls to an agent or a model."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from typing import Any, Protocol
 
 
 class Caller(Protocol):
-    """A `Context`."""
+    """The part of `Context` that a proxy needs to make calls."""
 
     async def call(self, target: str, capability: str, arguments: Mapping[str, Any], /) -> Any: ...
 
 
 class AgentRef:
-    """The agent at an address, as an object whose methods are its capabilities, `web.search` as well as `greet`."""
+    """A proxy for the agent at an address. Its methods are the agent's capabilities, including dotted ones like `web.search`."""
 
     __slots__ = ("_address", "_context")
 
@@ -26,17 +26,17 @@ class AgentRef:
 
 
 class ModelRef(AgentRef):
-    """A model of the plan."""
+    """A proxy for one of the plan's models."""
 
     __slots__ = ()
 
     def embed(self, texts: Sequence[str], **arguments: Any) -> Awaitable[Any]:
-        """Ask for a vector of each text: `(await ctx.model("search").embed(["a lamp"]))["vectors"]`."""
+        """Request an embedding vector for each text: `(await ctx.model("search").embed(["a lamp"]))["vectors"]`."""
         return self._context.call(self._address, "embed", {"texts": texts, **arguments})
 
 
 class CapabilityRef:
-    """A capability of the agent at an address, or the domain of some."""
+    """A proxy for one capability of an agent, or for a prefix of dotted capability names, such as `web` in `web.search`."""
 
     __slots__ = ("_address", "_capability", "_context")
 
@@ -49,6 +49,6 @@ class CapabilityRef:
         return self._context.call(self._address, self._capability, arguments)
 
     def __getattr__(self, name: str) -> CapabilityRef:
-        if name.startswith("__"):  # Python asks any object for some of these.
+        if name.startswith("__"):  # Python probes objects for special attributes.
             raise AttributeError(name)
         return CapabilityRef(self._context, self._address, f"{self._capability}.{name}")

@@ -1,7 +1,10 @@
-"""An agent's declared `State`, which `ctx.update` changes and `ctx.state` reads (rule 3). It is the agent's checkpoint.
+"""An agent's declared `State`, which `ctx.update` changes and `ctx.state` reads (rule 3).
 
-An update applies a function to a copy, and saves the copy. In durable work it is a step, and a crash may come between the save
-and the step's record. So the same write also holds the update's result under its key, and a repeated step gets that result.
+It is stored as the agent's checkpoint.
+
+An update applies a function to a copy of the state, and saves the copy. In durable work an update is a step, and the process
+may crash after saving the state but before recording the step. So the checkpoint also holds the update's result under its key,
+and a repeated step returns that result.
 
 There is no way to set the state: other messages run during a wait, and reading and then setting would lose their changes.
 """
@@ -32,7 +35,7 @@ NAME_CHARS_MAX = 100
 
 
 async def read(turn: Turn) -> Any:
-    """A copy of the state. It has no update that is not saved."""
+    """Return a copy of the state, without any unsaved update."""
     memory, lock = _memory(turn)
     async with lock:
         return _loaded(turn, memory.declared)
@@ -73,14 +76,15 @@ async def update(
     action = type(described)(apply)
     action.digest, action.shown, action.__module__ = described.digest, described.shown, __name__
     result = await turn.update(name, key, action)
-    if mark in memory.updates:  # The step is on record. Saving that now would race with the other branches.
+    # The step is recorded. Saving its removal here would race with other branches.
+    if mark in memory.updates:
         del memory.updates[mark]
         turn.keys.at_end = functools.partial(_save_again, turn)
     return result
 
 
 async def _save(turn: Turn, memory: Memory, state: bytes | None, results: Mapping[str, Any] = {}) -> None:
-    """Save a state. After a cancellation the memory keeps it, since the journal may have it too."""
+    """Save the state as a checkpoint. If the save is cancelled, the new state stays in memory, since the journal may have it."""
     before = memory.declared
     memory.updates.update(results)
     try:
@@ -96,7 +100,7 @@ async def _save_again(turn: Turn) -> None:
     """Drop the results of finished updates from the checkpoint."""
     memory, lock = _memory(turn)
     async with lock:
-        with suppress(AIPError):  # The next update drops them.
+        with suppress(AIPError):  # On failure, the next update drops the results.
             await _save(turn, memory, memory.declared)
 
 
@@ -112,7 +116,7 @@ def _memory(turn: Turn) -> tuple[Memory, asyncio.Lock]:
 
 
 def check_checkpoint(turn: Turn) -> None:
-    """Refuse `ctx.checkpoint` where it would replace a declared state."""
+    """Raise `UsageError` if `ctx.checkpoint` would overwrite the agent's declared `State`."""
     kind = type(turn.instance)
     if hasattr(kind, "State") and (turn.keys.is_explicit or memory_of(turn.instance).updating):
         error = UsageError(
@@ -135,7 +139,7 @@ def _loaded(turn: Turn, data: bytes | None) -> Any:
     kind: Any = type(turn.instance)
     saved = codec.decode(data or b"\xc0")
     try:
-        # A field that an update has renamed must not begin again with its default.
+        # Forbid extra fields, so that a field renamed in new code does not silently reset to its default.
         return _adapter(kind.State).validate_python(
             {} if saved is None else saved, extra="forbid", by_name=True
         )
@@ -150,7 +154,7 @@ def _loaded(turn: Turn, data: bytes | None) -> Any:
 
 
 def _encoded(turn: Turn, state: Any) -> bytes:
-    """The state for its checkpoint. Raises `UsageError` if it could not be read again."""
+    """Encode the state for its checkpoint. Raises `UsageError` if it could not be loaded again."""
     kind: Any = type(turn.instance)
     data = codec.encode(_adapter(kind.State).dump_python(state, round_trip=True, warnings=False))
     _loaded(turn, data)

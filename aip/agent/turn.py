@@ -1,4 +1,4 @@
-"""`Turn`, the services behind a `Context`, and the `Principal` for whom it works."""
+"""The `Turn` protocol, which backs a `Context`, and the `Principal` on whose behalf a turn runs."""
 
 from __future__ import annotations
 
@@ -117,18 +117,18 @@ class Turn(Protocol):
 class Principal:
     """The person on whose behalf a message was sent, as proven by a credential of this platform."""
 
-    id: str  # Such as user:ada; "" where nobody is known.
+    id: str  # Such as "user:ada"; empty if the caller is unknown.
     roles: tuple[str, ...] = ()
     attributes: Mapping[str, Any] = field(default_factory=dict)
 
     @property
     def kind(self) -> str:
-        """`person`, `trigger`, or `agent` for one that came in under its DID; "" where nobody is known."""
+        """The kind of principal: `person`, `trigger`, `agent` (authenticated by its DID), or "" if the caller is unknown."""
         return kind_of(self.id)
 
     @property
     def issuer(self) -> str:
-        """The name of a further issuer of tokens, `app/NAME` of an application, or `webhook` or `cron`; else ""."""
+        """The source of the identity: an additional token issuer's name, `app/NAME`, `webhook`, `cron`, or otherwise ""."""
         return issuer_of(self.id)
 
     @property

@@ -1,4 +1,4 @@
-"""Exceptions of an agent's code as the errors of its callers: the cause, with file and line of the author's own code.
+"""Converts an exception in agent code into the error that callers get, with its cause and its file and line in user code.
 
     raised                                        message
     ValueError("no price")                        ValueError: no price
@@ -7,7 +7,7 @@
     ExceptionGroup("2 uploads failed", [a, b])    2 uploads failed: OSError: a (store.py:8); OSError: b (store.py:8)
     sys.exit(2)                                   SystemExit: 2
 
-A typed error of AIP keeps its class, also as the only one in a group: callers and runs act on it.
+An `AIPError` keeps its class, even as the only member of a group, because callers and runs react to the class.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from .waits import WAITS, combined
 
 V = TypeVar("V", list[object], dict[str, object])
 
-FRAMES_MAX = 20  # Lines of a traceback that travel with an error.
-CAUSES_MAX = 5  # Errors of a group that a message names, and causes of causes.
-CAUSE_CHARS_MAX = 1_000  # Of each of several errors: the first one leaves room for the others.
-LEAVES_MAX = 10_000  # Of a group that are counted.
+FRAMES_MAX = 20  # The most traceback entries that are sent with an error.
+CAUSES_MAX = 5  # The most group members, or chained causes, that a message names.
+CAUSE_CHARS_MAX = 1_000  # The length limit for each cause, so that the first leaves room for the others.
+LEAVES_MAX = 10_000  # The most exceptions counted in a group.
 
-# This attribute of an exception, and detail of its error, lets the caller of a method get the exception itself.
+# The exception attribute and error detail that carry the packed exception, so that a method's caller can re-raise the original.
 PACKED_ERROR = "aip_packed_error"
-LOGGED_LINES_MAX = 60  # The end of a traceback.
-# The logger of tracebacks. They may quote people's data, so only the run's log and the application's handlers take them.
+LOGGED_LINES_MAX = 60  # Only this many final lines of a traceback are logged.
+# The logger for tracebacks. They may contain personal data, so only the run's log and the application's handlers receive them.
 FAILURES = "aip.failure"
 COPY_HINT = (
     "agents run from a copy of its folder. To reach the real file, write `workdir: .` in the plan and use a relative path; "
@@ -45,16 +45,16 @@ COPY_HINT = (
 _STOPPED_REQUEST = "__aip_stopped_request__"
 _ACTED = "aip_may_have_acted"
 _PLACE = re.compile(r" \([^()\n]+\.py:[0-9]+\)")
-_GENERIC = "unhandled errors in a TaskGroup"  # The message of every group of asyncio and anyio.
+_GENERIC = "unhandled errors in a TaskGroup"  # The default message of task group errors in asyncio and anyio.
 
 
 def agent_error(error: BaseException, code_root: str) -> AIPError:
-    """The error that a caller gets for what an agent raised. `code_root` is the folder of the author's code."""
+    """Convert an exception raised by an agent into the error for its caller. `code_root` is the folder of the user's code."""
     causes = [_stopped_request(leaf) or leaf for leaf in islice(_leaves(error), LEAVES_MAX)]
-    if len(waits := [one for one in causes if isinstance(one, WAITS)]) == len(causes):
+    if len(waits := [cause for cause in causes if isinstance(cause, WAITS)]) == len(causes):
         causes = [combined(waits)]
     first = causes[0]
-    if isinstance(first, AIPError) and _stands_for_all(first, causes):
+    if isinstance(first, AIPError) and _represents_all(first, causes):
         first.message, first.hint = sendable(first.message), sendable(first.hint)
         first.details = _shown(first.details)
         if not type(first).__module__.startswith("aip."):
@@ -74,7 +74,7 @@ def agent_error(error: BaseException, code_root: str) -> AIPError:
         failed.details[PACKED_ERROR] = vars(error)[PACKED_ERROR]
     if any(map(may_have_acted, (*causes, *_raised_from(first)))):
         mark_acted(failed)
-    from .unknown_outcome import UNKNOWN, leaves_unknown  # Clients do without it.
+    from .unknown_outcome import UNKNOWN, leaves_unknown  # Imported lazily: clients do not need it.
 
     if leaves_unknown(error):
         failed.details[UNKNOWN] = True
@@ -82,7 +82,7 @@ def agent_error(error: BaseException, code_root: str) -> AIPError:
 
 
 def mark_stopped_request(error: AIPError) -> None:
-    """Mark an error that AIP raises within an HTTP client. An SDK reports it as a failed connection, which hides the cause."""
+    """Mark an error that AIP raises inside an HTTP client, so that it is found even if an SDK wraps it."""
     vars(error)[_STOPPED_REQUEST] = True
 
 
@@ -93,7 +93,7 @@ def _stopped_request(error: BaseException) -> BaseException | None:
 
 
 def mark_acted(error: BaseException) -> None:
-    """Mark the exception of an effect or a tool that may have acted (rule 2). No caller then retries it by itself."""
+    """Mark an exception whose effect or tool may already have acted (rule 2), so that no caller retries it automatically."""
     if isinstance(error, AIPError):
         error.details[MAY_HAVE_ACTED], vars(error)["retryable"] = True, False
     else:
@@ -105,18 +105,18 @@ def may_have_acted(error: BaseException) -> bool:
 
 
 def log_exception(capability: str, raised: BaseException, error: AIPError) -> None:
-    """Log the traceback of an exception, once, where it was raised. Its caller may be a model, which goes on."""
+    """Log an exception's traceback once, where it was raised. Otherwise it could go unseen, as when the caller is a model."""
     if isinstance(raised, AIPError) or "traceback" not in error.details or "__aip_logged__" in vars(raised):
         return
     vars(raised)["__aip_logged__"] = True
     first = f"{capability} raised at {error.details.get('location')}"
     text = "\n".join([first, *error.details["traceback"].splitlines()[-LOGGED_LINES_MAX:]])
-    # With the error itself, which a cell counts against an update.
+    # Attach the error, so that the cell can count it as a failure of a code update.
     logging.getLogger(FAILURES).error("%s", text, extra={"error": error})
 
 
 def copy_hint(error: BaseException) -> str:
-    """The cure for a write to a database that `aip/compute/copy_guard.py` may have opened read-only."""
+    """Return a hint if the error is a write to a database that `aip/compute/copy_guard.py` may have opened read-only."""
     names = (vars(raised).get("sqlite_errorname") for raised in (error, *_raised_from(error)))
     return (
         f"a database beside the project's code is read-only, since {COPY_HINT}"
@@ -126,12 +126,12 @@ def copy_hint(error: BaseException) -> str:
 
 
 def without_places(message: str) -> str:
-    """An error's message without files and lines, for a model, which may repeat it to anybody."""
+    """Remove file names and line numbers from an error message for a model, which might repeat them to anyone."""
     return _PLACE.sub("", message)
 
 
 def _traceback(error: BaseException, code_root: str) -> str:
-    """The traceback from the author's first frame on, with paths as in the author's folder."""
+    """Format the traceback from the first frame in user code, with paths relative to the code folder."""
     root, first = os.path.join(code_root, ""), error.__traceback__
     while first is not None and not first.tb_frame.f_code.co_filename.startswith(root):
         first = first.tb_next
@@ -140,12 +140,12 @@ def _traceback(error: BaseException, code_root: str) -> str:
 
 
 def sendable(text: str) -> str:
-    """`text` as valid UTF-8. File names may have half a character, and a frame with one would lose all its messages."""
+    """Escape lone surrogates, as file names may contain. Text that is not valid UTF-8 would lose a whole frame of messages."""
     return text if text.isascii() else text.encode(errors="backslashreplace").decode()
 
 
 def _leaves(error: BaseException) -> Iterator[BaseException]:
-    """The errors in a group and in its groups, in their order; for any other error, itself."""
+    """Yield the exceptions of a possibly nested group in order, or the error itself if it is not a group."""
     waiting = [error]
     while waiting:
         current = waiting.pop()
@@ -155,8 +155,8 @@ def _leaves(error: BaseException) -> Iterator[BaseException]:
             yield current
 
 
-def _stands_for_all(first: AIPError, causes: list[BaseException]) -> bool:
-    """Whether the first cause stands for all: two tasks over one budget are one refusal, two failed agents have two reasons."""
+def _represents_all(first: AIPError, causes: list[BaseException]) -> bool:
+    """Return whether the first cause can represent all causes. Equal refusals count as one; agent failures do not."""
     return len(causes) == 1 or (
         not isinstance(first, AgentFailed)
         and all(isinstance(cause, AIPError) and cause.code == first.code for cause in causes)
@@ -177,18 +177,18 @@ def _message(error: BaseException, causes: list[BaseException], code_root: str) 
 
 
 def _with_causes(error: BaseException, code_root: str) -> str:
-    """The error with its causes, as far as they add anything."""
+    """Format the error with those of its causes that add information."""
     text = _text(error)
     for cause in _raised_from(error):
-        said = _said(cause)
+        message = _said(cause)
         # Wrappers often end with the message that they wrap.
-        if not said or not f": {text}".endswith(f": {said}"):
+        if not message or not f": {text}".endswith(f": {message}"):
             text += f", caused by {_text(cause)[:CAUSE_CHARS_MAX]}{_place(cause, code_root)}"
     return text
 
 
 def _raised_from(error: BaseException) -> Iterator[BaseException]:
-    """The causes that `raise … from` names. A group stands for its first error."""
+    """Yield the chain of causes set by `raise … from`. A group is represented by its first exception."""
     cause, count = error.__cause__, 0
     while cause is not None and count < CAUSES_MAX:
         cause = next(_leaves(cause))
@@ -199,8 +199,8 @@ def _raised_from(error: BaseException) -> Iterator[BaseException]:
 def _text(error: BaseException) -> str:
     if isinstance(error, AIPError):
         return error.message
-    said = _said(error)
-    return f"{type(error).__name__}: {said}" if said else type(error).__name__
+    message = _said(error)
+    return f"{type(error).__name__}: {message}" if message else type(error).__name__
 
 
 def _said(error: BaseException) -> str:
@@ -211,7 +211,7 @@ def _said(error: BaseException) -> str:
 
 
 def _shown(value: V) -> V:
-    """Values for the error's details; none where they cannot be sent."""
+    """Return the value in plain form for an error's details, or an empty container if it cannot be encoded."""
     try:
         shown: V = plain(value)
         codec.encode(shown)
@@ -221,13 +221,13 @@ def _shown(value: V) -> V:
 
 
 def _place(error: BaseException, code_root: str) -> str:
-    """ " (file:line)", to follow an error's text; "" where no line of the author's is known."""
+    """Return " (file:line)" to append to an error's text, or "" if the location in user code is unknown."""
     place = own_line(error, code_root) or ("" if code_root else os.path.basename(_innermost(error)))
     return place and f" ({place})"
 
 
 def _location(error: BaseException, code_root: str) -> str:
-    """file:line of the innermost frame of the author's own code, of a cause if need be; failing that, of the innermost frame."""
+    """Return file:line of the innermost user frame of the error or its causes, or else of the innermost frame of any code."""
     lines = (own_line(raised, code_root) for raised in (error, *_raised_from(error)))
     return next(filter(None, lines), "") or _innermost(error)
 
@@ -238,7 +238,7 @@ def _innermost(error: BaseException) -> str:
 
 
 def own_line(error: BaseException, code_root: str) -> str:
-    """file:line of the innermost frame of the author's own code; "" if the error has none."""
+    """Return file:line of the innermost frame in user code, or "" if there is none."""
     frame = _own_frame(error, code_root)
     if frame is None:
         return ""
@@ -249,12 +249,12 @@ def _own_frame(error: BaseException, code_root: str) -> traceback.FrameSummary |
     if not code_root:
         return None
     root = os.path.join(os.path.realpath(code_root), "")
-    # A name such as `<frozen os>` would count as a file of the working folder.
+    # Skip names such as `<frozen os>`, which would resolve to a file in the working directory.
     frames = [
         frame for frame in traceback.extract_tb(error.__traceback__) if not frame.filename.startswith("<")
     ]
-    own = (frame for frame in reversed(frames) if os.path.realpath(frame.filename).startswith(root))
-    return next(own, None)
+    user_frames = (frame for frame in reversed(frames) if os.path.realpath(frame.filename).startswith(root))
+    return next(user_frames, None)
 
 
 def _hint(error: BaseException, code_root: str) -> str:
@@ -271,7 +271,7 @@ def _hint(error: BaseException, code_root: str) -> str:
 
 
 def _beside_the_plan(error: FileNotFoundError, code_root: str) -> str:
-    """A hint for opening a file beside the code: an agent has another working directory."""
+    """Return a hint if the missing file exists next to the code, since agents run in a different working directory."""
     frame = _own_frame(error, code_root)
     if frame is None or not isinstance(error.filename, str | bytes | PurePath):
         return ""

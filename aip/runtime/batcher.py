@@ -1,4 +1,4 @@
-"""Requests that share a message: those that gather while one message is out go together in the next.
+"""Batches requests: those that arrive while one message is in flight are sent together in the next.
 
     idle          a request leaves at once, behind all that is ready to run, so that requests made together leave together
     under load    messages grow by themselves with the latency of the other side: no timer, no window to tune
@@ -7,8 +7,8 @@ Each request has its own answer, or an error of its own. If a message fails, all
 them go on. Requests are answered in their order, one message at a time. The other side may answer fewer than it was sent, from
 the front, when its answers grow too large; the rest goes with the next message.
 
-A caller that is cancelled before its message has left takes its request along. The number of requests is not limited here: each
-has a coroutine that waits for it.
+If a caller is cancelled before its batch is sent, its request is dropped. The number of requests is not limited here, since
+each has a coroutine waiting for it.
 """
 
 from __future__ import annotations
@@ -20,15 +20,16 @@ from typing import Any, Generic, TypeVar
 
 from ..errors import AIPError, InvalidPayload, PlatformUnavailable
 
-MESSAGE_BYTES_MAX = 12 * 2**20  # Of requests; their records must fit one write of a journal.
-REQUESTS_MAX = 1_000  # Of one message: the other side's loop is held by some milliseconds of work at most.
+MESSAGE_BYTES_MAX = 12 * 2**20  # The size limit of a batch, whose records must fit in one journal write.
+# The most requests in a batch, so that it blocks the receiver's loop for milliseconds at most.
+REQUESTS_MAX = 1_000
 
 Request = TypeVar("Request")
 Answer = TypeVar("Answer")
 
 
 class Batcher(Generic[Request, Answer]):
-    """Belongs to one event loop. `send` gets one message at a time, and returns the answers in its order."""
+    """Batches requests to one receiver, on one event loop. `send` gets one batch at a time, and returns its answers in order."""
 
     def __init__(
         self,
@@ -36,7 +37,7 @@ class Batcher(Generic[Request, Answer]):
         size_bytes: Callable[[Any], int] = len,
         gather_s: Callable[[], float] = float,
     ) -> None:
-        """`gather_s` returns the pause after a message, for a way on which each message is dear."""
+        """`gather_s` returns how long to wait after each batch, for connections on which each message is expensive."""
         self._gather_s = gather_s
         self._send = send
         self._size_bytes = size_bytes
@@ -44,7 +45,7 @@ class Batcher(Generic[Request, Answer]):
         self._sending: asyncio.Task[None] | None = None
 
     def submit(self, request: Request) -> asyncio.Future[Answer]:
-        """The answer to this request. Raises its error, or that of the message which carried it."""
+        """Queue a request and return a future for its answer. The future fails if the request or its whole batch fails."""
         if (size_bytes := self._size_bytes(request)) > MESSAGE_BYTES_MAX:
             raise InvalidPayload(f"request too large: {size_bytes} bytes, limit {MESSAGE_BYTES_MAX}")
         answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
@@ -58,7 +59,7 @@ class Batcher(Generic[Request, Answer]):
         try:
             while self._waiting:
                 if not (batch := self._next_batch()):
-                    continue  # All their callers were cancelled.
+                    continue  # Every waiting caller was cancelled.
                 try:
                     answers = await self._send([request for request, _ in batch])
                     if not answers:
@@ -68,31 +69,31 @@ class Batcher(Generic[Request, Answer]):
                 self._waiting.extendleft(reversed(batch[len(answers) :]))
                 for (_, future), answer in zip(batch, answers, strict=False):
                     if future.done():
-                        continue  # Its caller was cancelled.
+                        continue  # The request's caller was cancelled.
                     if isinstance(answer, Exception):
                         future.set_exception(answer)
                     else:
                         future.set_result(answer)
-                # Callers that go on now have their next requests in the next message.
+                # Yield, so that the callers just answered can add their next requests to the next batch.
                 await asyncio.sleep(self._gather_s())
         except asyncio.CancelledError:
-            for _, future in (*batch, *self._waiting):  # No other task would answer them.
+            for _, future in (*batch, *self._waiting):  # No other task would resolve these futures.
                 future.cancel()
             raise
         finally:
             self._sending = None
 
     def _next_batch(self) -> list[tuple[Request, asyncio.Future[Answer]]]:
-        """Take the next message from the front."""
+        """Remove and return the next batch from the front of the queue."""
         batch: list[tuple[Request, asyncio.Future[Answer]]] = []
         waiting, size_of, size_bytes = self._waiting, self._size_bytes, 0
         for _ in range(min(len(waiting), REQUESTS_MAX)):
-            one = waiting.popleft()
-            if one[1].done():
+            entry = waiting.popleft()
+            if entry[1].done():
                 continue
-            size_bytes += size_of(one[0])
+            size_bytes += size_of(entry[0])
             if batch and size_bytes > MESSAGE_BYTES_MAX:
-                waiting.appendleft(one)
+                waiting.appendleft(entry)
                 break
-            batch.append(one)
+            batch.append(entry)
         return batch

@@ -1,4 +1,4 @@
-"""Payloads of messages: encoded once by their sender, decoded only by their receiver.
+"""Encodes and decodes message payloads. The sender encodes a payload once, and only the receiver decodes it.
 
 Between them a payload is bytes, which cells move, count and digest. Values are those of JSON, plus bytes and dates; dataclasses
 and pydantic models become maps, URLs and IP addresses text, numpy's values numbers and lists.
@@ -18,12 +18,12 @@ import msgspec
 from ..errors import InvalidPayload
 from ..storage.settings import DEFAULT_LIMITS, Limits
 
-# Modules whose types can be made again from their text: IP addresses and networks, pydantic's URLs.
+# Modules whose types can be rebuilt from their string form: IP addresses and networks, and pydantic's URLs.
 WRITTEN_AS_TEXT = frozenset({"ipaddress", "pydantic.networks", "pydantic_core._pydantic_core"})
 
 
 def plain(value: Any) -> Any:
-    """The form of a value whose type MessagePack lacks. Raises `TypeError`."""
+    """Convert a value whose type MessagePack does not support to a supported type. Raises `TypeError` if that is impossible."""
     dump = getattr(value, "model_dump", None)
     if dump is not None:
         return dump(mode="python")
@@ -31,7 +31,7 @@ def plain(value: Any) -> Any:
         return os.fspath(value)
     if isinstance(value, deque):
         return list(value)
-    if isinstance(value, str):  # Such as the `text` of LangChain's messages.
+    if isinstance(value, str):  # A `str` subclass, such as the `text` of LangChain's messages.
         return str.__str__(value)
     kind = type(value)
     if kind.__module__ == "numpy" and hasattr(value, "tolist"):
@@ -45,7 +45,8 @@ def _of_numpy(value: Any) -> Any:
     if value.dtype.kind in "mM":  # `tolist` would give nanoseconds as bare integers.
         return list(value) if value.ndim else str(value)
     if value.dtype.kind == "f" and value.dtype.itemsize != 8:
-        value = value.astype(str).astype(float)  # A float32 of 0.1 is not to become 0.10000000149.
+        # Going through text keeps a float32 of 0.1 from becoming 0.10000000149.
+        value = value.astype(str).astype(float)
     return value.tolist()
 
 
@@ -81,21 +82,21 @@ async def all_parts(
     promised: Callable[[Any], Any], parts: AsyncGenerator[Any, None], limits: Limits = DEFAULT_LIMITS
 ) -> bytes:
     """Encode the parts of a stream as one list. Raises `InvalidPayload` as soon as they exceed the limit."""
-    found, size_bytes = [], 0
+    encoded, size_bytes = [], 0
     async with aclosing(parts):
         async for part in parts:
-            found.append(msgspec.Raw(encode(promised(part), limits)))
-            size_bytes += len(found[-1])
+            encoded.append(msgspec.Raw(encode(promised(part), limits)))
+            size_bytes += len(encoded[-1])
             if size_bytes > limits.payload_bytes_max:
                 raise InvalidPayload(
                     f"the parts of this stream exceed {limits.payload_bytes_max} bytes, the limit of one answer",
                     hint="read it as a stream",
                 )
-    return encode(found, limits)
+    return encode(encoded, limits)
 
 
 def _shallow(value: Any, levels: int) -> bool:
-    """Whether lists and maps nest no deeper. How deep the encoder itself could go differs between Python versions."""
+    """Return whether lists and maps nest at most `levels` deep. The encoder's own limit differs between Python versions."""
     kind = type(value)
     if kind is dict:
         value = value.values()
@@ -129,18 +130,18 @@ def as_json(value: Any) -> Any:
 
 
 def _link(value: Any) -> Any:
-    """Rules and approvers see a file as its link."""
+    """Return a file's link, which is the form that policy rules and approvers see."""
     if type(value).__module__ != "aip.file":
         raise ValueError(f"Unable to serialize unknown type: {type(value)}")
     return value.link
 
 
 def validated(adapter: Any, value: Any, *what: str) -> Any:
-    """The value as a pydantic `TypeAdapter` reads it. Raises `InvalidPayload` that names each wrong part of `what`."""
+    """Validate a value with a pydantic `TypeAdapter`. Raises `InvalidPayload`, which names `what` and each wrong field."""
     try:
         return adapter.validator.validate_python(value)
     except ValueError as error:
-        from pydantic import ValidationError  # Not before it is needed: twice a message, an import is felt.
+        from pydantic import ValidationError  # Imported only on failure: this runs twice per message.
 
         if not isinstance(error, ValidationError):
             raise

@@ -1,4 +1,4 @@
-"""Finds the turn for which the calling code works, in a cell or in a sandbox."""
+"""Finds the turn in which the calling code is running, in a cell or in a sandbox."""
 
 from __future__ import annotations
 
@@ -8,27 +8,27 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
-# A cell and a sandbox each keep the running turn in a variable of their own.
+# Cells and sandboxes each register their own context variable for the running turn here.
 TURNS: list[ContextVar[Any]] = []
 IS_IN_EFFECT = ContextVar("aip_is_in_effect", default=False)
 
 
 @contextmanager
 def in_effect() -> Iterator[None]:
-    """Mark the code of the block as the action of an effect."""
+    """Mark the code in the `with` block as running inside an effect."""
     before = IS_IN_EFFECT.get()
     IS_IN_EFFECT.set(True)
     try:
         yield
     finally:
-        IS_IN_EFFECT.set(before)  # A token would fail where the collector closes a coroutine.
+        IS_IN_EFFECT.set(before)  # `reset(token)` would fail if the garbage collector closes the coroutine.
 
 
 def current_turn() -> Any:
-    """The turn that the calling code works for, with its `context` and `keys`; None outside of turns."""
-    found = next((turn for variable in TURNS if (turn := variable.get()) is not None), None)
-    # A process that a turn has started has its names, or a copy of it without a running loop.
-    return found if hasattr(found, "keys") and found not in _COPIES else None
+    """Return the turn in which the calling code runs, which has `context` and `keys`, or None outside of a turn."""
+    running = next((turn for variable in TURNS if (turn := variable.get()) is not None), None)
+    # A child process of a turn has only the turn's names, or a forked copy without a running loop. Neither counts as a turn.
+    return running if hasattr(running, "keys") and running not in _COPIES else None
 
 
 _COPIES: list[Any] = []

@@ -1,4 +1,4 @@
-"""The messages between cells: envelopes one way, replies and stream parts the other, all inside frames.
+"""The wire types that cells exchange: envelopes for requests, replies and stream parts for answers, and frames for both.
 
 An `Envelope` is a message with all that the way to its receiver needs: sender, recipient, capability, on whose behalf, until
 when. It is immutable, and its payload stays bytes until the receiver's turn begins (`codec.py`).
@@ -24,11 +24,12 @@ import msgspec
 
 from ..errors import ErrorRecord
 
-OWN = "own"  # The recipient of an effect that an agent does itself, as the guard checks it. No agent has this address.
-# This label names the messages, runs and firings that have caused a piece of work, the nearest first, between spaces.
+# The recipient that the guard sees for an effect that an agent performs itself. No agent has this address.
+OWN = "own"
+# This label lists the messages, runs and trigger firings that caused a piece of work: nearest first, separated by spaces.
 CAUSES = "aip.causes"
 CAUSES_MAX = 6
-WAITED_S_MAX = 86_400.0  # The longest that the default deadline of a task or a message stands still.
+WAITED_S_MAX = 86_400.0  # The longest that the default deadline of a task or message can be paused.
 
 
 class Kind(IntEnum):
@@ -46,7 +47,7 @@ class Envelope(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="E"):
     payload: bytes
     sequence: int = 0
     deadline: float = 0.0  # Seconds since the Unix epoch; 0 for a tell.
-    origin: str = ""  # The cell that sent it, where its reply goes.
+    origin: str = ""  # The sending cell, which receives the reply.
     run: str = ""
     budget: str = ""
     idempotency_key: str = ""
@@ -57,13 +58,14 @@ class Envelope(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="E"):
     tenant: str = ""
     chain: tuple[str, ...] = ()
     labels: tuple[tuple[str, str], ...] = ()
-    incarnation: int = 0  # The sender's.
-    answers: bytes = b""  # To questions of agents, by the one who began (`question.py`).
-    # The caller reads the receiver's log lines from this level on (`caller_log.py`); 0: none.
+    incarnation: int = 0  # The sender's incarnation.
+    answers: bytes = b""  # The original caller's answers to the agents' questions (`question.py`).
+    # The lowest level of the receiver's log lines that is sent to the caller (`caller_log.py`); 0 sends none.
     log_level: int = 0
-    # A default deadline stands still while the work waits for a vendor, up to this time (`Waited`); 0: it does not.
+    # The latest time to which waits for a vendor can extend a default deadline (`Waited`); 0 means no extension.
     deadline_max: float = 0.0
-    for_model: bool = False  # A model has made this call, and reads its result (`agent/model_values.py`).
+    # Whether a model made this call and will read its result (`agent/model_values.py`).
+    for_model: bool = False
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="R"):
@@ -75,7 +77,7 @@ class Reply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="R"):
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="S"):
-    """One part of a stream, counted from 0. Its end is a `Reply`, whose payload tells how many parts there were."""
+    """One part of a stream, numbered from 0. The stream ends with a `Reply` whose payload is the number of parts."""
 
     id: str
     number: int
@@ -92,7 +94,7 @@ class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="G"):
 
 
 class Waited(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="D"):
-    """The work on a call waits for a vendor from `since` to `until`, which has moved its deadline."""
+    """Tells a caller that the call is waiting for a model vendor from `since` to `until`, and has a new deadline."""
 
     id: str
     deadline: float
@@ -101,14 +103,14 @@ class Waited(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="D"):
 
 
 class Credit(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="W"):
-    """The reader of a stream has taken parts up to `number`: its writer may go on."""
+    """Flow control for a stream: the reader has consumed parts up to `number`, so the writer may continue."""
 
     id: str
     number: int
 
 
 class Cancel(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="X"):
-    """The caller no longer waits."""
+    """Cancels a call whose caller is no longer waiting."""
 
     id: str
     recipient: str
@@ -134,13 +136,13 @@ class HandOver(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="H"):
 
 
 class Taken(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="T"):
-    """To the caller's cell: its call was passed on and is in this cell now, whose end is the end of the call."""
+    """Notifies the caller's cell that its call was forwarded to the sending cell. If that cell exits, the call is lost."""
 
     id: str
 
 
 class Claim(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="C"):
-    """The new owner asks the old one to hand an agent over."""
+    """A request from an agent's new owning cell to the previous one, to hand the agent over."""
 
     agent: str
     claimant: str
@@ -148,13 +150,13 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="C"):
 
 
 class Follow(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="L"):
-    """A reader asks for the text of a passage, from its beginning and as it grows (`live_text.py`)."""
+    """A reader's subscription to a passage of streamed text, from its beginning (`live_text.py`)."""
 
     ticket: str
 
 
 class Text(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="Y"):
-    """Text of a passage, behind so many characters. May be lost."""
+    """A piece of a streamed passage that begins at character `offset`. It may be lost."""
 
     ticket: str
     offset: int
@@ -183,12 +185,12 @@ class Frame(msgspec.Struct, frozen=True, array_like=True, tag="F"):
     generation: int
     number: int
     items: list[Item]
-    # The sender's: a receiver that is behind and owns nothing of this waits until it has caught up.
+    # The sender's membership epoch. A receiver with an older epoch waits to catch up, unless it hosts all recipients.
     epoch: int = 0
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, tag="A"):
-    """The receiver took the frame. `full` are indices of envelopes whose mailbox had no room; `items` go back to the source."""
+    """Acknowledges a frame. `full` lists the indices of messages whose mailbox was full; `items` are replies for the sender."""
 
     accepted: bool = True
     full: list[int] = []
@@ -201,42 +203,43 @@ decode_ack: Callable[[bytes], Ack] = msgspec.msgpack.Decoder(Ack).decode
 decode_record: Callable[[bytes], Envelope] = msgspec.msgpack.Decoder(Envelope).decode
 
 
-Salt = Callable[[str], bytes]  # `Credentials.salt`
-SALTED = b"s"  # Follows the digest of a record. Earlier versions had no salt.
-_CALL_DIGEST = re.compile(r"(?<![0-9a-f])[0-9a-f]{24}(?![0-9a-f])")  # `model_tools.digest`
+Salt = Callable[[str], bytes]  # The signature of `Credentials.salt`.
+SALTED = b"s"  # Appended to a salted digest, to tell it from the unsalted digests in older records.
+# Matches the output of `model_tools.digest`.
+_CALL_DIGEST = re.compile(r"(?<![0-9a-f])[0-9a-f]{24}(?![0-9a-f])")
 
 
 def work_ids(labels: Iterable[tuple[str, str]], run: str) -> tuple[str, ...]:
-    """Return the message or run that an envelope works for, and then its causes. A client's direct call has none."""
-    known = dict(labels)
-    ids = known.get("message", ""), run if "attempt" in known else "", *known.get(CAUSES, "").split()
+    """Return the ids of the message or run that an envelope belongs to, then of its causes. A direct client call has none."""
+    by_name = dict(labels)
+    ids = by_name.get("message", ""), run if "attempt" in by_name else "", *by_name.get(CAUSES, "").split()
     return tuple(dict.fromkeys(filter(None, ids)))[:CAUSES_MAX]
 
 
 def causes_label(causes: Iterable[str]) -> tuple[tuple[str, str], ...]:
-    """Return the label `CAUSES`, or no label for work without causes."""
+    """Return the `CAUSES` label for these ids as a tuple of labels, which is empty if there are no causes."""
     return ((CAUSES, joined),) if (joined := " ".join(causes)) else ()
 
 
 def masked(key: str, salt: Salt) -> str:
-    """An idempotency key without the digest of a tool call's arguments."""
+    """Return an idempotency key in which the digest of a tool call's arguments is replaced by a salted value."""
     return _CALL_DIGEST.sub(lambda _: f"~{salt(key).hex()[:16]}", key)
 
 
 def record(envelope: Envelope, person: str = "", salt: Salt | None = None) -> bytes:
-    """The audit log's record of an admitted message, a leaf of the Merkle root of a flush.
+    """Encode an admitted message as an audit log record, which becomes a leaf of the Merkle tree of its flush.
 
-    It has the SHA-256 of payload and answers in place of these, and the person in place of the credential. The salt of the
-    message goes before them, so that a reader of the log cannot try guesses. The label `approved` has plain digests.
+    The payload and answers are replaced by their SHA-256, and the credential by the person. The hashes are salted per message,
+    so that a reader of the log cannot test guesses. The label `approved` is dropped, since its digests are unsalted.
     """
-    first, key, labels = salt(envelope.id) if salt else b"", envelope.idempotency_key, envelope.labels
+    prefix, key, labels = salt(envelope.id) if salt else b"", envelope.idempotency_key, envelope.labels
     return encode(
         msgspec.structs.replace(
             envelope,
-            payload=hashlib.sha256(first + envelope.payload).digest() + (first and SALTED),
-            answers=envelope.answers and hashlib.sha256(first + envelope.answers).digest(),
+            payload=hashlib.sha256(prefix + envelope.payload).digest() + (prefix and SALTED),
+            answers=envelope.answers and hashlib.sha256(prefix + envelope.answers).digest(),
             credential=person,
             idempotency_key=masked(key, salt) if key and salt else key,
-            labels=labels and tuple(one for one in labels if one[0] != "approved"),
+            labels=labels and tuple(label for label in labels if label[0] != "approved"),
         )
     )

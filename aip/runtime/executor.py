@@ -1,11 +1,11 @@
 """Executors of a cell: tasks on its event loop, and threads for the blocking code of its agents.
 
-Python cannot end a thread. So a call that is given up (its time is over, its caller has left) frees its place at once: its code
-goes on beside, and the next call gets a further thread. At most `LEFT_MAX` threads are left behind. A call that finds no thread
-after that, or none until its own time is nearly over, fails with the names of the agents whose code holds them.
+Python cannot kill a thread. So an abandoned call (timed out, or cancelled by its caller) frees its slot at once: its code keeps
+running, and the next call gets an extra thread. At most `LEFT_MAX` threads can be abandoned. A call that gets no thread because
+of that limit, or before its deadline is near, fails with the names of the agents that hold the threads.
 
-A capability that hangs must not stop the others (O3). So a call that has run for `OVERDUE_S` keeps its place only among the calls
-of its own capability, and a capability is refused once it has left `LEFT_EACH_MAX` threads behind.
+A hanging capability must not block the others (O3). So a call that has run for `OVERDUE_S` counts only against its own
+capability's limit, and a capability is refused once it has abandoned `LEFT_EACH_MAX` threads.
 """
 
 from __future__ import annotations
@@ -30,21 +30,23 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-LEFT_MAX = 64  # Each keeps its stack and all that its code holds; so many are no accident.
-LEFT_EACH_MAX = 32  # Of one capability. With its running calls that stays below `LEFT_MAX`, by default.
+LEFT_MAX = 64  # The most abandoned threads. Each keeps its stack and its objects in memory.
+# The most abandoned threads per capability. By default, these plus its running calls stay below `LEFT_MAX`.
+LEFT_EACH_MAX = 32
 OVERDUE_S = 5.0
-OVERDUE_MAX = 64  # Further calls keep their places.
+OVERDUE_MAX = 64  # The most overdue calls that release their shared slot. Further ones keep it.
 NAMED_MAX = 5
-GIVE_UP_S = 1.0  # A call without a thread fails so long before its deadline, while its caller still waits.
+# A call without a thread fails this long before its deadline, so that its caller gets the reason.
+GIVE_UP_S = 1.0
 
 
 def executor_of(limits: Limits) -> ThreadPoolExecutor:
-    """An executor with room for threads that are overdue, or whose callers have left."""
+    """Create a thread pool with extra room for overdue and abandoned threads."""
     return ThreadPoolExecutor(limits.threads_max + OVERDUE_MAX + LEFT_MAX, thread_name_prefix="capability")
 
 
 class Tasks:
-    """The tasks of one cell: kept alive, cancelled with it, their failures always reported."""
+    """Owns a cell's asyncio tasks: keeps references to them, cancels them at shutdown, and reports their failures."""
 
     __slots__ = ("_audit", "_cell", "_loop", "ended", "running")
 
@@ -52,12 +54,13 @@ class Tasks:
         self._cell = cell
         self._audit = audit
         self._loop: asyncio.AbstractEventLoop | None = None
-        self.running: dict[asyncio.Task[Any], None] = {}  # In order of their start.
-        # All tasks are cancelled, so a cancellation without another reason is the end of the cell.
+        self.running: dict[asyncio.Task[Any], None] = {}  # The running tasks, in start order.
+        # Whether `stop` has cancelled all tasks. An otherwise unexplained cancellation then means that the cell is shutting
+        # down.
         self.ended = False
 
     def bind(self) -> None:
-        """Belong to the running loop."""
+        """Bind this object to the running event loop."""
         self._loop = asyncio.get_running_loop()
 
     def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
@@ -77,13 +80,14 @@ class Tasks:
             self._loop.call_exception_handler({"message": "a task of the cell failed", "exception": error})
 
     def ends(self, error: BaseException, task: asyncio.Task[Any] | None) -> bool:
-        """Whether `task` got `error` because its cell or loop ends. Any other error was raised by the code that ran in it."""
+        """Return whether `task` got `error` because its cell or loop is shutting down, rather than from its own code."""
         if isinstance(error, GeneratorExit):
-            return asyncio.current_task(self._loop) is not task  # A coroutine that is closed runs in no task.
+            # A coroutine that is being closed runs outside its task.
+            return asyncio.current_task(self._loop) is not task
         return self.ended and isinstance(error, asyncio.CancelledError)
 
     def call(self, action: Callable[..., None], *arguments: Any) -> None:
-        """Call `action` on the loop: now where this is its thread, else soon."""
+        """Call `action` on the cell's loop: immediately if this is the loop's thread, otherwise as soon as possible."""
         try:
             running = asyncio.get_running_loop()
         except RuntimeError:
@@ -103,7 +107,7 @@ class Tasks:
 
 
 class NoThread(Undelivered):
-    """No thread is free: too many run blocking code for callers that have left. The call was not started."""
+    """The call was not started, because too many threads are still running blocking code for abandoned calls."""
 
     code = "undelivered.no_thread"
     retryable = True
@@ -111,9 +115,9 @@ class NoThread(Undelivered):
 
 
 @dataclass(slots=True, eq=False)
-class _Work:
+class _ThreadJob:
     turn: RunningTurn | None
-    own_places: asyncio.Semaphore  # Those of its capability.
+    own_places: asyncio.Semaphore  # The thread slots of the job's capability.
     left: bool = False
 
 
@@ -123,11 +127,11 @@ class Threads:
         self._executor = executor
         self._places = asyncio.Semaphore(limits.threads_max)
         self._own_places: WeakValueDictionary[tuple[str, str], asyncio.Semaphore] = WeakValueDictionary()
-        self._overdue: set[_Work] = set()
-        self._at_work: dict[_Work, None] = {}
+        self._overdue: set[_ThreadJob] = set()
+        self._at_work: dict[_ThreadJob, None] = {}
 
     def __iter__(self) -> Iterator[RunningTurn]:
-        """The turns whose code is in a thread, also those that are over (semantics O5)."""
+        """Iterate over the turns whose code is running in a thread, including turns that have ended (semantics O5)."""
         return (work.turn for work in list(self._at_work) if work.turn is not None)
 
     def __len__(self) -> int:
@@ -136,14 +140,14 @@ class Threads:
     async def run(
         self, turn: RunningTurn | None, action: Callable[[], T], check: Callable[[], None] | None = None
     ) -> T:
-        """Run `action` in a thread. Its logs and prints there are still this turn's.
+        """Run `action` in a thread. Its log lines and prints are still attributed to this turn.
 
-        `check` raises what has come meanwhile: there may have been a wait for the thread.
+        `check` runs first in the thread, so that it can raise an error that occurred while waiting for a thread.
         """
         capability = ("", "") if turn is None else (type_of(turn.agent), turn.envelope.capability)
         if (own_places := self._own_places.get(capability)) is None:
             own_places = self._own_places[capability] = asyncio.Semaphore(self._limit)
-        work = _Work(turn, own_places)
+        work = _ThreadJob(turn, own_places)
         context = contextvars.copy_context()
 
         def perform() -> T:
@@ -153,7 +157,7 @@ class Threads:
             try:
                 return context.run(action)
             except StopIteration as error:
-                # A future takes none: before Python 3.12 whoever awaits it would wait for ever.
+                # A future cannot hold `StopIteration`: before Python 3.12, its awaiter would hang.
                 raise RuntimeError("the function raised StopIteration") from error
             finally:
                 del self._at_work[work]
@@ -178,17 +182,17 @@ class Threads:
             else:
                 self._places.release()
 
-    def _step_aside(self, work: _Work) -> None:
+    def _step_aside(self, work: _ThreadJob) -> None:
         if (
             self._limit > 1 and len(self._overdue) < OVERDUE_MAX
         ):  # A limit of one is for code that is not thread-safe.
             self._overdue.add(work)
             self._places.release()
 
-    def _check_left(self, work: _Work) -> None:
-        left = [one for one in list(self._at_work) if one.left]
-        own = [one for one in left if one.own_places is work.own_places]
-        for held, most in ((left, LEFT_MAX), (own, LEFT_EACH_MAX)):
+    def _check_left(self, work: _ThreadJob) -> None:
+        left = [job for job in list(self._at_work) if job.left]
+        same_capability = [job for job in left if job.own_places is work.own_places]
+        for held, most in ((left, LEFT_MAX), (same_capability, LEFT_EACH_MAX)):
             if len(held) >= most:
                 raise NoThread(
                     f"{len(held)} threads are still held by calls that were given up, the limit: {_named(held)}"
@@ -210,11 +214,11 @@ class Threads:
             ) from None
 
 
-def _named(works: Iterable[_Work]) -> str:
-    """Name the holders of threads, the greediest first: "crawler/a: fetch (12), …"."""
+def _named(works: Iterable[_ThreadJob]) -> str:
+    """List the agents that hold threads, those with the most first: "crawler/a: fetch (12), …"."""
     held = Counter(
         "the platform" if work.turn is None else f"{work.turn.agent}: {work.turn.envelope.capability}"
         for work in list(works)
     )
-    named = [f"{who} ({count})" for who, count in held.most_common(NAMED_MAX)]
+    named = [f"{holder} ({count})" for holder, count in held.most_common(NAMED_MAX)]
     return ", ".join([*named, "…"] if len(held) > NAMED_MAX else named)

@@ -1,4 +1,4 @@
-"""Names failed and stalled messages in requests to the broker (`aip.messaging.failures`)."""
+"""Selects failed and stalled messages in requests to the broker (`aip.messaging.failures`)."""
 
 from __future__ import annotations
 
@@ -9,13 +9,15 @@ import msgspec
 
 
 class Selection(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Which failed or stalled messages a request is about. Each field that is given narrows it."""
+    """A filter for failed or stalled messages. Each field that is set narrows the selection."""
 
-    cause: str = ""  # An error's code, or its beginning up to a dot.
-    agent: str = ""  # SERVICE.AGENT, or SERVICE.
-    since_s: float = 0.0  # Of a dead letter's end, and of the acceptance of a stalled message.
+    cause: str = ""  # An error code, or a prefix of one that ends before a dot.
+    agent: str = ""  # The recipient, as SERVICE.AGENT or just SERVICE.
+    # The earliest time at which a dead letter failed, or a stalled message was accepted.
+    since_s: float = 0.0
     until_s: float = 0.0
-    # The member who asks through the gateway. Other members' work is left out, for an admin only their conversations.
+    # The project member who makes the request through the gateway. Other members' work is hidden; for an admin, only their
+    # conversations are hidden.
     person: str = ""
     is_admin: bool = False
 
@@ -24,5 +26,5 @@ class Selection(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def failure_id(row: Mapping[str, Any]) -> str:
-    """The id of a `FailureRow` among the things that wait for people."""
+    """Return the id of a `FailureRow` in the list of items that wait for a person."""
     return f"{row['kind']}:{row['cause']}:{row['agent']}"

@@ -1,7 +1,7 @@
-"""A durable message on its way to the broker (`aip.messaging`).
+"""The request that submits a durable message to the broker (`aip.messaging`).
 
-Public methods and routes translate their `target`, `message` and `idempotency_key` once. From there to the journal these are
-`recipient`, `payload` and `key`.
+Public methods and routes take `target`, `message` and `idempotency_key`. They convert these once to `recipient`, `payload` and
+`key`, the names used from there to the journal.
 """
 
 from __future__ import annotations
@@ -9,12 +9,12 @@ from __future__ import annotations
 import msgspec
 
 IN_BACKGROUND = (
-    " in the background"  # Ends the name of work that a chat's turn has started, among its effects.
+    " in the background"  # The suffix that marks background work in the list of a chat turn's effects.
 )
 
 
 class Timer(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """The time of a message, as its sender gives it. One that `cancels` is delivered nowhere."""
+    """A message's schedule, as given by its sender. With `cancels`, it only cancels the timer with the same key."""
 
     key: str = ""
     at: float = 0.0
@@ -22,7 +22,7 @@ class Timer(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     every_s: float = 0.0
     cancels: bool = False
     cron: str = ""
-    timezone: str = ""  # Of `cron`; or of `at`, where `every_s` is whole days.
+    timezone: str = ""  # The time zone of `cron`, or of `at` if `every_s` is a whole number of days.
 
     @property
     def repeats(self) -> bool:
@@ -44,7 +44,7 @@ class Timer(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
 
 class NewMessage(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rename={"payload": "content"}):
-    """A message as its sender hands it to the broker."""
+    """A durable message in the form in which its sender submits it to the broker."""
 
     sender: str
     recipient: str
@@ -55,10 +55,11 @@ class NewMessage(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rena
     credential: str = ""
     run: str = ""
     budget: str = ""  # The account that pays for the work, as for a call.
-    id: str = ""  # Of a message whose work has begun as a call under that idempotency key.
+    id: str = ""  # Set if the work already began as a call with this idempotency key.
     conversation: str = ""
-    work: str = ""  # The idempotency key of a call that is handed over, whose arguments are `payload`.
+    work: str = ""  # The idempotency key of a call that is handed to the broker. `payload` has its arguments.
     timer: Timer | None = None
-    session: str = ""  # Of the sending agent's work, whose labels hold for the recipient's (`runtime/guard/sessions.py`).
-    untrusted: str = ""  # The setting of the sending agent's plan.
-    causes: tuple[str, ...] = ()  # The `work_ids` of the turn that sends it.
+    # The sender's session, whose data labels also apply to the recipient (`guard/sessions.py`).
+    session: str = ""
+    untrusted: str = ""  # The `untrusted` setting of the sending agent's plan.
+    causes: tuple[str, ...] = ()  # The `work_ids` of the sending turn.

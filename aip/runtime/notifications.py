@@ -1,4 +1,4 @@
-"""Notifications that are sent again and again until each is delivered: of kill orders, and of messages.
+"""Queues notifications about kill orders and messages, and retries each until it is delivered.
 
     state of a notification   record        left by
     queued                    Queued        delivered -> removed (Settled); not delivered -> queued, due later (Failed)
@@ -8,8 +8,8 @@
 a restarted queue has the state of the last one. `Delivery` gives each receiver its notifications in order, one at a time: a slow
 receiver delays no other.
 
-A mail receiver may be several people, some of whom were reached: the notification then waits for the others alone (`left`),
-and lets later ones pass, so that a dead address silences no other.
+An email receiver may have several addresses. If only some were reached, the notification is retried for the rest (`left`) and
+later notifications may overtake it, so that one dead address does not block the others.
 
 Delivery is at least once: after a crash between a receiver's answer and the record, the notification is sent again under the
 same id.
@@ -27,11 +27,11 @@ import msgspec
 from ..errors import AIPError, Undelivered
 from .backoff import Backoff, asked_in
 
-NOTIFICATIONS_MAX = 10_000  # For each receiver, some 10 MB. Older ones are removed.
+NOTIFICATIONS_MAX = 10_000  # The queue limit per receiver, about 10 MB. The oldest are dropped beyond it.
 AGE_MAX_S = 86_400.0
 BACKOFF = Backoff(initial_s=1.0, max_s=300.0)
 ERROR_CHARS_MAX = 300
-LOOK_S = 1.0  # For a new notification, during the pause of one that has reached some addresses.
+LOOK_S = 1.0  # How often to poll for new notifications while a partly delivered one waits for its retry.
 
 
 class Notification(msgspec.Struct, frozen=True, array_like=True):
@@ -41,7 +41,7 @@ class Notification(msgspec.Struct, frozen=True, array_like=True):
     queued_at: float
     due_at: float
     attempts: int = 0
-    left: tuple[str, ...] = ()  # Addresses that were not reached yet; empty for all.
+    left: tuple[str, ...] = ()  # The addresses that have not been reached yet; empty means all.
 
 
 class Queued(msgspec.Struct, frozen=True, array_like=True, tag="q"):
@@ -57,7 +57,7 @@ class Failed(msgspec.Struct, frozen=True, array_like=True, tag="f"):
 
 
 class Settled(msgspec.Struct, frozen=True, array_like=True, tag="s"):
-    """`told` is false if delivery was given up; `left` has the addresses that were not reached, if others were."""
+    """Records that a notification left the queue. `told` is whether it was delivered; `left` lists unreached addresses."""
 
     receiver: str
     id: str
@@ -94,13 +94,15 @@ class NotificationQueue:
         return records
 
     def receivers(self) -> list[str]:
-        """The receivers for which a notification waits."""
+        """Return the receivers that have queued notifications."""
         return list(self._queued)
 
     def head(self, receiver: str) -> Notification | None:
-        """The next notification for this receiver, whether or not it is due."""
+        """Return the next notification for this receiver, whether or not it is due."""
         waiting = self._queued.get(receiver, {}).values()
-        return next((one for one in waiting if not one.left), None) or min(waiting, key=_due_at, default=None)
+        return next((item for item in waiting if not item.left), None) or min(
+            waiting, key=_due_at, default=None
+        )
 
     def sent(self, notification: Notification) -> Record:
         return Settled(notification.receiver, notification.id, told=True)
@@ -114,7 +116,7 @@ class NotificationQueue:
         left: tuple[str, ...] = (),
         asked_s: float = 0.0,
     ) -> Record:
-        """Repeat a failed notification after a pause that doubles each time and lasts at least `asked_s`, or give it up."""
+        """Return the record for a failed attempt: a retry with exponential backoff of at least `asked_s`, or a final failure."""
         left = left or notification.left
         if final or now - notification.queued_at >= AGE_MAX_S:
             return Settled(notification.receiver, notification.id, told=False, left=left)
@@ -128,9 +130,9 @@ class NotificationQueue:
                 self._queued.setdefault(notification.receiver, {})[notification.id] = notification
             case Failed():
                 waiting = self._queued.get(record.receiver, {})
-                if (known := waiting.get(record.id)) is not None:
+                if (queued := waiting.get(record.id)) is not None:
                     waiting[record.id] = msgspec.structs.replace(
-                        known, attempts=record.attempts, due_at=record.due_at, left=record.left
+                        queued, attempts=record.attempts, due_at=record.due_at, left=record.left
                     )
             case Settled():
                 waiting = self._queued.get(record.receiver, {})
@@ -139,16 +141,16 @@ class NotificationQueue:
                     self._queued.pop(record.receiver, None)
 
     def forget(self, known: Iterable[str]) -> list[Record]:
-        """Give up the notifications for receivers that are no longer configured."""
+        """Return records that discard the notifications for receivers that are no longer configured."""
         gone = self._queued.keys() - set(known)
         return [Settled(name, id, told=False) for name in sorted(gone) for id in self._queued[name]]
 
     def drop(self, receiver: str) -> None:
-        """Remove what waits for a receiver that is no more."""
+        """Remove all queued notifications for a deleted receiver."""
         self._queued.pop(receiver, None)
 
     def notifications(self) -> list[Notification]:
-        """All queued notifications, for a snapshot."""
+        """Return all queued notifications, for a snapshot."""
         return [notification for waiting in self._queued.values() for notification in waiting.values()]
 
     @classmethod
@@ -162,8 +164,8 @@ class NotificationQueue:
 class NotDelivered(Undelivered):
     """A notification did not reach its receiver.
 
-    `final`: give up. `left`: the addresses that were not reached, if others were. `retry_after_s`: the pause that the receiver
-    has asked for.
+    `final` means that it must not be retried. `left` lists the unreached addresses after a partial delivery. `retry_after_s` is
+    the delay that the receiver requested.
     """
 
     code = "undelivered.notification"
@@ -185,9 +187,10 @@ class NotDelivered(Undelivered):
 
 
 class Delivery:
-    """Sends queued notifications. The time, randomness, the journal and the senders are arguments.
+    """Sends queued notifications, using an injected clock, random generator, journal and senders.
 
-    `senders` may change while this runs. `kinds`: the audit entries of a notification that was told, failed, or was given up.
+    `senders` may change while this runs. `kinds` names the audit events for a delivered, a failed and an abandoned
+    notification.
     """
 
     def __init__(
@@ -218,7 +221,7 @@ class Delivery:
         self.wake()
 
     def wake(self) -> None:
-        """Notice what was queued by other means than `post`."""
+        """Wake the delivery loop after notifications were queued without `post`."""
         self._queued.set()
 
     async def run(self) -> None:
@@ -237,7 +240,7 @@ class Delivery:
         try:
             while (notification := self._outbox.head(receiver)) is not None:
                 if (pause_s := notification.due_at - self._clock()) > 0:
-                    # The receiver may be replaced meanwhile.
+                    # Sleep in bounded steps, since the receiver may be replaced in the meantime.
                     await asyncio.sleep(min(pause_s, LOOK_S if notification.left else BACKOFF.max_s))
                 else:
                     await self._deliver(notification)
@@ -253,7 +256,7 @@ class Delivery:
                 notification, self._clock(), self._rng, final, left, asked_in(error.details)
             )
             if notification.attempts == 0 or (left and left != notification.left):
-                # Note the first failure, and others only if different addresses are left: a day of retries would flood the log.
+                # Audit only the first failure and changes in the unreached addresses: a day of retries would flood the log.
                 detail = {"id": notification.id, "error": error.message[:ERROR_CHARS_MAX]}
                 self._note(self._failed, notification.receiver, detail)
         else:

@@ -1,8 +1,8 @@
-"""Tells errors that say nothing about a piece of work from its own failures. Pure.
+"""Distinguishes errors with an external, temporary cause from failures of the work itself.
 
-    cause       errors                                                                  passes
+    cause       errors                                                                  clears
     outage      a model or a tool server is down or busy; the platform restarts         by itself
-    key         a model refuses its key, or the account behind it has no credit         when a person has mended it
+    key         a model refuses its key, or the account behind it has no credit         when a person has fixed it
     budget      a budget of a service, a person, a run or a project is spent            in its next period, or with a raise
     pause       a person has paused the service                                         with `aip resume`
 
@@ -19,7 +19,7 @@ from ..errors import AgentLost, AIPError, BudgetExceeded, ErrorRecord, PlatformU
 
 Cause = Literal["outage", "key", "budget", "pause"]
 
-# Codes and not classes: most of these are defined in higher layers.
+# These are codes rather than classes, because most of the classes are defined in higher layers.
 _OUTAGES = frozenset(
     {"model.unreachable", "model.rate_limited", "tool.server_down", "steps.lost"}
     | {"journal.disk_full", "journal.held", "audit.unwritable", "audit.held"}
@@ -27,24 +27,25 @@ _OUTAGES = frozenset(
     | {"refused.circuit_open", "refused.bulkhead_full", "refused.effect_busy", "refused.budget_not_drawn"}
     | {"refused.lease", "refused.alone", "refused.opa", "refused.queue_full", "refused.queue_full.approvals"}
 )
-# The endpoint may charge for each such attempt, and one request alone can bring them about.
+# Errors that a single request can cause by itself, and for which the endpoint may bill each attempt.
 COSTLY = frozenset({"model.cut_off", "model.garbage"})
 
-# For `turns/probe.py`: the label of an attempt that probes first, and details of errors.
+# The label that makes an attempt probe first, followed by keys of error details. See `turns/probe.py`.
 PROBE = "aip.probe"
-CALLEE = "callee"  # The address and the capability of the innermost call that has failed.
-RESTARTS = "restarts"  # The error has left code that a retry starts anew. It is the type of the last agent on its way.
+CALLEE = "callee"  # The address and capability of the innermost failed call.
+# Set if the error passed through code that a retry reruns. Its value is the last such agent's type.
+RESTARTS = "restarts"
 PROBED = "is_probe"
 
 
 def outside_cause(error: AIPError | ErrorRecord) -> Cause | None:
-    """The cause of an error that the same work will not meet once it has passed; None for any other error."""
+    """Return the external cause of an error, if the same work would succeed once that cause clears; otherwise None."""
     code, details = error.code, error.details
     if details.get("may_last"):
         return None
     if code in _OUTAGES or (code.startswith(PlatformUnavailable.code) and error.retryable):
         return "outage"
-    if code == AgentLost.code and "returned" in details:  # It had not begun.
+    if code == AgentLost.code and "returned" in details:  # The call had not started.
         return "outage"
     if code == "model.quota" or (
         code == "model.rejected" and (details.get("status") in (401, 403) or details.get("is_of_key"))
@@ -63,5 +64,5 @@ def note_callee(error: AIPError, target: str, capability: str) -> None:
 
 
 def _is_shared(account: str) -> bool:
-    """Whether an account is that of a whole run, or of all calls of a project."""
+    """Return whether an account is shared by a whole run, or by all calls of a project."""
     return bool(account) and account.count("/") <= account.startswith(PROJECT_PAYS)

@@ -1,4 +1,4 @@
-"""Says which of the broker's partitions has a person's conversations and files (`actors/broker/partitions.py`)."""
+"""Maps each person to the broker partition that stores their conversations and files (`actors/broker/partitions.py`)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ BROKER = "broker"
 
 
 class OtherPartition(AIPError):
-    """Another partition of the broker answers this request. Clients ask it by themselves. Details: `partition`, `count`."""
+    """The request belongs to another broker partition, where clients retry it automatically. Details: `partition`, `count`."""
 
     code = "broker.other_partition"
     retryable = True
@@ -25,12 +25,12 @@ def process_of(partition: int) -> str:
 
 @lru_cache(PERSONS_MAX)
 def digest_of(sender: str) -> str:
-    """The name of the folder with a person's files."""
+    """Return the hash of a person's id, which names the folder of their files."""
     return hashlib.sha256(sender.encode()).hexdigest()[:HASH_CHARS]
 
 
 def partition_of(sender: str, count: int) -> int:
-    """Homes store their conversations by this function, so it never changes."""
+    """Return a person's partition. Stored conversations depend on this mapping, so it must never change."""
     return partition_of_digest(digest_of(sender), count)
 
 

@@ -1,4 +1,4 @@
-"""Ports of a cell: protocols that actors implement with Ray and files, tests in memory, the simulator with faults."""
+"""The interfaces that a cell depends on. They are implemented with Ray and files, in memory for tests, and in the simulator."""
 
 from __future__ import annotations
 
@@ -22,22 +22,23 @@ class NotSent(Exception):
 
 
 class CellLost(Exception):
-    """The destination ended while it had the frame, which it may have handled."""
+    """The destination cell exited after the frame was sent, and may or may not have handled it."""
 
 
 class Transport(Protocol):
-    """Moves frames between cells. One frame of a pair is in flight at a time; the cell sees to that."""
+    """Moves frames between cells. The cell ensures that only one frame per destination is in flight at a time."""
 
     async def transmit(self, cell: str, frame: bytes) -> bytes:
         """Hand `frame` to `cell`, return its ack. Raises `NotSent` or `CellLost`."""
 
 
 class Activated(msgspec.Struct, frozen=True, array_like=True):
-    """A checkpoint shard's answer: an incarnation with the last state, or the cell that still holds the agent (`held_by`).
+    """A checkpoint shard's answer to `activate`: a new incarnation with its last state, or the cell that holds the agent.
 
-    `epoch` is the membership under which that cell was granted the agent: by an older one nobody can say whether the cell lives.
-    After an upgrade, `successor` is the agent that replaces this one, and nothing is granted; `predecessor` is the older version
-    of this agent that `held_by` still has at work; `written_by` is the older type that has written the state.
+    `held_by` is that cell, and `epoch` is the membership epoch in which it got the agent; an older membership cannot show
+    whether it is alive. After an upgrade, `successor` is the agent that replaces this one, and nothing is granted.
+    `predecessor` is the older version of this agent that is still running in `held_by`. `written_by` is the older type that
+    wrote the state.
     """
 
     incarnation: int = 0
@@ -50,9 +51,12 @@ class Activated(msgspec.Struct, frozen=True, array_like=True):
 
 
 class EffectGrant(msgspec.Struct, frozen=True, array_like=True):
-    """`go`: its intent is durable, do it. `done`: it was done with this `result`. `doubt`: its outcome is unknown.
+    """A checkpoint shard's answer to `begin_effect`.
 
-    With `go`, `result` is the address of the agent's older version that began the effect, if that was one.
+    `status` is `go` (the intent is on disk, so perform the effect), `done` (already performed, with this `result`) or `doubt`
+    (the outcome is unknown).
+
+    With `go`, `result` is the address of the agent's older version if that version began the effect.
     """
 
     status: str
@@ -60,10 +64,10 @@ class EffectGrant(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Checkpoints(Protocol):
-    """States and incarnations of agents, in one shard or many (semantics A2, A3, A5, E1-E3)."""
+    """Stores agents' checkpoints, incarnations and effect records, in one or more shards (semantics A2, A3, A5, E1-E3)."""
 
     async def activate(self, agent: str, cell: str, epoch: int, force: bool) -> Activated:
-        """Grant an incarnation to `cell`, which knows membership `epoch`. `force`: also where another cell holds the agent."""
+        """Grant an incarnation to `cell`, which is at membership `epoch`. `force` takes the agent from any other cell."""
 
     async def save(self, agent: str, incarnation: int, state: bytes) -> None: ...
     async def release(self, agent: str, incarnation: int) -> None: ...
@@ -76,7 +80,7 @@ class Checkpoints(Protocol):
 
 
 class RunningTurn(Protocol):
-    """A turn as the layers below it know it (`turns/turn.py`)."""
+    """The interface of a turn (`turns/turn.py`) that lower layers can use."""
 
     agent: str
     envelope: Envelope
@@ -89,92 +93,92 @@ class RunningTurn(Protocol):
 
 
 class Audit(Protocol):
-    """Entries of a cell for the audit log. Only `record` waits, until the entry is on disk."""
+    """Writes a cell's entries to the audit log. Only `record` waits until the entry is on disk."""
 
     def admitted(self, envelope: Envelope) -> None: ...
     def settled(self, envelope: Envelope, started: float, ended: float, code: str) -> None:
-        """A call on behalf of a run has ended; `code` is its error's, or empty. Reported by the caller's cell only."""
+        """Record the end of a call made for a run. `code` is the error code, or "". Only the caller's cell reports it."""
 
     def note(self, kind: str, subject: str, detail: Mapping[str, Any]) -> None: ...
     async def record(self, kind: str, subject: str, detail: Mapping[str, Any]) -> None: ...
 
 
 class Workspaces(Protocol):
-    """The stored objects and steps of the workspace behind a message (`workspace/steps.py`). Objects go by their SHA-256."""
+    """Stores the objects and steps of a message's workspace (`workspace/steps.py`). Objects are addressed by SHA-256."""
 
     async def open_workspace(self, work: Envelope, key: str) -> tuple[str, str]:
-        """The record of the last step that this work follows, and that of the step with this key; "" for none."""
+        """Return the records of the last step before this work and of the step with this key; "" for a missing one."""
 
     async def read_workspace(self, work: Envelope, digests: list[str]) -> list[bytes]:
-        """The first of these objects, as many as fit one answer. Raises `NotFound`."""
+        """Return as many of these objects, in order, as fit in one answer. Raises `NotFound`."""
 
     async def write_workspace(self, work: Envelope, objects: list[bytes], key: str, base: str) -> bool:
-        """Store objects durably. With a `key` the last is a step's record, which counts only if `base` still is the last."""
+        """Store objects durably. With a `key`, the last object is a step record, committed only if `base` is still the latest."""
 
 
 class Resolver(Protocol):
-    """Finds agents in the registry by capability, or in a run by their name; adds tasks, tells updates, has messages sent."""
+    """A cell's access to the registry, runs and the broker: it finds agents, stores files, sends messages and adds tasks."""
 
     @property
     def workspaces(self) -> Workspaces: ...
 
     async def resolve(self, capability: str, person: str = "") -> str:
-        """The address of an agent with this capability, chosen by its reputation with a person; "" for the platform's owner.
+        """Return the address of an agent with this capability, chosen by its reputation with `person` ("" for the owner).
 
         Raises `NotFound`.
         """
 
     async def named(self, run: str, name: str) -> str:
-        """The address of an agent of the run's plan: of one of its replicas. Raises `NotFound`."""
+        """Return the address of one replica of the agent that has this name in the run's plan. Raises `NotFound`."""
 
     async def models(self, run: str) -> list[Any]:
-        """The models of the run's plan, as `aip.models.profiles.serving.Served`; none if the run has ended."""
+        """Return the models of the run's plan as `aip.models.profiles.serving.Served`, or [] if the run has ended."""
 
     async def store_file(self, work: Envelope, name: str, data: bytes, is_read: bool) -> None:
-        """Keep a file for the person and the conversation behind a message. With `is_read` it must be readable."""
+        """Store a file for the message's person and conversation. With `is_read`, its content must be readable."""
 
     async def read_file(self, work: Envelope, link: str, is_whole: bool) -> tuple[bytes, str, str]:
-        """The bytes of such a file, its text, and why it has none. Without `is_whole` only a picture has bytes."""
+        """Return a stored file's bytes, its text, and the reason if it has no text. Without `is_whole`, only images get bytes."""
 
     async def view_file(self, work: Envelope, link: str, page: int) -> bytes:
-        """The encoded `aip.documents.view.View` of such a file."""
+        """Return the encoded `aip.documents.view.View` of a stored file."""
 
     async def read_files(self, work: Envelope, call: bytes) -> Any:
-        """List, search or open such files, by an encoded `aip.documents.view.FilesCall`."""
+        """List, search or open stored files, as requested by an encoded `aip.documents.view.FilesCall`."""
 
     async def resource_updated(self, uri: str) -> None:
-        """Tell who subscribes to this resource that it has changed."""
+        """Notify the subscribers of this resource that it has changed."""
 
     async def send(self, message: NewMessage) -> str:
-        """Have the broker accept a message of an agent, durably; its id."""
+        """Submit an agent's durable message to the broker, and return its id."""
 
     async def note_charge(self, work: Envelope, id: str, usage: dict[str, int]) -> None:
-        """Add a charge to the cost of the chat turn behind this work."""
+        """Add a charge to the cost of the chat turn that caused this work."""
 
     async def note_effect(self, work: Envelope, id: str, name: str) -> None:
-        """Enter an effect in the chat turn behind this work, durably. Without a name, take it out: it was not done."""
+        """Durably list an effect in the chat turn that caused this work. An empty `name` removes it, as not performed."""
 
     async def claim_event(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
-        """The payload of the event that this wait has claimed or claims now; None if none has come by `until_s`."""
+        """Claim an event for this wait, or repeat its earlier claim, and return the payload. None if none came by `until_s`."""
 
     async def release_events(self, work: Envelope, waits: list[tuple[str, str]]) -> None:
-        """Return the events that these waits have claimed to their queues, durably. A wait is an event's name and an id."""
+        """Durably return the events claimed by these waits to their queues. Each wait is an (event name, wait id) pair."""
 
     async def add_tasks(self, run: str, attempt: str, tasks: Mapping[str, Any]) -> None:
         """Add tasks to `run` on behalf of one of its attempts; durable when this returns."""
 
 
 class Budgets(Protocol):
-    """Budgets as one cell spends them: under a lease, which is renewed at the account's ledger when it is used up."""
+    """A cell's access to budgets. It spends from a local lease, which it renews at the account's ledger when used up."""
 
     async def spend(self, account: str, amounts: Mapping[str, int], person: str = "") -> None: ...
     async def hold(self, account: str, amounts: Mapping[str, int], person: str = "") -> None:
-        """Reserve without spending. Raises `BudgetExceeded`."""
+        """Reserve these amounts without spending them. Raises `BudgetExceeded`."""
 
     def unhold(
         self, account: str, held: Mapping[str, int], spent: Mapping[str, int], person: str = ""
     ) -> None:
-        """End a `hold` and charge what was spent, more or less than was held."""
+        """End a `hold` and charge the amount spent, which may be more or less than the amount held."""
 
     def count(self, tenant: str, person: str, charge: Charge, run: str) -> None:
         """Add a cost to the spending report."""
@@ -187,30 +191,30 @@ class Budgets(Protocol):
 
 
 class DataLabels(Protocol):
-    """The labels of the data that runs and conversations have seen (`sessions.py`)."""
+    """Tracks the labels of the data that runs and conversations have seen (`sessions.py`)."""
 
     def label_facts(self) -> int:
-        """A number that grows with each new label of any session; 0 while there is none."""
+        """Return a counter that grows whenever any session gets a new label. It is 0 while there are no labels."""
 
     def keep_labels(self, envelope: Envelope) -> None:
-        """Keep the labels of this message's work with the state of its sender."""
+        """Store the data labels of this message's work with its sender's state."""
 
     def restore_labels(self, envelope: Envelope) -> None:
-        """Give this message's work the labels that were kept with the state of its sender."""
+        """Apply the data labels stored with the sender's state to this message's work."""
 
     def data_labels(self, envelope: Envelope, more: Sequence[str]) -> Sequence[str]:
-        """Those of the message's run, after `more` were added: durable, and visible to all processes."""
+        """Add the labels `more` durably and visibly to all processes, then return all labels of the message's run."""
 
 
 class AgentQuota(Protocol):
-    """Limits the agents of a project."""
+    """Limits the number of agents in a project."""
 
     async def admit(self, address: str, run: str) -> None:
         """Return when this agent may start, on behalf of `run`. Raises `BudgetExceeded`."""
 
 
 class Effects(Protocol):
-    """Has effects done by the effect gateway, which holds secrets, sockets and files."""
+    """Performs effects through the effect gateway, which holds the secrets, sockets and files."""
 
     async def perform(
         self,
@@ -222,30 +226,30 @@ class Effects(Protocol):
         key: str,
         until: float,
     ) -> Any:
-        """The result, a plain value. Raises `EffectInDoubt`, or other typed errors where nothing was done."""
+        """Perform the effect and return its result. Raises `EffectInDoubt`, or another typed error if nothing was done."""
 
 
 class Clock(Protocol):
     def __call__(self) -> float:
-        """Seconds since the Unix epoch."""
+        """Return the time in seconds since the Unix epoch."""
 
 
 class Locator(Protocol):
-    """The cells of agents under one membership epoch (`placement.Placement`). Local: never waits."""
+    """Maps agents to cells under the current membership (`placement.Placement`). All methods are local and never block."""
 
     @property
     def epoch(self) -> int: ...
     def locate(self, address: str) -> str | None:
-        """The cell that owns this agent, or None where no cell does; `absent` says why."""
+        """Return the cell that owns this agent, or None if no cell does. `absent` gives the reason."""
 
     def absent(self, address: str) -> AIPError:
-        """The error for an address that no cell owns: retryable where its pool has no living cell now, else `NotFound`."""
+        """Return the error for an address that no cell owns: retryable if its pool has no live cell, else `NotFound`."""
 
     def generation(self, cell: str) -> int | None:
-        """The generation of a cell, or None where it is not a member."""
+        """Return the generation of a cell, or None if the cell is not a member."""
 
     def hosts(self, cell: str, address: str) -> bool:
-        """Whether the cell is of this agent's pool, and so may send messages in its name."""
+        """Return whether the cell is in this agent's pool, and so may send messages in its name."""
 
     def precedes(self, cell: str, address: str) -> bool:
-        """Whether the cell runs an older version of this agent, whose messages this one gets."""
+        """Return whether the cell runs an older version of this agent, whose messages this version inherits."""

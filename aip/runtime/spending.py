@@ -1,6 +1,6 @@
-"""Sums of spending, by day (UTC), project, person and model: a part of the platform's ledger. Pure.
+"""Aggregates spending by day (UTC), project, person and model, as part of the platform's ledger.
 
-They have what budgets are charged, also where no budget applies. Costs that are not a model's have the model "".
+It counts the same amounts that budgets are charged, even where no budget applies. Costs unrelated to a model have the model "".
 """
 
 from __future__ import annotations
@@ -20,23 +20,24 @@ K = TypeVar("K")
 
 DAY_S = 86_400
 DAYS = 30
-DAYS_MAX = 92  # Any three months.
-# Each snapshot of the journal has all rows, of some 60 bytes each. Beyond this, the oldest days lose the names of their people.
+DAYS_MAX = 92  # Enough days for any three months.
+# Every journal snapshot contains all rows, at about 60 bytes each. Beyond this limit, the oldest days are anonymised and
+# merged.
 ROWS_MAX = 50_000
 UNITS = ("calls", "input_tokens", "output_tokens", "usd_micro")
-MODEL_CALLS = "model_calls"  # A unit of budgets. A run counts it only if one of its limits has it.
-# Of one call. An agent may call itself a model and claim anything; a sum must fit 64 bits.
+MODEL_CALLS = "model_calls"  # A budget unit, which a run counts only if one of its limits uses it.
+# The cap on one call's amounts. An agent can pose as a model and report any usage, and sums must fit in 64 bits.
 AMOUNT_MAX = 2**40
 SUM_MAX = 2**63 - 1
 NAME_CHARS_MAX = 200
 
-# Tenant, person and model. The person is None once the name was erased or given up.
+# A row's key: project, person and model. The person is None after erasure or anonymisation.
 Key = tuple[str, str | None, str]
 Days = dict[int, dict[Key, list[int]]]
 
 
 class Charge(msgspec.Struct, frozen=True, array_like=True):
-    """The usage of one call of a model."""
+    """The token usage and cost of one model call."""
 
     model: str
     input_tokens: int
@@ -45,16 +46,16 @@ class Charge(msgspec.Struct, frozen=True, array_like=True):
 
     @classmethod
     def of(cls, model: str, usage: Mapping[str, Any]) -> Charge:
-        given = (usage.get(unit) for unit in UNITS[1:])
+        amounts = (usage.get(unit) for unit in UNITS[1:])
         return cls(
             model[:NAME_CHARS_MAX],
-            *(min(max(one, 0), AMOUNT_MAX) if isinstance(one, int) else 0 for one in given),
+            *(min(max(amount, 0), AMOUNT_MAX) if isinstance(amount, int) else 0 for amount in amounts),
         )
 
 
 class Spending:
     def __init__(self, days: Days | None = None) -> None:
-        self.days: Days = days or {}  # By days since 1970. Each row has the `UNITS`.
+        self.days: Days = days or {}  # Keyed by days since 1970. Each row has one amount for each of `UNITS`.
 
     def add(self, tenant: str, person: str | None, charge: Charge, at_s: float) -> None:
         today, key = int(at_s // DAY_S), (tenant, person, charge.model)
@@ -69,7 +70,7 @@ class Spending:
             if day <= today - DAYS_MAX:
                 del self.days[day]
             elif sum(map(len, self.days.values())) > ROWS_MAX:
-                self._unname(day, lambda key: True)
+                self._anonymise(day, lambda key: True)
             else:
                 break
 
@@ -79,9 +80,9 @@ class Spending:
     def erase(self, person: str, tenant: str | None) -> None:
         """Remove a person's name, in one project or in all. The amounts stay in the sums."""
         for day in self.days:
-            self._unname(day, _of_person(person, tenant))
+            self._anonymise(day, _of_person(person, tenant))
 
-    def _unname(self, day: int, is_meant: Callable[[Key], bool]) -> None:
+    def _anonymise(self, day: int, is_meant: Callable[[Key], bool]) -> None:
         rows = self.days[day]
         for key in [key for key in rows if key[1] is not None and is_meant(key)]:
             _add(rows, (key[0], None, key[2]), rows.pop(key))
@@ -89,7 +90,7 @@ class Spending:
     def report(
         self, tenant: str, now: float, days: int = DAYS, person: str | None = None, model: str | None = None
     ) -> Json:
-        """The sums of a project's last `days`: of each day, and of people and models with the dearest first."""
+        """Return a project's spending over the last `days`: by day, and by person and model with the most expensive first."""
         if not 1 <= days <= DAYS_MAX:
             raise UsageError(f"spending is kept for 1 to {DAYS_MAX} days, not {days}")
         today = int(now // DAY_S)
@@ -108,18 +109,18 @@ class Spending:
                 {"day": (date(1970, 1, 1) + timedelta(day)).isoformat(), **_named(amounts)}
                 for day, amounts in by_day.items()
             ],
-            "people": [*_dearest_first("person", by_person)],
-            "models": [*_dearest_first("model", by_model)],
+            "people": [*_costliest_first("person", by_person)],
+            "models": [*_costliest_first("model", by_model)],
         }
 
 
 def _add(rows: dict[K, list[int]], key: K, amounts: list[int]) -> None:
     before = rows.get(key) or [0] * len(UNITS)
-    rows[key] = [min(one + other, SUM_MAX) for one, other in zip(before, amounts, strict=True)]
+    rows[key] = [min(old + other, SUM_MAX) for old, other in zip(before, amounts, strict=True)]
 
 
 def _of_person(person: str, tenant: str | None) -> Callable[[Key], bool]:
-    """In a project a person has one exact name. Without one, any spelling counts in all projects, as for transcripts."""
+    """Return a filter for a person's rows: the exact name within one project, or any spelling across all projects."""
     if tenant is None:
         name = person_name(person)
         return lambda key: bool(key[1]) and person_name(key[1] or "") == name
@@ -130,13 +131,13 @@ def _named(amounts: list[int]) -> dict[str, int]:
     return dict(zip(UNITS, amounts, strict=True))
 
 
-def _dearest_first(name: str, rows: Mapping[Any, list[int]]) -> Iterator[Json]:
+def _costliest_first(name: str, rows: Mapping[Any, list[int]]) -> Iterator[Json]:
     for key, amounts in sorted(rows.items(), key=lambda row: row[1][::-1], reverse=True):
         yield {name: key, **_named(amounts)}
 
 
 def period_end_s(period: str, at_s: float) -> int:
-    """The end of the day or month, in UTC; 0 without a period."""
+    """Return the end of the UTC day or month that contains `at_s`, or 0 if there is no period."""
     if period == PER_MONTH:
         now = datetime.fromtimestamp(at_s, UTC)
         return int(datetime(now.year + now.month // 12, now.month % 12 + 1, 1, tzinfo=UTC).timestamp())

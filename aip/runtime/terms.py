@@ -1,5 +1,4 @@
-"""The terms on which a capability runs (durable, an effect, approved first), and the times that agents name
-(docs/guides/durable.md)."""
+"""The options of a capability (durable, effect, approval), and the parsing of timers and durations (docs/guides/durable.md)."""
 
 from __future__ import annotations
 
@@ -14,16 +13,18 @@ if TYPE_CHECKING:
     from datetime import datetime, timedelta
 
 APPROVER = re.compile(r"(user|role):[^\s:=]{1,128}\Z")
-V1, V2 = API_VERSIONS = "aip/v1", "aip/v2"  # A plan's version also selects the rules of its agents.
-STATED_VERSION = "_aip_api_version"  # This attribute of an agent has the version that its class states.
-METHOD_CALL = "aip.method."  # The idempotency key of a call that was made as a method has this text.
-APPROVERS_MAX = 64  # As for an approval that the policy demands.
-WAIT_S_MAX = 366 * 86_400.0  # Of a sleep or an approval. Records of work that waits are kept for longer.
+# A plan's `apiVersion` also selects the runtime rules for its agents.
+V1, V2 = API_VERSIONS = "aip/v1", "aip/v2"
+STATED_VERSION = "_aip_api_version"  # The class attribute that holds an agent's declared API version.
+METHOD_CALL = "aip.method."  # Marks the idempotency key of a capability call that was made as a method call.
+APPROVERS_MAX = 64  # The same limit as for an approval that a policy requires.
+# The longest sleep or approval wait. Records of waiting work are kept longer than this.
+WAIT_S_MAX = 366 * 86_400.0
 
 
 @dataclass(frozen=True, slots=True, init=False)
 class Approval:
-    """A person's approval that each call of a capability needs first (docs/guides/durable.md).
+    """Requires a person's approval before each call of a capability (docs/guides/durable.md).
 
         aip.Approval("role:editor", "user:ada", when="usd > 50", question="Refund this?", expires="24h")
 
@@ -53,7 +54,7 @@ class Approval:
         exclude_requester: bool = False,
     ) -> None:
         if not 0 < len(approvers) <= APPROVERS_MAX or not all(
-            isinstance(one, str) and APPROVER.match(one) for one in approvers
+            isinstance(name, str) and APPROVER.match(name) for name in approvers
         ):
             raise UsageError(
                 f"Approval{approvers!r}: name 1 to {APPROVERS_MAX} approvers",
@@ -69,7 +70,7 @@ class Approval:
             object.__setattr__(self, name, value)
 
     def as_json(self) -> dict[str, Any]:
-        """The fields as a manifest has them."""
+        """Return the fields in the form used in a manifest."""
         return {
             "approvers": list(self.approvers),
             "when": self.when,
@@ -80,7 +81,7 @@ class Approval:
 
     @classmethod
     def from_json(cls, given: Mapping[str, Any]) -> Approval:
-        """Read the result of `as_json`."""
+        """Build an `Approval` from the result of `as_json`."""
         texts = {name: given.get(name, "") for name in ("when", "question", "exclude_requester")}
         approvers = given.get("approvers")
         return cls(
@@ -96,7 +97,7 @@ def timer_of(
     cron: str = "",
     timezone: str = "",
 ) -> dict[str, Any]:
-    """The fields of `aip.messaging.messages.Timer`. Raises `UsageError`."""
+    """Validate the timing arguments of `ctx.send`, and return the fields of a `Timer`. Raises `UsageError`."""
     from datetime import datetime
 
     if not isinstance(key, str):
@@ -123,8 +124,8 @@ def timer_of(
         raise UsageError(
             "send: `cron` stands alone, and `timezone` needs it, or `at` with whole days as `every`"
         )
-    own = getattr(at, "tzinfo", None) if is_daily else None  # pytz names its zones by `zone`.
-    if timezone := timezone or getattr(own, "key", "") or getattr(own, "zone", "") or (cron and "UTC"):
+    tzinfo = getattr(at, "tzinfo", None) if is_daily else None  # pytz stores a zone's name in `zone`.
+    if timezone := timezone or getattr(tzinfo, "key", "") or getattr(tzinfo, "zone", "") or (cron and "UTC"):
         from ..base.formats.cron import check_cron, zone
 
         timer["timezone"] = zone(str(timezone)).key
@@ -139,41 +140,42 @@ def timer_of(
 
 
 def seconds_of(duration: str | float | timedelta, where: str) -> float:
-    """The seconds of a duration: a number of them, a `timedelta`, or a text such as `1h30m`. Raises `UsageError`."""
+    """Convert a number, a `timedelta` or a text such as `1h30m` to seconds. Raises `UsageError`."""
     from datetime import timedelta
 
     from ..base.formats.amounts import duration_s
 
-    found: Any = duration_s(duration) if isinstance(duration, str) else duration
-    found = found.total_seconds() if isinstance(found, timedelta) else found
-    if isinstance(found, bool) or not isinstance(found, int | float) or not 0 <= found <= WAIT_S_MAX:
+    value: Any = duration_s(duration) if isinstance(duration, str) else duration
+    value = value.total_seconds() if isinstance(value, timedelta) else value
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= WAIT_S_MAX:
         raise UsageError(
             f"{where}: {duration!r} is not a duration from 0 to {WAIT_S_MAX // 86400:g} days",
             hint='give seconds, a timedelta, or a text such as "90s" or "3d"',
         )
-    return float(found)
+    return float(value)
 
 
 @dataclass(frozen=True, slots=True)
 class Terms:
-    """How a capability is run, as `@capability` describes."""
+    """The options that determine how a capability runs, as set by `@capability`."""
 
     durable: bool = False
     effect: bool = False
     approval: Approval | None = None
     # The JSON Schema of arguments that are validated in another process. Rules take the defaults from it.
     schema: Any = field(default=None, compare=False, repr=False)
-    doc: str = field(default="", compare=False, repr=False)  # Likewise, for approvers.
-    # Its agent makes an effect of the call by itself, as a tool server does.
+    # The description for approvers, if the capability is defined elsewhere.
+    doc: str = field(default="", compare=False, repr=False)
+    # Whether the agent itself makes the call an effect, as a tool server does.
     acts_once: bool = field(default=False, compare=False, repr=False)
 
     @property
     def is_guarded(self) -> bool:
-        """Whether these terms also hold for a call as a method (`aip/agent/method_calls.py`)."""
+        """Whether these options are also enforced when the capability is called as a method (`aip/agent/method_calls.py`)."""
         return self.effect or self.approval is not None
 
     def as_json(self) -> dict[str, Any]:
-        """As in a manifest, which has only those that are set."""
+        """Return the options that are set, in the form used in a manifest."""
         flags = {name: True for name in ("durable", "effect") if getattr(self, name)}
         return flags if self.approval is None else {**flags, "approval": self.approval.as_json()}
 
@@ -182,22 +184,24 @@ PLAIN = Terms()
 
 
 class Function(NamedTuple):
-    """A tool of another framework, whose adapter applies a correction itself. Without a `schema` it takes none."""
+    """Describes another framework's tool. Its adapter applies an approver's correction, which requires a `schema`."""
 
     schema: Any = None
-    correction: str = ""  # The digest of the one with which it is going to run.
-    problem: str = ""  # The framework's objection to that.
-    group: int = 0  # The run whose model has asked for it (`turns/call_order.py`).
-    doc: str = ""  # Its description, for approvers.
+    correction: str = ""  # The digest of the correction that the tool will run with.
+    problem: str = ""  # The framework's reason for rejecting that correction.
+    group: int = 0  # Identifies the framework run whose model requested the call (`turns/call_order.py`).
+    doc: str = ""  # The tool's description, for approvers.
     only_admits: bool = (
-        False  # The tool runs afterwards: in a call under the same key, or unseen by the author's code.
+        # Whether this only admits the tool, which runs later under the same key or inside the framework.
+        False
     )
-    # It acts only by calls that pass the guard, and repeats their idempotency keys. So it is no effect, and no source.
+    # Whether the tool acts only through guarded calls with stable idempotency keys. It is then neither an effect nor a data
+    # source.
     only_delegates: bool = False
 
 
 def result_in(record: Any) -> list[Any]:
-    """The plain result in the record of a framework's tool (`adapters/recorded_call.py`); empty if it has none."""
+    """Return `[result]` from the record of a framework's tool call (`adapters/recorded_call.py`), or [] if it has no result."""
     match record:
         case [_, {"json": value}]:
             return [value]

@@ -1,4 +1,4 @@
-"""Lets periodic tasks wake at the same moments. Waking a process costs more than the work that its tasks then do."""
+"""Aligns periodic tasks so that they wake together, because waking a process costs more than the work they do."""
 
 from __future__ import annotations
 

@@ -6,9 +6,8 @@ A bucket holds at most `burst` tokens and gains `per_s` of them each second. Wha
     spend          takes them in any case, into debt       work that was done already, and is paid for by waiting
     give_back      undoes that                             work that turned out not to count
 
-The first two return the seconds to wait, and 0.0 where there is no need to. A limit on the average of a second has
-`burst = per_s`.
-Pure: the time is an argument, of any clock. A clock that is set back adds no tokens.
+The first two return the seconds to wait, or 0.0 if there is no need to. To limit the average per second, use `burst = per_s`.
+The time is passed in, and may come from any clock. A clock that is set back adds no tokens.
 """
 
 from __future__ import annotations
@@ -24,21 +23,21 @@ class TokenBucket:
         self._at = now
 
     def wait_s(self, now: float, tokens: float = 1.0) -> float:
-        """Seconds until so many tokens are there."""
+        """Return the seconds until this many tokens are available."""
         if now > self._at:
             self._tokens = min(self._burst, self._tokens + (now - self._at) * self._per_s)
         self._at = now
         return max(0.0, tokens - self._tokens) / self._per_s
 
     def try_acquire(self, now: float) -> float:
-        """Take a token if one is there. Otherwise returns the seconds until one will be, and takes none."""
+        """Take a token and return 0 if one is available. Otherwise take none, and return the seconds until one is."""
         wait_s = self.wait_s(now)
         if not wait_s:
             self._tokens -= 1.0
         return wait_s
 
     def spend(self, now: float, tokens: float = 1.0) -> float:
-        """Take the tokens in any case. Returns the seconds until the debt is paid."""
+        """Take the tokens even if the bucket goes into debt. Return the seconds until the debt is paid."""
         self.wait_s(now)
         self._tokens -= tokens
         return max(0.0, -self._tokens) / self._per_s
@@ -50,7 +49,7 @@ class TokenBucket:
 
 
 class TokenBuckets:
-    """One bucket for each name. At most `names_max` are kept: the one that was not used for longest is forgotten first."""
+    """One token bucket per name. Beyond `names_max` buckets, the least recently used one is evicted."""
 
     __slots__ = ("_buckets", "_burst", "_names_max", "per_s")
 
@@ -64,16 +63,16 @@ class TokenBuckets:
         return len(self._buckets)
 
     def wait_s(self, name: str, now: float) -> float:
-        """Seconds until a token of this name is there."""
+        """Return the seconds until this name's bucket has a token."""
         bucket = self._buckets.get(name)
         return 0.0 if bucket is None else bucket.wait_s(now)
 
     def try_acquire(self, name: str, now: float) -> float:
-        """Take a token if one is there. Otherwise returns the seconds until one will be, and takes none."""
+        """Take a token and return 0 if one is available. Otherwise take none, and return the seconds until one is."""
         return self._used(name, now).try_acquire(now)
 
     def spend(self, name: str, now: float) -> None:
-        """Take a token in any case."""
+        """Take a token even if the bucket goes into debt."""
         self._used(name, now).spend(now)
 
     def give_back(self, name: str, now: float) -> None:

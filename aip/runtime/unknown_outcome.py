@@ -1,10 +1,10 @@
-"""Reads from an exception what may have become of the request behind it (semantics, E4).
+"""Infers from an exception whether the request behind it may have taken effect (semantics, E4).
 
     leaves_unknown    the service may have acted: a time-out, a lost connection, an unreadable answer, or one of the codes below
     was_never_sent    no connection was made: refused, DNS, TLS certificate, a time-out of connecting or of a pool
 
-One unknown outcome anywhere among the causes, contexts, reasons and groups of an exception decides. Classes are known by their
-names, so no library is imported. The words of a message can add a doubt, and never remove one.
+The outcome is unknown if any cause, context, reason or group member of the exception leaves it unknown. Classes are matched by
+name, so no library is imported. The text of a message can make an outcome unknown, but never certain.
 
     HTTP         408, 499, and 5xx except 501, 505 and 511
     gRPC         CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE, DATA_LOSS
@@ -17,7 +17,7 @@ names, so no library is imported. The words of a message can add a doubt, and ne
 RFC 9110 lets a client repeat a request after 408, and describes 503 as overload. Both are doubted all the same: Azure Cosmos DB
 reports 408 for a write that may have been made, and Envoy answers 503 when its upstream breaks off in the middle of a request.
 
-A client that repeats requests by itself usually raises only its last error, so what became of the earlier ones is not seen here.
+A client that retries by itself usually raises only its last error, so the outcome of its earlier requests is not visible here.
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ from ..errors import (
     UserError,
 )
 
-UNKNOWN = "outcome_unknown"  # The detail by which an error says so in another process.
+UNKNOWN = "outcome_unknown"  # The error detail that carries an unknown outcome to another process.
 ERRORS_MAX = (
     1_000  # The most exceptions of one chain that are read. If there are more, the outcome is unknown.
 )
 
 _REFUSED = re.compile(r"ConnectionRefusedError|gaierror|SSLCertVerificationError")
-# The system's errors that these classes wrap are failures to connect too.
+# Failures to connect. An OS error that one of these wraps counts as a failure to connect too.
 _CONNECTING = re.compile(
     r"(SMTP)?Connect(Error|Timeout|TimeoutError)|ConnectionTimeout(Error)?|ClientConnectorError|PoolTimeout"
     r"|UnsupportedProtocol|(New|Endpoint)ConnectionError|ServerSelectionTimeoutError"
@@ -56,7 +56,7 @@ _LOST = re.compile(
     r"|(ChunkedEncoding|ClientPayload|ServiceResponse|StreamLost|BrokenResource|Network|SSL|WriteConcern)Error"
     r"|EndOfStream|CancelledError"
 )
-# These classes stand for an unreadable answer or a server's error. They count unless they carry the status of a refusal.
+# Errors for an unreadable answer or a server error. The outcome is unknown unless their status shows a rejection.
 _BAD_ANSWER = re.compile(
     r"(APIResponseValidation|ContentType|ResponseParser|ContentDecoding|Decoding|HTTPClient|Rpc|Server)Error"
     r"|InternalServerError|(ServiceUnavailable|BadGateway)(Error)?|InvalidResponse"
@@ -69,7 +69,8 @@ _SAYS_LOST = re.compile(
     re.IGNORECASE,
 )
 _SYSTEM = ("builtins", "asyncio", "ssl", "anyio")
-_ERRNOS = (errno.ENETRESET, errno.ENETDOWN, errno.EHOSTUNREACH)  # These also end a connection that was made.
+# These can also break an established connection.
+_ERRNOS = (errno.ENETRESET, errno.ENETDOWN, errno.EHOSTUNREACH)
 
 _HTTP_UNKNOWN = {408, 499, *range(500, 600)} - {501, 505, 511}
 _GRPC_UNKNOWN = ("CANCELLED", "UNKNOWN", "DEADLINE_EXCEEDED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS")
@@ -80,15 +81,18 @@ _SQLSTATE = re.compile(r"[0-9A-Z]{5}")
 _SQLSTATE_UNKNOWN = ("08", "40003", "57P01", "57P02", "58", "HYT", "XX")
 _SQLSTATE_NOT_CONNECTED = ("08001", "08004", "57P03")
 _MYSQL_DRIVERS = ("pymysql", "MySQLdb", "mysql", "asyncmy", "mariadb")
-# A shutdown, the network, an error during COMMIT, a killed connection, and the errors of the client library.
+# MySQL errors for a shutdown, the network, a failed COMMIT, a killed connection, and the client library.
 _MYSQL_UNKNOWN = {1053, *range(1158, 1162), 1180, 1927, *range(2000, 3000)}
 _MYSQL_NOT_CONNECTED = (2002, 2003, 2005)
-# These have no connection of their own to lose: they work on a file, or wrap the error of a driver.
+# Libraries that have no connection to lose: they work on a file, or wrap a driver's error.
 _WITHOUT_CONNECTION = ("sqlite3", "duckdb", "_duckdb", "sqlalchemy", "django", "peewee")
 
 
 def leaves_unknown(error: BaseException, handled: BaseException | None = None) -> bool:
-    """Whether an action that raised this may have had its effect. `handled` is the exception being handled when it began."""
+    """Return whether an action that raised `error` may have had its effect.
+
+    `handled` is the exception that was already being handled when the action began, and is ignored.
+    """
     for count, (link, is_of_connecting) in enumerate(_links(error, handled), 1):
         if count > ERRORS_MAX:
             return True
@@ -112,7 +116,7 @@ def was_never_sent(error: BaseException, handled: BaseException | None = None) -
 
 
 def _links(error: BaseException, handled: BaseException | None) -> Iterator[tuple[BaseException, bool]]:
-    """Yield an exception and all those behind it, each with whether it is part of a failure to connect."""
+    """Yield an exception and everything that it wraps, each with a flag for being part of a failure to connect."""
     waiting, seen = [(error, False)], {id(handled)} - {id(error)}
     while waiting:
         link, is_wrapped_by_connecting = waiting.pop()
@@ -126,7 +130,7 @@ def _links(error: BaseException, handled: BaseException | None) -> Iterator[tupl
         if not _is_followed(link):
             continue
         if (context := link.__context__) is not None:
-            # Any other context is an earlier try, which may have got further. A time-out works by cancelling.
+            # Any other context is an earlier try, which may have got further. Timeouts are implemented by cancellation.
             is_own = _translates_context(link) or type(context).__name__ == "CancelledError"
             waiting.append((context, is_of_connecting and is_own and not _is(link, _REFUSED)))
         waiting += [(inner, is_of_connecting) for inner in _wrapped(link)]
@@ -143,7 +147,7 @@ def _wrapped(error: BaseException) -> list[BaseException]:
 
 
 def _translates_context(error: BaseException) -> bool:
-    """Whether the `except` block that caught an exception's context has raised it, as redis and botocore do without `from`."""
+    """Return whether the error was raised in the frame that caught its context, as redis and botocore do without `from`."""
     caught = None if error.__context__ is None else error.__context__.__traceback__
     raised = error.__traceback__
     while raised is not None and raised.tb_next is not None:
@@ -165,12 +169,12 @@ def _wraps_failure_to_connect(error: BaseException) -> bool:
 
 
 def _is_followed(error: BaseException) -> bool:
-    """Whether the exceptions behind this one count. Of AIP's errors, that holds for those that an author may raise."""
+    """Return whether to inspect the exceptions that this one wraps. Among AIP's errors, only user-raisable ones qualify."""
     if not isinstance(error, AIPError):
         return True
-    own = next(kind for kind in type(error).__mro__ if kind.__module__.startswith("aip."))
-    return own in (AIPError, AgentFailed) or (
-        own.__module__ == UserError.__module__ and issubclass(own, UserError)
+    aip_class = next(kind for kind in type(error).__mro__ if kind.__module__.startswith("aip."))
+    return aip_class in (AIPError, AgentFailed) or (
+        aip_class.__module__ == UserError.__module__ and issubclass(aip_class, UserError)
     )
 
 
@@ -190,13 +194,15 @@ def _failed_to_connect(error: BaseException) -> bool:
     return (
         _sqlstate(error) in _SQLSTATE_NOT_CONNECTED
         or _mysql_number(error) in _MYSQL_NOT_CONNECTED
-        or (library == "psycopg" and _attribute(error, "pgconn") is not None)  # Only `connect` sets it.
-        or (library == "sqlalchemy" and type(error).__name__ == "TimeoutError")  # Its pool has no connection.
+        # psycopg sets `pgconn` only in `connect`.
+        or (library == "psycopg" and _attribute(error, "pgconn") is not None)
+        # Its pool had no free connection.
+        or (library == "sqlalchemy" and type(error).__name__ == "TimeoutError")
     )
 
 
 def _is_connection_error(error: BaseException) -> bool:
-    """Whether this is a library's one class for a connection that was not made and for one that was lost."""
+    """Return whether this is a class that a library uses both for a failure to connect and for a lost connection."""
     return type(error).__name__ in ("ConnectionError", "SSLError") and _library(error) not in _SYSTEM
 
 
@@ -209,7 +215,7 @@ def _is_unknown(error: BaseException) -> bool:
         return True
     classes = [kind.__name__ for kind in type(error).__mro__]
     if "SMTPException" in classes:
-        # Each refusal of a mail has a subclass. The class itself is raised for the reply to QUIT, and for an unreadable reply.
+        # Each rejection of a mail has a subclass. The base class is raised for a bad reply to QUIT, or an unreadable reply.
         return classes[0] == "SMTPResponseException"
     if (code := _grpc_code(error)) is not None:
         return code in _GRPC_UNKNOWN
@@ -217,13 +223,14 @@ def _is_unknown(error: BaseException) -> bool:
         return _is_unknown_answer(error, status)
     if _library(error) in _WITHOUT_CONNECTION:
         return False
-    # The classes of PEP 249. The other subclasses of its `DatabaseError` say what was wrong with a statement.
+    # These are PEP 249's classes. The other subclasses of `DatabaseError` report a fault in the statement, so the outcome is
+    # known.
     if "Error" in classes and (
         {"OperationalError", "InterfaceError"} & {*classes} or classes[0] == "DatabaseError"
     ):
         return True
     if _is(error, _BAD_ANSWER) or (_library(error), classes[0]) == ("urllib3", "ResponseError"):
-        return True  # urllib3 has used up its retries of some status, and does not keep it.
+        return True  # urllib3 ran out of retries on some status, which it does not report.
     if isinstance(error, OSError) and (error.errno in _ERRNOS or error.filename):
         return not error.filename
     return _is(error, _VAGUE) and _says_lost(error)
@@ -231,16 +238,17 @@ def _is_unknown(error: BaseException) -> bool:
 
 def _is_unknown_answer(error: BaseException, status: int) -> bool:
     response = _attribute(error, "response")
-    if (metadata := _item(response, "ResponseMetadata")) is not None:  # Of botocore.
+    if (metadata := _item(response, "ResponseMetadata")) is not None:  # This is a botocore error.
         code = str(_item(_item(response, "Error"), "Code"))
         if _AWS_THROTTLED.fullmatch(code):
             return False
         if _item(metadata, "RetryAttempts") or code == "TransactionInProgressException":
-            return True  # This answer may refuse the repetition of a request that has succeeded.
+            return True  # This may be the rejection of a retry whose original succeeded.
     if _library(error) == "stripe":
         reason = _item(_item(_attribute(error, "json_body"), "error"), "code")
         return status in _HTTP_UNKNOWN or status < 300 or reason == "idempotency_key_in_use"
-    if _item(_attribute(response, "data"), "error") in ("internal_error", "fatal_error"):  # Of Slack.
+    # These are Slack's errors.
+    if _item(_attribute(response, "data"), "error") in ("internal_error", "fatal_error"):
         return True
     return status in _HTTP_UNKNOWN or (status < 300 and _is(error, _BAD_ANSWER))
 
@@ -261,7 +269,7 @@ def _http_status(error: BaseException) -> int | None:
 
 
 def _grpc_code(error: BaseException) -> str | None:
-    """The name of a status code: grpcio has a method `code`, grpclib an attribute `status`, and Connect an attribute `code`."""
+    """Return the name of the error's gRPC status code, or None. This supports grpcio, grpclib and Connect."""
     code = _attribute(error, "status") or _attribute(error, "code")
     if callable(code) and any(kind.__name__ == "RpcError" for kind in type(error).__mro__):
         code = code()

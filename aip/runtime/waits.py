@@ -1,4 +1,4 @@
-"""Everything that a piece of work waits for, as the one error that ends its turn.
+"""Represents everything that a piece of work waits for as the single error that ends its turn.
 
 Branches of one turn may wait for different things: approvals, answers, the outcome of an effect, budget, a time. `combined` makes
 one error of them. It has the class and the details of the first one in `WAITS`, and all of them as `details["waits"]`.
@@ -29,28 +29,30 @@ from ..errors import (
 )
 
 WAITS = (ApprovalNeeded, InputNeeded, EffectInDoubt, BudgetExceeded, Sleeping)
-DOUBT = "e-"  # Begins the id of an effect in doubt.
-RESTORED = "restored"  # The name of the wait of work that is held after a restore.
-DIVERGED = "steps.diverged"  # Work that has failed so waits for other code: a person's retry continues it.
+DOUBT = "e-"  # The id prefix of an effect in doubt.
+RESTORED = "restored"  # The wait id of work that is on hold after a restore.
+# The error code of work that needs a code change. A manual retry then continues it.
+DIVERGED = "steps.diverged"
 CANCEL = "aip.cancel"  # The label of an attempt that cancels its work, so that the `finally` blocks run.
-LOGIN_FIELD = "x-aip-login"  # In the schema of a question: the id of the login that answers it.
+LOGIN_FIELD = "x-aip-login"  # The key in a question's schema that holds the id of the login that answers it.
 
 
 class RuleTotal(NamedTuple):
-    """The sum of a rule with a call's `amount`, both in millionths (`guard/totals.py`)."""
+    """A rule's running total including one call's `amount`. Both are in millionths (`guard/totals.py`)."""
 
     rule: str
     key: str
     period: Literal["", "per_day", "per_month"]
     amount: int
     total: int
-    is_binding: bool = False  # An approval that names no total holds only up to this one.
+    is_binding: bool = False  # Whether an approval that names no total is limited to this one.
 
 
 class Asked(msgspec.Struct, frozen=True, kw_only=True):
-    """One wait of a task or a message (`guard/waiting.py`). `scope`: an approval covers this piece of work, or the whole run.
+    """A request that a task or message waits on: an approval, a question, an event or an effect in doubt (`guard/waiting.py`).
 
-    With a `schema` an agent asks for an answer (`guard/question.py`), and `digest` is its question's id.
+    `scope` sets whether an approval covers this piece of work or the whole run. With a `schema` this is an agent's question
+    (`guard/question.py`), and `digest` is the question's id.
     """
 
     run: str
@@ -60,26 +62,26 @@ class Asked(msgspec.Struct, frozen=True, kw_only=True):
     expires_s: float | None = None
     scope: Literal["once", "run"] = "once"
     schema: dict[str, Any] | None = None
-    # With `capability` and `pieces`: the call, where a capability demands the approval itself.
+    # `agent`, `capability` and `pieces` describe the call, if the approval is required in the receiver's turn.
     agent: str = ""
     capability: str = ""
-    pieces: tuple[str, ...] = ()  # The arguments as JSON, in pieces that an error does not cut.
+    pieces: tuple[str, ...] = ()  # The arguments as JSON, split so that an error does not truncate them.
     goes_on: bool = False
-    rule: str = ""  # The rule that demands it.
-    is_unlabelled: bool = False  # Its work is known to have seen no labelled data.
+    rule: str = ""  # The rule that requires the approval.
+    is_unlabelled: bool = False  # Whether the work is known to have seen no labelled data.
     excluded: str = ""  # The requester, if they may not decide.
-    # Where the arguments can be corrected: `call_digest`, the idempotency key, the recipient, and the JSON Schema.
+    # Set if the arguments can be corrected: the call's digest, idempotency key, recipient and JSON Schema.
     call: str = ""
     key: str = ""
     address: str = ""
     takes: Any = None
     corrected: tuple[str, ...] = ()  # The arguments that another approver has changed.
     description: str = ""  # The docstring of the capability or tool.
-    condition: str = ""  # The `when` of its own approval.
-    event: str = ""  # The name of an outside event, which ends this wait in place of a person.
-    totals: tuple[RuleTotal, ...] = ()  # Of the rules that can ask about this call.
+    condition: str = ""  # The `when` condition of the capability's own approval.
+    event: str = ""  # The name of the external event that ends this wait instead of a person.
+    totals: tuple[RuleTotal, ...] = ()  # The totals of the rules that can require approval for this call.
     ruled_call: str = (
-        ""  # Its `call_digest`, if a rule asks: a denial holds also when that rule no longer does.
+        ""  # The `call_digest`, if a rule requires the approval, so that a denial outlasts the rule.
     )
 
     @property
@@ -96,12 +98,12 @@ class Asked(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_doubt(self) -> bool:
-        """Whether it asks for the outcome of an effect, whose id is `digest`."""
+        """Whether this waits for the outcome of an effect in doubt. `digest` is then the effect's id."""
         return self.digest.startswith(DOUBT)
 
     @property
     def arguments(self) -> Any:
-        """The exact arguments of the call; None if only the question has them."""
+        """The exact arguments of the call, or None if they appear only in the question's text."""
         return json.loads("".join(self.pieces)) if self.pieces else None
 
 
@@ -117,12 +119,12 @@ def approval_in(error: AIPError | ErrorRecord | None, run: str | None = None) ->
     try:
         asked = msgspec.convert(error.details.get("approval"), Asked)
     except msgspec.ValidationError:
-        return None  # An agent has raised the error, and not a guard.
+        return None  # Agent code raised this error, not a guard.
     return asked if run in (None, asked.run) else None
 
 
 def cancelled(agent: str) -> Cancelled:
-    """The end of work that was sent with the label `CANCEL`."""
+    """Build the error that ends work whose attempt has the label `CANCEL`."""
     return Cancelled(
         f"the work of {agent} was cancelled",
         hint="once its clean-up has acted, only a retry with --fresh does it again",
@@ -130,59 +132,59 @@ def cancelled(agent: str) -> Cancelled:
 
 
 def stop_of(error: AIPError | None) -> Literal["", "waiting", "cut"]:
-    """Whether the error that has stopped a turn is a wait."""
+    """Classify the error that stopped a turn: "waiting" for a wait, "cut" for any other error, "" for none."""
     return "" if error is None else "waiting" if isinstance(error, WAITS) else "cut"
 
 
 def combined(errors: Sequence[AIPError]) -> AIPError:
-    """One error for all of these, which may be combined ones. Questions become one error, and sleeps the earliest one."""
+    """Combine several waits into one error. Questions are merged, and of several sleeps only the earliest is kept."""
     if len(errors) == 1:
         return errors[0]
-    found: dict[Any, AIPError] = {}
-    for error in sorted((one for given in errors for one in each(given)), key=_rank):
-        first = found.setdefault(_identity(error), error)
+    distinct: dict[Any, AIPError] = {}
+    for error in sorted((wait for given in errors for wait in each(given)), key=_rank):
+        first = distinct.setdefault(_identity(error), error)
         if first is not error and isinstance(error, InputNeeded):
-            found[_identity(error)] = _with_questions(first, error)
-    first, *others = found.values()
+            distinct[_identity(error)] = _with_questions(first, error)
+    first, *others = distinct.values()
     if not others:
         return first
-    whole = from_record(to_record(first))
-    whole.details["waits"] = [msgspec.structs.asdict(to_record(one)) for one in found.values()]
-    return whole
+    result = from_record(to_record(first))
+    result.details["waits"] = [msgspec.structs.asdict(to_record(wait)) for wait in distinct.values()]
+    return result
 
 
 def each(error: AIPError) -> list[AIPError]:
-    """The errors that were `combined` into this one; of any other error, itself."""
-    told = error.details.get("waits")
-    if not told or not isinstance(error, WAITS):
+    """Return the errors that were `combined` into this one, or `[error]` if it is not a combination."""
+    waits = error.details.get("waits")
+    if not waits or not isinstance(error, WAITS):
         return [error]
     try:
-        rows = [[one[name] for name in ErrorRecord.__struct_fields__] for one in told]
-        return [from_record(one) for one in msgspec.convert(rows, list[ErrorRecord])]
+        rows = [[wait[name] for name in ErrorRecord.__struct_fields__] for wait in waits]
+        return [from_record(record) for record in msgspec.convert(rows, list[ErrorRecord])]
     except (KeyError, TypeError, msgspec.ValidationError):
-        return [error]  # The detail is an agent's own.
+        return [error]  # Agent code set this detail itself.
 
 
 def records(error: ErrorRecord) -> list[ErrorRecord]:
-    """`each`, of records."""
-    return [to_record(one) for one in each(from_record(error))] if "waits" in error.details else [error]
+    """Like `each`, but for an `ErrorRecord`."""
+    return [to_record(wait) for wait in each(from_record(error))] if "waits" in error.details else [error]
 
 
 def doubt_in(error: AIPError | ErrorRecord) -> str:
-    """The id under which a person resolves the effect of an `EffectInDoubt`; "" for any other error."""
+    """Return the id with which a person resolves an `EffectInDoubt`, or "" for any other error."""
     id = error.details.get("doubt")
     return id if error.code == EffectInDoubt.code and isinstance(id, str) and id.startswith(DOUBT) else ""
 
 
 class Event(NamedTuple):
-    """The wait for an outside event. `id` is the same in each attempt, and differs from that of any other wait."""
+    """A wait for an external event. `id` is unique to the wait, and the same in every attempt."""
 
     name: str
     id: str
 
 
 def event_in(error: AIPError | ErrorRecord) -> Event | None:
-    """The event that ends a `Sleeping` before its time; None for any other error."""
+    """Return the event that a `Sleeping` error waits for, or None if there is none."""
     name, id = error.details.get("event"), error.details.get("wait")
     if (
         error.code != Sleeping.code
@@ -193,7 +195,7 @@ def event_in(error: AIPError | ErrorRecord) -> Event | None:
         return None
     try:
         event_queue(name)
-    except UsageError:  # The error is an agent's own.
+    except UsageError:  # Agent code raised this error itself.
         return None
     return Event(name, id)
 
@@ -203,7 +205,7 @@ def how_to_resolve(doubt: str) -> str:
 
 
 def not_a_decision(doubt: str) -> UsageError:
-    """The refusal to approve or deny an effect in doubt: a script that denies all must not have a payment repeated."""
+    """Build the error for approving or denying an effect in doubt. A script that denies everything must not repeat a payment."""
     return UsageError(
         f"{doubt[:80]} is an effect in doubt, which is neither approved nor denied",
         hint=f"check the outside system, then: {how_to_resolve(doubt[:80])}",
@@ -217,7 +219,7 @@ def _rank(error: AIPError) -> tuple[int, float]:
 
 
 def _identity(error: AIPError) -> Any:
-    """Errors with the same identity are one wait."""
+    """Return a key that is equal for errors that represent the same wait."""
     if isinstance(error, InputNeeded | Sleeping):
         return event_in(error) or error.code
     if asked := approval_in(error):
@@ -229,5 +231,5 @@ def _with_questions(first: AIPError, other: AIPError) -> AIPError:
     both = from_record(to_record(first))
     known = both.details.get("questions") or []
     more = to_record(other).details.get("questions") or []
-    both.details["questions"] = [*known, *(one for one in more if one not in known)]
+    both.details["questions"] = [*known, *(question for question in more if question not in known)]
     return both

@@ -1,17 +1,17 @@
-"""Open calls of a cell, with their callers and deadlines.
+"""Tracks a cell's open calls, with their callers and deadlines.
 
-A call is *open* from the guard's yes until its one outcome: the reply, an error made here, or the end of this cell. `OpenCalls`
-is the only place where outcomes are given, which is how "exactly one" holds (docs/reference/semantics.md, D1): an outcome for a
-call that is not open is dropped. These end a call without its receiver:
+A call is *open* from the moment the guard allows it until its single outcome: the reply, a local error, or this cell's
+shutdown. Only `OpenCalls` delivers outcomes, and it drops any outcome for a call that is not open. That guarantees exactly one
+outcome (docs/reference/semantics.md, D1). These events end a call without a reply:
 
-    deadline     one timer for all calls, which stands at the earliest deadline
+    deadline     one timer for all calls, set to the earliest deadline
     lost cell    the cell that it went to has left the membership (D5)
     kill order   one that covers the caller, the receiver or their run (K3)
     deadlock     a probe along the calls that its receiver waits for came back into its own path (O4)
 
-One chain of calls that closes on itself is found at once, by the cell that receives the closing call (`Host.cycle`). Where
-several chains wait for each other, no cell sees the whole circle. Source of the probes: Chandy, Misra, Haas, "Distributed
-Deadlock Detection" (ACM TOCS 1983).
+A single call chain that loops back on itself is detected at once, by the cell that receives the closing call (`Host.cycle`).
+When several chains wait for each other, no cell sees the whole cycle, so probes are needed. Source: Chandy, Misra, Haas,
+"Distributed Deadlock Detection" (ACM TOCS 1983).
 """
 
 from __future__ import annotations
@@ -30,23 +30,23 @@ from ..envelope import Cancel, Envelope, Item, Part, Probe, Reply
 from ..guard.checks import Fence
 from ..ports import Clock, Locator
 
-RECEIPTS = "aip.receipts"  # A label of a stream, by which its reader can journal an intent before the act.
+RECEIPTS = "aip.receipts"  # A stream label that lets the reader journal an intent before the writer acts.
 Listener = Callable[[float | None, str], None]
 
 NEVER = float("inf")
-# To look at a call takes some 50 ns. A pause of a microsecond for each of them keeps that below a tenth of the loop's time,
-# however many deadlines follow each other; ten thousand open calls end 10 ms late at worst.
+# Checking one call's deadline takes about 50 ns. Pausing 1 µs per open call between scans keeps that below a tenth of the
+# loop's time, however close the deadlines are. With 10,000 open calls, a timeout fires at most 10 ms late.
 PAUSE_PER_CALL_S = 1e-6
-PROBE_AFTER_S = 1.0  # A call that has waited for so long may wait in a circle.
+PROBE_AFTER_S = 1.0  # A call that has waited this long is probed for a deadlock.
 LATE_HINT = "allow more time (--timeout, timeout_s): an agent that is not in memory has to start first"
-BUCKETS = 64  # The last one begins at 2^62 µs: no clock counts so far.
+BUCKETS = 64  # The last histogram bucket begins at 2^62 µs, beyond any real duration.
 
 
 class Durations:
     """A histogram of durations by powers of two: `counts[n]` have taken less than 2^n µs and not less than 2^(n-1) µs.
 
-    To add one costs a fifth of a microsecond. A quantile is right within a factor of two; sum and number are exact. Where a clock
-    was set back meanwhile, the duration counts by its size.
+    Adding a duration costs 0.2 µs. Quantiles are accurate within a factor of two; the sum and count are exact. A negative
+    duration, caused by a clock change, is bucketed by its absolute value.
     """
 
     __slots__ = ("counts", "sum_s")
@@ -62,24 +62,24 @@ class Durations:
 
 @dataclass(slots=True, eq=False, repr=False)
 class Call:
-    """One open call. `future` gets the reply's payload; `parts` are those of a stream that were not read yet."""
+    """One open call. `future` receives the reply's payload, and `parts` buffers the unread parts of a stream."""
 
     envelope: Envelope
     future: asyncio.Future[bytes | None]
     started_at: float
     is_indexed: bool = False
-    cell: str = ""  # The cell that it was sent to; "" while it waits to be sent.
-    is_returned: bool = False  # That cell is ending, and has said that the call has not begun.
-    has_waited: bool = False  # For a vendor.
+    cell: str = ""  # The cell that the call was sent to; "" while it is unsent.
+    is_returned: bool = False  # Whether that cell is shutting down and has returned the call unstarted.
+    has_waited: bool = False  # Whether the call has waited for a model vendor.
     listener: Listener | None = None
-    log: Callable[[int, str], None] | None = None  # Reads the receiver's log lines.
+    log: Callable[[int, str], None] | None = None  # Receives the callee's log lines.
     parts: deque[bytes] | None = None
     arrived: int = 0
     read: int = 0
     wake: asyncio.Event | None = None
 
     def add_part(self, part: Part) -> None:
-        """Parts come in order and once; any other is a duplicate and is dropped."""
+        """Buffer the next part of a stream. A part with any other number is a duplicate, and is dropped."""
         if self.parts is not None and part.number == self.arrived:
             self.parts.append(part.payload)
             self.arrived += 1
@@ -88,13 +88,13 @@ class Call:
 
 
 def receipt_check(labels: Mapping[str, str]) -> Callable[[bytes], bool]:
-    """Whether the writer of a stream waits until its reader has handled a part: a map whose first key is `labels[RECEIPTS]`."""
+    """Return a test for stream parts that the writer must see acknowledged: maps whose first key is `labels[RECEIPTS]`."""
     keys = (codec.encode(labels[RECEIPTS]),) if RECEIPTS in labels else ()
     return lambda part: part.startswith(keys, 1)
 
 
 class OpenCalls:
-    """The open calls of one cell. `send` takes a destination cell and an item for it."""
+    """Tracks the calls that one cell is waiting on. `send(cell, item)` sends an item to another cell."""
 
     def __init__(
         self, cell: str, locator: Locator, clock: Clock, depth_max: int, send: Callable[[str, Item], None]
@@ -105,10 +105,11 @@ class OpenCalls:
         self._depth_max = depth_max
         self._send = send
         self._calls: dict[str, Call] = {}
-        self._probes: list[tuple[float, str, str]] = []  # A heap: when, the call, and its sender.
-        self._by_sender: dict[str, dict[str, None]] = {}  # Calls by sender, also some that have ended.
+        # A heap of (time of the next probe, call id, sender).
+        self._probes: list[tuple[float, str, str]] = []
+        self._by_sender: dict[str, dict[str, None]] = {}  # Call ids by sender, including some ended calls.
         self._timer: asyncio.TimerHandle | None = None
-        self.next_deadline = NEVER  # When the timer goes off.
+        self.next_deadline = NEVER  # The time at which the timer fires.
         owned(self, OpenCalls._stop_timer)
 
     def __len__(self) -> int:
@@ -127,11 +128,11 @@ class OpenCalls:
         return call
 
     def close(self, call_id: str) -> None:
-        """Forget a call whose caller has left or has its outcome."""
+        """Forget a call that has its outcome, or whose caller has stopped waiting."""
         self._calls.pop(call_id, None)
 
     def placed(self, call_id: str, cell: str) -> None:
-        """Remember the cell that a call was sent to; "" where it came back and waits here."""
+        """Record the cell that a call was sent to. "" means that the call came back and is waiting in this cell."""
         call = self._calls.get(call_id)
         if call is not None:
             call.cell = cell
@@ -161,32 +162,32 @@ class OpenCalls:
             else:
                 self.fail(reply.id, error)
         elif call.parts is not None and call.arrived < codec.decode(reply.payload or b"\x00"):
-            # Parts and the end take one way in order: a part that is missing now will never come.
+            # Parts and the final reply travel in order on one path, so a part that is missing here will never arrive.
             lost = AgentLost(f"parts of the stream from {call.envelope.recipient} were lost")
             self.fail(reply.id, lost)
         else:
             self.answer(reply.id, reply.payload)
 
     def cancel(self, call: Call, reason: str) -> None:
-        """Tell the receiver's cell that nobody waits for this call any more."""
+        """Notify the receiver's cell that the caller is no longer waiting for this call."""
         if call.cell:
             self._send(call.cell, Cancel(call.envelope.id, call.envelope.recipient, reason))
 
     def take_returned(self, cell: str) -> list[Envelope]:
-        """The calls that a cell has given back before it ended. They stay open, to be sent again."""
+        """Return the calls that a cell handed back unstarted before it exited. They stay open, to be sent again."""
         returned = [call for call in self._calls.values() if call.is_returned and call.cell == cell]
         for call in returned:
             call.is_returned = False
         return [call.envelope for call in returned]
 
     def fail_calls_to(self, cell: str, but: Container[str] = ()) -> None:
-        """End the calls that were sent to a cell that is gone. Those that still wait here go to the new owner."""
+        """Fail the calls that were sent to a lost cell. Calls that have not been sent yet go to the agent's new cell."""
         for call in self:
             if call.cell == cell and call.envelope.id not in but:
                 self.fail(call.envelope.id, agent_lost(call.envelope.recipient, cell))
 
     def enforce(self, fence: Fence, now: float) -> None:
-        """End the calls that a kill order covers, whatever their receivers do (K3)."""
+        """Fail the calls that a kill order covers, without waiting for their receivers (K3)."""
         for call in self:
             refusal = fence.peek(call.envelope, now)
             if refusal is not None:
@@ -206,7 +207,7 @@ class OpenCalls:
         self.next_deadline = NEVER
 
     def _set_timer(self, deadline: float) -> None:
-        """A call that ends in time leaves the timer where it is, so that it costs a comparison and no timer of its own."""
+        """Move the shared timer to `deadline`. Calls that finish in time never touch it, so each costs only a comparison."""
         if self._timer is not None:
             self._timer.cancel()
         self.next_deadline = deadline
@@ -236,17 +237,17 @@ class OpenCalls:
     # Deadlocks ------------------------------------------------------------------------------------------------------
 
     def probe(self, now: float) -> None:
-        """Send a probe for each call that has waited long and was made in a turn.
+        """Send a deadlock probe for each call by an agent that has been waiting for a long time.
 
-        A circle is found by the first probe of its youngest call. Later ones, in case that is lost, come ever more rarely.
+        The first probe of a cycle's newest call detects the deadlock. Probes repeat at growing intervals in case one is lost.
         """
         self._index_new()
         while self._probes and self._probes[0][0] <= now:
             _, id, sender = heappop(self._probes)
             if (waiting := self._calls.get(id)) is None:
-                made = self._by_sender.get(sender, {})
-                made.pop(id, None)
-                if not made:
+                sent = self._by_sender.get(sender, {})
+                sent.pop(id, None)
+                if not sent:
                     self._by_sender.pop(sender, None)
                 continue
             recipient = waiting.envelope.recipient
@@ -254,7 +255,7 @@ class OpenCalls:
             self._send_probe(waiting, Probe(id, self._cell, (sender, recipient), recipient))
 
     def follow(self, probe: Probe) -> None:
-        """Pass a probe on along the calls that `probe.recipient` waits for. A call back into the path closes the circle."""
+        """Forward a probe along the calls that `probe.recipient` waits for. A call back into the probe's path is a deadlock."""
         for call in self._made_by(probe.recipient):
             target = call.envelope.recipient
             if target in probe.path:
@@ -264,7 +265,7 @@ class OpenCalls:
                 self._send_probe(call, Probe(probe.call_id, probe.origin, (*probe.path, target), target))
 
     def _index_new(self) -> None:
-        """Note the calls that have opened since the last time. Most end before that."""
+        """Index the calls opened since the last time. This is done lazily, because most calls end before they need a probe."""
         new = [*takewhile(lambda call: not call.is_indexed, reversed(self._calls.values()))]
         for call in reversed(new):
             call.is_indexed, envelope = True, call.envelope
@@ -274,10 +275,10 @@ class OpenCalls:
 
     def _made_by(self, sender: str) -> list[Call]:
         self._index_new()
-        return [self._calls[one] for one in self._by_sender.get(sender, ()) if one in self._calls]
+        return [self._calls[id] for id in self._by_sender.get(sender, ()) if id in self._calls]
 
     def _send_probe(self, call: Call, probe: Probe) -> None:
-        """Send a message about a call to the cell that has it, or will get it once there is room."""
+        """Send a probe to the cell that has the call, or that will get it once its mailbox has room."""
         cell = call.cell or self._locator.locate(call.envelope.recipient)
         if cell is not None:
             self._send(cell, probe)
@@ -288,7 +289,7 @@ def agent_lost(recipient: str, cell: str) -> AgentLost:
 
 
 def not_begun(envelope: Envelope, cell: str) -> AgentLost:
-    """The error by which an ending cell gives a call back. It names the call, since agents pass the errors of others on."""
+    """Build the error with which an exiting cell returns an unstarted call. It has the call's id, as agents re-raise errors."""
     message = f"the process of {envelope.recipient} ({cell}) ended before the call began"
     return AgentLost(message, cell=cell, returned=envelope.id)
 

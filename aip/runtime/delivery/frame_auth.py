@@ -34,8 +34,9 @@ from ..ports import Locator
 from .peer_identity import VISITOR, PeerIdentity
 
 CLIENT, RUN = "client", "run"
-BROKER = f"{CLIENT}-broker-"  # Begins the name of the broker's client.
-SENDERS_MAX = 10_000  # Agents of one source that are remembered; it has about 500, and may invent more.
+BROKER = f"{CLIENT}-broker-"  # The name prefix of the broker's client.
+# The most senders cached per source. A cell has about 500 agents, but could invent more names.
+SENDERS_MAX = 10_000
 NONE: frozenset[str] = frozenset()
 
 
@@ -49,11 +50,11 @@ class FrameAuth:
     def __init__(self, locator: Locator) -> None:
         self._locator = locator
         self._epoch = -1
-        # Source -> agents in whose name it may send, under this membership.
+        # For each source, the agents that it may send as. Valid for the current membership only.
         self._senders: dict[str, set[str]] = {}
 
     def frame(self, peer: PeerIdentity, frame: Frame) -> str:
-        """Why this frame is refused whole: it is not the peer's, or the peer was replaced; "" where its items may be checked."""
+        """Return why the whole frame is refused (it is not from the peer, or the peer was replaced), or "" if it is accepted."""
         source = frame.source
         if source == peer.name and frame.generation == peer.generation:
             living = self._locator.generation(source)
@@ -66,28 +67,28 @@ class FrameAuth:
         return "" if is_client else f"a client sends as {source}"
 
     def forbidden_items(self, frame: Frame) -> dict[int, str]:
-        """The items of this frame that its source may not send, by their index, and why."""
+        """Return, by item index, the reason for refusing each item that the frame's source may not send."""
         if self._epoch != self._locator.epoch:
             self._epoch = self._locator.epoch
             self._senders.clear()
         source, life = frame.source, f"{frame.source}.{frame.generation}."
-        own = self._senders.get(source, NONE)
+        senders = self._senders.get(source, NONE)
         forbidden = {}
         for index, item in enumerate(frame.items):
             if (
                 type(item) is Envelope
-                and item.sender in own
+                and item.sender in senders
                 and item.origin == source
                 and not item.budget
                 and item.id.startswith(life)
             ):
-                continue  # The common case, at a quarter of the price.
+                continue  # Fast path for the common case, four times cheaper.
             if why := self._item(frame, item):
                 forbidden[index] = why
         return forbidden
 
     def _item(self, frame: Frame, item: Item) -> str:
-        """Why the source of this frame may not send this; "" where it may."""
+        """Return why the frame's source may not send this item, or "" if it may."""
         source, hosts = frame.source, self._locator.hosts
         match item:
             case Envelope():
@@ -103,7 +104,7 @@ class FrameAuth:
             case Probe():
                 allowed = len(item.path) > 1 and hosts(source, item.path[-2])
             case _:
-                allowed = True  # About a call of this cell, which checks it with `answers`, or with a ticket.
+                allowed = True  # Other items are checked later, with `answers` or by their ticket.
         return (
             ""
             if allowed
@@ -120,7 +121,7 @@ class FrameAuth:
             if self._locator.hosts(source, envelope.recipient):
                 return ""
             if envelope.kind == Kind.TELL and self._locator.precedes(source, envelope.recipient):
-                return ""  # The newer version takes over its state, and its mail too.
+                return ""  # The newer version takes over the agent's state and its queued messages.
             return f"{source} passes on a message of {envelope.origin or 'no cell'}, and does not host {envelope.recipient}"
         if not envelope.id.startswith(f"{source}.{frame.generation}."):
             return f"{source}#{frame.generation} sent a message of another generation"
@@ -144,7 +145,7 @@ class FrameAuth:
         return ""
 
     def _remember(self, source: str, sender: str) -> None:
-        own = self._senders.setdefault(source, set())
-        if len(own) >= SENDERS_MAX:
-            own.clear()
-        own.add(sender)
+        senders = self._senders.setdefault(source, set())
+        if len(senders) >= SENDERS_MAX:
+            senders.clear()
+        senders.add(sender)

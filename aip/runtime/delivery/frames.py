@@ -1,4 +1,4 @@
-"""Frames between cells: many messages to one destination in one delivery.
+"""Sends and receives frames: batches of messages that go from one cell to another in a single delivery.
 
 `FrameSender` has an outbox for each destination. At most one frame per destination is in flight; what gathers meanwhile leaves
 together in the next. So a frame has one message when idle, and thousands under load. An item that no caller waits for, such as
@@ -46,33 +46,36 @@ from .frame_auth import FrameAuth, SenderNotAllowed
 from .peer_identity import PeerIdentity
 from .placement import EpochWaiter
 
-UNREACHABLE_PAUSE_S = 0.05  # Between attempts at a cell that does not accept connections.
-# At one that is no member: a client or a run that is alive answers within a second.
+UNREACHABLE_PAUSE_S = 0.05  # The delay between attempts to reach a cell that refuses connections.
+# The most attempts to reach a process that is not a cluster member. A live client or run answers within a second.
 NON_MEMBER_TRIES_MAX = 20
-CATCH_UP_S = 2.0  # A cell learns of a membership by a push, at the latest with its next heartbeat.
-FLUSH_S = 1.0  # How long a cell that leaves waits for its last items to go out.
-ACK_HOLD_S = 0.001  # How long an ack waits for the replies to its own frame: a quick agent answers within one delivery.
+CATCH_UP_S = 2.0  # How long to wait for a newer membership. It arrives by push, or with the next heartbeat.
+FLUSH_S = 1.0  # How long an exiting cell waits for its last items to be sent.
+# How long an ack waits for replies to its frame, so that fast calls need only one round trip.
+ACK_HOLD_S = 0.001
 DEFERRED_S = 0.1
-SOURCES_MAX = 20_000  # Whose last frames are remembered: twice the cells of a platform. Each run is one.
+# The most sources whose last frame number is kept: twice a platform's cells. Each run counts too.
+SOURCES_MAX = 20_000
 NOTHING: Mapping[int, str] = {}
 
 
 class Outbox:
-    """Items that wait for one destination."""
+    """The queue of items that are waiting to be sent to one cell."""
 
     __slots__ = ("busy", "in_flight", "is_given_up", "is_orphaned", "queue", "timer", "tries")
 
     def __init__(self) -> None:
         self.queue: deque[Item] = deque()
         self.busy = False
-        self.in_flight: Sequence[Item] = ()  # The items of the frame whose fate is not known yet.
-        self.is_orphaned = False  # Its destination has left the membership meanwhile.
-        self.is_given_up = False  # Its destination is no member, and has accepted no connection.
-        self.timer: asyncio.TimerHandle | None = None  # It starts the frame of deferred items.
-        self.tries = 0  # In a row, without an answer.
+        self.in_flight: Sequence[Item] = ()  # The items of the frame that is not acknowledged yet.
+        self.is_orphaned = False  # Whether the destination left the membership while a frame was in flight.
+        # Whether sending was abandoned: the destination is an unreachable non-member.
+        self.is_given_up = False
+        self.timer: asyncio.TimerHandle | None = None  # The timer that sends deferred items.
+        self.tries = 0  # The number of consecutive unanswered attempts.
 
     def next_items(self, items_max: int, bytes_max: int) -> list[Item]:
-        """Take out the next frame's items: up to a count and a size, at least one."""
+        """Remove and return the next frame's items, within the count and size limits but at least one."""
         items: list[Item] = []
         size_bytes = 0
         while self.queue and len(items) < items_max:
@@ -84,7 +87,7 @@ class Outbox:
         return items
 
     def pull(self, wanted: Callable[[Item], bool]) -> list[Item]:
-        """Take out every item that is wanted, in order, and leave the rest."""
+        """Remove and return, in order, the items for which `wanted` is true."""
         taken = [item for item in self.queue if wanted(item)]
         if taken:
             self.queue = deque(item for item in self.queue if not wanted(item))
@@ -92,7 +95,7 @@ class Outbox:
 
 
 class OpenAck:
-    """An ack that is held back for the replies to the frame it acknowledges."""
+    """An acknowledgement that is delayed briefly, so that it can carry the replies to its frame's calls."""
 
     __slots__ = ("_timer", "done", "items", "waiting")
 
@@ -102,11 +105,11 @@ class OpenAck:
         self.done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def hold(self, clock: Clock) -> None:
-        """Wait for the replies, for `ACK_HOLD_S` and less than twice as long."""
+        """Wait until all replies are ready, or until a timeout between `ACK_HOLD_S` and twice that."""
         loop, began = self.done.get_loop(), clock()
 
         def expire() -> None:
-            # uvloop counts whole milliseconds: a busy loop finds a timer due as soon as the next one has begun.
+            # uvloop counts whole milliseconds, so on a busy loop the timer can fire early. If it has, set it once more.
             if 0 < clock() - began < 0.9 * ACK_HOLD_S:
                 self._timer = loop.call_later(ACK_HOLD_S, self.release)
             else:
@@ -128,7 +131,7 @@ class OpenAck:
         return True
 
     def leave_out(self, call_id: str) -> None:
-        """Have the reply of this call go through the outbox."""
+        """Stop waiting for this call's reply, which then goes through the outbox instead."""
         if call_id in self.waiting:
             self.waiting.discard(call_id)
             if not self.waiting:
@@ -140,7 +143,7 @@ class OpenAck:
 
 
 class Outcomes(Protocol):
-    """Takes the items of a frame back, by what has become of it (`router.py`)."""
+    """Callbacks that receive a frame's items according to the frame's outcome. `router.py` implements them."""
 
     def route(self, envelope: Envelope) -> AIPError | None: ...
     def accepted(self, items: list[Item], full: dict[str, list[Envelope]]) -> None: ...
@@ -161,7 +164,7 @@ class FrameSender:
         router: Outcomes,
         handle: Callable[[str, Item], bool],
     ) -> None:
-        """`handle` receives the items of an ack."""
+        """`handle` is called with each reply that arrives inside an acknowledgement."""
         self._cell = cell
         self._generation = generation
         self._transport = transport
@@ -171,25 +174,24 @@ class FrameSender:
         self._router = router
         self._handle = handle
         self.outboxes: dict[str, Outbox] = {}
-        self.open_acks: dict[str, list[OpenAck]] = {}  # By the cell whose frame they acknowledge.
-        self._pumps: dict[str, asyncio.Task[None]] = {}  # By destination.
+        self.open_acks: dict[str, list[OpenAck]] = {}  # Delayed acks, by the cell that sent the frame.
+        self._pumps: dict[str, asyncio.Task[None]] = {}  # The sending task of each destination.
         self.frames_sent = 0
         self.flush_s = FLUSH_S
-        self.gather_s = 0.0  # After a frame that ends in progress or a part for a run; set by a busy cell on another node.
-        self.text_gather_s = (
-            0.0  # After a frame that ends in a passage's text; set by every cell on another node.
-        )
-        self.is_closing = False  # Frames that are queued from now on may not be sent.
+        # The pause after sending progress or a stream part to a run. Busy cells on other nodes set it.
+        self.gather_s = 0.0
+        self.text_gather_s = 0.0  # The pause after sending streamed text. Cells on other nodes set it.
+        self.is_closing = False  # Whether the cell is exiting, so that newly queued items may never be sent.
 
     def send(self, destination: str, item: Item, is_deferred: bool = False) -> None:
-        """Queue one item for another cell. It leaves at once, or with `is_deferred` within `DEFERRED_S`."""
+        """Queue an item for another cell. It is sent at once or, with `is_deferred`, within `DEFERRED_S`."""
         if isinstance(item, Reply):
             for ack in self.open_acks.get(destination, ()):
                 if ack.add(item):
                     return
         elif isinstance(item, Progress):
             for ack in self.open_acks.get(destination, ()):
-                ack.leave_out(item.id)  # It would overtake this item.
+                ack.leave_out(item.id)  # A reply in the ack would overtake this progress report.
         outbox = self.outboxes.get(destination)
         if outbox is None:
             outbox = self.outboxes[destination] = Outbox()
@@ -210,7 +212,10 @@ class FrameSender:
         self._pumps[destination] = self._tasks.start(self._pump(destination, outbox))
 
     def probe(self, destination: str, item: Item) -> Outbox:
-        """Send an item unless others are under way. The outbox will tell whether the destination is gone."""
+        """Send an item unless a send is already in progress.
+
+        Return the outbox, which will show whether the destination is gone.
+        """
         if destination not in self._pumps:
             self.send(destination, item)
         return self.outboxes[destination]
@@ -256,12 +261,14 @@ class FrameSender:
                 self.outboxes.pop(destination, None)
 
     async def _send_again(self, destination: str, outbox: Outbox, items: list[Item]) -> None:
-        """Handle a frame that did not arrive. Route what moved to its new place; keep the rest for when the cell is reachable."""
+        """Handle a frame that did not arrive: reroute the messages whose agents have moved, and queue the rest for a retry."""
         outbox.queue.extendleft(reversed(items))
         outbox.tries += 1
         await asyncio.sleep(UNREACHABLE_PAUSE_S)
         locate = self._locator.locate
-        for item in outbox.pull(lambda it: isinstance(it, Envelope) and locate(it.recipient) != destination):
+        for item in outbox.pull(
+            lambda queued: isinstance(queued, Envelope) and locate(queued.recipient) != destination
+        ):
             assert isinstance(item, Envelope)
             self._router.route(item)
         if outbox.tries >= NON_MEMBER_TRIES_MAX and self._locator.generation(destination) is None:
@@ -280,7 +287,7 @@ class FrameSender:
             if isinstance(item, Envelope):
                 full.setdefault(item.recipient, []).append(item)
         for item in ack.items:
-            if isinstance(item, Reply):  # Nothing else is ready within the time that an ack is held.
+            if isinstance(item, Reply):  # Only replies are carried in an ack.
                 self._handle(destination, item)
         if full:
             for item in outbox.pull(
@@ -291,7 +298,7 @@ class FrameSender:
         self._router.accepted(items, full)
 
     def orphan(self, destination: str) -> set[str]:
-        """The ids of the messages in flight to a cell that has ended. The fate of their frame decides on them."""
+        """Mark the outbox of a lost cell, and return the ids of its in-flight messages. Their frame's outcome settles them."""
         outbox = self.outboxes.get(destination)
         if outbox is None:
             return set()
@@ -299,7 +306,7 @@ class FrameSender:
         return {item.id for item in outbox.in_flight if isinstance(item, Envelope)}
 
     def take_back(self, destination: str) -> list[Envelope]:
-        """Empty the outbox of a cell that is no longer a member. Returns its messages; the other items have no reader."""
+        """Empty the outbox of a cell that has left the membership. Return its messages, and discard the other items."""
         outbox, unsent = self.outboxes.get(destination), list[Envelope]()
         while outbox is not None and outbox.queue:
             item = outbox.queue.popleft()
@@ -321,7 +328,10 @@ class FrameSender:
 
 
 class FrameReceiver:
-    """Hands each item to `handle`, which returns False for a message without room. `serves`: whether an agent lives here."""
+    """Receives frames and passes each item to `handle`, which returns False if a message's mailbox is full.
+
+    `serves` returns whether an agent is hosted in this cell.
+    """
 
     def __init__(
         self,
@@ -335,7 +345,7 @@ class FrameReceiver:
         handle: Callable[[str, Item], bool],
         person: Callable[[Envelope], str] = lambda envelope: "",
     ) -> None:
-        """`person`: the one that a message's credential proves, for the audit log."""
+        """`person` returns the person whom a message's credential identifies, for the audit log."""
         self._person = person
         self._cell = cell
         self._locator = locator
@@ -346,11 +356,11 @@ class FrameReceiver:
         self._serves = serves
         self._handle = handle
         self.auth = FrameAuth(locator)
-        # Source cell -> generation and number of its last frame. The longest silent one comes first.
+        # The generation and number of each source's last frame, least recently active source first.
         self._last: OrderedDict[str, tuple[int, int]] = OrderedDict()
 
     async def receive(self, frame: Frame, peer: PeerIdentity | None) -> Ack:
-        """Handle every item in order. `peer` is the process that sent the frame, where it has proven its identity."""
+        """Handle a frame's items in order, and return its ack. `peer` is the authenticated sender, if there is one."""
         if peer is not None and (why := self.auth.frame(peer, frame)):
             self.note_refusal(peer, why)
             return Ack(accepted=False)
@@ -363,7 +373,7 @@ class FrameReceiver:
         if frame.epoch > self._locator.epoch and not all(
             self._serves(item.recipient) for item in frame.items if isinstance(item, Envelope)
         ):
-            # The sender knows a newer membership. By the old one these messages would go back there, and come again.
+            # The sender has a newer membership. Wait for it, or these messages would bounce between the two cells.
             await self._epochs.reached(frame.epoch, CATCH_UP_S)
         forbidden = NOTHING if peer is None else self.auth.forbidden_items(frame)
         if forbidden and peer is not None:
@@ -379,7 +389,7 @@ class FrameReceiver:
             index
             for index, item in enumerate(frame.items)
             if not (forbidden and index in forbidden)
-            # A cell that leaves could not pass a message on. It stays with its sender, like one that finds no room.
+            # An exiting cell could not forward a message, so it rejects it as if the mailbox were full. The sender keeps it.
             and ((is_closing and isinstance(item, Envelope)) or not self._handle(frame.source, item))
         ]
         return Ack(full=full) if open_ack is None else await self._complete(open_ack, frame, full)
@@ -399,7 +409,9 @@ class FrameReceiver:
         return Ack(full=full, items=ack.items)
 
     async def _refuse_items(self, frame: Frame, peer: PeerIdentity) -> Mapping[int, str]:
-        """Refuse the items that the next membership does not allow either: the frame's source may be new in it."""
+        """Wait for the next membership, in which the source may be a new member, then refuse the items that are still
+        forbidden.
+        """
         await self._epochs.reached(max(frame.epoch, self._locator.epoch + 1), CATCH_UP_S)
         forbidden = self.auth.forbidden_items(frame)
         for index, why in forbidden.items():

@@ -1,4 +1,4 @@
-"""Text of a chat's turn that goes from the agent's cell straight to its readers, past the service's process and the broker.
+"""Streams a chat turn's text from the agent's cell directly to its readers, bypassing the service's process and the broker.
 
 A *passage* is a run of text between two other parts of a stream. However many pieces it has, the stream carries two parts:
 
@@ -7,8 +7,9 @@ A *passage* is a run of text between two other parts of a stream. However many p
     agent's cell ── `Text` for each further piece ─────────────────────────────────► reader
     agent's cell ── all further pieces as one part ─────────► service ──► broker
 
-The ticket is random, and the broker shows it only to the conversation's person. `Text` may be lost: the broker's log is the
-record, and a reader gets from there whatever it lacks. If the stream breaks off, the broker asks the cell for the passage.
+The ticket is random, and the broker reveals it only to the conversation's owner. `Text` items may be lost: the broker's log is
+authoritative, and a reader fetches missing text from there. If the stream breaks, the broker requests the passage from the
+cell.
 """
 
 from __future__ import annotations
@@ -24,28 +25,29 @@ from ...storage.settings import Limits
 from .. import codec
 from ..envelope import Envelope, Follow, Item, Kind, Text
 
-# A label of a stream: the characters that earlier attempts have said. Also the key of a ticket in a part.
+# The stream label that holds how many characters earlier attempts produced. It is also the key of the ticket in a part.
 LIVE = "aip.live"
-PASSAGE_CHARS_MAX = 65_536  # Bounds what waits for a reader that stands still.
+PASSAGE_CHARS_MAX = 65_536  # Limits how much text can queue up for a stalled reader.
 REPEATED_CHARS_MIN = 16
-# The keys of the parts that sum a turn up. No reader acts on one before the reply, with which it therefore travels.
+# The keys of the parts that summarise a turn. Readers need them only with the reply, so they are sent together with it.
 SUMMARY_KEYS = ("spent", "state", "answer")
-KEPT_S = 60.0  # After its end, since its last part may still be under way when the turn is stopped.
+# How long an ended passage is kept, since its last part may still be in transit when the turn stops.
+KEPT_S = 60.0
 
 
 class Passage:
-    """The pieces of a passage behind its first, and the cells that follow it."""
+    """A run of streamed text: the pieces after the first, and the cells that subscribe to them."""
 
     def __init__(self, chars_max: int) -> None:
         self.ticket = secrets.token_hex(16)
         self.room_chars = chars_max
         self.pieces: list[str] = []
         self.chars = 0
-        self.readers: set[str] | None = set()  # None once the broker has taken its last text.
+        self.readers: set[str] | None = set()  # None after the broker's final read.
 
 
 class Follower:
-    """The text of a passage as it reaches one reader."""
+    """Buffers the text of a passage for one reader."""
 
     def __init__(self) -> None:
         self.wake = asyncio.Event()
@@ -53,7 +55,7 @@ class Follower:
         self._chars = 0
 
     def add(self, said: Text) -> None:
-        """Text that is known, or lies behind a gap, is dropped."""
+        """Append new text. Drop text that was already received, or that follows a gap."""
         if said.offset <= self._chars and (new := said.text[self._chars - said.offset :]):
             self._pieces.append(new)
             self._chars += len(new)
@@ -65,7 +67,7 @@ class Follower:
 
 
 class LiveText:
-    """The passages that a cell's agents write, and those that its readers follow."""
+    """Tracks the passages of streamed text that a cell's agents are writing, and those that its readers subscribe to."""
 
     def __init__(self, cell: str, send: Callable[[str, Item], None]) -> None:
         self.cell = cell
@@ -88,7 +90,7 @@ class LiveText:
 
     def end(self, passage: Passage) -> str:
         passage.pieces = ["".join(passage.pieces)]
-        # The context of a turn would keep its agent in memory.
+        # Use an empty context: the turn's context would keep its agent in memory.
         asyncio.get_running_loop().call_later(KEPT_S, self._passages.pop, passage.ticket, context=Context())
         return passage.pieces[0]
 
@@ -99,7 +101,7 @@ class LiveText:
                 self._send(reader, Text(ticket, 0, "".join(passage.pieces)))
 
     def read(self, ticket: str, is_last: bool) -> str:
-        """The text so far. After the last read no reader gets more, so none is ahead of the broker's log."""
+        """Return the passage's text so far. `is_last` stops all readers, so that none gets ahead of the broker's log."""
         if (passage := self._passages.get(ticket)) is None:
             return ""
         if is_last:
@@ -130,10 +132,10 @@ def is_summary(part: Any) -> bool:
 
 
 class PassageWriter:
-    """Turns the text of one stream into passages.
+    """Groups the text of one stream into passages that readers can follow live.
 
-    Readers can follow only text that is new. So while an attempt may still repeat an earlier one, its passages begin short and
-    double: the broker soon sees a difference.
+    Readers can subscribe only to new text. While an attempt may still be repeating an earlier one, passages therefore start
+    short and double in length, so that the broker detects a difference early.
     """
 
     def __init__(self, live: LiveText, earlier_chars: int, limits: Limits) -> None:
@@ -145,14 +147,17 @@ class PassageWriter:
 
     @classmethod
     def of(cls, live: LiveText, envelope: Envelope, limits: Limits) -> PassageWriter | None:
-        """None unless the stream has the label. An agent's own calls inherit its labels, and get every piece."""
+        """Return a writer if the stream has the `LIVE` label, else None.
+
+        Calls by agents only inherit the label, so they get None.
+        """
         earlier = (
             "" if envelope.chain or envelope.kind != Kind.STREAM else dict(envelope.labels).get(LIVE, "")
         )
         return cls(live, int(earlier), limits) if earlier.isdecimal() else None
 
     def parts(self, part: Any, data: bytes) -> list[bytes]:
-        """The parts to send for one that the agent has yielded. `data` is its encoding."""
+        """Return the parts to send for a part that the agent yielded. `data` is that part, encoded."""
         match part:
             case str(text) | {"delta": str(text)}:
                 self._chars += len(text)
@@ -166,12 +171,12 @@ class PassageWriter:
         rest, room_chars = self.end(), self._chars_max
         if (left := self._earlier_chars - self._chars) >= 0:
             room_chars = min(room_chars, left, max(self._chars, REPEATED_CHARS_MIN))
-        if len(text) > self._chars_max:  # It may leave no room for a ticket.
+        if len(text) > self._chars_max:  # Text this long may leave no room for a ticket.
             return [*rest, data]
         self._passage = self._live.begin(room_chars)
         return [*rest, codec.encode({"delta": text, LIVE: [self._live.cell, self._passage.ticket]})]
 
     def end(self) -> list[bytes]:
-        """End the passage, and return the part with its text behind the first piece, if it has any."""
+        """End the current passage. Return a part with all text after its first piece, or nothing if there is no such text."""
         passage, self._passage = self._passage, None
         return [codec.encode(text)] if passage and (text := self._live.end(passage)) else []

@@ -1,6 +1,6 @@
 """The mailbox of an agent: a bounded queue of messages, and the last sequence received from each sender.
 
-A message without a sequence was sent to an older version of the agent and passed on: it has no place among those of its sender.
+A message without a sequence number was forwarded from an older version of the agent. It is exempt from its sender's ordering.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from enum import IntEnum
 
 from ..envelope import Envelope
 
-PASSED_ON = 0  # The sequence of such a message; those of senders begin with 1.
+PASSED_ON = 0  # The sequence number of a forwarded message. Normal sequences begin at 1.
 
 
 class Delivery(IntEnum):
@@ -18,7 +18,8 @@ class Delivery(IntEnum):
 
     QUEUED = 0
     FULL = 1  # There is no room: the message waits in its sender's cell and is sent again (semantics O3).
-    LATE = 2  # This message or a later one of its sender was received before: it must not start any more (D4, O1).
+    # This message or a later one from its sender was already received, so it must not start (D4, O1).
+    LATE = 2
 
 
 class Mailbox:
@@ -26,7 +27,7 @@ class Mailbox:
 
     def __init__(self, size_max: int, pairs_max: int) -> None:
         self.queue: deque[Envelope] = deque()
-        self.seen: dict[str, int] = {}  # Sender -> its last sequence; oldest sender first.
+        self.seen: dict[str, int] = {}  # The last sequence number of each sender, oldest sender first.
         self._size_max = size_max
         self._pairs_max = pairs_max
 
@@ -44,23 +45,23 @@ class Mailbox:
             return Delivery.QUEUED
         self.seen[sender] = envelope.sequence
         if len(self.seen) > self._pairs_max:
-            # The longest known sender. Without its entry only its very old messages are not recognised.
+            # Evict the oldest sender. The only cost is that its very old duplicates go undetected.
             del self.seen[next(iter(self.seen))]
         return Delivery.QUEUED
 
     def restore(self, mail: tuple[Envelope, ...], seen: dict[str, int]) -> list[Envelope]:
-        """Put the mail of the old owner in front of the queue, and take over the last sequences that it has received.
+        """Put the previous owner's messages at the front of the queue, and merge in the last sequence numbers that it saw.
 
-        Returns the messages that are late by them: they leave the queue, and their senders get an error.
+        Returns the queued messages that those numbers show to be late. They are removed, and their senders get an error.
         """
         handed_over = {envelope.id for envelope in mail}
-        came = [e for e in self.queue if e.id not in handed_over]
-        self.queue = deque((*mail, *(e for e in came if not is_late(e, seen))))
+        arrived = [e for e in self.queue if e.id not in handed_over]
+        self.queue = deque((*mail, *(e for e in arrived if not is_late(e, seen))))
         self.seen = {**seen, **{s: max(n, seen.get(s, -1)) for s, n in self.seen.items()}}
-        return [e for e in came if is_late(e, seen)]
+        return [e for e in arrived if is_late(e, seen)]
 
     def discard(self, call_id: str) -> None:
-        """Remove a message whose caller has left."""
+        """Remove a message whose caller has stopped waiting."""
         for envelope in self.queue:
             if envelope.id == call_id:
                 self.queue.remove(envelope)

@@ -33,10 +33,12 @@ import msgspec
 from ...errors import PlatformUnavailable, Refused
 
 CHALLENGE_BYTES = 16
-SEAL_AGE_S_MAX = 15.0  # As an effect's stamp: a busy machine may need seconds to read a request.
-AHEAD_S_MAX = 2.0  # All nodes have one time (`platform_time.py`), to within a slow round trip.
-SEALS_MAX = 200_000  # Of one window. Beyond it new requests are refused.
-NAMES_MAX = 100_000  # Whose newest generation is remembered: every run of a platform's life has a name.
+# The longest that a seal is valid, as for an effect's stamp. A busy machine may take seconds to read a request.
+SEAL_AGE_S_MAX = 15.0
+# How far in the future a seal may be dated. Node clocks agree within a round trip (`platform_time.py`).
+AHEAD_S_MAX = 2.0
+SEALS_MAX = 200_000  # The most seals remembered per replay window. Further requests are refused.
+NAMES_MAX = 100_000  # The most peer names whose newest generation is remembered. Every run adds a name.
 
 
 class PeerNotAuthenticated(Refused):
@@ -56,7 +58,7 @@ class PeerIdentity(msgspec.Struct, frozen=True, array_like=True):
         return f"{self.name}#{self.generation}"
 
 
-# The identity of all clients: any process that may open the sockets may be one.
+# The identity that all clients share. Any process that can open the sockets can be a client.
 VISITOR = PeerIdentity("client", 0)
 # The process whose request is being handled.
 PEER: ContextVar[PeerIdentity | None] = ContextVar("peer", default=None)
@@ -80,7 +82,7 @@ _seal = msgspec.msgpack.Decoder(Seal)
 
 
 def peer_key(link_key: bytes, peer: PeerIdentity) -> bytes:
-    """The key by which a peer proves its identity. Names have no `#`, so every peer has a key of its own."""
+    """Derive the key with which a peer proves its identity. Names contain no `#`, so each peer's key is unique."""
     return hmac.digest(link_key, f"aip speaker\x00{peer}\x01".encode(), "sha256")
 
 
@@ -89,12 +91,12 @@ def _proof_mac(key: bytes, receiver: str, challenge: bytes) -> bytes:
 
 
 def _seal_mac(key: bytes, receiver: str, method: str, payload: bytes, seal: Seal) -> bytes:
-    said = ("seal", receiver, method, hashlib.sha256(payload).digest(), seal.at, seal.nonce)
-    return hmac.digest(key, _encode(said), "sha256")
+    fields = ("seal", receiver, method, hashlib.sha256(payload).digest(), seal.at, seal.nonce)
+    return hmac.digest(key, _encode(fields), "sha256")
 
 
 class PeerProver:
-    """The sending side of one process. `peer` is called each time: a restarted orchestrator learns its generation late."""
+    """Signs the requests of one process. `peer` is a callable because a restarted orchestrator learns its generation late."""
 
     def __init__(self, peer: Callable[[], PeerIdentity], key_of: Callable[[PeerIdentity], bytes]) -> None:
         self._peer = peer
@@ -112,49 +114,49 @@ class PeerProver:
 
 
 class PeerVerifier:
-    """The receiving side of one process."""
+    """Verifies the identity of the peers that send requests to one process."""
 
     def __init__(self, receiver: str, link_key: bytes) -> None:
         self._receiver = receiver
         self._link_key = link_key
-        self._newest: dict[str, int] = {}  # Only verified names get in.
+        self._newest: dict[str, int] = {}  # The newest generation of each verified peer name.
         self._seen: set[bytes] = set()
         self._order: deque[tuple[float, bytes]] = deque()
 
     def enter(self, challenge: bytes, proof: bytes) -> PeerIdentity:
-        """The peer that has answered this challenge. Raises `PeerNotAuthenticated`."""
+        """Verify the answer to a challenge, and return the peer's identity. Raises `PeerNotAuthenticated`."""
         try:
-            given = _proof.decode(proof)
+            claim = _proof.decode(proof)
         except msgspec.DecodeError:
             raise PeerNotAuthenticated("the proof of a peer cannot be read", reason="unproven") from None
-        key = peer_key(self._link_key, given.peer)
-        if not hmac.compare_digest(given.mac, _proof_mac(key, self._receiver, challenge)):
-            raise PeerNotAuthenticated(f"the proof of {given.peer} does not verify", reason="forged")
-        self._accept(given.peer)
-        return given.peer
+        key = peer_key(self._link_key, claim.peer)
+        if not hmac.compare_digest(claim.mac, _proof_mac(key, self._receiver, challenge)):
+            raise PeerNotAuthenticated(f"the proof of {claim.peer} does not verify", reason="forged")
+        self._accept(claim.peer)
+        return claim.peer
 
     def open(self, seal: bytes, method: str, payload: bytes, now: float) -> PeerIdentity:
-        """The peer that has sealed this request. Raises `PeerNotAuthenticated`, or `PlatformUnavailable`."""
+        """Verify a request's seal (its MAC), and return the peer. Raises `PeerNotAuthenticated` or `PlatformUnavailable`."""
         try:
-            given = _seal.decode(seal)
+            claim = _seal.decode(seal)
         except msgspec.DecodeError:
             raise PeerNotAuthenticated(
-                f"a call of {self._receiver} through Ray without a seal", reason="unproven"
+                f"a call of {self._receiver} through Ray without a seal is refused", reason="unproven"
             ) from None
-        peer, key = given.peer, peer_key(self._link_key, given.peer)
-        if not hmac.compare_digest(given.mac, _seal_mac(key, self._receiver, method, payload, given)):
+        peer, key = claim.peer, peer_key(self._link_key, claim.peer)
+        if not hmac.compare_digest(claim.mac, _seal_mac(key, self._receiver, method, payload, claim)):
             raise PeerNotAuthenticated(f"the seal of {peer} does not verify", reason="forged")
-        if not now - SEAL_AGE_S_MAX <= given.at <= now + AHEAD_S_MAX:
-            age_s = now - given.at
+        if not now - SEAL_AGE_S_MAX <= claim.at <= now + AHEAD_S_MAX:
+            age_s = now - claim.at
             raise PeerNotAuthenticated(
                 f"the seal of {peer} is {age_s:.1f} s old", reason="stale", untimely=True
             )
         self._accept(peer)
-        self._refuse_replay(given.mac, now)
+        self._refuse_replay(claim.mac, now)
         return peer
 
     def is_current(self, peer: PeerIdentity) -> bool:
-        """Whether a peer that was accepted before may go on: no newer generation of it was seen since."""
+        """Return whether a previously accepted peer is still valid, meaning that no newer generation of it has been seen."""
         return self._newest.get(peer.name, peer.generation) <= peer.generation
 
     def _accept(self, peer: PeerIdentity) -> None:

@@ -1,4 +1,4 @@
-"""Placement: which cell owns an agent. Rendezvous hashing under a membership epoch, without any request.
+"""Decides which cell owns an agent, by rendezvous hashing over the current membership and without any network request.
 
 Every cell has the same `Membership`, pushed whole, and computes the same owner for every address. For
 each (agent, cell) a hash gives a uniform draw u; the cell with the least -ln(u) / slots owns the agent.
@@ -50,9 +50,9 @@ from ...base.ids import (
 from ...errors import AIPError, NotFound, PlatformUnavailable, UsageError
 from ..ports import Clock, Locator
 
-CELLS_MAX = 10_000  # One push carries them all; at about 100 bytes each that stays a megabyte.
+CELLS_MAX = 10_000  # The whole membership is pushed at once: about 1 MB at 100 bytes per cell.
 PINS_MAX = 100_000
-CACHE_MAX = 200_000  # Addresses one cell remembers the owners of, within an epoch: about 40 MB when full.
+CACHE_MAX = 200_000  # The most addresses whose owner a cell caches within an epoch: about 40 MB.
 
 _MASK = 2**64 - 1
 _LN2 = 0.6931471805599453
@@ -66,29 +66,29 @@ class NoCell(PlatformUnavailable):
 
 
 class CellRecord(msgspec.Struct, frozen=True):
-    """A member. `generation` grows with every start of its process; `slots` is its share of the agents."""
+    """A cell in the membership. `generation` grows with each start of its process; `slots` is its share of the agents."""
 
     cell_id: str
     pool: str
     node: str
     generation: int
-    socket: str = ""  # Where its node's other cells reach it without Ray; empty: only through Ray.
+    socket: str = ""  # The socket for cells on the same node; if empty, the cell is reached only through Ray.
     slots: int = 500
 
 
 class Membership(msgspec.Struct, frozen=True):
-    """The cells as of `epoch`. The orchestrator is the only author; all other processes have copies."""
+    """The cells as of `epoch`. Only the orchestrator changes the membership; all other processes hold copies."""
 
     epoch: int
     pools: dict[str, tuple[CellRecord, ...]] = {}
     types: dict[str, str] = {}  # agent type (with its code digest) -> pool
     pins: dict[str, str] = {}  # address -> cell_id
-    contained: frozenset[str] = frozenset()  # Pools whose agents are in sandboxes, each and all.
-    # Agent type -> its older versions, where an upgrade made it their successor. Processes send it as `elders`.
+    contained: frozenset[str] = frozenset()  # The pools whose agents all run in sandboxes.
+    # For each agent type, the older versions that it replaced in an upgrade. The field's wire name is `elders`.
     predecessors: dict[str, tuple[str, ...]] = msgspec.field(default_factory=dict, name="elders")
-    names: dict[str, tuple[str, ...]] = {}  # agent type -> what plans call agents of it
+    names: dict[str, tuple[str, ...]] = {}  # agent type -> the names that plans give its agents
     outside: frozenset[str] = frozenset()  # Agent types that pass requests on to outside services.
-    is_closed: bool = False  # New work does not begin, since it could not be journaled or audited.
+    is_closed: bool = False  # Whether new work is refused, because it could not be journaled or audited.
     local: dict[str, dict[str, str]] = {}  # node -> stateless agent type -> the cell for callers on that node
 
     def cells(self) -> Iterator[CellRecord]:
@@ -98,11 +98,11 @@ class Membership(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class AgentFacts:
-    """Facts of an agent for policies, beside its type. Equal ones are one object, so that they are compared at no cost."""
+    """The attributes of an agent that policies see besides its type. Instances are interned, and compared by identity."""
 
     names: tuple[str, ...] = ()
     outside: bool = False
-    # Upper bounds of its reputation, by person; "": for all others. What is missing is 1.
+    # Upper bounds of the agent's reputation, by person. The key "" covers all other people, and the default is 1.
     reputation: tuple[tuple[str, float], ...] = ()
 
     def reputation_with(self, person: str) -> float:
@@ -114,12 +114,12 @@ NO_FACTS = AgentFacts()
 
 
 def check_membership(membership: Membership) -> Membership:
-    """The membership itself. Raises `UsageError` where it contradicts itself."""
+    """Return the membership unchanged, or raise `UsageError` if it is inconsistent."""
     seen: set[str] = set()
     for pool, cells in membership.pools.items():
         for cell in cells:
             if cell.pool != pool:
-                raise UsageError(f"cell {cell.cell_id} says pool {cell.pool!r} and stands in {pool!r}")
+                raise UsageError(f"cell {cell.cell_id} says pool {cell.pool!r} but is listed in {pool!r}")
             if cell.cell_id in seen:
                 raise UsageError(f"cell {cell.cell_id} is listed twice")
             if cell.slots < 0 or cell.generation < 0:
@@ -136,7 +136,7 @@ def check_membership(membership: Membership) -> Membership:
 
 
 class Placement:
-    """The owner of every address, as of the newest membership offered; a dictionary look-up when warm."""
+    """Maps each address to its owning cell under the newest membership. Cached results cost one dictionary lookup."""
 
     def __init__(self, membership: Membership, node: str = "") -> None:
         self._node = node
@@ -149,19 +149,19 @@ class Placement:
         return self.membership.epoch
 
     def offer(self, membership: Membership) -> bool:
-        """Adopts a newer membership; ignores one that is not newer. True where it was adopted."""
+        """Adopt the membership if it is newer than the current one, and return whether it was adopted."""
         if membership.epoch <= self.membership.epoch:
             return False
         self._adopt(membership)
         return True
 
     def rate(self, reputation: Mapping[str, Mapping[str, float]]) -> None:
-        """Adopt the reputations of agents: upper bounds by `record_name` and person."""
+        """Set the agents' reputations: upper bounds keyed by `record_name`, then by person."""
         self._reputation = reputation
         self._known.clear()
 
     def locate(self, address: str) -> str | None:
-        """The id of the cell that owns this agent; None where no cell may (`absent` says why)."""
+        """Return the id of the cell that owns this agent, or None if no cell does. `absent` gives the reason."""
         try:
             return self._owners[address]
         except KeyError:
@@ -171,19 +171,19 @@ class Placement:
         return self._cells.get(cell_id)
 
     def node(self, cell_id: str) -> str | None:
-        """The node of a cell; None if it is not a member."""
+        """Return the node of a cell, or None if the cell is not a member."""
         cell = self._cells.get(cell_id)
         return None if cell is None else cell.node
 
     def isolation(self, address: str) -> Literal["cell", "process", "container"]:
-        """The isolation of this agent: a sandbox, or, if it is pinned, a cell and so a process of its own."""
+        """Return the agent's isolation: "container" in a sandbox, "process" if it is pinned to its own cell, else "cell"."""
         membership = self.membership
         if membership.contained and membership.types.get(type_of(address)) in membership.contained:
             return "container"
         return "process" if address in membership.pins else "cell"
 
     def known(self, address: str) -> AgentFacts:
-        """The names of this agent for policies, and whether it passes requests on to outside services.
+        """Return the agent's names for policies, and whether it forwards requests to external services.
 
         The plan's name in an address counts only if a plan gave it to agents of this type, since a sender can invent any key.
         The class name of sandboxed code does not count, since its untrusted author chose it. Names of projects end in `@PROJECT`.
@@ -191,19 +191,19 @@ class Placement:
         try:
             return self._known[address]
         except KeyError:
-            return self._find_out(address)
+            return self._compute_facts(address)
 
     def generation(self, cell_id: str) -> int | None:
-        """The living generation of a cell, or None where it is not a member."""
+        """Return the current generation of a cell, or None if the cell is not a member."""
         cell = self._cells.get(cell_id)
         return None if cell is None else cell.generation
 
     def hosts(self, cell_id: str, address: str) -> bool:
-        """Whether this cell is of the agent's pool. The cell's name decides, since one that has left may still send messages."""
+        """Return whether the cell is in the agent's pool, judged by its name because a former member may still send."""
         return self.membership.types.get(type_of(address)) == pool_of(cell_id)
 
     def precedes(self, cell_id: str, address: str) -> bool:
-        """Whether this cell is of an older version of the agent, in whose place an upgrade has put it."""
+        """Return whether the cell runs an older version of the agent that an upgrade has replaced."""
         membership, pool = self.membership, pool_of(cell_id)
         return any(
             membership.types.get(predecessor) == pool
@@ -211,7 +211,7 @@ class Placement:
         )
 
     def absent(self, address: str) -> AIPError:
-        """The error for messages to an address that no cell owns."""
+        """Build the error for messages to an address that no cell owns."""
         kind = type_of(address)
         if kind not in self.membership.types and address not in self.membership.pins:
             if is_well_known(kind):
@@ -224,32 +224,32 @@ class Placement:
     def _adopt(self, membership: Membership) -> None:
         self.membership = check_membership(membership)
         self._cells = {cell.cell_id: cell for cell in membership.cells()}
-        self._circles = {pool: _Circle(cells) for pool, cells in membership.pools.items()}
+        self._circles = {pool: _PoolHasher(cells) for pool, cells in membership.pools.items()}
         self._owners: dict[str, str | None] = {}
         self._known: dict[str, AgentFacts] = {}
-        self._described: dict[tuple[str, str], AgentFacts] = {}  # By type and name in a plan.
+        self._described: dict[tuple[str, str], AgentFacts] = {}  # Keyed by agent type and plan name.
         self._named = {kind: frozenset(names) for kind, names in membership.names.items()}
 
     def _remember(self, address: str) -> str | None:
         if len(self._owners) >= CACHE_MAX:
-            self._owners.clear()  # Starting over is cheap; evicting one by one would cost every look-up.
+            self._owners.clear()  # Clearing is cheap, while per-entry eviction would slow every lookup.
         owner = self._owners[address] = self._compute(address)
         return owner
 
-    def _find_out(self, address: str) -> AgentFacts:
-        """Described once for each type and name in a plan: ten thousand agents of a type have the same facts."""
+    def _compute_facts(self, address: str) -> AgentFacts:
+        """Compute and cache an agent's facts. Agents with the same type and plan name share one description."""
         kind, _, key = address.partition("/")
         named = name_of(key, key.partition(".")[0])
         if named not in self._named.get(kind, ()):
             named = ""
         if len(self._known) >= CACHE_MAX:
             self._known.clear()
-        known = self._described.get((kind, named)) or self._describe(kind, named)
+        facts = self._described.get((kind, named)) or self._describe(kind, named)
         if self._reputation and (bounds := self._reputation.get(record_name(address))):
-            found = known.names, known.outside, tuple(sorted(bounds.items()))
-            known = self._kinds.setdefault(found, AgentFacts(*found))
-        self._known[address] = known
-        return known
+            fields = facts.names, facts.outside, tuple(sorted(bounds.items()))
+            facts = self._kinds.setdefault(fields, AgentFacts(*fields))
+        self._known[address] = facts
+        return facts
 
     def _describe(self, kind: str, named: str) -> AgentFacts:
         membership = self.membership
@@ -259,13 +259,13 @@ class Placement:
             names += [] if pool in membership.contained else [plain_type(kind)]
             names += [named] if named else []
         project = project_of(kind)
-        told = tuple(f"{name}@{project}" if project else name for name in dict.fromkeys(names))
-        for full in (self._described, self._kinds):
-            if len(full) >= CACHE_MAX:
-                full.clear()
-        found = told, kind in membership.outside, ()
-        known = self._described[kind, named] = self._kinds.setdefault(found, AgentFacts(*found))
-        return known
+        qualified = tuple(f"{name}@{project}" if project else name for name in dict.fromkeys(names))
+        for cache in (self._described, self._kinds):
+            if len(cache) >= CACHE_MAX:
+                cache.clear()
+        fields = qualified, kind in membership.outside, ()
+        facts = self._described[kind, named] = self._kinds.setdefault(fields, AgentFacts(*fields))
+        return facts
 
     def _compute(self, address: str) -> str | None:
         local = self.membership.local.get(self._node, {})
@@ -285,7 +285,7 @@ class EpochWaiter:
         self._waiting: list[asyncio.Future[None]] = []
 
     def changed(self) -> None:
-        """The locator has a new epoch."""
+        """Wake the waiters after the locator's epoch has changed."""
         waiting, self._waiting = self._waiting, []
         for future in waiting:
             if not future.done():
@@ -300,12 +300,11 @@ class EpochWaiter:
             await asyncio.wait([future], timeout=left_s)
 
 
-class _Circle:
-    """The cells of one pool, ready to be drawn from.
+class _PoolHasher:
+    """Picks an agent's owner among the cells of one pool, by weighted rendezvous hashing.
 
-    -ln(u) / slots falls as u grows, so that among cells of equal slots the greatest draw wins: a logarithm
-    is needed once per distinct number of slots and not per cell. Cells stand in order of their ids, which
-    settles a tie.
+    -ln(u) / slots falls as u grows, so among cells with equal slots the greatest draw wins. One logarithm is therefore needed
+    per distinct number of slots, not per cell. Cells are sorted by id, which breaks ties.
     """
 
     def __init__(self, cells: Iterable[CellRecord]) -> None:
@@ -337,7 +336,7 @@ def _hash(text: str) -> int:
 
 
 def _minus_log(draw: int) -> float:
-    """-ln((draw + 1/2) / 2**64), to about 12 digits and to the same bit on every machine.
+    """Return -ln((draw + 1/2) / 2**64), accurate to about 12 digits and bit-identical on every machine.
 
     With u = m * 2**e and sqrt(1/2) <= m < sqrt(2): ln m = 2 artanh((m - 1) / (m + 1)), whose series
     converges fast there.

@@ -1,4 +1,4 @@
-"""One time for a platform whose nodes have clocks of their own.
+"""Synchronises the clocks of a platform's nodes with the control node.
 
 Deadlines, seals, stamps, rates and the times of the audit log are written on one node and read on another. So they are all in the
 *platform's time*: that of the control node's clock. Every other node measures the offset of its own time from it by a request:
@@ -31,15 +31,16 @@ import msgspec
 
 from .peer_identity import PeerNotAuthenticated
 
-STANDS_S_MAX = 1.0  # Corrections are some milliseconds. A clock that is set is mostly set by more.
-OFF_S_TOLD = 1.0  # A wall clock this far off is reported: other programs go by it.
+# The largest backward correction for which time pauses. Larger ones mean that the clock was set.
+STANDS_S_MAX = 1.0
+OFF_S_TOLD = 1.0  # A wall clock that is off by this much is reported, since other programs use it.
 NANO = 1_000_000_000
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class PlatformTime:
-    """The platform's time, for a process of another node. The first of `words`, which all of them share, is the offset."""
+    """The platform's clock on a node other than the control node. `words[0]` is the offset, shared by the node's processes."""
 
     def __init__(self, words: MutableSequence[int], own_ns: Callable[[], int]) -> None:
         self._words = words
@@ -47,7 +48,7 @@ class PlatformTime:
         self._last_s = 0.0
 
     def __call__(self) -> float:
-        """Seconds since the Unix epoch."""
+        """Return the platform's time, in seconds since the Unix epoch."""
         now_s = (self._own_ns() + self._words[0]) / NANO
         if 0.0 < self._last_s - now_s < STANDS_S_MAX:
             return self._last_s
@@ -55,14 +56,14 @@ class PlatformTime:
         return now_s
 
     def learn(self, asked_ns: int, said_ns: int, heard_ns: int) -> None:
-        """Correct the offset by an answer. The first offset is the middle of its bounds."""
+        """Correct the clock offset from one round trip to the control node. The first estimate is the midpoint of the bounds."""
         least, most = said_ns - heard_ns, said_ns - asked_ns
-        known = self._words[0]
-        self._words[0] = min(max(known, least), most) if known else (least + most) // 2
+        offset = self._words[0]
+        self._words[0] = min(max(offset, least), most) if offset else (least + most) // 2
 
 
 class SignedTime(msgspec.Struct, frozen=True, array_like=True):
-    at_ns: int  # Since the Unix epoch.
+    at_ns: int  # Nanoseconds since the Unix epoch.
     mac: bytes
 
 
@@ -70,21 +71,21 @@ _told = msgspec.msgpack.Decoder(SignedTime)
 
 
 def signed_time(key: bytes, question: bytes, now_ns: int) -> bytes:
-    """The control node's answer."""
+    """Build the control node's authenticated answer to a time request."""
     return _encode(SignedTime(now_ns, _mac(key, question, now_ns)))
 
 
 def verified_time(key: bytes, question: bytes, answer: bytes) -> int:
-    """The control node's time. Raises `PeerNotAuthenticated` for an answer to another question, or without the platform's key."""
+    """Return the time in the control node's answer. Raises `PeerNotAuthenticated` if it is forged or for another request."""
     try:
-        told = _told.decode(answer)
+        signed = _told.decode(answer)
     except msgspec.DecodeError:
         raise PeerNotAuthenticated(
             "the answer with the platform's time cannot be read", reason="unproven"
         ) from None
-    if not hmac.compare_digest(told.mac, _mac(key, question, told.at_ns)):
+    if not hmac.compare_digest(signed.mac, _mac(key, question, signed.at_ns)):
         raise PeerNotAuthenticated("the answer with the platform's time does not verify", reason="forged")
-    return told.at_ns
+    return signed.at_ns
 
 
 def _mac(key: bytes, question: bytes, now_ns: int) -> bytes:

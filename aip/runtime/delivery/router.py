@@ -1,4 +1,4 @@
-"""The way of messages through a cell: to a mailbox here, to another cell, or into the backlog; and of outcomes to their callers.
+"""Routes messages to a local mailbox, to another cell or into the backlog, and routes their outcomes back to the callers.
 
     route ──► which cell owns the receiver? ─┬─ this one ────► Host.deliver ──► mailbox
                                              ├─ another one ─► FrameSender.send
@@ -27,13 +27,13 @@ from ..ports import Audit, Clock, Locator, Transport
 from .calls import OpenCalls, agent_lost, not_begun
 from .frames import FrameSender
 
-# The first pause is about one delivery: a mailbox of fast turns has room again by then.
+# The first delay is about one delivery time, after which a fast agent's mailbox has room again.
 BACKOFF = Backoff(initial_s=0.002, max_s=0.1)
-SWEEP_EVERY_S = 1.0  # Ten thousand that wait cost a hundredth of a second each time.
-# Before a message is routed again that no cell may serve now: the membership is about to change.
+SWEEP_EVERY_S = 1.0  # How often the backlog is swept. A sweep of 10,000 messages takes 10 ms.
+# The delay before rerouting a message that no cell may serve at the moment, because the membership is about to change.
 OWNERSHIP_PAUSE_S = 0.01
-# A cell that has taken a call over tells its caller (`Taken`). The cell that passed it on stays this long, so that the caller
-# hears of that before it hears of the end, which would make the call count as lost.
+# A cell that takes over a call notifies the caller (`Taken`). The forwarding cell stays alive this long, so that the notice
+# arrives before the news of its exit, which would make the caller treat the call as lost.
 TAKEN_WITHIN_S = 1.0
 
 
@@ -61,7 +61,7 @@ class Stall:
 
 
 class Stalls:
-    """All stalled messages of one cell, bounded together."""
+    """The backlog of one cell: the messages that wait for mailbox room, by receiver, under one size limit."""
 
     __slots__ = ("_by_recipient", "_max", "size")
 
@@ -81,7 +81,7 @@ class Stalls:
         return bool(self._by_recipient)
 
     def overdue(self, now: float) -> list[str]:
-        """Receivers whose messages still wait after their pause: the frame that had them was lost."""
+        """Return the receivers whose retry time has passed, which happens when the frame with their messages was lost."""
         return [recipient for recipient, stall in self._by_recipient.items() if stall.due <= now]
 
     @property
@@ -93,7 +93,7 @@ class Stalls:
         self.size += 1
 
     def put_back(self, recipient: str, envelopes: Iterable[Envelope], now: float) -> float:
-        """Put messages that found no room back to the front, in order. Returns when to offer them again."""
+        """Return rejected messages to the front of the queue, in order. Returns the time of the next retry."""
         stall = self._by_recipient.setdefault(recipient, Stall())
         returned = list(envelopes)
         stall.queue.extendleft(reversed(returned))
@@ -102,7 +102,7 @@ class Stalls:
         return stall.due
 
     def overflow(self, recipient: str) -> list[Envelope]:
-        """Take out the messages above the limit after `put_back`, the newest first."""
+        """Remove and return the messages that exceed the limit after `put_back`, newest first."""
         stall = self._by_recipient[recipient]
         spilled: list[Envelope] = []
         while self.size > self._max and stall.queue:
@@ -115,7 +115,7 @@ class Stalls:
         return stall.queue[-1] if stall is not None and stall.queue else None
 
     def withdraw(self, envelope: Envelope) -> bool:
-        """Take out a message whose sender has left. False: it is on its way already."""
+        """Remove a message whose sender has stopped waiting. Return False if it has already been sent."""
         stall = self._by_recipient.get(envelope.recipient)
         if stall is None or envelope not in stall.queue:
             return False
@@ -124,7 +124,7 @@ class Stalls:
         return True
 
     def sweep(self, recipient: str, now: float, is_due: Callable[[Envelope], bool]) -> None:
-        """Every `SWEEP_EVERY_S`, take out the messages whose callers have left, which would hold places."""
+        """Remove the messages whose callers have stopped waiting, at most once per `SWEEP_EVERY_S`."""
         stall = self._by_recipient.get(recipient)
         if stall is not None and not 0 <= now - stall.swept_at < SWEEP_EVERY_S:
             stall.swept_at = now
@@ -133,7 +133,7 @@ class Stalls:
             self.size -= waiting - len(stall.queue)
 
     def first(self, recipient: str) -> Envelope | None:
-        """Take out the message that has waited longest for this receiver."""
+        """Remove and return the oldest waiting message for this receiver."""
         stall = self._by_recipient.get(recipient)
         if stall is None or not stall.queue:
             return None
@@ -141,12 +141,12 @@ class Stalls:
         return stall.queue.popleft()
 
     def keep(self, envelope: Envelope) -> None:
-        """Put the `first` message back, for which there was no room."""
+        """Put back a message taken with `first` that did not fit in the mailbox."""
         self._by_recipient[envelope.recipient].queue.appendleft(envelope)
         self.size += 1
 
     def release(self, recipient: str) -> list[Envelope]:
-        """Take out all messages to a receiver, to offer them again; later ones queue up until `clear`."""
+        """Remove and return all messages for a receiver, to retry them. New messages keep queueing until `clear` is called."""
         stall = self._by_recipient.get(recipient)
         if stall is None:
             return []
@@ -156,7 +156,7 @@ class Stalls:
         return envelopes
 
     def clear(self, recipient: str) -> bool:
-        """Forget a receiver that has taken all its messages. False: more have come meanwhile."""
+        """Forget a receiver whose backlog is empty. Return False if more messages have arrived meanwhile."""
         stall = self._by_recipient.get(recipient)
         if stall is not None and not stall.queue:
             del self._by_recipient[recipient]
@@ -187,33 +187,34 @@ class Router:
         self._limits = limits
         self._handle = handle
         self._wake = wake
-        self._passed_on_at = float("-inf")  # When another cell last took calls of third ones from this cell.
+        self._passed_on_at = float("-inf")  # When this cell last forwarded calls that came from another cell.
         self._paused: deque[Envelope] = deque()
         self.calls = OpenCalls(cell, locator, clock, limits.call_depth_max, self.send)
         self.frames = FrameSender(cell, generation, transport, locator, limits, tasks, self, handle)
         self.stalls = Stalls(limits.stalled_max)
-        # Of tells, by the receiver without room.
+        # The senders of tells that are blocked on a full mailbox, by receiver.
         self.waiting_senders: dict[str, list[asyncio.Future[None]]] = {}
-        self.deliver: Callable[[Envelope], bool]  # `Host.deliver`: False where the mailbox has no room.
+        # Set to `Host.deliver`, which returns False if the mailbox is full.
+        self.deliver: Callable[[Envelope], bool]
         self.on_answer: Callable[[Envelope, AIPError | None], None] | None = None
         self._is_abandoned = False
         owned(self, Router._abandon)
 
     def _abandon(self) -> None:
-        """End the offers of stalled messages, whose timers would keep a killed cell in memory."""
+        """Stop retrying the backlog, because the retry timers would keep a killed cell in memory."""
         self._is_abandoned = True
 
     def route(self, envelope: Envelope, later: bool = False) -> AIPError | None:
-        """Move a message towards its receiver's mailbox. `later`: after a pause, where its owner is about to change.
+        """Move a message towards its receiver's mailbox. `later` adds a short delay, for when the owner is about to change.
 
-        An error says that the message goes nowhere; whoever waits for its outcome has it already.
+        Returns the error if the message cannot be delivered. A waiting caller has then already received that error.
         """
         if later and not self.frames.is_closing:
             self._paused.append(envelope)
             asyncio.get_running_loop().call_later(OWNERSHIP_PAUSE_S, self._route_paused)
             return None
         if envelope.deadline and self._clock() >= envelope.deadline:
-            return None  # Its caller has its outcome already.
+            return None  # The caller has already timed out.
         owner = self._locator.locate(envelope.recipient)
         if owner is None:
             return self._route_unowned(envelope)
@@ -226,7 +227,7 @@ class Router:
         return None
 
     def _route_paused(self) -> None:
-        """Route the message whose pause began first."""
+        """Route the oldest of the delayed messages."""
         if self._paused:
             self.route(self._paused.popleft())
 
@@ -235,7 +236,7 @@ class Router:
         self.frames.send(owner, envelope)
 
     def _route_unowned(self, envelope: Envelope) -> AIPError | None:
-        """Where the receiver's pool is between two cells its messages wait in order; else their senders get the error."""
+        """Queue a message whose receiver's pool is temporarily without a cell. Fail it if the absence is permanent."""
         error = self._locator.absent(envelope.recipient)
         if error.retryable:
             if self._wake is not None:
@@ -261,12 +262,13 @@ class Router:
             if error is not None:
                 detail = {"id": envelope.id, "sender": envelope.sender, "capability": envelope.capability}
                 detail |= {"code": error.code, "error": error.message[:500]}
-                if person := person_of(envelope.credential):  # Their key encrypts the error.
+                # The audit log encrypts the error with this person's key.
+                if person := person_of(envelope.credential):
                     detail["person"] = person
                 self._audit.note("tell.failed", envelope.recipient, detail)
             return
         if error is None and envelope.origin == self._cell and envelope.kind == Kind.CALL:
-            self.calls.answer(envelope.id, payload)  # As `Cell.handle` would do with the reply.
+            self.calls.answer(envelope.id, payload)  # A shortcut for what `Cell.handle` does with a reply.
             return
         record = None if error is None else to_record(error)
         self.send(envelope.origin, Reply(envelope.id, payload, record))
@@ -276,7 +278,7 @@ class Router:
         self.answer(envelope, error=late)
 
     def lost(self, cell: str, items: list[Item], *, again: bool = True) -> None:
-        """Handle a frame that may or may not have been received. Messages are not repeated; other items are (`again`)."""
+        """Handle a frame whose delivery is unknown. Fail its messages, and resend its control items if `again` is true."""
         for item in items:
             match item:
                 case Envelope():
@@ -289,26 +291,28 @@ class Router:
                 case Reply() | Cancel() | Credit() | Claim() | Taken() | Waited() if again:
                     self.send(cell, item)
                 case _:
-                    pass  # A part ends its stream by its absence; progress and probes may be lost.
+                    pass  # A lost part fails its stream at the end. Progress and probes may be lost.
 
     def cell_ended(self, cell: str) -> None:
-        """End the calls that a cell may have received. Messages that never left go to where their receivers live next."""
+        """Fail the calls that a lost cell may have received, and reroute the messages that it never received or started."""
         unsent = self.frames.take_back(cell)
         if returned := self.calls.take_returned(cell):
-            # Later messages of their senders may wait in the backlog by now (O1).
+            # Later messages from the same senders may be in the backlog, and must stay behind these (O1).
             later = [
-                one for to in dict.fromkeys(e.recipient for e in returned) for one in self.stalls.release(to)
+                queued
+                for to in dict.fromkeys(e.recipient for e in returned)
+                for queued in self.stalls.release(to)
             ]
             unsent = sorted([*returned, *unsent, *later], key=lambda envelope: envelope.sequence)
         for envelope in unsent:
             self.calls.placed(envelope.id, "")
-        # The news of an end can overtake the answer to the last frame, which may not have arrived at all.
+        # News of the cell's exit can overtake the ack of the last frame, which may never have arrived. Its calls stay open.
         self.calls.fail_calls_to(cell, self.frames.orphan(cell))
         for envelope in unsent:
             self.route(envelope)
 
     def orphaned(self, cell: str, items: list[Item]) -> None:
-        """End the calls of a frame that a cell took, and did not answer, before it ended."""
+        """Fail the calls in a frame that a cell accepted but did not answer before it exited."""
         for item in items:
             if (
                 isinstance(item, Envelope)
@@ -325,7 +329,7 @@ class Router:
             self.answer(envelope, error=agent_lost(envelope.recipient, cell))
 
     def refused(self, cell: str, items: list[Item], refusal: AIPError) -> None:
-        """A cell does not accept frames of this one: calls to it end in that refusal, and the rest is dropped and noted."""
+        """Handle a frame that a cell refused: record an audit event, fail its messages with the refusal, and drop other items."""
         detail = {"by": cell, "code": refusal.code, "why": refusal.message}
         self._audit.note("border.unheard", self._cell, detail)
         for item in items:
@@ -336,7 +340,7 @@ class Router:
     # Backlog --------------------------------------------------------------------------------------------------------
 
     def _queue(self, envelope: Envelope) -> AIPError | None:
-        """Wait behind the other messages to the same receiver. An error says that too many wait already, and was the answer."""
+        """Add a message to its receiver's backlog. If the backlog is full, fail the message and return the error."""
         if not self.stalls.room:
             error = self._no_room(envelope.recipient)
             self.answer(envelope, error=error)
@@ -352,7 +356,10 @@ class Router:
         return MailboxFull(f"{recipient} is behind, and {waiting} messages wait in {self._cell}")
 
     def accepted(self, items: list[Item], full: dict[str, list[Envelope]]) -> None:
-        """A frame was received, all but `full`: the messages without room in a mailbox and those behind them, by receiver."""
+        """Handle an acknowledged frame.
+
+        `full` holds, by receiver, the messages that found a full mailbox and those behind them.
+        """
         if any(map(self._is_passed_on, items)):
             self._passed_on_at = self._clock()
         for recipient, envelopes in full.items():
@@ -396,7 +403,7 @@ class Router:
             return
         waiting = [envelope for envelope in self.stalls.release(recipient) if self._is_due(envelope, now)]
         if owner is None and waiting and self._locator.absent(recipient).retryable:
-            if self._wake is not None:  # Its last cell may have ended after the messages were sent.
+            if self._wake is not None:  # The agent's last cell may have exited since they were sent.
                 self._wake(recipient)
             self._stall(recipient, waiting)
         elif owner is None or not waiting:
@@ -408,19 +415,19 @@ class Router:
                 self._forward(owner, envelope)
 
     def give_up(self, recipient: str, error: AIPError) -> None:
-        """This agent gets no cell: its messages end in the error."""
+        """Fail the backlog of an agent for which no cell can be started."""
         if recipient in self.stalls and self._locator.locate(recipient) is None:
             self.refuse_backlog(recipient, error)
 
     def refuse_backlog(self, recipient: str, error: AIPError) -> None:
-        """End the messages that wait for this agent in the error."""
+        """Fail all messages in this agent's backlog with `error`."""
         waiting = self.stalls.release(recipient)
         self._unstall(recipient)
         for envelope in waiting:
             self.answer(envelope, error=error)
 
     def _is_due(self, envelope: Envelope, now: float) -> bool:
-        """Whether its caller still waits."""
+        """Return whether the message should still be delivered: it has no deadline, or its caller is still waiting."""
         if not envelope.deadline:
             return True
         wanted = envelope.origin != self._cell or self.calls.get(envelope.id) is not None
@@ -436,12 +443,12 @@ class Router:
             self._offer_again(recipient)
 
     def has_room(self, address: str) -> None:
-        """An agent of this cell took a message from its mailbox."""
+        """Refill a local agent's mailbox from the backlog, after the agent has taken a message."""
         if address in self.stalls and self._locator.locate(address) == self._cell:
             asyncio.get_running_loop().call_soon(self._fill_up, address)
 
     def _fill_up(self, recipient: str) -> bool:
-        """Deliver as many from the front as there is room for. Whether that was all."""
+        """Deliver backlog messages in order while the mailbox has room. Return whether the backlog is then empty."""
         if self._locator.locate(recipient) != self._cell:
             return False
         now = self._clock()
@@ -453,7 +460,7 @@ class Router:
         return True
 
     async def wait_for_room(self, envelope: Envelope) -> None:
-        """Hold the sender of a tell that is in the backlog until its receiver has caught up."""
+        """Block the sender of a tell that is in the backlog until its receiver has caught up."""
         if self.stalls.last(envelope.recipient) is not envelope:
             return
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -475,12 +482,12 @@ class Router:
                 del self.waiting_senders[envelope.recipient]
 
     async def stop(self) -> None:
-        """End the calls and the backlog, and send the items of the outboxes."""
+        """Fail the open calls, return the backlog to its senders, and flush the outboxes."""
         self.calls.stop()
         self.frames.is_closing = True
-        while self._paused:  # Their pause would outlast this cell.
+        while self._paused:  # Their delay would outlast this cell.
             self._route_paused()
-        for _ in range(2):  # Messages come back into the backlog where their next mailbox is full.
+        for _ in range(2):  # Flushed messages return to the backlog if their new mailbox is full.
             for recipient in list(self.stalls):
                 for envelope in self.stalls.release(recipient):
                     self._give_back(envelope)

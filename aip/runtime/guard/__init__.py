@@ -1,1 +1,1 @@
-"""The guard (`checks.py`), and what it decides by: credentials, approvals, and the owners of conversations."""
+"""The guard (`checks.py`) and the inputs of its decisions: credentials, approvals and conversation ownership."""

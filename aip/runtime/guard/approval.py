@@ -1,4 +1,4 @@
-"""A person's approval of one message. The request is an `Asked`, and the decision returns as `Grants`.
+"""Requests and verifies a person's approval of one message. The request is an `Asked`, and the decision returns as `Grants`.
 
     a guard     refuses the message with `approval_needed(asked)`: the question and its approvers
     the run     reads it with `approval_in`, lets the attempt wait, and sends it again with the grants of the approver
@@ -35,15 +35,16 @@ from ..waits import Asked, approval_in, approval_needed, combined, each
 if TYPE_CHECKING:
     from ..terms import Approval
 
-APPROVED = "approved"  # The label. Only a run and the broker write it, as the last one.
-CORRECTED = "corrected:"  # Begins the `by` of a grant that carries a correction (`correction.py`).
-TOTAL = "total:"  # Begins that of a grant with an approved sum (`totals.py`).
-DIGEST_CHARS = 40  # 160 bits in hex: an attempt may carry dozens.
+# The label that carries grants. Only a run or the broker writes it, always as the last label.
+APPROVED = "approved"
+CORRECTED = "corrected:"  # The prefix of `by` in a grant that carries a correction (`correction.py`).
+TOTAL = "total:"  # The prefix of `by` in a grant that carries an approved total (`totals.py`).
+DIGEST_CHARS = 40  # 160 bits in hex. Kept short because an attempt may carry dozens.
 DENIED_CALL = "denied_call"  # The key of `Asked.ruled_call` in a denial.
-QUESTION_CHARS_MAX = 2_000  # What a person reads before they answer.
-SHOWN_CHARS_MAX = 1_200  # Of the arguments in a question. `Asked.arguments` has them all.
-ARGUMENTS_CHARS_MAX = 128 * 2**10  # Of a call that a person is asked to approve.
-PIECE_CHARS = 4_000  # Errors cut longer texts.
+QUESTION_CHARS_MAX = 2_000  # The length limit of the question that an approver reads.
+SHOWN_CHARS_MAX = 1_200  # How much of the arguments a question shows. `Asked.arguments` has all of them.
+ARGUMENTS_CHARS_MAX = 128 * 2**10  # The size limit for the arguments of a call that needs approval.
+PIECE_CHARS = 4_000  # Arguments are split into pieces of this size, because errors truncate longer texts.
 COMMENT_CHARS_MAX = 500
 DESCRIPTION_CHARS_MAX = 1_000
 
@@ -68,7 +69,7 @@ class Grants(tuple[Grant, ...]):
 
     @staticmethod
     def in_labels(labels: Mapping[str, str]) -> Grants:
-        """Return the grants among the labels of admitted work, as its context or its transcript has them."""
+        """Return the grants in the labels of work that the guard has admitted, as found in its context or transcript."""
         return Grants._parse(labels.get(APPROVED, ""))
 
     @staticmethod
@@ -76,7 +77,7 @@ class Grants(tuple[Grant, ...]):
         return Grants(Grant(digest, by) for digest, _, by in (word.partition("=") for word in text.split()))
 
     def as_labels(self) -> tuple[tuple[str, str], ...]:
-        """Return the label that ends an envelope with these grants; no label if there are none."""
+        """Return the label that carries these grants, to append to an envelope's labels. It is empty if there are no grants."""
         return ((APPROVED, label(self)),) if self else ()
 
     def approvers(self, digest: str) -> tuple[str, ...]:
@@ -89,49 +90,55 @@ NO_GRANTS = Grants()
 
 
 def label(grants: Iterable[Grant]) -> str:
-    """The value of the label `approved`. Neither a digest nor a person has a space."""
+    """Encode grants as the value of the label `approved`. Digests and person ids contain no spaces."""
     return " ".join(f"{grant.digest}={grant.by}" for grant in grants)
 
 
 def digest(run: str, sender: str, recipient: str, capability: str, payload: bytes) -> str:
-    """Of an effect the recipient is its connector, which has no `/`, and the capability empty."""
+    """Return the digest that identifies a message for approval.
+
+    For an effect, `recipient` is the connector and `capability` is empty.
+    """
     parties = party(sender, run), party(recipient, run)
     return hashlib.sha256(_encode((run, *parties, capability, payload))).hexdigest()[:DIGEST_CHARS]
 
 
 def digest_of(envelope: Envelope) -> str:
     payload = envelope.payload
-    if envelope.recipient == OWN:  # One piece of work may do several of a name, under keys of their own.
+    # One piece of work may perform several effects of the same name, with different keys.
+    if envelope.recipient == OWN:
         payload = _encode((envelope.idempotency_key, payload))
     return digest(envelope.run, envelope.sender, envelope.recipient, envelope.capability, payload)
 
 
 def party(address: str, run: str) -> str:
-    """An address without its run: type and code, and the plan's name for the agent."""
+    """Return a run-independent form of an address: the agent's type and code digest, and its name in the plan."""
     kind, slash, key = address.partition("/")
-    # The broker repeats the call of a client. An approval is part of one person's message.
+    # The broker resends a client's call, so all clients count as one party. An approval belongs to one person's message.
     if kind == "client":
         return "client/"
     return f"{kind}{slash}{name_of(key, run) or key}"
 
 
 def audit_name(work: str, digest: str) -> str:
-    """The name of an approval of a message or of a task's item. The audit log salts its 24 digits (`envelope.masked`)."""
+    """Return an approval's name in the audit log. The log salts the 24 hex digits in it (`envelope.masked`)."""
     return f"{work} {digest[:24]}"
 
 
 def used(labels: Iterable[tuple[str, str]], *digests: str) -> dict[str, Any]:
-    """The details of an audit entry that tie an action to its approvals."""
-    known = dict(labels)
-    granted = {grant.digest for grant in Grants.in_labels(known)}
-    found = [digest for digest in dict.fromkeys(digests) if digest in granted]
-    return {"approvals": [audit_name(work_of(known.items()), one) for one in found]} if found else {}
+    """Return the audit entry details that link an action to its approvals."""
+    by_name = dict(labels)
+    granted = {grant.digest for grant in Grants.in_labels(by_name)}
+    approved = [digest for digest in dict.fromkeys(digests) if digest in granted]
+    return (
+        {"approvals": [audit_name(work_of(by_name.items()), mark) for mark in approved]} if approved else {}
+    )
 
 
 def work_of(labels: Iterable[tuple[str, str]]) -> str:
-    """The message, or the item of a task, whose attempts carry the same approvals."""
-    known = dict(labels)
-    return known.get("attempt", "").rpartition(".")[0] or known.get("message", "")
+    """Return the id of the message or task item whose attempts share the same approvals."""
+    by_name = dict(labels)
+    return by_name.get("attempt", "").rpartition(".")[0] or by_name.get("message", "")
 
 
 def _callee(envelope: Envelope) -> str:
@@ -140,8 +147,8 @@ def _callee(envelope: Envelope) -> str:
 
 
 def call_digest(envelope: Envelope, text: str = "", *terms: Any) -> str:
-    """The digest of a call; with its arguments as shown and its approvers, that of one approval."""
-    # The key of a client's own call is the same for the repetition, if the client gave one at all.
+    """Return the digest of a call. Given the displayed arguments and the approvers as well, it identifies one approval."""
+    # Ignore the key of a client's direct call: it is optional, and unchanged when the call is repeated.
     key = envelope.idempotency_key if envelope.chain else ""
     call = (envelope.run, _callee(envelope), envelope.capability, envelope.payload, text, key, *terms)
     return hashlib.sha256(_encode(call)).hexdigest()[:DIGEST_CHARS]
@@ -159,14 +166,14 @@ def demand(
     repeat: str = "",
     complete: Callable[[Asked], Asked] | None = None,
 ) -> str:
-    """The digest under which this call is approved; "" if it needs no approval. Raises `ApprovalNeeded`.
+    """Return the digest under which this call is approved, or "" if it needs no approval. Otherwise raise `ApprovalNeeded`.
 
-    A corrected call brings its digest as `mark`, and a `note` for the approver. `show` gives their form of the arguments.
-    `repeat` names a further try of an effect that has raised, which no earlier approval covers. `complete` adds what only the
-    caller knows to the request.
+    A corrected call passes its digest as `mark`, and a `note` for the approver. `show` returns the arguments as the approver
+    should see them. `repeat` identifies a retry of an effect that raised, which earlier approvals do not cover. `complete` lets
+    the caller add fields to the request.
     """
     if approval.when and holds is not None:
-        from .arguments import plain_values  # As JSON, a decimal would be a text.
+        from .arguments import plain_values  # JSON would turn a decimal into a string.
 
         try:
             if not holds(approval.when, plain_values(arguments)):
@@ -190,7 +197,7 @@ def demand(
             f"{capability} needs an approval, and its arguments have {len(text)} characters: "
             f"a person is shown {ARGUMENTS_CHARS_MAX} at most"
         )
-    # The note stands before the arguments, where these cannot push it off the screen.
+    # The note precedes the arguments, so that long arguments cannot push it off the screen.
     cut = f"{len(text)} characters, of which these are the first: " if len(text) > SHOWN_CHARS_MAX else ""
     question = f"{approval.question[:400] or 'May this be done?'}{note} {agent}.{capability} with {cut}"
     needed = Asked(
@@ -211,30 +218,34 @@ def demand(
 
 
 def asked_again(digest: str) -> str:
-    """The digest of the approval that follows one whose sums have grown."""
+    """Return the digest of the follow-up approval that is needed when the totals have grown since the first."""
     return hashlib.sha256(_encode((digest, TOTAL))).hexdigest()[:DIGEST_CHARS]
 
 
 def denial(by: str, comment: str, call: str = "") -> dict[str, str]:
-    """The answer that tells durable work of a denial. `by` is "" for an approval that has expired."""
+    """Build the answer that reports a denial to durable work. `by` is "" if the approval request expired."""
     return {"denied_by": by, "comment": comment[:COMMENT_CHARS_MAX], **({DENIED_CALL: call} if call else {})}
 
 
 def has_denied_calls(envelope: Envelope) -> bool:
-    """Whether the answers of a message may have the denial of a rule's approval. They need not be decoded for that."""
+    """Return whether a message's answers may contain the denial of an approval that a rule required, without decoding them."""
     return DENIED_CALL.encode() in envelope.answers
 
 
 def in_durable_work(needed: ApprovalNeeded, answers: Mapping[str, Any]) -> AIPError:
-    """The error for a step of durable work that needs an approval: its denial, if that is among the answers."""
-    if len(several := each(needed)) > 1:
-        found = [in_durable_work(one, answers) if isinstance(one, ApprovalNeeded) else one for one in several]
-        return next((one for one in found if isinstance(one, ApprovalDenied)), None) or combined(found)
+    """Return the error for a durable step that needs approval: `ApprovalDenied` if `answers` has a denial, else `needed`."""
+    if len(waits := each(needed)) > 1:
+        errors = [
+            in_durable_work(error, answers) if isinstance(error, ApprovalNeeded) else error for error in waits
+        ]
+        return next((error for error in errors if isinstance(error, ApprovalDenied)), None) or combined(
+            errors
+        )
     if (asked := approval_in(needed)) is None:
         return needed
     answer = answers.get(asked.digest)
     if not isinstance(answer, dict) or "denied_by" not in answer:
-        # The error keeps its identity, since callers may raise the one that they have caught.
+        # Update the error in place, since callers may re-raise the object that they caught.
         needed.details |= approval_needed(msgspec.structs.replace(asked, goes_on=True), "").details
         return needed
     return denied(str(answer["denied_by"]), str(answer.get("comment", ""))[:COMMENT_CHARS_MAX])

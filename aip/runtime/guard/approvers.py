@@ -1,4 +1,4 @@
-"""The people who may decide a wait (`transitions.py`), in tasks, in messages and in the lists of both."""
+"""Determines who may decide a pending approval or question (`transitions.py`), for both tasks and messages."""
 
 from collections.abc import Collection, Sequence
 
@@ -9,17 +9,17 @@ PENDING_HINT = "`aip approve` lists your pending approvals"
 
 
 def approving_role(approvers: Sequence[str], by: str, roles: Collection[str]) -> str | None:
-    """The first `role:NAME` among the approvers that a person has; "" if they need none, None if they may not decide.
+    """Return the first `role:NAME` approver that the person holds; "" if no role is needed, None if they may not decide.
 
-    One approver is enough. Where none is named, anybody is one. An approver who is this person, with other capitals in their
-    address, is returned as a role is: the guard compares grants letter by letter.
+    One approver is enough, and an empty list allows anybody. If the person is listed with different capitalisation, that
+    spelling is returned in place of a role, because the guard compares grants exactly.
     """
     if not approvers or by in approvers:
         return ""
     if (spelled := spelled_in(approvers, by)) != by:
         return spelled
     held = {f"role:{name}" for name in roles}
-    return next((one for one in approvers if one in held), None)
+    return next((approver for approver in approvers if approver in held), None)
 
 
 def may_decide(approvers: Sequence[str], excluded: str, by: str, roles: Collection[str]) -> bool:

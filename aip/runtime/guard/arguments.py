@@ -1,4 +1,4 @@
-"""The arguments of a call as plain values, for the conditions of rules. Pure."""
+"""Converts a call's arguments to plain values, on which the conditions of policy rules are evaluated."""
 
 from __future__ import annotations
 
@@ -14,24 +14,27 @@ from typing import Any
 from ...errors import InvalidPayload
 from .. import codec
 
-DEPTH_MAX = 64  # As payloads.
+DEPTH_MAX = 64  # The same nesting limit as for payloads.
 
 
 def plain_values(value: Any) -> Any:
-    """Validated values as JSON. Models give their fields under name and alias, past any serializer; decimals are numbers."""
+    """Convert validated values to JSON values.
+
+    A pydantic model yields each field under both its name and its alias, bypassing serializers. Decimals become numbers.
+    """
     if isinstance(value, Enum):
         return plain_values(value.value)
     if isinstance(value, Mapping):
-        return {str(plain_values(key)): plain_values(one) for key, one in value.items()}
+        return {str(plain_values(key)): plain_values(item) for key, item in value.items()}
     if isinstance(value, list | tuple | set | frozenset | deque):
-        return [plain_values(one) for one in value]
+        return [plain_values(item) for item in value]
     if dataclasses.is_dataclass(value):
-        return {one.name: plain_values(getattr(value, one.name)) for one in dataclasses.fields(value)}
+        return {field.name: plain_values(getattr(value, field.name)) for field in dataclasses.fields(value)}
     if (fields := getattr(type(value), "model_fields", None)) is not None:
         if value.__pydantic_root_model__:
             return plain_values(value.root)
         named = {name: plain_values(getattr(value, name)) for name in fields}
-        aliased = {one.alias: named[name] for name, one in fields.items() if one.alias}
+        aliased = {field.alias: named[name] for name, field in fields.items() if field.alias}
         return plain_values(value.model_extra or {}) | aliased | named
     return _plain_scalar(value)
 
@@ -39,10 +42,10 @@ def plain_values(value: Any) -> Any:
 def _plain_scalar(value: Any) -> Any:
     if hasattr(value, "get_secret_value"):
         return plain_values(value.get_secret_value())
-    if isinstance(value, bytes | bytearray):  # A recipient may take them for text.
+    if isinstance(value, bytes | bytearray):  # The recipient may interpret bytes as text.
         return value.decode(errors="replace")
     if isinstance(value, float | Decimal | Fraction):
-        if not math.isfinite(value):  # As JSON's null it would pass for a missing argument.
+        if not math.isfinite(value):  # JSON would turn this into null, which looks like a missing argument.
             raise InvalidPayload(f"a rule cannot judge the argument {value}", hint="send a finite number")
         is_long = 2**53 <= abs(float(value)) < 2**63  # A double would lose digits.
         return int(value) if is_long else float(value)
@@ -50,7 +53,7 @@ def _plain_scalar(value: Any) -> Any:
 
 
 def with_defaults(value: Any, schema: Any, root: Any = None, depth: int = 0) -> Any:
-    """The value with the defaults that a JSON Schema gives for its missing properties."""
+    """Return the value with its missing properties filled in from the defaults of a JSON Schema."""
     if not isinstance(schema, Mapping) or depth > DEPTH_MAX:
         return value
     root = root or schema
@@ -62,14 +65,18 @@ def with_defaults(value: Any, schema: Any, root: Any = None, depth: int = 0) -> 
     if isinstance(branches, list) and not schema.keys() & {
         "properties",
         "items",
-    }:  # Such as an optional object.
-        others = [one for one in branches if one != {"type": "null"}]
+    }:  # A union, such as an optional object.
+        others = [branch for branch in branches if branch != {"type": "null"}]
         return with_defaults(value, others[0], root, depth + 1) if len(others) == 1 else value
     if isinstance(value, list):
-        return [with_defaults(one, schema.get("items"), root, depth + 1) for one in value]
-    if not isinstance(value, dict) or not isinstance(known := schema.get("properties"), Mapping):
+        return [with_defaults(item, schema.get("items"), root, depth + 1) for item in value]
+    if not isinstance(value, dict) or not isinstance(properties := schema.get("properties"), Mapping):
         return value
     defaults = {
-        key: one["default"] for key, one in known.items() if isinstance(one, Mapping) and "default" in one
+        key: field["default"]
+        for key, field in properties.items()
+        if isinstance(field, Mapping) and "default" in field
     }
-    return defaults | {key: with_defaults(one, known.get(key), root, depth + 1) for key, one in value.items()}
+    return defaults | {
+        key: with_defaults(item, properties.get(key), root, depth + 1) for key, item in value.items()
+    }

@@ -2,8 +2,8 @@
 
     kill fence → principal and credential → breaker (peek) → policy → permits and budget taken
 
-A `Check` only looks at a message; a `Permit` also takes something that must be given back. All are local and synchronous: a check
-decides from what its cell already holds, and never waits.
+A `Check` only inspects a message; a `Permit` also acquires something that must be released. All are local and synchronous: a
+check decides from data that its cell already has, and never waits.
 
 `admit` calls every `peek` in order, then every `take` in order. The first refusal wins; permits that were taken before it are
 given back in reverse. An admitted message holds its permits until `settle`, which the cell calls exactly once with how the
@@ -14,8 +14,8 @@ effects (`EffectCheck`). Nothing is taken for it.
 
 Rules on arguments are applied later, by the `Judge`: only the recipient knows its defaults and the types that it converts to.
 
-The guard of another cell is not trusted: where a message *arrives*, the receiver asks its own fence, and those of its checks that
-are named by `again`. So a patched guard gains nothing in other cells.
+A cell does not trust another cell's guard. When a message arrives, the receiver repeats its own fence check and the checks
+listed in `again`. So tampering with one guard gains nothing in other cells.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from ...errors import AIPError
 from ..envelope import Envelope
 from ..waits import RuleTotal
 
-# Details of a refusal that name the policy behind it, for the audit log.
+# The keys in a refusal's details that identify the policy behind it, for the audit log.
 RULED = ("reasons", "revision", "decision", "input")
 
 
 class Check(Protocol):
-    """Looks at a message and changes nothing."""
+    """A check that inspects a message and has no side effects."""
 
     name: str
 
@@ -40,35 +40,35 @@ class Check(Protocol):
 
 
 class Fence(Check, Protocol):
-    """The kill switch, as cells see it. `peek` is for messages that are under way; each refusal says which order it is."""
+    """A cell's view of the kill orders. `peek` checks messages in flight; each refusal names the order that caused it."""
 
     def enters(self, envelope: Envelope, now: float) -> AIPError | None:
-        """Refuse a message that is about to be sent, or to begin after it has waited."""
+        """Return a refusal if a kill order forbids a message that is about to be sent, or to start after waiting."""
 
     def holds(self) -> bool:
-        """Whether any order makes messages wait. Where none does, `waits` and `begin` need not be called."""
+        """Return whether any kill order delays messages. If none does, `waits` and `begin` need not be called."""
 
     def waits(self, envelope: Envelope, now: float) -> bool:
-        """Whether this message stays in its mailbox for now."""
+        """Return whether this message must stay in its mailbox for now."""
 
     def begin(self, envelope: Envelope, now: float) -> None:
-        """Count a message that begins against the rates that cover it."""
+        """Count a starting message against the rate limits that cover it."""
 
     def effect(self, envelope: Envelope, now: float) -> AIPError | None:
-        """Refuse an effect that is about to begin."""
+        """Return a refusal if a kill order forbids an effect that is about to begin."""
 
     def record_spawn(self, parent: str, child: str) -> None:
-        """Record that `parent` spawns `child`, so that orders reach it."""
+        """Record that `parent` spawns `child`, so that kill orders for the parent cover the child."""
 
     def stop(self, by: str, target: str, reason: str, now: float) -> None:
-        """An agent stops itself or a descendant: durable and in force when this returns. Raises `Denied`."""
+        """Issue an agent's kill order for itself or a descendant. It is on disk and in force on return. Raises `Denied`."""
 
 
 @runtime_checkable
 class Permit(Protocol):
-    """A check that also takes something: a breaker's permit, or budget.
+    """A check that also acquires a resource, such as a circuit breaker's permit or budget.
 
-    Tests of agents hand in their own (`aip.testing.platform(checks=…)`), so the names of these methods stay.
+    Users implement this protocol in tests (`aip.testing.platform(checks=…)`), so its method names must not change.
     """
 
     name: str
@@ -81,89 +81,92 @@ class Permit(Protocol):
 
 @runtime_checkable
 class EffectCheck(Protocol):
-    """A check that also judges the effects that agents do themselves."""
+    """A check that also applies to the effects that agents perform themselves."""
 
     def acts(self, message: Envelope, now: float) -> AIPError | str:
-        """A refusal, or the revision of the policy that allows it, for the audit log. `message` is addressed to `OWN`."""
+        """Return a refusal, or the revision of the policy that allows the effect. `message` is addressed to `OWN`."""
 
 
 class Callee(NamedTuple):
-    """The receiving end of a message, as rules need it."""
+    """The facts about a call's receiving capability that policy rules need."""
 
-    arguments: Callable[[], Any]  # Called only where a rule concerns the message.
-    is_validated: bool = False  # The code gets exactly these values.
-    schema: Any = None  # Has the defaults of arguments that are validated elsewhere.
+    arguments: Callable[[], Any]  # Returns the arguments. It is called only if a rule applies.
+    is_validated: bool = False  # Whether the capability receives exactly these values.
+    schema: Any = None  # A JSON Schema with the defaults of arguments that are validated elsewhere.
     writes: bool = False
-    is_function: bool = False  # A tool of another framework, which declares nothing.
-    is_call: bool = False  # The recipient's turn asks.
-    is_preview: bool = False  # The sender asks, and leaves a condition that fails to the recipient.
-    has_passed_rules: bool = False  # Only untrusted text is left to consider.
-    demand: Callable[[Any, str], None] | None = None  # Of a call: takes an `Approval` and its rule.
-    acts_once: bool = False  # A repetition under its idempotency key continues it, or gets its result.
-    only_admits: bool = False  # As in `Function`.
-    recall: Recall | None = None  # For rules that remember.
-    only_delegates: bool = False  # As in `Function`.
-    repeat: str = ""  # It names a further try of an effect that has raised, which counts again.
+    is_function: bool = False  # Whether this is another framework's tool, which declares nothing.
+    is_call: bool = False  # Whether the check is made in the recipient's turn.
+    # Whether the sender makes the check, leaving failed conditions to the recipient.
+    is_preview: bool = False
+    has_passed_rules: bool = False  # Whether only the check for untrusted text remains.
+    # Demands an `Approval` for the call, given the rule's name.
+    demand: Callable[[Any, str], None] | None = None
+    # Whether a repeat with the same idempotency key resumes the call or gets its result.
+    acts_once: bool = False
+    only_admits: bool = False  # See `Function.only_admits`.
+    recall: Recall | None = None  # The call history, for stateful rules.
+    only_delegates: bool = False  # See `Function.only_delegates`.
+    repeat: str = ""  # Identifies a retry of an effect that raised, which is counted again.
 
 
 class Recall(Protocol):
-    """One attempt of a call, for the rules that remember (`actors/guard/recall.py`). The methods are called in this order."""
+    """Tracks one attempt at a call for stateful rules (`actors/guard/recall.py`). The methods are called in the order listed."""
 
     @property
     def has_sums(self) -> bool:
-        """Whether a rule keeps a sum of this call."""
+        """Whether any rule adds this call to a running total."""
 
     def totals(self) -> tuple[RuleTotal, ...]:
-        """The sums, with this call, of the rules that can demand an approval of it."""
+        """Return the totals, including this call, of the rules that can require approval for it."""
 
     def approve_up_to(self, key: str, total: int) -> None:
-        """Let `reserve` refuse a larger sum than an approver has seen."""
+        """Make `reserve` refuse any total larger than the one that the approver saw."""
 
     async def refused(self, *, asks: bool) -> None:
-        """The call is denied, or it `asks` for an approval."""
+        """Record that the call was denied or, if `asks` is true, that it needs approval."""
 
     async def reserve(self) -> bool:
-        """Count the call. False if other calls have changed a verdict meanwhile: then it is to be judged again."""
+        """Add the call to the totals. Return False if concurrent calls changed a verdict, so that it must be checked again."""
 
     async def succeeded(self, answer: bytes | None) -> None:
-        """Remember the call, before its caller hears of it."""
+        """Record the successful call, before its caller gets the answer."""
 
     async def failed(self, *, waits: bool, has_acted: bool) -> None: ...
 
 
 class Judge(Protocol):
-    """Applies rules on arguments and on untrusted text. A check offers one as its attribute `judge`."""
+    """Evaluates policy rules on a call's arguments and on untrusted text. A check provides it as its attribute `judge`."""
 
     def applies(self, envelope: Envelope) -> bool:
-        """Whether there are any rules for the work behind this message."""
+        """Return whether any rules apply to the work that this message belongs to."""
 
     async def load(self, envelope: Envelope) -> None:
-        """Get the rules of the plan behind a message. The methods below need them."""
+        """Load the rules of the message's plan. Call this before the methods below."""
 
     def remembers(self, envelope: Envelope) -> bool:
-        """Whether any rule on the work behind this message needs a `recall`."""
+        """Return whether any rule for this message's work is stateful, and so needs `recall`."""
 
     def counts(self, work: Envelope, address: str, capability: str) -> bool:
-        """Whether a rule in force keeps a sum over the calls of a framework's tool."""
+        """Return whether an active rule keeps a total over the calls of another framework's tool."""
 
     async def note_refusal(self, envelope: Envelope, refusal: AIPError) -> None:
-        """Remember a call that the policy has refused on admission, if a rule reads such calls."""
+        """Record a call that the policy refused on admission, if a rule depends on refused calls."""
 
     async def recall(self, envelope: Envelope, callee: Callee, session: str) -> Recall | None:
-        """Fetch what the rules on this call remember. `session` is that of the calls which its turn will make."""
+        """Fetch the history that the rules for this call need. `session` is the session of the calls that its turn will make."""
 
     def judge(self, envelope: Envelope, callee: Callee) -> bool:
-        """Raise what refuses the message. Returns whether its answer is untrusted."""
+        """Raise an error if a rule refuses the message. Otherwise return whether its answer is untrusted."""
 
     def tracks(self, envelope: Envelope) -> bool:
-        """Whether untrusted text is labelled in the work behind this message."""
+        """Return whether untrusted text is tracked in the work that this message belongs to."""
 
     def label(self, envelope: Envelope) -> None:
         """Record that the sender of this message reads untrusted text."""
 
 
 class Guard:
-    """Ordered checks. `fence` stands first and is asked again before a turn starts and before an effect begins."""
+    """Runs the checks on a message in order. `fence` comes first, and is checked again before each turn and effect."""
 
     __slots__ = (
         "_again",
@@ -184,7 +187,7 @@ class Guard:
         again: Sequence[Check] = (),
         judges: bool = True,
     ) -> None:
-        """`again`: the checks that are repeated, after the fence, when a message arrives from another cell.
+        """`again` lists the checks to repeat, after the fence, when a message arrives from another cell.
 
         `judges` is false in a cell that only passes calls on.
         """
@@ -200,7 +203,7 @@ class Guard:
         self._settles = [permit.settle for permit in self._permits]
 
     def admit(self, envelope: Envelope, now: float) -> AIPError | None:
-        """Check a message in its sender's cell. None: admitted, permits held. An error: refused, nothing held."""
+        """Check a message in its sender's cell. Return None and hold its permits, or return the refusal and hold nothing."""
         for peek in self._peeks:
             refusal = peek(envelope, now)
             if refusal is not None:
@@ -214,7 +217,7 @@ class Guard:
         return None
 
     def arrives(self, envelope: Envelope, now: float) -> AIPError | None:
-        """Check a message again that another cell's guard has admitted. Nothing is taken."""
+        """Re-check a message that another cell's guard has admitted. This acquires no permits."""
         for peek in self._again:
             refusal = peek(envelope, now)
             if refusal is not None:
@@ -222,7 +225,7 @@ class Guard:
         return None
 
     def check_effect(self, message: Envelope, now: float) -> AIPError | str:
-        """Check an effect that the fence lets pass: a refusal, or the revisions that allow it ("" where no policy judges it)."""
+        """Check an effect that has passed the fence. Return a refusal, or the revisions of the policies that allow it, if any."""
         revisions = []
         for acts in self._effect_checks:
             ruled = acts(message, now)

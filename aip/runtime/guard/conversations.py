@@ -1,4 +1,4 @@
-"""Conversations: the agents that the gateway makes for one person each.
+"""Encodes the owner of a conversation in the address of its agent, which the gateway creates for one person only.
 
     greeter/user:ada+1f0c…                 Ada's conversation with a greeter: her name, and a hash of the conversation
     greeter/user:ada+1f0c….1-2             an agent that it has spawned
@@ -19,8 +19,8 @@ from ...base.ids import key_of
 from ...errors import UsageError
 
 HASH_CHARS = 32  # 128 bits.
-NAME_CHARS_MAX = 64  # Of a person's name in a key, which has 128 characters at most.
-PERSONS_MAX = 10_000  # In the cache of their names.
+NAME_CHARS_MAX = 64  # The longest owner name in an agent key, which has at most 128 characters.
+PERSONS_MAX = 10_000  # The size of the cache of owner names.
 
 _OWNED = re.compile(
     rf"[^/]*/(?:r-[0-9a-z]{{18}}\.[a-z0-9_.-]+:)?(user:.*)\+[0-9a-f]{{{HASH_CHARS}}}(?:\..*)?"
@@ -29,22 +29,23 @@ _BEGINNING = re.compile(rf"[A-Za-z0-9_.:-]{{0,{NAME_CHARS_MAX - HASH_CHARS}}}")
 
 
 def conversation_key(person: str, conversation: str) -> str:
-    """The key of the agent that has this conversation of a person."""
+    """Return the key of the agent that holds this conversation of a person."""
     about = hashlib.sha256(f"{person}\0{conversation}".encode()).hexdigest()[:HASH_CHARS]
     return f"{owner_name(person)}+{about}"
 
 
 @lru_cache(PERSONS_MAX)
 def owner_name(person: str) -> str:
-    """A person as the keys of their conversations name them. No two persons have the same name.
+    """Return the form of a person's id that is used in conversation keys. It is unique to that person.
 
-    A long name, such as a DID, is its beginning and its hash, in one character more than any other name has.
+    A long id, such as a DID, is shortened to a prefix and a hash. The result is one character longer than any unshortened name,
+    so the two cannot collide.
     """
     try:
         if len(name := key_of(person)) <= NAME_CHARS_MAX:
             return name
     except UsageError:
-        pass  # Too long for any key.
+        pass  # The id is too long for a key, so it is hashed below.
     beginning = _BEGINNING.match(person)
     assert beginning is not None
     digest = hashlib.sha256(person.encode(errors="surrogatepass")).hexdigest()
@@ -52,17 +53,17 @@ def owner_name(person: str) -> str:
 
 
 def conversation_owner(address: str) -> str:
-    """The `owner_name` of the person to whom an agent belongs; "" for an agent that the project shares."""
+    """Return the `owner_name` of the person who owns an agent, or "" if the whole project shares the agent."""
     if "+" not in address:
         return ""
-    found = _OWNED.fullmatch(address.replace("=2E", "."))  # A service escapes the dots of a key.
-    return found[1] if found else ""
+    match = _OWNED.fullmatch(address.replace("=2E", "."))  # A service escapes the dots of a key.
+    return match[1] if match else ""
 
 
 def conversation_of(address: str) -> str:
-    """The `conversation_key` within the address of a person's agent; "" for an agent that the project shares."""
-    found = _OWNED.fullmatch(address.replace("=2E", ".")) if "+" in address else None
-    return found.string[found.start(1) : found.end(1) + 1 + HASH_CHARS] if found else ""
+    """Return the `conversation_key` in the address of a person's agent, or "" if the whole project shares the agent."""
+    match = _OWNED.fullmatch(address.replace("=2E", ".")) if "+" in address else None
+    return match.string[match.start(1) : match.end(1) + 1 + HASH_CHARS] if match else ""
 
 
 def is_of(address: str, person: str) -> bool:
@@ -71,6 +72,6 @@ def is_of(address: str, person: str) -> bool:
 
 
 def is_of_another(address: str, person: str) -> bool:
-    """Whether an agent belongs to somebody else than this person."""
+    """Return whether an agent is owned by someone other than this person."""
     owner = conversation_owner(address)
     return bool(owner) and owner != owner_name(person)

@@ -1,4 +1,4 @@
-"""Credentials: on behalf of which person a message is sent, with which rights, and until when.
+"""Issues and verifies credentials, which state on whose behalf a message is sent, with which rights, and until when.
 
 A credential is a macaroon (Birgisson et al., "Macaroons: Cookies with Contextual Caveats for Decentralized Authorization in the
 Cloud", NDSS 2014): claims and conditions, each sealed with an HMAC-SHA256 that is keyed by the seal before it. The first key is
@@ -8,9 +8,9 @@ the platform's credential key. So
     widen       a claim or condition that was changed, removed or reordered breaks the seal
     forge       making claims takes the credential key; cells of the platform's account can read it, sandboxed agents cannot
 
-`Claims.expires_at` ends every credential (`end_after`), and a kill order of level `revoke` or above makes void what was issued
-before it (`Claims.epoch`, semantics K10). An empty credential is no macaroon: it stands for the platform's owner in the home's
-own project, and for nobody, without any rights, in others.
+Every credential expires at `Claims.expires_at` (`end_after`). A kill order of level `revoke` or above invalidates the
+credentials issued before it (`Claims.epoch`, semantics K10). An empty credential is not a macaroon: it means the platform's
+owner in the default project, and a user without any rights in other projects.
 
 A condition is a line of text, a word and capabilities (`tools.git.git_log`, `tools.git.*`, `*`). Each of them has to hold:
 
@@ -38,12 +38,15 @@ from ...base.formats.spelling import identity, normal_name
 from ...errors import Denied, UsageError
 from ..envelope import Envelope
 
-CREDENTIAL_BYTES_MAX = 16 * 2**10  # Travels with every message that the call causes.
-CONDITIONS_MAX = 32  # One for each task, key or agent that narrows it: deeper chains of delegation are rare.
-PATTERNS_MAX = 256  # Of one condition.
-CACHED_MAX = 10_000  # Verified credentials of one process, and issued ones, at about 1 KB each.
-LATER_S = 3_600.0  # Agents may go on for so long after the deadline of the call that has started them.
-STEP_S = 600.0  # Ends are rounded up to these steps, so that one person's calls share a credential, which is verified once.
+CREDENTIAL_BYTES_MAX = 16 * 2**10  # The size limit of a credential, which every resulting message carries.
+# Each task, key or agent that narrows a credential adds a condition. Longer chains are rare.
+CONDITIONS_MAX = 32
+PATTERNS_MAX = 256  # The most capability patterns in one condition.
+CACHED_MAX = 10_000  # The size of each credential cache in a process. An entry takes about 1 KB.
+# How long a credential stays valid after its call's deadline, for agents that keep working.
+LATER_S = 3_600.0
+# Expiry times are rounded up to this step, so that a person's calls share one credential, which is verified once.
+STEP_S = 600.0
 OWNER_ROLE = "operator"
 CALL, MAY = "call", "may"
 _WORD = r"[A-Za-z0-9_-]{1,64}"
@@ -62,17 +65,17 @@ class CredentialInvalid(Denied):
 
 
 class Claims(msgspec.Struct, frozen=True, array_like=True):
-    person: str  # Such as user:ada.
+    person: str  # The person's id, such as "user:ada".
     roles: tuple[str, ...] = ()
     attributes: tuple[tuple[str, Scalar | tuple[Scalar, ...]], ...] = ()
-    project: str = ""  # The tenant that the credential counts in; "" for the home's own project.
-    epoch: int = 0  # The newest kill order's epoch when it was issued.
+    project: str = ""  # The project in which the credential is valid; "" for the default project.
+    epoch: int = 0  # The epoch of the newest kill order when the credential was issued.
     expires_at: float = 0.0  # Seconds since the Unix epoch.
-    paid_by: str = ""  # In a rehearsal: the person who started it.
+    paid_by: str = ""  # The person who started the rehearsal, if this is one.
 
 
 class _Sealed(msgspec.Struct, frozen=True, array_like=True):
-    """The encoded form. `claims` stay bytes, so that exactly what was sealed is verified."""
+    """The wire form of a credential. `claims` stays as bytes, so that exactly the signed data is verified."""
 
     claims: bytes
     conditions: tuple[str, ...]
@@ -80,69 +83,69 @@ class _Sealed(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Credential(msgspec.Struct, frozen=True):
-    """A credential whose claims and conditions were read."""
+    """A credential with its claims and conditions parsed."""
 
     claims: Claims
     call: tuple[frozenset[str], ...] = ()
     may: tuple[frozenset[str], ...] = ()
 
     def allows(self, names: Iterable[str], capability: str, *, by_agent: bool) -> bool:
-        """Whether all conditions on such a message name this capability, in any spelling, of an agent that has these names."""
+        """Return whether every applicable condition permits this capability, in any spelling, on an agent with one of `names`."""
         agents = tuple(names)
         limits = self.may if by_agent else self.call
         return all(any(_names_tool(agent, capability, patterns) for agent in agents) for patterns in limits)
 
     def allows_connector(self, connector: str) -> bool:
-        """Whether all conditions on agents name this connector, which has one spelling."""
+        """Return whether every `may` condition permits this connector. Connector names must match exactly."""
         return all(is_named(f"effects.{connector}", patterns) for patterns in self.may)
 
 
-NOBODY = Credential(Claims("user:nobody"))  # As Unix calls the account without rights.
+NOBODY = Credential(Claims("user:nobody"))  # Named after the Unix account without rights.
 _sealed = msgspec.msgpack.Decoder(_Sealed)
 _claims = msgspec.msgpack.Decoder(Claims)
 
 
 class Credentials:
-    """Issues and verifies the credentials of one platform. Pure: the key is handed in, and expiry is for the caller to check."""
+    """Issues and verifies the credentials of one platform. It has no clock, so the caller must check expiry."""
 
     def __init__(self, key: bytes, owner: str, epoch: Callable[[], int] = lambda: 0) -> None:
-        """`owner`: the person of messages without a credential, in the home's own project. `epoch`: the newest kill order's."""
+        """`owner` is the principal of default-project messages without a credential. `epoch` returns the newest kill epoch."""
         self.owner = owner
         self._epoch = epoch
         self._key = key
         self._salts = hashlib.blake2s(key=hmac.digest(key, b"aip audit salts\x01", "sha256"), digest_size=16)
         self._of_owner = Credential(Claims(owner, (OWNER_ROLE,)))
         self._verified: dict[str, Credential] = {}
-        # By what is in them, encoded: for a dict of claims 1 and True would be the same.
+        # Keyed by the encoded claims, because as dict keys 1 and True would be equal.
         self._issued: dict[tuple[bytes, tuple[str, ...]], str] = {}
 
     def issue(self, claims: Claims, conditions: Sequence[str] = ()) -> str:
-        """A credential for `Envelope.credential`, one for equal claims. Raises `UsageError` where it would be too large."""
+        """Return a credential for `Envelope.credential`, cached for equal claims. Raises `UsageError` if it is too large."""
         data = _encode(claims)
-        made_of = data, tuple(conditions)
-        known = self._issued.get(made_of)
-        if known is None:
+        cache_key = data, tuple(conditions)
+        token = self._issued.get(cache_key)
+        if token is None:
             seal = hmac.digest(self._key, data, "sha256")
-            known = _text(data, (), seal, conditions)
+            token = _text(data, (), seal, conditions)
             if len(self._issued) >= CACHED_MAX:
                 self._issued.clear()
-            self._issued[made_of] = known
-        return known
+            self._issued[cache_key] = token
+        return token
 
     def salt(self, name: str) -> bytes:
-        """A secret for one message or key in the audit log. It tells nothing of the others."""
-        made = self._salts.copy()
-        made.update(name.encode(errors="surrogatepass"))
-        return made.digest()
+        """Derive the secret audit log salt for one message or key. One salt reveals nothing about the others."""
+        hasher = self._salts.copy()
+        hasher.update(name.encode(errors="surrogatepass"))
+        return hasher.digest()
 
     def of(self, envelope: Envelope) -> Credential:
-        """The credential of a message, also of one that carries none. Raises `CredentialInvalid`."""
+        """Return a message's verified credential, or the default one if it carries none. Raises `CredentialInvalid`."""
         if envelope.credential:
             return self.verify(envelope.credential)
         return NOBODY if envelope.tenant else self._of_owner
 
     def narrowed(self, envelope: Envelope, condition: str, ends_at: float) -> str:
-        """The credential of a message with one more condition. One for its owner is made where it carries none."""
+        """Return a message's credential with one more condition. If the message has none, issue one for its default principal."""
         if envelope.credential:
             return narrowed(envelope.credential, condition)
         claims = msgspec.structs.replace(
@@ -151,7 +154,7 @@ class Credentials:
         return self.issue(claims, (condition,))
 
     def renewed(self, credential: str, ends_at: float) -> str:
-        """The same claims and conditions, issued now; "" for none. Raises `CredentialInvalid`."""
+        """Reissue a credential with the current epoch and a new expiry; "" stays "". Raises `CredentialInvalid`."""
         if not credential:
             return ""
         claims = msgspec.structs.replace(
@@ -160,14 +163,14 @@ class Credentials:
         return self.issue(claims, _decoded(credential).conditions)
 
     def verify(self, credential: str) -> Credential:
-        """Read a credential whose seal holds. Raises `CredentialInvalid`."""
-        known = self._verified.get(credential)
-        if known is None:
-            known = self._verify(credential)
+        """Verify a credential's signature and parse it. Raises `CredentialInvalid`."""
+        parsed = self._verified.get(credential)
+        if parsed is None:
+            parsed = self._verify(credential)
             if len(self._verified) >= CACHED_MAX:
                 self._verified.clear()
-            self._verified[credential] = known
-        return known
+            self._verified[credential] = parsed
+        return parsed
 
     def _verify(self, credential: str) -> Credential:
         sealed = _decoded(credential)
@@ -184,7 +187,7 @@ class Credentials:
 
 @lru_cache(CACHED_MAX)
 def person_of(credential: str) -> str:
-    """The person of a credential that was verified already; "" for the platform's owner."""
+    """Return the person named in an already verified credential, or "" for the platform's owner."""
     try:
         return _read(_decoded(credential)).claims.person if credential else ""
     except CredentialInvalid:
@@ -192,18 +195,18 @@ def person_of(credential: str) -> str:
 
 
 def end_after(deadline: float) -> float:
-    """When the credential of a call with this deadline ends."""
+    """Return the expiry time for the credential of a call with this deadline."""
     return math.ceil((deadline + LATER_S) / STEP_S) * STEP_S
 
 
 def narrowed(credential: str, condition: str) -> str:
-    """The credential with one more condition. Raises `CredentialInvalid`, or `UsageError` where it has too many."""
+    """Return the credential with one more condition. Raises `CredentialInvalid`, or `UsageError` if there are too many."""
     sealed = _decoded(credential)
     return _text(sealed.claims, sealed.conditions, sealed.seal, (condition,))
 
 
 def condition(word: str, patterns: Sequence[str]) -> str:
-    """The condition `call` or `may` with these capabilities. Raises `UsageError`."""
+    """Build a `call` or `may` condition from capability patterns. Raises `UsageError` if a pattern is invalid."""
     if not 0 < len(patterns) <= PATTERNS_MAX:
         raise UsageError(f"a credential is narrowed to 1 to {PATTERNS_MAX} capabilities, not {len(patterns)}")
     for pattern in patterns:
@@ -216,7 +219,7 @@ def condition(word: str, patterns: Sequence[str]) -> str:
 
 
 def attributes_of(given: Mapping[str, Any]) -> tuple[tuple[str, Scalar | tuple[Scalar, ...]], ...]:
-    """Attributes as claims hold them, in one order, so that equal ones are one credential."""
+    """Convert attributes to the sorted tuples that claims hold, so that equal attributes give the same credential."""
     return tuple(
         (name, tuple(value) if isinstance(value, list | tuple) else value)
         for name, value in sorted(given.items())
@@ -242,7 +245,9 @@ def _text(claims: bytes, known: tuple[str, ...], seal: bytes, more: Sequence[str
 
 def _decoded(credential: str) -> _Sealed:
     if len(credential) > CREDENTIAL_BYTES_MAX * 4 // 3 + 4:
-        raise CredentialInvalid(f"a credential of {len(credential)} characters is not read", reason="size")
+        raise CredentialInvalid(
+            f"a credential of {len(credential)} characters is not read: it is too long", reason="size"
+        )
     try:
         padded = credential + "=" * (-len(credential) % 4)
         sealed = _sealed.decode(base64.b64decode(padded, b"-_", validate=True))
@@ -276,17 +281,17 @@ def _read(sealed: _Sealed) -> Credential:
 def _names_tool(agent: str, capability: str, patterns: frozenset[str]) -> bool:
     if is_named(f"{agent}.{capability}", patterns):
         return True
-    own = [one.removeprefix(f"{agent}.") for one in patterns if one.startswith(f"{agent}.")]
+    names = [pattern.removeprefix(f"{agent}.") for pattern in patterns if pattern.startswith(f"{agent}.")]
     return any(
-        normal_name(capability).startswith(f"{normal_name(one.removesuffix('.*'))}.")
-        if one.endswith(".*")
-        else identity(one) == identity(capability)
-        for one in own
+        normal_name(capability).startswith(f"{normal_name(name.removesuffix('.*'))}.")
+        if name.endswith(".*")
+        else identity(name) == identity(capability)
+        for name in names
     )
 
 
 def is_named(asked: str, patterns: frozenset[str]) -> bool:
-    """Whether a pattern names `agent.capability`: by its full name, or by a beginning that ends at a dot."""
+    """Return whether a pattern matches `agent.capability`, exactly or as a wildcard such as `agent.*`."""
     if asked in patterns or "*" in patterns:
         return True
     at = asked.rfind(".")

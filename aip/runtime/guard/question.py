@@ -1,4 +1,4 @@
-"""Questions of an agent to its caller: asked by an error, answered in the message that is sent again.
+"""An agent's questions to its caller. A question is raised as an error, and the caller resends the message with the answer.
 
     an agent       asks (`Context.question`, `sample`, `roots`). Without an answer its turn ends in `InputNeeded`
     its callers    pass the error on, up to the one who began
@@ -11,11 +11,12 @@
     an MCP client                elicitation                  sampling                   roots
     a program, also by `/v1`     answers as it likes          the same                   the same
 
-The answers are a map by the questions' ids, and travel with every message that follows from the call. An id covers who asks, in
-which message, what, and how often before: "Delete it?" about another file is another question. A key may also be the name that
-an agent gives its question, which answers it before it is asked. None declines: the agent gets `InputDeclined`.
+Answers are a map keyed by question id, and travel with every message that the call causes. An id covers the asking agent, the
+message, the question and how often it was asked before. So "Delete it?" about another file is another question. A key may also
+be the name that an agent gives its question, which answers it in advance. The answer None declines, and the agent gets
+`InputDeclined`.
 
-An answer is data and no approval (`approval.py`): every caller can write one.
+An answer is only data, not an approval (`approval.py`): any caller can write one.
 """
 
 from __future__ import annotations
@@ -34,14 +35,15 @@ from .. import codec
 from ..envelope import Envelope
 from ..waits import LOGIN_FIELD as LOGIN_FIELD
 
-TEXT_CHARS_MAX = 8_000  # Of a question, or of a prompt for a model. Errors carry no longer texts.
-SCHEMA_BYTES_MAX = 16 * 2**10  # A person fills it in.
-TOKENS_MAX = 100_000  # Of a model's answer, which has to fit into the answers.
-QUESTIONS_MAX = 64  # Of one turn: a loop that forgot to end would ask a person for ever.
-ANSWERS_BYTES_MAX = 256 * 2**10  # Every message that follows from the call carries them.
+TEXT_CHARS_MAX = 8_000  # The length limit of a question or model prompt. Errors cannot carry longer texts.
+SCHEMA_BYTES_MAX = 16 * 2**10  # The size limit of a schema, which a person fills in as a form.
+TOKENS_MAX = 100_000  # The token limit of a model's answer, which must fit in `ANSWERS_BYTES_MAX`.
+QUESTIONS_MAX = 64  # The most questions in one turn, so that an endless loop cannot keep asking a person.
+ANSWERS_BYTES_MAX = 256 * 2**10  # The size limit of all answers, which every resulting message carries.
 ID_CHARS = 32  # 128 bits in hex.
 
-_SPAWNED = re.compile(r"(\.\d+-\d+)+\Z")  # What `spawn` adds to a key differs between two attempts.
+# The suffix that `spawn` adds to a key. It differs between attempts.
+_SPAWNED = re.compile(r"(\.\d+-\d+)+\Z")
 _SCALARS = ("string", "number", "integer", "boolean")
 _CHOICES = ("enum", "const", "oneOf", "anyOf")
 _SHOWN = ("title", "description")
@@ -49,8 +51,11 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Question(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """`schema` is that of the answer to a `question`: a field, or an object of fields. A `sample` is answered by a text, `roots`
-    by a list of objects with a `uri` and perhaps a `name`."""
+    """An agent's request for input from its caller.
+
+    For the kind `question`, `schema` describes the answer: one field, or an object of fields. A `sample` is answered with text,
+    and `roots` with a list of objects that have a `uri` and an optional `name`.
+    """
 
     kind: Literal["question", "sample", "roots"] = "question"
     id: str = ""
@@ -62,25 +67,25 @@ class Question(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def questions_in(error: AIPError) -> tuple[Question, ...]:
-    """The questions that ended a call; none for any other error."""
+    """Return the questions in an `InputNeeded` error, or () for any other error."""
     if not isinstance(error, InputNeeded):
         return ()
     try:
         return msgspec.convert(error.details.get("questions"), tuple[Question, ...])
     except msgspec.ValidationError:
-        return ()  # The error is an agent's own.
+        return ()  # Agent code raised this error itself, without valid questions.
 
 
 def input_needed(asked: Mapping[str, Question], agent: str) -> InputNeeded:
     text = next(iter(asked.values())).text
     return InputNeeded(
         f"{agent} asks: {text}" if text else f"{agent} asks for the caller's folders",
-        questions=[msgspec.to_builtins(one) for one in asked.values()],
+        questions=[msgspec.to_builtins(question) for question in asked.values()],
     )
 
 
 def checked(question: Question) -> Question:
-    """The question, if every caller can show it. Raises `UsageError`."""
+    """Validate a question against the limits that every caller supports, and return it. Raises `UsageError`."""
     try:
         return msgspec.convert(msgspec.to_builtins(question), Question)
     except msgspec.ValidationError as error:
@@ -88,28 +93,28 @@ def checked(question: Question) -> Question:
 
 
 def check_count(agent: str, asked: int) -> None:
-    """Raise `UsageError` if a turn that has asked so many questions may ask no more."""
+    """Raise `UsageError` if a turn has reached its limit of questions."""
     if asked >= QUESTIONS_MAX:
         raise UsageError(f"{agent} has asked {QUESTIONS_MAX} questions in one turn, the limit")
 
 
 def question_id(question: Question, before: int, agent: str, cause: Envelope) -> str:
-    """The id of a question that an agent asks while it handles `cause`, and has asked `before` times in this turn."""
-    # The key of a client's own call is the same for the repetition, if the client gave one at all.
+    """Return the id of a question that an agent asks while handling `cause`. `before` counts its earlier uses in this turn."""
+    # Ignore the key of a client's direct call: it is optional, and unchanged when the call is repeated.
     key = cause.idempotency_key if cause.chain else ""
     about = (asker(agent, cause.run), cause.capability, cause.payload, key, before, question)
     return hashlib.sha256(_encode(about)).hexdigest()[:ID_CHARS]
 
 
 def asker(agent: str, run: str) -> str:
-    """An agent in any replica, version and incarnation; what it spawned counts as the agent."""
+    """Return a name for an agent that is the same for all its replicas, versions, incarnations and spawned agents."""
     key = agent.partition("/")[2]
-    # A replay of a run's attempt calls the others by their names in the plan, as NAME/any.
+    # A replay of a run's attempt addresses other agents by their plan names, as NAME/any.
     return name_of(key, run) or f"{base_type(agent)}/{_SPAWNED.sub('', key)}".removesuffix("/any")
 
 
 def encode_answers(answers: Mapping[str, Any]) -> bytes:
-    """Answers by ids or names of questions, as an envelope has them. Raises `InvalidPayload`."""
+    """Encode answers, keyed by question id or name, for an envelope. Raises `InvalidPayload`."""
     if not answers:
         return b""
     data = codec.encode(dict(answers))
@@ -122,54 +127,57 @@ def encode_answers(answers: Mapping[str, Any]) -> bytes:
 
 
 def decode_answers(data: bytes) -> dict[str, Any]:
-    found = codec.decode(data) if data else {}
-    return found if isinstance(found, dict) else {}
+    answers = codec.decode(data) if data else {}
+    return answers if isinstance(answers, dict) else {}
 
 
 # Schemas ----------------------------------------------------------------------------------------------------------------
 
 
 def form(schema: Mapping[str, Any]) -> dict[str, Any]:
-    """The schema as a form that a terminal and every MCP client can show: one field, or an object of fields, without `$ref`.
+    """Normalise a schema to a form that terminals and MCP clients can show: one field or an object of fields, without `$ref`.
 
     A field is a text, a number, true or false, a choice, or several choices. Raises `UsageError`.
     """
     if len(msgspec.json.encode(schema)) > SCHEMA_BYTES_MAX:
         raise UsageError(f"the schema of a question is too large: the limit is {SCHEMA_BYTES_MAX} bytes")
-    from ...base.formats.json_schema import resolved  # Every client imports this module, and few agents ask.
+    from ...base.formats.json_schema import resolved  # Imported lazily: few clients need it.
 
-    whole = resolved(schema, schema)
-    if not isinstance(whole, Mapping) or whole.get("type") != "object":
+    top = resolved(schema, schema)
+    if not isinstance(top, Mapping) or top.get("type") != "object":
         return _field("the answer", schema, schema)
-    properties = whole.get("properties")
+    properties = top.get("properties")
     if not isinstance(properties, Mapping) or not properties:
         raise UsageError("a question for an object needs its fields", hint="list them in `properties`")
-    fields = {str(name): _field(str(name), one, schema) for name, one in properties.items()}
-    kept = {keyword: whole[keyword] for keyword in (*_SHOWN, "required") if keyword in whole}
-    return {"type": "object", "properties": fields, **kept}
+    fields = {str(name): _field(str(name), field, schema) for name, field in properties.items()}
+    keywords = {keyword: top[keyword] for keyword in (*_SHOWN, "required") if keyword in top}
+    return {"type": "object", "properties": fields, **keywords}
 
 
 def with_defaults(fields: Mapping[str, Any], answer: Any) -> Any:
-    """An answer to a form, with the defaults of fields that were left out."""
+    """Return the answer to a form, with omitted fields set to their defaults."""
     if not isinstance(answer, dict):
         return answer
     properties = fields.get("properties") or {}
-    defaults = {name: one["default"] for name, one in properties.items() if "default" in one}
+    defaults = {name: field["default"] for name, field in properties.items() if "default" in field}
     return {**defaults, **answer}
 
 
 def _field(name: str, schema: Any, root: Any) -> dict[str, Any]:
     from ...base.formats.json_schema import resolved
 
-    given = schema if isinstance(schema, Mapping) else {}
-    found = resolved(schema, root)
-    branches = found.get("anyOf") if isinstance(found, Mapping) and "type" not in found else None
-    if isinstance(branches, list):  # `int | None`: a person leaves it out.
-        rest = [one for one in branches if one != {"type": "null"}]
+    declared = schema if isinstance(schema, Mapping) else {}
+    target = resolved(schema, root)
+    branches = target.get("anyOf") if isinstance(target, Mapping) and "type" not in target else None
+    if isinstance(branches, list):  # An optional field, such as `int | None`, can simply be omitted.
+        rest = [branch for branch in branches if branch != {"type": "null"}]
         if len(rest) == 1 and len(branches) == 2:
-            found = resolved(rest[0], root)
-    if isinstance(found, Mapping):
-        field = {**found, **{key: given[key] for key in (*_SHOWN, "default") if given.get(key) is not None}}
+            target = resolved(rest[0], root)
+    if isinstance(target, Mapping):
+        field = {
+            **target,
+            **{key: declared[key] for key in (*_SHOWN, "default") if declared.get(key) is not None},
+        }
         if field.get("default", ...) is None:
             del field["default"]
         if field.get("type") == "array" and isinstance(field.get("items"), Mapping):

@@ -1,4 +1,4 @@
-"""The record of the last `aip restore`, by which work from its backup is held or warned of (semantics H3).
+"""The record of the last `aip restore`, used to hold restored work or to warn about it (semantics H3).
 
 The original may have gone on with that work after the backup. So each process holds the unfinished work that it has not changed
 since `held_before_s`, until a person or the newer audit log decides on it:
@@ -23,30 +23,30 @@ from ...storage import stores
 from ...storage.settings import Home
 
 WARNING = "Restored from a backup of"
-AFTER_S = 0.001  # A release is dated so long after the restore at least, also if the clock is behind.
+AFTER_S = 0.001  # A release is dated at least this long after the restore, even if the clock is behind.
 
 Action = Literal["release", "cancel", "resolve"]
 ACTIONS: tuple[Action, ...] = ("release", "cancel", "resolve")
 
 
 class Restore(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The last restore of a home. Without one, all times are 0."""
+    """The last restore of a data directory. If there was none, all times are 0."""
 
     taken_at_s: float = 0.0
     restored_at_s: float = 0.0
-    held_before_s: float = 0.0  # This is 0 unless this restore, or an earlier one, holds work.
-    # The audit log of the backup ends with this number of entries and this hash. The original's log continues there.
+    held_before_s: float = 0.0  # Work from before this time is on hold; 0 if no restore holds work.
+    # The entry count and head hash of the backup's audit log. The original platform's log continues from that point.
     log_entries: int = 0
     log_head: str = ""
-    is_traced: bool = False  # The original's version names the work of each effect in its audit log.
+    is_traced: bool = False  # Whether the original platform's audit log names the work behind each effect.
     is_drill: bool = False
 
     def holds(self, changed_at_s: float) -> bool:
-        """Whether unfinished work is held that was accepted, or last released, at this time."""
+        """Return whether unfinished work that was accepted or last released at this time is on hold."""
         return bool(self.held_before_s) and changed_at_s <= self.held_before_s
 
     def holds_run(self, run: Mapping[str, Any]) -> bool:
-        """Whether the run of this row or view is held. A service is not, since it takes new work."""
+        """Return whether the run in this row or view is on hold. A service never is, since it accepts new work."""
         if not self.held_before_s or "serves" in run:
             return False
         is_open = run["accepted_at_s"] is not None and run["finished_at_s"] is None and bool(run["tasks"])
@@ -56,7 +56,7 @@ class Restore(msgspec.Struct, frozen=True, omit_defaults=True):
         return max(now_s, self.held_before_s + AFTER_S)
 
     def error(self) -> WorkRestored:
-        """Return the error with which held work is shown, and refuses other actions."""
+        """Return the error that is shown for held work, and raised when another action is tried on it."""
         return WorkRestored(f"{WARNING} {self._taken}: this may have been done or cancelled since.")
 
     @property
@@ -81,7 +81,7 @@ def record_path(home: Home) -> Path:
 
 
 def last_restore(home: Home) -> Restore:
-    """Read the record. Raises `Corrupt`, since work must not run while its hold is unknown."""
+    """Read the record of the last restore. Raises `Corrupt` if it is damaged, since held work might otherwise run."""
     try:
         return msgspec.json.decode(record_path(home).read_bytes(), type=Restore)
     except FileNotFoundError:
@@ -91,5 +91,5 @@ def last_restore(home: Home) -> Restore:
 
 
 def warned(home: Home, accepted_at_s: float | None, question: str) -> str:
-    """Return the question of a run or message that was accepted at this time, behind the warning if it is from a backup."""
+    """Return the question, prefixed with a warning if its run or message was accepted before the last restore."""
     return last_restore(home).warned(accepted_at_s, question)

@@ -1,4 +1,4 @@
-"""Sessions: the names under which the labels of data are kept (`aip/governance/session_labels.py`). Pure.
+"""Computes sessions: the keys under which data labels are stored (`aip/governance/session_labels.py`).
 
     work                                     its session
     a run with tasks                         the run
@@ -22,34 +22,36 @@ from .conversations import conversation_owner
 from .credential import person_of
 
 UNTRUSTED = "untrusted"  # The label of text that an outsider may have written.
-RELAYED = "aip.relayed"  # The label of an agent's tell that a service has passed on, and which looks like a person's call.
-REPLACED = "aip.replaced"  # The label of a chat's turn with the `turn_mark` of each earlier one that is not on its branch.
+# The label that marks an agent's tell forwarded by a service, which would otherwise look like a person's call.
+RELAYED = "aip.relayed"
+# The label on a chat turn that lists the `turn_mark` of each earlier turn that is not on its branch.
+REPLACED = "aip.replaced"
 _CLIENT = "client/"
-AGENTS_MAX = 10_000  # Whose sessions are remembered.
+AGENTS_MAX = 10_000  # The size of the cache of agents' session names.
 
 agent_session = lru_cache(AGENTS_MAX)(unversioned)
 
 
 class Sessions(NamedTuple):
-    own: tuple[str, ...]  # These get the labels of the data that the work reads.
-    wider: tuple[str, ...] = ()  # Their labels hold for it, too.
+    own: tuple[str, ...]  # The sessions that receive the labels of the data that the work reads.
+    wider: tuple[str, ...] = ()  # Enclosing sessions, whose labels also apply to the work.
 
 
 def sessions_of(envelope: Envelope) -> Sessions:
-    """The sessions of a message's sender."""
+    """Return the sessions of a message's sender."""
     conversation, run = envelope.conversation, envelope.run
     if run:
         return Sessions((conversation,), (run,)) if conversation not in ("", run) else Sessions((run,))
     first = envelope.chain[0] if envelope.chain else envelope.sender
-    if first.startswith(_CLIENT):  # One client, such as a gateway, may speak for many persons.
+    if first.startswith(_CLIENT):  # One client, such as a gateway, may act for many people.
         return Sessions((conversation or f"{first} {person_of(envelope.credential)}".rstrip(),))
     agent = agent_session(first)
-    # Earlier releases kept labels under the whole address.
+    # Labels that older releases stored under the full address still apply.
     return Sessions((conversation, agent) if conversation else (agent,), (first,))
 
 
 def served_session(call: Envelope, run: str) -> str:
-    """The session of a call that a service passes on."""
+    """Return the session of a call that a service forwards."""
     if call.conversation or call.run or not call.sender.startswith(_CLIENT):
         return sessions_of(call).own[0]
     if conversation_owner(call.recipient):  # The history of a chat outlasts the run.
@@ -65,18 +67,18 @@ def is_served_apart(agent: str) -> bool:
 
 
 def state_session(agent: str) -> str:
-    """The session with the labels of the conversation in an agent's checkpoint."""
+    """Return the session that holds the labels of the conversation stored in an agent's checkpoint."""
     run, _, name = agent.partition("/")[2].partition(".")
     return f"{run}/{name}" if RUN.match(run) else unversioned(agent)
 
 
 def turn_mark(message: str) -> str:
-    """A short name for a turn within its conversation: the random end of its id."""
+    """Return a short name for a chat turn within its conversation: the random suffix of its message id."""
     return message[-8:]
 
 
 def plan_rules(envelope: Envelope) -> str:
-    """The label that names the rules of the plan that a message works for; "" if it has none."""
+    """Return the label that identifies the rules of the message's plan, or "" if there is none."""
     for name, value in envelope.labels:
         if name == PLAN_RULES:
             return value
@@ -84,7 +86,7 @@ def plan_rules(envelope: Envelope) -> str:
 
 
 def plan_setting(envelope: Envelope) -> str:
-    """`untrusted` of the plan that a message works for: `approval` and its approvers, `deny`, or ""."""
+    """Return the `untrusted` setting of the message's plan: `approval` with its approvers, `deny`, or ""."""
     for name, value in envelope.labels:
         if name == PLAN_SETTING:
             return value

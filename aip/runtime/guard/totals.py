@@ -1,4 +1,4 @@
-"""The sums of rules behind an approval: as they were asked, as they are now, and as far as a person has approved. Pure.
+"""Tracks the running totals of rules behind an approval: when it was requested, currently, and as approved by a person.
 
     the call asks      `Asked.totals` has each sum with the call's amount
     a list shows it    with the sums of now, and the other calls that wait to be added to them (`aip/client/approvals.py`)
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from ...results.approvals import ApprovalRow, TotalRow
 
 MILLIONTHS = 10**6
-TOTAL_MAX = 9 * 10**12  # No sum of a rule is larger.
-KEY_CHARS = 12  # Of a sum's key in a grant. They only tell the sums of one call apart.
+TOTAL_MAX = 9 * 10**12  # The largest total that a rule can have.
+KEY_CHARS = 12  # How much of a total's key a grant keeps: enough to tell one call's totals apart.
 
 
 def figure(millionths: int) -> str:
@@ -41,7 +41,7 @@ def in_millionths(number: float) -> int:
 
 
 def seen_totals(totals: Any) -> dict[str, int]:
-    """The totals of a row, which a decision hands back, by rule. Raises `UsageError`."""
+    """Validate the totals that an approver saw, and return them in millionths by rule. Raises `UsageError`."""
     try:
         seen = {entry["rule"]: entry["total"] for entry in totals}
         if all(
@@ -58,7 +58,7 @@ def seen_totals(totals: Any) -> dict[str, int]:
 
 
 def grown(asked: Asked, seen: Mapping[str, int]) -> dict[str, int]:
-    """Those of the seen totals that say more than the request: they are above the asked ones, or those do not bind."""
+    """Return the totals that the approver saw, where they exceed the requested totals or those were not binding."""
     return {
         counted.rule: max(seen[counted.rule], counted.total)
         for counted in asked.totals
@@ -67,7 +67,7 @@ def grown(asked: Asked, seen: Mapping[str, int]) -> dict[str, int]:
 
 
 def total_grants(asked: Asked, seen: Mapping[str, int]) -> list[Grant]:
-    """Each approved sum, without the call's own amount, which a correction may change."""
+    """Return a grant for each approved total. It excludes the call's own amount, which a correction may change."""
     return [
         Grant(
             asked.digest,
@@ -79,7 +79,7 @@ def total_grants(asked: Asked, seen: Mapping[str, int]) -> list[Grant]:
 
 
 def approved_total(grants: Grants, digests: Iterable[str], counted: RuleTotal) -> int | None:
-    """The most that the first of these approvals with a word on this sum allows; None if none has one."""
+    """Return the limit for this total from the first of these approvals that sets one, or None if none does."""
     start = f"{TOTAL}{counted.key[:KEY_CHARS]}:"
     for digest in digests:
         for grant in grants:
@@ -108,18 +108,18 @@ def total_rows(asked: Asked) -> list[TotalRow]:
 def as_of_now(
     row: ApprovalRow, sums: Mapping[str, int], waiting: Mapping[str, tuple[int, int]]
 ) -> ApprovalRow:
-    """The row with the sums of now. `waiting` has the number and the amount of all calls that wait, by the key of their sum."""
+    """Return the row updated with the current totals. `waiting` maps each total's key to its pending calls' count and amount."""
     question, totals = row["question"], list["TotalRow"]()
     for before in row["totals"]:
         asked, amount = in_millionths(before["asked_total"]), in_millionths(before["amount"])
         total, (calls, amounts) = sums[before["key"]] + amount, waiting.get(before["key"], (1, amount))
         calls, amounts = max(0, calls - 1), max(0, amounts - amount)
-        said = would_be(total) + (f", and was {figure(asked)} when this was asked" if total != asked else "")
+        text = would_be(total) + (f", and was {figure(asked)} when this was asked" if total != asked else "")
         if calls:
-            said += f"; {'1 other call waits' if calls == 1 else f'{calls:,} other calls wait'} to add {figure(amounts)}"
+            text += f"; {'1 other call waits' if calls == 1 else f'{calls:,} other calls wait'} to add {figure(amounts)}"
         start, found, end = question.partition(f"({would_be(asked)})")
         is_named = found and before["rule"] == row["rule"]
-        question = f"{start}({said}){end}" if is_named else f"{question} ({before['rule']}: {said})"
+        question = f"{start}({text}){end}" if is_named else f"{question} ({before['rule']}: {text})"
         now = {"total": total / MILLIONTHS, "waiting_calls": calls, "waiting_amount": amounts / MILLIONTHS}
         totals.append({**before, **now})  # type: ignore[typeddict-item]
     return {**row, "question": question, "totals": totals}

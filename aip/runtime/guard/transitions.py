@@ -1,4 +1,4 @@
-"""The ways in which a wait ends, for tasks and messages alike. Pure.
+"""The state machine that ends a wait for a person or an event, for both tasks and messages.
 
     ending = decide(id, asked, Decision(approve=True, by="user:ada"), due_at_s, now_s)    # Or the refusal.
     sequel = follows(asked, ending)    # Whether the work goes on, and with which grants and answers.
@@ -39,22 +39,22 @@ from .totals import grown, total_grants
 
 class Verdict(Enum):
     APPROVE = auto()
-    CORRECT = auto()  # An approval of other arguments.
+    CORRECT = auto()  # The call is approved with changed arguments.
     DENY = auto()
     ANSWER = auto()
     DECLINE = auto()
-    DELIVER = auto()  # The outside event has come.
+    DELIVER = auto()  # The external event has arrived.
     RESOLVE = auto()  # The outcome of the effect is known.
     EXPIRE = auto()
 
 
 class Next(Enum):
-    """The fate of the work."""
+    """What happens to the waiting work after a verdict."""
 
-    GRANTED = auto()  # It is repeated with the grants of the approver.
-    ANSWERED = auto()  # It is repeated with the answer, which is None if the person has declined.
-    DENIED = auto()  # Durable work is repeated with the denial among its answers. Other work ends.
-    REPEATED = auto()  # It is repeated as it was, and finds out by itself.
+    GRANTED = auto()  # The work is retried with the approver's grants.
+    ANSWERED = auto()  # The work is retried with the answer, which is None if the person declined.
+    DENIED = auto()  # Durable work is retried with the denial among its answers. Other work ends.
+    REPEATED = auto()  # The work is retried unchanged, and discovers the outcome itself.
     ENDED = auto()
 
 
@@ -70,7 +70,7 @@ TRANSITIONS: Mapping[str, Mapping[Verdict, Next]] = {
     "login": _OF_QUESTION,
     "event": {Verdict.DELIVER: Next.REPEATED, Verdict.EXPIRE: Next.REPEATED},
     "doubt": {Verdict.RESOLVE: Next.REPEATED, Verdict.EXPIRE: Next.ENDED},
-    # These are states of a whole run or of many messages, which other commands end.
+    # These kinds describe a whole run or many messages, and take no verdict. Other commands end them.
     "budget": {},
     "failed": {},
     "stalled": {},
@@ -94,13 +94,13 @@ class Decision:
     comment: str = ""
     answer: Any = None
     arguments: Any = None
-    council: str = ""  # The council whose signatures were verified. No person sets it.
-    totals: Mapping[str, int] = field(default_factory=dict)  # By rule, the sums that the person was shown.
+    council: str = ""  # The council whose signatures were verified. Only the platform sets this.
+    totals: Mapping[str, int] = field(default_factory=dict)  # The totals that the person was shown, by rule.
 
 
 @dataclass(frozen=True, slots=True)
 class Ending:
-    """The end of a wait. `by` is "" if no person has ended it; `role` is the approver that they stand for, if not themselves."""
+    """How a wait ended. `by` is the deciding person, or "" if there is none; `role` is the approver role that they used."""
 
     verdict: Verdict
     by: str = ""
@@ -113,7 +113,7 @@ class Ending:
 
 @dataclass(frozen=True, slots=True)
 class Sequel:
-    """Whether the work is repeated, and what its next attempts carry."""
+    """The result of an ended wait: whether the work is retried, and with which grants and answers."""
 
     goes_on: bool
     grants: tuple[Grant, ...] = ()
@@ -123,9 +123,9 @@ class Sequel:
 def decide(
     id: str, asked: Asked, decision: Decision, due_at_s: float | None, now_s: float, **details: str
 ) -> Ending:
-    """The ending that a decision gives an open wait. `details` go into the refusal of a person who is no approver.
+    """Validate a decision on an open wait, and return its `Ending`. `details` are added to the error for a non-approver.
 
-    Raises `UsageError`, `Denied`, `InvalidPayload`; the wait then stays as it is.
+    Raises `UsageError`, `Denied` or `InvalidPayload`, and the wait then stays open.
     """
     check_decidable(asked.digest if asked.is_doubt else id, asked.kind, asked.event)
     check_in_time(id, due_at_s, now_s)
@@ -139,10 +139,10 @@ def decide(
 
 
 def follows(asked: Asked, ending: Ending) -> Sequel:
-    """The consequence of an ending for the work that has waited."""
+    """Return how the waiting work continues after this ending."""
     match TRANSITIONS[asked.kind][ending.verdict]:
         case Next.GRANTED:
-            grants = [Grant(asked.digest, one) for one in (ending.by, ending.role) if one]
+            grants = [Grant(asked.digest, by) for by in (ending.by, ending.role) if by]
             if ending.correction:
                 grants = ending.correction.grants(ending.by, ending.role)
             return Sequel(True, (*grants, *total_grants(asked, ending.totals)))
@@ -157,7 +157,7 @@ def follows(asked: Asked, ending: Ending) -> Sequel:
 
 
 def verdict_of(id: str, kind: str, decision: Decision, event: str = "") -> Verdict:
-    """The meaning of a yes or no for a wait of this kind. Raises `UsageError` if the kind does not take it."""
+    """Translate a yes or no into the verdict for this kind of wait. Raises `UsageError` if the decision does not fit."""
     check_decidable(id, kind, event)
     takes = TRANSITIONS[kind]
     yes, no = (
@@ -179,7 +179,7 @@ def is_decidable(kind: str) -> bool:
 
 
 def check_decidable(id: str, kind: str, event: str = "") -> None:
-    """Raise `UsageError`, with the way to end it, for a wait that no yes or no ends."""
+    """Raise `UsageError` if this kind of wait cannot be approved or denied. The hint says how to end it instead."""
     if is_decidable(kind):
         return
     if kind == "doubt":
@@ -191,7 +191,7 @@ def check_decidable(id: str, kind: str, event: str = "") -> None:
 
 
 def is_over(due_at_s: float | None, now_s: float) -> bool:
-    """Whether a wait has expired, even if its alarm has not rung yet."""
+    """Return whether a wait has expired, even if its timer has not fired yet."""
     return due_at_s is not None and now_s >= due_at_s
 
 
@@ -201,7 +201,7 @@ def check_in_time(id: str, due_at_s: float | None, now_s: float) -> None:
 
 
 def not_open(id: str, why: str) -> UsageError:
-    """The refusal of a decision that is late or repeated."""
+    """Build the error for a decision that is late or repeated."""
     return UsageError(f"{id[:120]} is not waiting for a decision; {why}", hint=PENDING_HINT)
 
 

@@ -1,4 +1,4 @@
-"""Everything that waits for a person or an event, in tasks and messages alike: its kinds, its row in a list, and pages of rows.
+"""Lists the work that waits for a person or an event: defines the kinds of waits, their rows, and pagination.
 
     kind       id                     ends by                                 without that
     approval   RUN/TASK               an approval, a correction, a denial     it is denied: in a message after seven days
@@ -44,19 +44,23 @@ if TYPE_CHECKING:
     from ...results.runs import RunRow
 
 KINDS = tuple(TRANSITIONS)
-USUAL = ("approval", "question", "login", "doubt", "budget", "restored")  # Of a list that names no kinds.
+# The kinds that a list shows by default.
+USUAL = ("approval", "question", "login", "doubt", "budget", "restored")
 OPERATORS = ("role:operator",)
 PAGE_MAX = 10_000
-FILES_MAX = 100  # Of one row.
+FILES_MAX = 100  # The most file links in one row.
 
 Place = tuple[int, float, str]
-# Takes a project, the approvers, and whether they are those of a call.
+# Tests whether the reader is an approver, given the project, the approvers and whether the wait is for a call.
 IsApprover = Callable[[str, Sequence[str], bool], bool]
 
 
 class Reader(msgspec.Struct, frozen=True):
-    """The person who lists waits. Beside their own they see `all`, the `shared` ones that are in no other person's conversation,
-    those of their `conversations`, or `none`. A `project` of None means all projects."""
+    """The person who lists waits, and what they may see.
+
+    Besides their own waits, `sees` allows `all`, the `shared` ones outside other people's conversations, those in their
+    `conversations`, or `none`. A `project` of None means all projects.
+    """
 
     person: str
     role: str = ""
@@ -67,7 +71,7 @@ class Reader(msgspec.Struct, frozen=True):
 
 
 class WaitQuery(msgspec.Struct, frozen=True):
-    """`id` is that of a row or of a message. Without `all`, only the reader's own rows fit."""
+    """A filter for a list of waits. `id` is a row id or a message id. Unless `all` is set, only the reader's rows match."""
 
     all: bool = False
     kinds: tuple[str, ...] = USUAL
@@ -78,7 +82,7 @@ class WaitQuery(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, kinds: Iterable[str] = (), *, failed: bool = False, **more: Any) -> WaitQuery:
-        """A query with checked values. Raises `UsageError`."""
+        """Build a query from validated values. Raises `UsageError`."""
         wanted = {*([kinds] if isinstance(kinds, str) else kinds)}
         if unknown := sorted(wanted.difference(KINDS)):
             raise UsageError(f"there is no kind {unknown[0][:40]!r}", hint=f"it is one of {', '.join(KINDS)}")
@@ -90,7 +94,7 @@ class WaitQuery(msgspec.Struct, frozen=True):
         return query
 
     def start(self) -> Place:
-        """The place after which the page begins."""
+        """Return the sort position after which the page begins."""
         if not self.after:
             return -1, 0.0, ""
         with suppress(ValueError):
@@ -102,7 +106,7 @@ class WaitQuery(msgspec.Struct, frozen=True):
         )
 
     def takes(self, kind: str, agent: str) -> bool:
-        """`agent` may be named with its plan or without."""
+        """Return whether the query matches this kind and agent. The query may name the agent with or without its plan."""
         return kind in self.kinds and (not self.agent or self.agent in (agent, agent.partition(".")[2]))
 
     def fits(self, row: ApprovalRow) -> bool:
@@ -111,12 +115,12 @@ class WaitQuery(msgspec.Struct, frozen=True):
 
 
 def kind_of(row: Mapping[str, Any]) -> str:
-    """The kind of a row, in which a login is no question."""
+    """Return a row's kind, reporting "login" for a question that requests a login."""
     return "login" if row["kind"] == "question" and LOGIN_FIELD in (row["schema"] or ()) else str(row["kind"])
 
 
 def agent_of(row: Mapping[str, Any]) -> str:
-    """The name of the agent that a row is about, without its key, which may be data."""
+    """Return the name of a row's agent without its key, which may contain user data."""
     return str(
         row["failure"]["agent"] if "failure" in row else row["agent"].partition("/")[0] or row["worker"]
     )
@@ -131,49 +135,51 @@ def cursor(row: ApprovalRow) -> str:
 
 
 def page(query: WaitQuery, rows: Iterable[ApprovalRow], *pages: WaitPage) -> WaitPage:
-    """One page of all these `rows`, and of `pages` that other processes have made for the same query."""
+    """Build one page of results from `rows`, merged with the `pages` that other processes built for the same query."""
     fitting, start = list(filter(query.fits, rows)), query.start()
-    found = [one for one in fitting if place_of(one) > start] + [
-        one for part in pages for one in part["rows"]
+    remaining = [row for row in fitting if place_of(row) > start] + [
+        row for part in pages for row in part["rows"]
     ]
-    shown = sorted(found, key=place_of)[: query.limit]
-    has_more = len(found) > len(shown) or any(part["next"] for part in pages)
+    listed = sorted(remaining, key=place_of)[: query.limit]
+    has_more = len(remaining) > len(listed) or any(part["next"] for part in pages)
     total = len(fitting) + sum(part["total"] for part in pages)
-    return {"rows": shown, "total": total, "next": cursor(shown[-1]) if has_more and shown else ""}
+    return {"rows": listed, "total": total, "next": cursor(listed[-1]) if has_more and listed else ""}
 
 
 # From errors ------------------------------------------------------------------------------------------------------------
 
 
 def asked_in(error: ErrorRecord, run: str | None = None) -> Iterator[Asked]:
-    """All that an attempt's error asks of people and of the outside. With a `run`, approvals of other runs are left out."""
-    for one in records(error):
-        if doubt := doubt_in(one):
-            yield Asked(run=run or "", digest=doubt, question=one.message, approvers=(), goes_on=True)
-        elif event := event_in(one):
+    """Yield each wait that an attempt's error contains. If `run` is given, approvals for other runs are omitted."""
+    for record in records(error):
+        if doubt := doubt_in(record):
+            yield Asked(run=run or "", digest=doubt, question=record.message, approvers=(), goes_on=True)
+        elif event := event_in(record):
             yield Asked(
                 run=run or "",
                 digest=event.id,
-                question=one.message,
+                question=record.message,
                 approvers=(),
                 goes_on=True,
                 event=event.name,
             )
-        elif found := approval_in(one, run):
-            yield found
-        elif one.code == WorkRestored.code and run is None:
-            yield Asked(run="", digest=RESTORED, question=one.message, approvers=OPERATORS)
-        elif one.code == InputNeeded.code:
-            for put in questions_in(from_record(one)):
-                schema = put.schema if put.kind == "question" else {}
-                yield Asked(run=run or "", digest=put.id, question=put.text, approvers=(), schema=schema)
+        elif approval := approval_in(record, run):
+            yield approval
+        elif record.code == WorkRestored.code and run is None:
+            yield Asked(run="", digest=RESTORED, question=record.message, approvers=OPERATORS)
+        elif record.code == InputNeeded.code:
+            for question in questions_in(from_record(record)):
+                schema = question.schema if question.kind == "question" else {}
+                yield Asked(
+                    run=run or "", digest=question.id, question=question.text, approvers=(), schema=schema
+                )
 
 
 def shown(asked: Asked) -> dict[str, Any]:
-    """The fields of a row that a wait has itself, as far as they are set."""
+    """Return the non-empty row fields that come from the wait itself."""
     try:
         arguments = asked.arguments
-    except (ValueError, RecursionError):  # An agent's own error must not break the list of all.
+    except (ValueError, RecursionError):  # Malformed arguments from one agent must not break the whole list.
         arguments = "".join(asked.pieces)
     call = (
         {"agent": asked.agent, "capability": asked.capability, "arguments": arguments} if asked.agent else {}
@@ -188,16 +194,16 @@ def shown(asked: Asked) -> dict[str, Any]:
         "event": asked.event,
         "totals": total_rows(asked),
     }
-    return call | {name: one for name, one in more.items() if one}
+    return call | {name: value for name, value in more.items() if value}
 
 
 # Rows -------------------------------------------------------------------------------------------------------------------
 
 
 def row_of(id: str, kind: str, known: Mapping[str, Any]) -> ApprovalRow:
-    """A row with the fields that are `known`."""
+    """Build a row from the fields in `known`, with defaults for the rest."""
     question, agent = known["question"], known.get("agent", "")
-    if agent:  # The row has all of the arguments that the question begins.
+    if agent:  # Cut the shortened arguments from the question; the row has them in full.
         question = question.partition(f" {agent.partition('/')[0]}.{known['capability']} with ")[0]
     return {
         "id": id,
@@ -238,13 +244,13 @@ def _links(arguments: Any) -> list[str]:
         return []
     from ...file import LINK
 
-    return list(dict.fromkeys(one[0] for one in LINK.finditer(json.dumps(arguments, ensure_ascii=False))))[
+    return list(dict.fromkeys(link[0] for link in LINK.finditer(json.dumps(arguments, ensure_ascii=False))))[
         :FILES_MAX
     ]
 
 
 def of_gate(run: str, gate: Mapping[str, Any]) -> ApprovalRow:
-    """The part of a row that a gate of a run's view has."""
+    """Build the row for a gate in a run's view, with the fields that the gate provides."""
     if "doubt" in gate:
         return row_of(gate["doubt"], "doubt", {**gate, "run": run})
     kind = "event" if "event" in gate else "question" if "schema" in gate else "approval"
@@ -275,9 +281,9 @@ def of_run(
         return {**row, "usd_micro": run["usd_micro"], "usd_micro_max": run["usd_micro_max"], "status": status}
 
     states = ("spent",) if run["out_of_budget"] else () if run["tasks"] else ("spent", "low")
-    low = [one for one in budgets if one["run"] == run["run"] and one["state"] in states]
-    for one in low:
-        yield budget_row(run["reason"] if run["out_of_budget"] else budget_warning(one), one)
+    low = [budget for budget in budgets if budget["run"] == run["run"] and budget["state"] in states]
+    for budget in low:
+        yield budget_row(run["reason"] if run["out_of_budget"] else budget_warning(budget), budget)
     if run["out_of_budget"] and not low:
         yield budget_row(run["reason"])
 
@@ -298,9 +304,10 @@ def budget_warning(status: BudgetStatus) -> str:
 
 
 def of_doubt(doubt: Any, work: Mapping[str, Any], is_mine: bool) -> DoubtRow:
-    """The row of a `Doubt`. `work` is that of a run or message that waits for it."""
+    """Build the row for an effect in doubt. `work` holds the fields of the run or message that waits for it."""
     arguments: Any = doubt.says or None
-    with suppress(ValueError, RecursionError):  # Else it is a connector's description, or was cut.
+    # The text is not JSON if it is a connector's description, or truncated.
+    with suppress(ValueError, RecursionError):
         arguments = json.loads(doubt.says)
     known = {
         **work,
@@ -322,9 +329,9 @@ def of_doubt(doubt: Any, work: Mapping[str, Any], is_mine: bool) -> DoubtRow:
 
 def of_failure(failure: FailureRow) -> FailedRow:
     kind, count = failure["kind"], failure["count"]
-    some = "1 message" if count == 1 else f"{count:,} messages"
+    messages = "1 message" if count == 1 else f"{count:,} messages"
     known = {
-        "question": f"{some} to {failure['agent']} {kind} ({failure['cause']}). {failure['error']}".strip(),
+        "question": f"{messages} to {failure['agent']} {kind} ({failure['cause']}). {failure['error']}".strip(),
         "expires_at_s": failure["expires_at"],
         "project": failure["project"],
         "since_s": failure["first_at"],

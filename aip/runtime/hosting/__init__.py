@@ -1,1 +1,1 @@
-"""The cell, in which agents live (`cell.py`): it starts them, serves their mailboxes, and drains them."""
+"""The cell (`cell.py`), the process that hosts agents: it starts them, serves their mailboxes, and drains them."""

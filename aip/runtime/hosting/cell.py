@@ -1,9 +1,9 @@
-"""A cell: the place where agents live, and where their messages are dispatched and received.
+"""`Cell`: the worker process that hosts agents, and sends and receives their messages.
 
     Context.call ──► Cell.dispatch ──► guard ──► Router.route ─┬─ owned here ──► Host.deliver ──► mailbox ──► turn ──► answer
                                                                └─ elsewhere ───► FrameSender.send ──► Cell.receive there
 
-Its parts, each with a state of its own:
+A cell has three main components:
 
     OpenCalls     calls.py     the caller's side: who waits for which outcome, until when
     Router        router.py    messages on their way, with the backlog and the outboxes to other cells
@@ -12,9 +12,9 @@ Its parts, each with a state of its own:
 A cell is plain asyncio. Time, randomness, threads, transport, checkpoints and audit are handed in (`ports.py`), so the same code
 runs inside a Ray actor, in one process in a test, and on a virtual clock in the simulator.
 
-Guarantees (docs/reference/semantics.md): every call ends in one outcome (D1), because `OpenCalls` gives outcomes once and three
-things watch every call: its deadline, the life of the cell it went to, and its caller's task. A cell does not know whether a
-message that was lost with its receiver was handled; nothing can.
+Guarantees (docs/reference/semantics.md): every call ends in exactly one outcome (D1). `OpenCalls` delivers each outcome once,
+and every call is monitored for its deadline, the loss of the receiving cell, and the cancellation of its caller. If a receiving
+cell is lost, it is impossible to know whether it handled the message.
 """
 
 from __future__ import annotations
@@ -99,8 +99,8 @@ if TYPE_CHECKING:
     from ..transcripts.transcript import Steps
     from ..turns.agent_type import AgentType
 
-SWEEP_S = 0.1  # How soon a deadline or a kill order reaches a turn that is already running.
-PASSIVATE_EVERY = 50  # Sweeps between two looks for idle agents.
+SWEEP_S = 0.1  # The sweep interval: how soon a deadline or kill order stops a running turn.
+PASSIVATE_EVERY = 50  # The number of sweeps between checks for idle agents.
 
 
 class Cell:
@@ -137,9 +137,9 @@ class Cell:
         self.checkpoints = checkpoints
         self.steps = steps
         self.extension = extension
-        # In a replay: in place of the recorder.
+        # During a replay, returns the player that replaces a turn's recorder.
         self.player_of: Callable[[Envelope], Player | None] | None = None
-        self.watch_call: WatchCall | None = None  # `check_replay` sets it.
+        self.watch_call: WatchCall | None = None  # A hook that `check_replay` sets to observe calls.
         self.audit = audit
         self.guard = guard
         self.clock = clock
@@ -147,7 +147,7 @@ class Cell:
         self.services = TurnServices(audit, resolver, budgets, effects, credentials, labels, holds)
         self.tasks = Tasks(name, audit)
         self.threads = Threads(limits, executor)
-        self.took = Durations()  # Of calls, from their guard to their outcome.
+        self.took = Durations()  # Call durations, from admission to outcome.
         self._epochs = EpochWaiter(locator, clock)
         self.router = Router(
             name,
@@ -176,14 +176,14 @@ class Cell:
             self.handle,
             self.services.person,
         )
-        # What the ids of this generation begin with, and how many there are.
+        # The prefix and the counter of this generation's message ids.
         self._ids = f"{name}.{generation}.{rng.getrandbits(40):010x}."
         self._count = 0
         self._sweeps = 0
         self._fence_changes: object = None
 
     def start(self, *, sweeps: bool = True) -> None:
-        """Begin to watch deadlines; call once, on the loop that the cell runs on. Without `sweeps` its owner calls `sweep`."""
+        """Start the cell; call this once, on its event loop. If `sweeps` is false, the owner must call `sweep` periodically."""
         send_to_callers()
         self.tasks.bind()
         if sweeps:
@@ -197,7 +197,7 @@ class Cell:
 
     @cached_property
     def context_of(self) -> Callable[[CellTurn], Context]:
-        from ..turns.handling import context_of  # A client's cell has no turns.
+        from ..turns.handling import context_of  # Imported lazily: a client's cell runs no turns.
 
         return context_of
 
@@ -210,7 +210,7 @@ class Cell:
     async def dispatch(
         self, envelope: Envelope, listener: Listener | None = None, log: LogReader | None = None
     ) -> bytes | None:
-        """Take a call from its guard to its one outcome: the payload of the answer, or a typed error raised."""
+        """Pass a call through the guard, route it, and return the answer's payload or raise its typed error."""
         now = self.clock()
         if (refusal := self._check(envelope, now)) is not None:
             envelope = await self._draw_budget(envelope, refusal)
@@ -237,9 +237,9 @@ class Cell:
     async def follow(
         self, envelope: Envelope, listener: Listener | None = None, log: LogReader | None = None
     ) -> bytes | None:
-        """Dispatch a call, and again to the version of the agent to which an upgrade has moved it.
+        """Dispatch a call, and resend it to the new version if an upgrade has moved the agent.
 
-        An older version has done nothing before it says so. The idempotency key stays the same.
+        Resending is safe: the old version raises `Upgraded` before doing any work, and the idempotency key stays the same.
         """
         for _ in range(MOVES_MAX):
             try:
@@ -262,13 +262,13 @@ class Cell:
         needs: Approval | None = None,
         function: Function | None = None,
     ) -> bytes:
-        """Take a call of an agent to itself through the guard, and have it answered beside the caller's turn."""
+        """Pass an agent's call to itself through the guard, and run it alongside the caller's turn."""
         from .own_call import OwnTurn
 
         if (refusal := self._check(envelope, self.clock())) is not None:
             envelope = await self._draw_budget(envelope, refusal)
         self.audit.admitted(envelope)
-        # Not an open call: no message answers it, and a probe would take it for a deadlock.
+        # The call is not registered as open: no reply message ends it, and a probe would mistake it for a deadlock.
         call = Call(envelope, asyncio.get_running_loop().create_future(), self.clock())
         error: AIPError | None = None
         try:
@@ -283,7 +283,7 @@ class Cell:
             self._settle(call, error)
 
     async def dispatch_tell(self, envelope: Envelope) -> None:
-        """Return when the message is on its way; wait for room where the receiver is behind (O3)."""
+        """Send a one-way message. If the receiver's mailbox is full, wait until it has room (O3)."""
         started = self.clock()
         if (refusal := self._check(envelope, started)) is not None:
             envelope = await self._draw_budget(envelope, refusal)
@@ -303,7 +303,7 @@ class Cell:
             self.guard.settle(envelope, now, now - started, error)
 
     async def dispatch_stream(self, envelope: Envelope) -> AsyncGenerator[bytes, None]:
-        """Yield the parts of a stream as they come. Leaving the iteration early cancels it at its source."""
+        """Yield the parts of a stream as they arrive. Ending the iteration early cancels the stream at its source."""
         now = self.clock()
         if (refusal := self._check(envelope, now)) is not None:
             envelope = await self._draw_budget(envelope, refusal)
@@ -352,9 +352,9 @@ class Cell:
         return self.guard.admit(envelope, now)
 
     async def _draw_budget(self, envelope: Envelope, refusal: AIPError) -> Envelope:
-        """Draw the budget that a message costs from its ledger, if this cell had too little at hand. Raise any other refusal.
+        """If the refusal only means that this cell's local budget ran out, draw more from the ledger. Otherwise raise it.
 
-        Returns the envelope under a new number: later messages of its sender may have passed it meanwhile (O1).
+        Returns the envelope with a new sequence number, since later messages from its sender may have overtaken it (O1).
         """
         while refusal.code == "refused.budget_not_drawn" and self.services.budgets is not None:
             try:
@@ -388,7 +388,7 @@ class Cell:
         self.audit.note("message.refused", envelope.recipient, detail)
 
     def _settle(self, call: Call, error: AIPError | None) -> None:
-        """Give back what the guard holds for a call, and account for how it ended."""
+        """Release the guard's permits for a call, and record its duration and outcome."""
         envelope, now = call.envelope, self.clock()
         self.calls.close(envelope.id)
         if call.has_waited and isinstance(error, DeadlineExceeded):
@@ -396,7 +396,7 @@ class Cell:
             error.hint = (
                 "it waited for a model or a tool server: allow more time, or leave the time limit out"
             )
-        if call.parts is None:  # A stream takes as long as its reader.
+        if call.parts is None:  # Streams are not timed, since their reader sets the pace.
             self.took.add(now - call.started_at)
         self.guard.settle(envelope, now, now - call.started_at, error)
         if envelope.run:
@@ -414,10 +414,10 @@ class Cell:
         timeout_s: float | None = None,
         **fields: Any,
     ) -> Envelope:
-        """Make an envelope for a sender that is not an agent: a run, a client, a gateway."""
+        """Build an envelope for a sender that is not an agent: a run, a client or a gateway."""
         limit_s = self.limits.call_timeout_s if timeout_s is None else timeout_s
         if not capability:
-            raise InvalidPayload("which capability?")
+            raise InvalidPayload("the request names no capability")
         return Envelope(
             id=self.new_id(),
             kind=kind,
@@ -438,7 +438,7 @@ class Cell:
         return encode(await self._frames.receive(decode_frame(data), PEER.get()))
 
     def handle(self, source: str, item: Item) -> bool:
-        """Handle one item, from another cell or from this one. False only for a message that found no room."""
+        """Handle one item from another cell or from this one. Return False only for a message whose mailbox is full."""
         match item:
             case Envelope():
                 return self._arrived(source, item)
@@ -498,7 +498,7 @@ class Cell:
         return address in self.host.agents or self.locator.locate(address) == self.name
 
     def _call_at(self, source: str, call_id: str) -> Call | None:
-        """The open call that `source` reports on; None where it never was there."""
+        """Return the open call that `source` reports on, or None if there is none or `source` cannot have received it."""
         call = self.calls.get(call_id)
         if (
             call is None
@@ -513,7 +513,7 @@ class Cell:
     # Membership, deadlines, kill orders -----------------------------------------------------------------------------
 
     def moved(self, gone: list[str]) -> None:
-        """Apply a new epoch of the locator. `gone` are cells that have left, or whose process was replaced."""
+        """Apply a new membership epoch. `gone` lists the cells that have left, or whose process was replaced."""
         self._epochs.changed()
         for cell in gone:
             self.router.cell_ended(cell)
@@ -523,9 +523,11 @@ class Cell:
         self.host.moved(gone)
 
     def postpone(self, message: str, since: float, until: float) -> None:
-        """Leave a wait for a vendor out of the default deadlines of a turn, of its callers, and of the mail behind it (D1)."""
+        """Extend the default deadlines of a turn, its callers and its queued messages by the time spent waiting for a vendor
+        (D1).
+        """
         turn = self.host.turns.get(message)
-        # Calls that wait at the same time count once.
+        # Overlapping waits count only once.
         if turn is None or (by_s := until - max(since, turn.waited_until)) <= 0:
             return
         turn.waited_until = until
@@ -537,7 +539,7 @@ class Cell:
             return envelope
 
         turn.envelope = postponed(turn.envelope)
-        if turn.reported is not turn.envelope:  # An own call.
+        if turn.reported is not turn.envelope:  # This turn is the agent's call to itself.
             self.postpone(turn.envelope.causation, since, until)
         elif not turn.activation.reentrant:
             queue = turn.activation.mailbox.queue
@@ -545,12 +547,12 @@ class Cell:
                 queue[index] = postponed(queue[index])
 
     def _is_orphaned(self, envelope: Envelope) -> bool:
-        """Whether the caller of this message is gone. An id begins with its cell and that cell's generation."""
+        """Return whether the message's calling process is gone, judged by the cell and generation in the message id."""
         living = self.locator.generation(envelope.origin)
         return envelope.kind != Kind.TELL and not envelope.id.startswith(f"{envelope.origin}.{living}.")
 
     def fence_out(self, activation: Activation, error: AIPError) -> None:
-        """A newer incarnation of this agent exists: end this one."""
+        """End an activation because a newer incarnation of its agent exists."""
         self.audit.note("agent.fenced", activation.address, {"incarnation": activation.incarnation})
         self.host.drop(activation, error)
 
@@ -560,9 +562,10 @@ class Cell:
             self.sweep()
 
     def sweep(self) -> None:
-        """Enforce deadlines and kill orders. Due every `SWEEP_S`."""
+        """Enforce deadlines and kill orders. This must run every `SWEEP_S`."""
         now = self.clock()
-        # Work is checked when it begins. A fence that does not count its changes is asked each time.
+        # New work is checked when it starts, so running work is re-checked only when the orders change. A fence without a
+        # change counter is checked on every sweep.
         changes = getattr(self.guard.fence, "changes", object)()
         has_new_orders, self._fence_changes = changes != self._fence_changes, changes
         self.host.enforce(now, has_new_orders)

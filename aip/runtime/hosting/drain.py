@@ -1,6 +1,6 @@
-"""The drain of a platform that is about to stop (docs/reference/semantics.md, S1 to S3).
+"""Drains a platform gracefully before it stops (docs/reference/semantics.md, S1 to S3).
 
-The orchestrator takes all processes through these steps, and asks again until each step is done everywhere:
+The orchestrator takes all processes through these steps, and polls them until each step is done everywhere:
 
     step      runs and the broker                    cells
     FINISH    begin no attempt, record outcomes      refuse calls of clients; agents finish their work and may call each other
@@ -11,9 +11,9 @@ The orchestrator takes all processes through these steps, and asks again until e
 An attempt without an outcome is sent again at the next start and does not count, as after a crash. Runs and the broker are cut
 before the cells, so that they never see the errors that the cut causes.
 
-A message may be on its way from a cell that is yet to be asked to one that has answered already. So a step is done only when two
-rounds in a row find no work, and the same numbers of ended turns (F. Mattern, "Algorithms for distributed termination detection",
-1987).
+A message may be in transit from a cell that has not been polled yet to one that has. So a step is done only when two
+consecutive rounds find no work and the same counts of ended turns (F. Mattern, "Algorithms for distributed termination
+detection", 1987).
 """
 
 from __future__ import annotations
@@ -33,13 +33,14 @@ from ..turns.activation import Activation, State
 from .cell import Cell
 from .host import Intake, platform_stops
 
-ANSWER_S = 2.0  # The least time that a step leaves a process to answer.
-ANSWER_S_MAX = 5.0  # Then all are asked again: the answers of the others have grown old.
-CUT_S = 3.0  # For turns that catch their cancellation.
-STOP_S = 10.0  # As long as one `on_stop` may take. All run at the same time.
-NAMED_MAX = 20  # Agents in one answer.
+ANSWER_S = 2.0  # The minimum time that a process gets to answer a step.
+ANSWER_S_MAX = 5.0  # After this time all processes are polled again, since the other answers are stale.
+CUT_S = 3.0  # The time allowed for turns that catch their cancellation.
+STOP_S = 10.0  # The time allowed for one `on_stop`. They all run concurrently.
+NAMED_MAX = 20  # The most agents that one answer names.
 POLL_S = 0.02
-STOPS_MAX = 3  # Of one agent: the `on_stop` of others may start it again, and its own may start them.
+# How often one agent is stopped at most, since `on_stop` handlers can restart each other's agents.
+STOPS_MAX = 3
 
 
 class Step(IntEnum):
@@ -51,27 +52,27 @@ class Step(IntEnum):
 
 class Role(IntEnum):
     SENDER = 1  # A run or the broker.
-    AGENTS = 2  # A cell with code of plans.
+    AGENTS = 2  # A cell that runs the code of plans.
     OWN_AGENTS = 3  # A cell with models, tools or memories.
 
 
 class Work(msgspec.Struct, frozen=True, array_like=True):
-    """The answer of a process to a step."""
+    """A process's report on its remaining work in a drain step."""
 
     is_busy: bool = False
-    agents: tuple[str, ...] = ()  # Some of those that keep it busy.
+    agents: tuple[str, ...] = ()  # A sample of the agents that are still busy.
     turns_ended: int = 0
 
 
 class Drained(msgspec.Struct, frozen=True):
-    """Agents, or processes that did not answer. Both are empty after a drain without loss."""
+    """The result of a drain: the agents or unresponsive processes that were cut off or not stopped. Both are empty if clean."""
 
     cut_off: tuple[str, ...] = ()
     not_stopped: tuple[str, ...] = ()
 
 
 class Drain:
-    """The orchestrator's side. `processes` has the living ones, which may change meanwhile; `ask` takes one through a step."""
+    """Runs a drain from the orchestrator. `processes` returns the live processes, and `ask` sends a step to one of them."""
 
     def __init__(
         self, processes: Callable[[], Mapping[str, Role]], ask: Callable[[str, Step], Awaitable[Work]]
@@ -82,30 +83,30 @@ class Drain:
         self._given_up: set[str] = set()
 
     async def run(self, finish_s: float) -> Drained:
-        """Leave work in progress `finish_s` to end. All other steps take some 20 s at most."""
+        """Drain the platform, giving running work `finish_s` to finish. The remaining steps take about 20 s at most."""
         finish = dict.fromkeys(Role, Step.FINISH)
         cut_off = await self._until_done(finish, finish_s)
         silent = set(self._silent)
         await self._round({Role.SENDER: Step.CUT}, ANSWER_S)
         await self._until_done(dict.fromkeys(Role, Step.CUT), CUT_S)
-        # Frozen, or on a lost node: each further step would wait for them in vain.
+        # Skip processes that are frozen or on a lost node, or every further step would wait for them in vain.
         self._given_up = silent & self._silent
-        await self._round(finish, ANSWER_S)  # Messages are taken again, for `on_stop`.
+        await self._round(finish, ANSWER_S)  # Accept messages again, so that `on_stop` can call other agents.
         await self._until_done({**finish, Role.AGENTS: Step.STOP}, STOP_S)
         not_stopped = await self._until_done(dict.fromkeys(Role, Step.STOP), ANSWER_S)
         await self._round(dict.fromkeys(Role, Step.FLUSH), ANSWER_S)
         return Drained(cut_off, (*not_stopped, *sorted(self._given_up)))
 
     async def _until_done(self, steps: Mapping[Role, Step], within_s: float) -> tuple[str, ...]:
-        """Repeat a step until it is done, or the time is up. Returns what is still at work."""
+        """Repeat a step until it is done or the time is up. Return the agents and processes that are still busy."""
         clock = asyncio.get_running_loop().time
         until, before = clock() + within_s, None
         while True:
-            found = await self._round(steps, min(max(until - clock(), ANSWER_S), ANSWER_S_MAX))
-            is_busy = any(work.is_busy for work in found.values())
-            if clock() >= until or (found == before and not is_busy):
-                return tuple(sorted(agent for work in found.values() for agent in work.agents))
-            before = found
+            reports = await self._round(steps, min(max(until - clock(), ANSWER_S), ANSWER_S_MAX))
+            is_busy = any(work.is_busy for work in reports.values())
+            if clock() >= until or (reports == before and not is_busy):
+                return tuple(sorted(agent for work in reports.values() for agent in work.agents))
+            before = reports
             if is_busy:
                 await asyncio.sleep(POLL_S)
 
@@ -118,19 +119,21 @@ class Drain:
                 self._silent.add(name)
                 return Work(True, (name,))
             except (NotSent, CellLost, AIPError):
-                return Work()  # It has ended, and its work with it.
+                return Work()  # The process has exited, so it has no work left.
 
         living = self._processes().items()
-        asked = {name: steps[role] for name, role in living if role in steps and name not in self._given_up}
-        return dict(zip(asked, await asyncio.gather(*map(ask, asked, asked.values())), strict=True))
+        requests = {
+            name: steps[role] for name, role in living if role in steps and name not in self._given_up
+        }
+        return dict(zip(requests, await asyncio.gather(*map(ask, requests, requests.values())), strict=True))
 
 
 class CellDrain:
-    """A cell's side."""
+    """Performs the steps of a drain in one cell."""
 
     def __init__(self, cell: Cell) -> None:
         self._cell = cell
-        self._stops: Counter[str] = Counter()  # By agent.
+        self._stops: Counter[str] = Counter()  # How often each agent was stopped.
         self._stopping: dict[str, asyncio.Task[None]] = {}
 
     async def take(self, step: Step) -> Work:
@@ -142,7 +145,7 @@ class CellDrain:
             self._stop()
         elif step is Step.FLUSH:
             await cell.router.frames.flush()
-        busy = [address for address, one in host.agents.items() if _is_at_work(one)]
+        busy = [address for address, agent in host.agents.items() if _is_at_work(agent)]
         busy += self._stopping.keys() - set(busy)
         outboxes = cell.router.frames.outboxes
         is_sending = any(box.busy for name, box in outboxes.items() if not name.startswith(f"{CLIENT}-"))
@@ -161,7 +164,7 @@ class CellDrain:
             router.refuse_backlog(recipient, platform_stops(f"{recipient} did not begin the message"))
 
     def _stop(self) -> None:
-        """Stop the agents that have an `on_stop`. The others lose nothing with their process."""
+        """Stop the agents that define `on_stop`. The others can simply end with their process."""
         for address, activation in list(self._cell.host.agents.items()):
             if (
                 activation.state is State.ACTIVE
@@ -180,5 +183,5 @@ class CellDrain:
 
 
 def _is_at_work(activation: Activation) -> bool:
-    """Mail that a kill order holds back is no work."""
+    """Return whether an agent is busy. Messages that a kill order holds back do not count."""
     return activation.server is not None or bool(activation.turns) or activation.state is State.STOPPING

@@ -1,4 +1,4 @@
-"""The agents of a cell: how they start and leave, and how their mailboxes are served.
+"""Hosts the agents of a cell: starts and stops them, and serves their mailboxes.
 
 Each agent handles one message at a time, unless it is reentrant, and each message ends in one answer. The one rule that carries
 the rest: *an activation acts only under an incarnation that its checkpoint shard granted* (docs/reference/semantics.md, A2). The
@@ -55,26 +55,29 @@ from ..state.trial import Tally
 from ..turns.activation import Activation, State
 from ..turns.turn import CURRENT, CellPort, CellTurn, note_refusal
 
-if TYPE_CHECKING:  # A client's cell has no agents.
+if TYPE_CHECKING:  # A client's cell has no agents, so it avoids these imports.
     from ...agent import Agent
     from ..turns.agent_type import AgentType
 
-HAND_OVER_WAIT_S = 10.0  # Longer than any turn should run; then the fence, not courtesy, ends the old owner.
+HAND_OVER_WAIT_S = 10.0  # How long to wait for a hand-over. After that, the old owner is fenced.
 
-# An agent that is upgraded finishes its turn first, and turns that ask a model take minutes. Then the fence decides here, too.
+# How long to wait for an upgraded agent's old version to finish its turn, since model calls take minutes. After that, it is
+# fenced.
 PREDECESSOR_WAIT_S = 300.0
 PREDECESSOR_RETRY_S = 0.2
-IMPORT_S_MAX = 600.0  # Some libraries take minutes from a cold network disk.
-# Clients in the platform's own processes. The broker holds its messages back itself, and a sale may be part of an agent's turn.
+IMPORT_S_MAX = 600.0  # Some libraries take minutes to import from a cold network disk.
+# The platform's internal clients, which a drain still admits. The broker stops sending by itself, and a sale may be part of an
+# agent's turn.
 INNER_CLIENTS = (BROKER, f"{CLIENT}-sales-")
-COUNTED_PER_S = 500  # Mailboxes, for health and metrics.
-# Turns that never wait would hold the loop for as long as their mailbox is refilled, until the watchdog ends the cell.
+COUNTED_PER_S = 500  # The most mailboxes counted per second, for health checks and metrics.
+# Yield to the loop after this many turns. Turns that never await would otherwise block it until the watchdog kills the cell.
 TURNS_IN_A_ROW_MAX = 256
-CHILD_IDLE_S = 1.0  # Its work follows its start at once.
+# The idle time before a team's child agent is stopped. Its work arrives right after its start.
+CHILD_IDLE_S = 1.0
 
 
 class Intake(IntEnum):
-    """The messages that a cell takes. A platform that stops takes fewer (`drain.py`)."""
+    """Which messages a cell accepts. This is narrowed while the platform drains (`drain.py`)."""
 
     ALL = 0
     NO_CLIENTS = 1
@@ -103,31 +106,32 @@ class Host:
         self._quota = quota
         self.types = dict(types)
         self.agents: dict[str, Activation] = {}
-        self.turns: dict[str, CellTurn] = {}  # Running ones, by the id of their message.
-        self.took = Durations()  # Of turns.
-        self.on_trial: dict[str, tuple[float, Tally]] = {}  # Type -> when its trial began, and its turns.
-        self.ended = 0  # Activations that had begun.
-        # Of agents that have moved here and not started: the last message of each sender. An earlier one may still come (O1).
+        self.turns: dict[str, CellTurn] = {}  # The running turns, by message id.
+        self.took = Durations()  # Turn durations.
+        # Agent type -> its canary's start time and turn statistics.
+        self.on_trial: dict[str, tuple[float, Tally]] = {}
+        self.ended = 0  # The number of started activations that have ended.
+        # For agents that have moved here but not started: the last sequence of each sender, to detect late messages (O1).
         self._heard: dict[str, dict[str, int]] = {}
-        self._mail: dict[str, int] = {}  # The last count of `waiting_mail`,
-        self._mail_until = 0.0  # and until when it stands.
-        self._behind: set[str] = set()  # Agents that have got mail while they were busy.
-        self.next_deadline = inf  # No running turn has an earlier one.
-        self.closing = False  # No agent is activated here any more.
+        self._mail: dict[str, int] = {}  # The cached result of `waiting_mail`.
+        self._mail_until = 0.0  # The time at which that cached result expires.
+        self._behind: set[str] = set()  # Agents that received messages while they were busy.
+        self.next_deadline = inf  # No running turn has an earlier deadline than this.
+        self.closing = False  # Whether the cell has stopped activating agents.
         self.intake = Intake.ALL
-        self._paying: Counter[str] = Counter()  # Account -> running turns of this cell that work on it.
-        # Agents with mail that a kill order held back when it was last looked at.
+        self._paying: Counter[str] = Counter()  # The number of running turns that charge each account.
+        # Agents whose messages a kill order held back at the last check.
         self._held: set[str] = set()
-        self._imports: dict[str, asyncio.Future[None]] = {}  # By type, while its class is imported.
+        self._imports: dict[str, asyncio.Future[None]] = {}  # The class imports in progress, by agent type.
         self._importing = asyncio.Lock()
-        self._failed_starts: dict[str, deque[float]] = {}  # Address -> when they failed.
-        # By the agent that is claimed: the cell that holds it, and its hand-over.
+        self._failed_starts: dict[str, deque[float]] = {}  # The times of recent failed starts, by address.
+        # For each claimed agent: the cell that holds it, and a future for its hand-over.
         self.claims: dict[str, tuple[str, asyncio.Future[HandOver]]] = {}
 
     # Mail -----------------------------------------------------------------------------------------------------------
 
     def deliver(self, envelope: Envelope) -> bool:
-        """Put a message into its agent's mailbox, or answer it with an error. False: there is no room, it has to wait."""
+        """Put a message in its agent's mailbox, or answer it with an error. Return False if the sender must retry later."""
         recipient = envelope.recipient
         if self.intake and self.intake.refuses(envelope):
             self._router.answer(envelope, error=platform_stops(f"{recipient} did not begin the message"))
@@ -138,7 +142,7 @@ class Host:
         activation = self.agents.get(recipient)
         if activation is None:
             if self.closing:
-                return False  # It waits with its sender until the membership says which cell comes after this one.
+                return False  # The sender keeps the message until the membership names the agent's next cell.
             kind = self.types.get(type_of(recipient))
             if kind is None:
                 error = NotFound(f"no agent type {type_of(recipient)!r} in this cell")
@@ -157,7 +161,7 @@ class Host:
         return delivery is not Delivery.FULL
 
     def _cycle(self, envelope: Envelope) -> list[str]:
-        """The deadlock that this call would cause, if its receiver waits for the caller (O4)."""
+        """Return the cycle of agents that this call would deadlock, or [] if its receiver is reentrant (O4)."""
         kind = self.types.get(type_of(envelope.recipient))
         if kind is None or (kind.cls is not None and kind.cls.reentrant):
             return []
@@ -175,13 +179,13 @@ class Host:
         return activation
 
     def _serve(self, activation: Activation) -> None:
-        """Start the task that handles this agent's mailbox. An idle reentrant agent needs only that of the turn."""
-        # Not a busy one: its mailbox has to fill, or a sender that never yields would start turns without a limit (O3).
+        """Start the task that serves this agent's mailbox. For an idle reentrant agent, start its turns directly instead."""
+        # A busy agent must let its mailbox fill, or a sender that never yields could start unlimited turns (O3).
         if activation.reentrant and activation.state is State.ACTIVE and not activation.turns:
             self._start_turns(activation)
             return
-        # Past the loop's task factory, which is for tasks of agents (`context_propagation.py`), and past `Tasks.start`: there is
-        # such a task for nearly every message.
+        # Nearly every message creates such a task, so bypass `Tasks.start` and the loop's task factory, which is meant for the
+        # tasks of agent code (`context_propagation.py`).
         task = asyncio.Task(self._serve_mail(activation), loop=asyncio.get_running_loop())
         activation.server = task
         self._cell.tasks.running[task] = None
@@ -195,7 +199,7 @@ class Host:
             self._held.add(activation.address)
 
     async def _serve_mail(self, activation: Activation) -> None:
-        """Start the agent if need be, then work through its mailbox; ends when it is empty or the agent is gone."""
+        """Start the agent if necessary, then handle its messages until the mailbox is empty or the agent has stopped."""
         cell = self._cell
         server = activation.server
         assert server is not None
@@ -248,7 +252,10 @@ class Host:
         return turn
 
     def _first_free(self, activation: Activation) -> Envelope | None:
-        """The first message that no kill order holds back; one behind a held one of its sender waits too (O1)."""
+        """Return the first message that no kill order holds back.
+
+        Messages behind a held one from the same sender wait too (O1).
+        """
         fence, queue = self._cell.guard.fence, activation.mailbox.queue
         if not queue or not fence.holds():
             return queue[0] if queue else None
@@ -260,7 +267,7 @@ class Host:
         return None
 
     def _may_start(self, activation: Activation) -> bool:
-        """Whether a waiting message lets this agent start. Messages that a kill order refuses are answered now."""
+        """Return whether any waiting message may start this agent. Fail the messages that a kill order refuses."""
         while (envelope := self._first_free(activation)) is not None:
             refusal = self._cell.guard.fence.enters(envelope, self._cell.clock())
             if refusal is None:
@@ -276,7 +283,7 @@ class Host:
 
     @cached_property
     def _perform(self) -> Callable[[CellTurn], Awaitable[bytes]]:
-        from ..turns.handling import perform  # A client's cell has no turns.
+        from ..turns.handling import perform  # Imported lazily: a client's cell runs no turns.
 
         return perform
 
@@ -304,7 +311,7 @@ class Host:
             log_exception(envelope.capability, raised, error)
             if activation.instance is not None and turn.stopped is None:
                 failure = _failure(raised, error)
-        # From here on nothing can stop this turn: its answer goes out.
+        # From here on, the turn cannot be stopped and its answer is sent.
         self.turns.pop(envelope.id, None)
         if self.on_trial:
             self._tally(activation, cell.clock() - turn.started, error)
@@ -313,7 +320,7 @@ class Host:
             if not self._paying[account]:
                 await cell.services.settle_account(account)
         if envelope.budget and (envelope.origin != cell.name or self._paying[envelope.budget] == 1):
-            # The caller of a call from this cell works on the same account here, and settles it when its own turn ends.
+            # A caller in this cell shares the account, and settles it when its own turn ends.
             await cell.services.settle_account(envelope.budget)
         self._router.answer(envelope, payload=payload, error=error)
         if failure is not None:
@@ -321,13 +328,13 @@ class Host:
         self._forget(turn)
 
     def count(self, kind: str, since_s: float) -> Tally | None:
-        """Count the turns of a type from now on, for the trial that began then. None if the type is not here."""
+        """Return the turn statistics for the canary of `kind` that began at `since_s`, or None if the type is not hosted here."""
         if self.closing or kind not in self.types:
             return None
-        known = self.on_trial.get(kind)
-        if known is None or known[0] != since_s:
-            known = self.on_trial[kind] = since_s, Tally()
-        return known[1]
+        canary = self.on_trial.get(kind)
+        if canary is None or canary[0] != since_s:
+            canary = self.on_trial[kind] = since_s, Tally()
+        return canary[1]
 
     def _tally(self, activation: Activation, duration_s: float, error: AIPError | None) -> None:
         if (trial := self.on_trial.get(activation.kind.name)) is not None:
@@ -356,23 +363,24 @@ class Host:
         await turn.uncancel()
 
     def credit(self, call_id: str, number: int) -> None:
-        """The reader of a stream has taken the parts up to `number`."""
+        """Let a stream continue, since its reader has consumed the parts up to `number`."""
         turn = self.turns.get(call_id)
         if turn is not None:
             turn.credit(number)
 
     def cancel(self, call_id: str, recipient: str, reason: str) -> None:
-        """The caller has left: take its message out of the mailbox, or stop its turn (O5)."""
+        """Cancel a call whose caller stopped waiting: remove its message from the mailbox, or stop its turn (O5)."""
         turn = self.turns.get(call_id)
         if turn is not None:
             turn.stop(Cancelled(reason or "the caller no longer waits"))
         elif (activation := self.agents.get(recipient)) is not None:
             activation.mailbox.discard(call_id)
         elif (owner := self._cell.locator.locate(recipient)) is not None and owner != self._cell.name:
-            self._router.send(owner, Cancel(call_id, recipient, reason))  # The message went on to there.
+            # The message was forwarded to that cell.
+            self._router.send(owner, Cancel(call_id, recipient, reason))
 
     def enforce(self, now: float, has_new_orders: bool = True) -> None:
-        """Stop running turns whose deadline has passed or that a kill order covers, and look again at mail that was held back."""
+        """Stop the running turns that are past their deadline or covered by a kill order, and retry held-back messages."""
         fence = self._cell.guard.fence
         turns: list[CellTurn] = []
         if has_new_orders or now >= self.next_deadline:
@@ -387,7 +395,7 @@ class Host:
             elif 0 < deadline < self.next_deadline:
                 self.next_deadline = deadline
         if self._behind:
-            self.waiting_mail()  # Forgets those that have caught up.
+            self.waiting_mail()  # This also prunes `_behind`.
         for address in list(self._held):
             self._held.discard(address)
             activation = self.agents.get(address)
@@ -395,15 +403,15 @@ class Host:
                 self._serve(activation)
 
     def waiting_mail(self) -> dict[str, int]:
-        """The number of messages in the mailboxes of busy agents. Many agents are counted less often."""
+        """Return the mailbox size of each busy agent. The more agents there are, the longer the result is cached."""
         if (now := self._cell.clock()) >= self._mail_until:
-            found = filter(None, map(self.agents.get, self._behind))
-            self._mail = {one.address: len(one.mailbox) for one in found if one.mailbox.queue}
+            busy = filter(None, map(self.agents.get, self._behind))
+            self._mail = {agent.address: len(agent.mailbox) for agent in busy if agent.mailbox.queue}
             self._behind, self._mail_until = set(self._mail), now + len(self._mail) // COUNTED_PER_S
         return self._mail
 
     def overrun(self, now: float) -> list[str]:
-        """Agents that still work though an order stopped them: in a turn that does not yield, or in a thread."""
+        """Return the agents that keep running despite a kill order, in a turn that does not yield or in a thread."""
         fence = self._cell.guard.fence
         working = [*self.turns.values(), *self._cell.threads]
         return sorted({turn.agent for turn in working if fence.peek(turn.envelope, now) is not None})
@@ -437,19 +445,19 @@ class Host:
         return True
 
     async def _incarnate(self, activation: Activation) -> None:
-        """Get an incarnation and the mail of the old owner, make the instance, and call `on_start`."""
+        """Acquire an incarnation and the previous owner's queued messages, create the instance, and call `on_start`."""
         cell, address = self._cell, activation.address
         kind = activation.kind
         if kind.cls is None:
             if (loading := self._imports.get(kind.name)) is None:
                 loading = self._imports[kind.name] = asyncio.ensure_future(self._import(activation))
                 loading.add_done_callback(lambda _: self._imports.pop(kind.name))
-            await asyncio.shield(loading)  # All agents of the type that wait begin together.
+            await asyncio.shield(loading)  # Agents of one type share a single import.
         force, until = False, cell.clock() + PREDECESSOR_WAIT_S
         while (
             granted := await cell.checkpoints.activate(address, cell.name, cell.locator.epoch, force)
         ).held_by:
-            # A membership older than its holder's would not show that holder, alive as it is.
+            # An older membership might not list the holder, although it is alive.
             await self._epochs.reached(granted.epoch, HAND_OVER_WAIT_S)
             if cell.locator.epoch < granted.epoch:
                 raise PlatformUnavailable(
@@ -461,7 +469,8 @@ class Host:
             await self._claim(activation, granted.held_by)
             owner = cell.locator.locate(address)
             if owner is not None and owner != cell.name:
-                raise Fenced(f"{address} belongs to {owner} by now")  # Its mail goes there, in order.
+                # Its messages are forwarded there, in order.
+                raise Fenced(f"{address} belongs to {owner} by now")
             force = True
         if granted.successor:
             raise Upgraded(f"{address} lives on as {granted.successor}", address=granted.successor)
@@ -473,7 +482,7 @@ class Host:
         turn = CellTurn(cell, activation, _lifecycle_message(activation, cell.name, cause))
         if granted.state is not None:
             turn.restored = codec.decode(granted.state)
-            if not getattr(instance, "_is_sandboxed", False):  # Its marks are the sandbox's.
+            if not getattr(instance, "_is_sandboxed", False):  # A sandbox handles its own state marks.
                 from ..durable.state_marks import restored
 
                 turn.restored = restored(instance, turn.restored)
@@ -481,7 +490,7 @@ class Host:
             cell.guard.fence.record_spawn(cause.sender, address)
         refusal = cell.guard.fence.enters(turn.envelope, cell.clock())
         if refusal is not None:
-            raise refusal  # An order covers the agent itself, or the one that spawned it.
+            raise refusal  # A kill order covers the agent or the agent that spawned it.
         has_state = hasattr(instance, "State") and turn.is_explicit
         if has_state or type(instance).on_start is not self._base_class.on_start:
             await turn.load_rules()
@@ -492,16 +501,16 @@ class Host:
     async def _import(self, activation: Activation) -> None:
         """Import the agent's class in a thread, since some modules take minutes, and the other agents go on meanwhile.
 
-        One at a time: modules that import each other can fail if two threads begin with different ones.
+        Imports run one at a time, because modules that import each other can fail if two threads start from different ends.
         """
         loop = asyncio.get_running_loop()
 
         def load() -> None:
-            asyncio.set_event_loop(loop)  # For modules that ask for it while they are imported.
+            asyncio.set_event_loop(loop)  # Some modules request the event loop at import time.
             try:
                 activation.kind.load()
             finally:
-                # Blocking code gets this thread next, and may run a loop of its own.
+                # Blocking code reuses this thread, and may run its own loop.
                 asyncio.set_event_loop(None)
 
         turn = CellTurn(self._cell, activation, _lifecycle_message(activation, self._cell.name, None))
@@ -520,7 +529,8 @@ class Host:
         self.turns[turn.envelope.id] = turn
         try:
             async with asyncio.timeout(self._cell.limits.call_timeout_s):
-                CURRENT.set(turn)  # Not before: a timer keeps its context, and so the agent, until its time.
+                # Set only here: the timeout's timer would keep this context, and the agent, alive.
+                CURRENT.set(turn)
                 if written_by:
                     version = written_by.partition("@")[2]
                     turn.restored = await instance.on_upgrade(turn.restored, version)
@@ -549,7 +559,7 @@ class Host:
             )
 
     def _start_failed(self, activation: Activation, error: AIPError) -> None:
-        # A shard that does not answer, an order, a newer version and a budget that others have used up are no fault of the agent.
+        # An unavailable shard, a kill order, an upgrade or an exhausted budget does not count as the agent's failure.
         blameless = isinstance(error, PlatformUnavailable | Killed | Upgraded | BudgetExceeded)
         if error.details.get("type") != "restart_intensity" and not blameless:
             limits = self._cell.limits
@@ -566,8 +576,7 @@ class Host:
         for envelope in activation.mailbox.queue:
             self._tally(activation, 0.0, error)
             if isinstance(error, Upgraded) and envelope.kind == Kind.TELL:
-                # A caller gets the error and calls the successor. The sender of a tell has left, so the message goes on by
-                # itself.
+                # A caller gets the error and calls the successor itself. A tell has no waiting sender, so forward it here.
                 successor = error.details["address"]
                 self._router.route(msgspec.structs.replace(envelope, recipient=successor, sequence=PASSED_ON))
             else:
@@ -585,20 +594,20 @@ class Host:
     # Hand-over ------------------------------------------------------------------------------------------------------
 
     async def _wait_for_predecessor(self, predecessor: str, holder: str, until: float) -> None:
-        """Leave the older version of an agent a moment to go. Claims do not cross pools (B3)."""
+        """Wait briefly for the agent's older version to stop, and fence it after `until`. Claims do not cross pools (B3)."""
         cell = self._cell
         if self.closing:
-            # Its mail has not begun, and goes to the next owner.
+            # The agent's messages have not started, and go to the next owner.
             raise Fenced(f"{cell.name} is stopping, and {predecessor} is still at work")
         if cell.locator.generation(holder) is not None and cell.clock() < until:
             await asyncio.sleep(PREDECESSOR_RETRY_S)
             return
         answer = await cell.checkpoints.activate(predecessor, cell.name, cell.locator.epoch, True)
-        if answer.incarnation:  # The upgrade was taken back just now, and this agent is not ours to have.
+        if answer.incarnation:  # The upgrade was just rolled back, so release the older version again.
             await cell.checkpoints.release(predecessor, answer.incarnation)
 
     async def _claim(self, activation: Activation, holder: str) -> None:
-        """Ask the living holder to hand over the agent with its mail. If it does not answer, the fence decides."""
+        """Request the agent and its queued messages from its current cell. On a timeout, the caller takes the agent by force."""
         cell = self._cell
         if holder == cell.name or cell.locator.generation(holder) is None:
             return
@@ -607,15 +616,15 @@ class Host:
         self._router.send(holder, Claim(activation.address, cell.name, cell.locator.epoch))
         try:
             async with asyncio.timeout(HAND_OVER_WAIT_S):
-                given = await future
-            self._restore_mail(activation, given)
+                hand_over = await future
+            self._restore_mail(activation, hand_over)
         except TimeoutError:
             cell.audit.note("agent.hand_over_timeout", activation.address, {"holder": holder})
         finally:
             self.claims.pop(activation.address, None)
 
     def claimed(self, claim: Claim) -> None:
-        """Another cell owns this agent now: finish, checkpoint, hand over (A4)."""
+        """Handle another cell's claim on an agent: finish its turns, checkpoint it, and hand it over (A4)."""
         activation = self.agents.get(claim.agent)
         if activation is None:
             self._router.send(claim.claimant, HandOver(claim.agent, 0, (), {}))
@@ -628,14 +637,14 @@ class Host:
             self._cell.tasks.start(self.stop(activation))
 
     def handed_over(self, given: HandOver) -> None:
-        """The mail of an old owner goes to the activation that has claimed it, or one that has not begun; else it is routed."""
+        """Give the previous owner's messages to the activation that claimed them or has not started. Otherwise route them."""
         _, future = self.claims.get(given.agent, ("", None))
         if future is not None and not future.done():
             future.set_result(given)
             return
         activation = self.agents.get(given.agent)
         if activation is not None and 0 < activation.incarnation < given.incarnation:
-            # The agent went on elsewhere, under a membership that did not have this cell: the one here is outdated (A2).
+            # The agent ran elsewhere while this cell was not a member, so the local activation is outdated (A2).
             newer = f"{given.agent} went on as incarnation {given.incarnation} in another cell"
             self._cell.fence_out(activation, Fenced(newer))
             activation = self.agents.get(given.agent)
@@ -644,7 +653,7 @@ class Host:
                 if is_late(envelope, heard):
                     self._router.refuse_late(envelope)
             given = msgspec.structs.replace(
-                given, mail=tuple(one for one in given.mail if not is_late(one, heard))
+                given, mail=tuple(mail for mail in given.mail if not is_late(mail, heard))
             )
         kind = self.types.get(type_of(given.agent))
         ours = given.mail and self._cell.locator.locate(given.agent) == self._cell.name and not self.closing
@@ -678,9 +687,9 @@ class Host:
     # End ------------------------------------------------------------------------------------------------------------
 
     async def stop(self, activation: Activation) -> None:
-        """End an agent here: running turns finish, `on_stop` runs, and the waiting mail goes where the agent lives next."""
+        """Stop an agent: let its running turns finish, run `on_stop`, and forward its queued messages to its next cell."""
         if activation.state is State.NEW and activation.server is None:
-            self._remove(activation)  # A kill order kept it from starting.
+            self._remove(activation)  # The agent never started, because a kill order held it back.
             self._send_mail_on(activation)
             return
         if activation.state in (State.NEW, State.STARTING):
@@ -707,7 +716,8 @@ class Host:
                     await turn.load_rules()
                     await instance.on_stop(turn.context)
             if not self._next_owner(activation):
-                # With a next owner the agent stays held, so that the owner claims its mail before it starts (A4).
+                # If there is a next owner, the agent is not released, so that the owner claims its messages before starting it
+                # (A4).
                 await cell.checkpoints.release(activation.address, activation.incarnation)
         except BaseException as raised:
             if cell.tasks.ends(raised, turn.task):
@@ -715,7 +725,7 @@ class Host:
             why = agent_error(raised, activation.kind.code_root).message
             cell.audit.note("agent.stop_failed", activation.address, {"error": why[:2000]})
         if activation.state is State.GONE:
-            return  # Fenced meanwhile.
+            return  # The agent was fenced in the meantime.
         self._remove(activation)
         self._send_mail_on(activation)
 
@@ -724,7 +734,7 @@ class Host:
         await asyncio.gather(*map(self.stop, list(self.agents.values())))
 
     def drop(self, activation: Activation, error: AIPError) -> None:
-        """End an outdated incarnation at once; its mail goes to the newer one."""
+        """End an outdated incarnation at once, and forward its queued messages to the newer one."""
         if activation.state is State.GONE:
             return
         self._remove(activation)
@@ -743,24 +753,24 @@ class Host:
         self._router.has_room(activation.address)
 
     def _next_owner(self, activation: Activation) -> str:
-        """The next cell that owns this agent; "" if it is this cell, or none."""
+        """Return the cell that will own this agent next, or "" if that is this cell or there is none."""
         owner = self._cell.locator.locate(activation.address)
         return activation.claimed_by or (owner if owner is not None and owner != self._cell.name else "")
 
     def _send_mail_on(self, activation: Activation, later: bool = False) -> None:
-        """Send the waiting mail of an ended activation to its next owner, with the last sequence of each sender."""
+        """Forward an ended activation's queued messages, and each sender's last sequence number, to the agent's next cell."""
         mailbox, owner = activation.mailbox, self._next_owner(activation)
         mail = tuple(mailbox.queue)
         mailbox.queue.clear()
         if owner:
-            given = HandOver(activation.address, activation.incarnation, mail, dict(mailbox.seen))
-            self._router.send(owner, given)
+            hand_over = HandOver(activation.address, activation.incarnation, mail, dict(mailbox.seen))
+            self._router.send(owner, hand_over)
         else:
             for envelope in mail:
                 self._router.route(envelope, later)
 
     def moved(self, gone: list[str]) -> None:
-        """Apply a new membership: stop agents that other cells own now, and wait for no cell that is gone."""
+        """Apply a new membership: stop the agents that have moved to other cells, and stop waiting for lost cells."""
         cell = self._cell
         for activation in list(self.agents.values()):
             owner = cell.locator.locate(activation.address)
@@ -774,9 +784,9 @@ class Host:
         return activation.state is State.ACTIVE and activation.server is None and not activation.turns
 
     def passivate_idle(self, now: float) -> None:
-        """Stop agents that have had no message for a while. The next one activates them again.
+        """Stop the agents that have been idle for a while. The next message activates them again.
 
-        A child in a team has one piece of work, and leaves soon after it, however that has ended.
+        A team's child agent has only one piece of work, so it is stopped soon after that ends, whatever the outcome.
         """
         before = now - self._cell.limits.idle_passivate_s
         for activation in list(self.agents.values()):
@@ -791,7 +801,7 @@ class Host:
 
 
 def _failure(raised: BaseException, error: AIPError) -> Exception | None:
-    """The error for `on_failure`: None where the caller was wrong, the turn was cut off, or its work waits."""
+    """Return the error to pass to `on_failure`, or None if the caller was at fault, or the turn was cancelled or suspended."""
     if (
         isinstance(raised, UserError | asyncio.CancelledError | ApprovalNeeded | Sleeping)
         or PROBED in error.details
@@ -813,8 +823,8 @@ def _declare_state(instance: Agent, restored: object) -> None:
 
 
 def _lifecycle_message(activation: Activation, cell: str, cause: Envelope | None) -> Envelope:
-    """The message that `on_start` and `on_stop` handle: their context needs one to work on behalf of."""
-    setting = tuple(one for one in cause.labels if one[0] == PLAN_SETTING) if cause else ()
+    """Build the synthetic message that gives `on_start` and `on_stop` their context."""
+    setting = tuple(label for label in cause.labels if label[0] == PLAN_SETTING) if cause else ()
     return Envelope(
         id=f"{activation.address}#{activation.incarnation}",
         kind=Kind.TELL,
@@ -825,7 +835,7 @@ def _lifecycle_message(activation: Activation, cell: str, cause: Envelope | None
         origin=cell,
         run=activation.run,
         budget=cause.budget if cause else "",
-        # An agent that a service's conversations share starts in the session of the whole run.
+        # An agent that is shared by a service's conversations starts in the session of the whole run.
         conversation=cause.conversation if cause and is_served_apart(activation.address) else "",
         labels=(*setting, (PLAN_RULES, activation.plan_rules)) if activation.plan_rules else setting,
         tenant=cause.tenant if cause else project_of(activation.address),

@@ -1,12 +1,12 @@
-"""Calls of an agent to itself within its turn: the tools of its model.
+"""Runs an agent's calls to itself within a turn, such as its model's tool calls.
 
-In the mailbox such a call would wait for the turn that waits for it. So it takes the road of every message up to there, and then
-is a turn of its own beside its caller's:
+If such a call went through the mailbox, it would deadlock with the turn that made it. So it passes the same checks as any
+message, and then runs as a separate turn alongside its caller:
 
     envelope ──► guard ──► audit log ──► a turn with its own key, cost, time limit and kill orders ──► settled, in the trace
 
-The tool is a capability of the agent, or a function of a framework that runs under a capability's name. Unlike the turn of a
-message it does not count for the trial of an upgrade, and `on_failure` does not run: its caller is the agent itself.
+The tool is a capability of the agent, or another framework's function that runs under a capability name. Unlike a normal turn,
+it does not count in a canary's statistics and does not trigger `on_failure`, since the caller is the agent itself.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ if TYPE_CHECKING:
     from ..durable.playback import Player
     from ..durable.recorder import Recorder
 
-HELD_LOOK_S = 0.1  # A call that a kill order holds back is looked at as often as the mail in a mailbox.
+HELD_LOOK_S = 0.1  # How often a call held back by a kill order is re-checked, as for mailbox messages.
 
 
 class OwnTurn(CellTurn):
-    """The turn of an own call. With an `action` that runs in place of a capability, in the context of the caller."""
+    """The turn of an agent's call to itself. A given `action` runs instead of a capability, in the caller's context."""
 
     __slots__ = ("_action", "_caller", "_function", "_has_acted", "_inner_effects", "_needs")
 
@@ -51,10 +51,10 @@ class OwnTurn(CellTurn):
         self._caller = caller
         self._action = action
         self._has_acted = False
-        self._needs = needs  # Before the action.
+        self._needs = needs  # The approval that is required before the action runs.
         self._function = function or Function()
-        self._inner_effects: asyncio.Lock | None = None  # It is set once this turn runs an effect capability.
-        self.parts = caller.parts  # Settled when the caller's turn ends.
+        self._inner_effects: asyncio.Lock | None = None  # Set once this turn runs an effect capability.
+        self.parts = caller.parts  # These budget parts are settled when the caller's turn ends.
 
     @property
     def reported(self) -> Envelope:
@@ -65,9 +65,9 @@ class OwnTurn(CellTurn):
         return self.recorder or self._caller.recording
 
     def alone(self) -> AbstractAsyncContextManager[object]:
-        """The effect capabilities of an agent that is not reentrant run one at a time, whoever calls them (O2).
+        """Return the lock that makes a non-reentrant agent's effect capabilities run one at a time (O2).
 
-        Those that an effect calls take turns among themselves, while that effect keeps the others out.
+        Effect capabilities called from within an effect share an inner lock, since the enclosing effect holds the outer one.
         """
         if self.activation.reentrant:
             return nullcontext()
@@ -80,7 +80,7 @@ class OwnTurn(CellTurn):
         return self.activation.acting
 
     async def answered(self, host: Host) -> bytes:
-        """The payload of the answer. Meanwhile it is one of the host's turns, which deadlines and kill orders stop."""
+        """Run the call and return the answer's payload. It is registered with the host, so deadlines and kill orders stop it."""
         await self._wait_while_held()
         host.turns[self.envelope.id] = self
         host.next_deadline = min(host.next_deadline, self.envelope.deadline)
@@ -89,7 +89,7 @@ class OwnTurn(CellTurn):
             await asyncio.wait([task])
         except asyncio.CancelledError:
             self.stop(Cancelled("the caller was cancelled"))
-            await asyncio.wait([task])  # The agent's next message must not overlap it (O2).
+            await asyncio.wait([task])  # The agent's next turn must not overlap this call (O2).
             raise
         finally:
             host.turns.pop(self.envelope.id, None)
@@ -127,7 +127,7 @@ class OwnTurn(CellTurn):
 
     async def _act(self) -> bytes:
         assert self._action is not None
-        if self._function.only_delegates:  # An effect of its name is judged by itself.
+        if self._function.only_delegates:  # The function's inner effect is checked separately.
             self._has_acted = True
             return self.reply(await self._action())
         if AGAIN in self.idempotency_key and unlisted(

@@ -1,1 +1,4 @@
-"""One agent handles one message: `turn.py` is its state, `handling.py` runs it, and `actions.py` is behind its `Context`."""
+"""Turns, in each of which one agent handles one message.
+
+`turn.py` holds a turn's state, `handling.py` runs it, and `actions.py` implements its `Context`.
+"""

@@ -45,13 +45,13 @@ from .turn import CURRENT, CellTurn, PartTurn, is_placed
 
 PART = re.compile(r"[a-z][a-z0-9_-]{0,31}\Z")
 SENT = "aip.send"
-OWN_CALL_S_MAX = 3_600.0  # The time limit of an own call in a turn without a deadline.
-URI_CHARS_MAX = 2_000  # Browsers take no longer ones.
-PARTS_MAX = 256  # Of one turn. More is a loop that forgot that a part can be used again.
+OWN_CALL_S_MAX = 3_600.0  # The timeout of an agent's call to itself, in a turn without a deadline.
+URI_CHARS_MAX = 2_000  # Browsers reject longer URIs.
+PARTS_MAX = 256  # The most budget parts in one turn. More suggests a loop that should reuse a part.
 
 
 class _Done:
-    """An awaitable that is over already: `ctx.progress` works with and without `await`."""
+    """An already completed awaitable, so that `ctx.progress` works with or without `await`."""
 
     __slots__ = ()
 
@@ -64,13 +64,13 @@ _DONE = _Done()
 
 
 def cell_turn(ctx: Context) -> CellTurn:
-    """The turn behind the context of one of AIP's own agents, which run in no sandbox."""
+    """Return the `CellTurn` behind a context. Only for AIP's built-in agents, which never run in a sandbox."""
     turn: CellTurn = cast(Any, turn_of(ctx)).turn
     return turn
 
 
 class Actions:
-    """The `Turn` of `aip.agent` in a cell. It has no state: all that it does not define is that of its `turn`."""
+    """Implements `aip.agent.Turn` in a cell. It is stateless, and delegates undefined attributes to its `turn`."""
 
     __slots__ = ("turn",)
     is_durable = False
@@ -134,7 +134,7 @@ class Actions:
         turn = self.turn
         if not is_placed(target):
             target = await turn.find(target, capability)
-        if turn.envelope.labels:  # Before the envelope has its place in the sender's order.
+        if turn.envelope.labels:  # Await this before the envelope gets its sequence number.
             await turn.cell.services.note_started(turn.envelope, capability)
         envelope = turn.new_envelope(Kind.TELL, target, capability, arguments, None, "")
         if turn.has_rules():
@@ -157,17 +157,21 @@ class Actions:
         else:
             target = await services.named(turn.run, target)
         payload = codec.encode(message, turn.cell.limits)
-        # The same in another attempt at this turn, perhaps by another replica. A model may write another text then.
+        # This must be equal in every attempt at this turn, even on another replica. The payload is part of the key too, since a
+        # model may write a different text on a retry.
         work = (question.asker(turn.agent, turn.run), cause.capability, cause.payload, turn.idempotency_key)
-        name, number = counted or turn.keys.count(SENT)  # In its scope: a repeated attempt may skip others.
-        to = f"{base_type(target)}/{target.partition('/')[2]}"  # The same after an upgrade.
+        # Count per scope, since a retry may skip other scopes.
+        name, number = counted or turn.keys.count(SENT)
+        # Without the code digest, so that it survives an upgrade.
+        to = f"{base_type(target)}/{target.partition('/')[2]}"
         about = (*work, number if name == SENT else (name, number), to, capability, payload)
         if timer is not None:
             name = sendable(timer["key"])
-            if not name and Timer(**timer).repeats:  # Else each start of the agent would add one.
+            # Without a key, each start of the agent would add another repeating timer.
+            if not name and Timer(**timer).repeats:
                 name = hashlib.sha256(msgspec.msgpack.encode((to, capability, payload))).hexdigest()[:32]
             timer = {**timer, "key": name}
-        # Without the time of a timer, which a repeated attempt may compute anew.
+        # The key omits the timer's time, which a retry may compute differently.
         key = hashlib.sha256(msgspec.msgpack.encode(about if timer is None else (*about, name))).hexdigest()
         new = NewMessage(
             turn.agent,
@@ -209,7 +213,7 @@ class Actions:
                         falls_back = False
                         yield codec.decode(part)
                 return
-            except Upgraded as moved:  # Before its first part.
+            except Upgraded as moved:  # This is raised only before the first part.
                 if move == MOVES_MAX:
                     raise
                 target = moved.details["address"]
@@ -235,20 +239,20 @@ class Actions:
         raise self._not_durable("ctx.wait_for_event")
 
     async def claim_event(self, name: str, step: str, until_s: float) -> list[Any]:
-        """The data of the event for this wait; nothing after its deadline. Raises `Sleeping` before that."""
+        """Return `[data]` of the event for this wait, or [] after its deadline. Until either happens, raise `Sleeping`."""
         turn = self.turn
         wait, is_over = self._wait_id(name, step), turn.cell.clock() >= until_s
         if (payload := await turn.cell.services.claim_event(self._work(), name, wait, until_s)) is not None:
             label_untrusted(turn)
-            sent = codec.decode(payload)
-            return [sent["data"] if isinstance(sent, dict) and sent.keys() == {"data"} else sent]
+            event = codec.decode(payload)
+            return [event["data"] if isinstance(event, dict) and event.keys() == {"data"} else event]
         if is_over:
             return []
         until = datetime.fromtimestamp(until_s, UTC).isoformat(timespec="seconds")
         raise Sleeping(f"waits for the event {name} until {until}", until_s=until_s, event=name, wait=wait)
 
     async def release_events(self, waits: Sequence[tuple[str, str]]) -> None:
-        """Release the claims of these waits, each of which is a name and a step. This also works after the turn has stopped."""
+        """Release the events claimed by these (name, step) waits. This works even after the turn has stopped."""
         work = msgspec.structs.replace(self.turn.envelope, payload=b"")
         await self.turn.cell.services.release_events(
             work, [(name, self._wait_id(name, step)) for name, step in waits]
@@ -271,7 +275,7 @@ class Actions:
         if (
             reported.kind == Kind.CALL
         ):  # A tell has no caller, and the reader of a stream gets only its parts.
-            # As exact types: a frame with numpy's would not be sent, and take its neighbours' messages with it.
+            # Convert to built-in types: a numpy value would make the whole frame unsendable, with its other messages.
             done = None if fraction is None else float(fraction)
             item = Progress(reported.id, done, sendable(str(text)[:500]))
             turn.cell.tasks.call(turn.cell.router.send, reported.origin, item)
@@ -294,7 +298,7 @@ class Actions:
         return address
 
     def _spawned_type(self, kind: str) -> str:
-        """The type that a name means in this agent's code. Its own class may be deployed only with a configuration."""
+        """Resolve a type name within this agent's code. For its own class, fall back to its own configured type."""
         turn = self.turn
         named, own = turn.of_own_code(kind), turn.activation.kind.name
         is_own_class = kind in (plain_type(own), type_name(type(turn.activation.instance)))
@@ -320,7 +324,7 @@ class Actions:
             activation.labels.exchange(turn, saves=True)
         activation.saving = activation.saving or asyncio.Lock()
         try:
-            # One after the other: of two at once the later one must not be overwritten by the earlier (A5).
+            # Serialise concurrent saves, so that an earlier one cannot overwrite a later one (A5).
             async with activation.saving:
                 await turn.cell.checkpoints.save(turn.agent, activation.incarnation, data)
         except Fenced as error:
@@ -328,7 +332,7 @@ class Actions:
             raise
 
     async def ask_effect(self, connector: str, request: Any, key: str | None, timeout_s: float | None) -> Any:
-        """Have the effect gateway perform an effect. It checks fence, policy, shard and audit log itself."""
+        """Perform an effect through the effect gateway, which handles kill orders, policy, the effect record and auditing."""
         turn = self.turn
         turn.check_running()
         key = await own_effect.ledger_key(turn, connector, key)
@@ -397,19 +401,19 @@ class Actions:
         await self.turn.cell.services.files.store_file(self._work(), name, data, is_read)
 
     async def read_file(self, link: str, is_whole: bool) -> tuple[bytes, str, str]:
-        found = await self.turn.cell.services.files.read_file(self._work(), link, is_whole)
+        content = await self.turn.cell.services.files.read_file(self._work(), link, is_whole)
         label_untrusted(self.turn)
-        return found
+        return content
 
     async def view_file(self, link: str, page: int) -> bytes:
-        found = await self.turn.cell.services.files.view_file(self._work(), link, page)
+        view = await self.turn.cell.services.files.view_file(self._work(), link, page)
         label_untrusted(self.turn)
-        return found
+        return view
 
     async def read_files(self, call: bytes) -> Any:
-        found = await self.turn.cell.services.files.read_files(self._work(), call)
+        result = await self.turn.cell.services.files.read_files(self._work(), call)
         label_untrusted(self.turn)
-        return found
+        return result
 
     def _work(self) -> Envelope:
         self.turn.check_running()
@@ -436,7 +440,7 @@ class Actions:
         turn = self.turn
         turn.check_running()
         return sorted(
-            {label for one in turn.readers() for label in turn.cell.services.data_labels(one, more)}
+            {label for reader in turn.readers() for label in turn.cell.services.data_labels(reader, more)}
         )
 
     async def add_tasks(self, tasks: Mapping[str, Any]) -> None:
@@ -448,15 +452,16 @@ class Actions:
         self, kind: str, detail: Mapping[str, Any], person: str, personal: Mapping[str, Any]
     ) -> None:
         turn = self.turn
-        if not isinstance(turn.stopped, WAITS):  # Work that is being suspended may still write one.
+        # Work that is being suspended may still write an audit entry.
+        if not isinstance(turn.stopped, WAITS):
             turn.check_running()
         cell, envelope = turn.cell, turn.envelope
-        told, size_bytes = audit_note(kind, detail, person, personal, cell.limits)
+        entry, size_bytes = audit_note(kind, detail, person, personal, cell.limits)
         if (wait_s := turn.activation.note(size_bytes, cell.clock(), cell.limits)) > 0:
             await asyncio.sleep(wait_s)
         tenant = {"tenant": envelope.tenant} if envelope.tenant else {}
         await cell.audit.record(
-            PREFIX + kind, turn.agent, {"id": envelope.id, "run": turn.run, **tenant, **told}
+            PREFIX + kind, turn.agent, {"id": envelope.id, "run": turn.run, **tenant, **entry}
         )
 
     def only(self, capabilities: Sequence[str]) -> Actions:
@@ -478,7 +483,7 @@ class Actions:
         if not amounts:
             raise UsageError(f"split({name!r}): no amount is given", hint="such as tokens=20_000")
         account = turn.envelope.budget or self._unpaid_account()
-        # Of the piece of work, not of the attempt: what one attempt has spent the next one has not got again.
+        # The part belongs to the piece of work, not to the attempt, so a retry does not get the spent amount again.
         work = hashlib.sha256(f"{turn.agent}\0{turn.idempotency_key}".encode()).hexdigest()[:12]
         part = f"{account}/{name}.{work}"
         if part not in turn.parts and len(turn.parts) >= PARTS_MAX:
@@ -488,7 +493,7 @@ class Actions:
         return Actions(PartTurn(turn, msgspec.structs.replace(turn.envelope, budget=part)))
 
     def _unpaid_account(self) -> str:
-        """The account of work whose plan sets no budget: without a limit, unlike the parts that are split off it."""
+        """Return the unlimited parent account for parts that are split off in a task whose plan sets no budget."""
         turn = self.turn
         task = turn.labels.get("task")
         if not turn.run or not task:

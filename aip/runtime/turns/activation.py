@@ -1,4 +1,4 @@
-"""An agent in the memory of a cell.
+"""`Activation`: an agent that is loaded in a cell's memory, and the states that it passes through.
 
     state       means                                                may become
     NEW         mail has come, nothing was started                   STARTING, GONE
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 
 class Labels(Protocol):
-    """The labels of the data in an agent's state (`state_labels.py`)."""
+    """Tracks the labels of the data in an agent's state (`state_labels.py`)."""
 
     def exchange(self, turn: Any, *, begins: bool = False, saves: bool = False) -> None: ...
 
@@ -52,37 +52,37 @@ class Activation:
     last_used: float
     state: State = State.NEW
     incarnation: int = 0
-    count: int = 0  # Messages this activation has sent.
+    count: int = 0  # The number of messages that this activation has sent.
     spawned: int = 0
-    noted_until: float = 0.0  # When its rate allows the next note for the audit log.
+    noted_until: float = 0.0  # The time at which the rate limit allows the next `ctx.note`.
     instance: Agent | None = None
-    reentrant: bool = False  # As its class says; known with the instance.
+    reentrant: bool = False  # Copied from the agent's class once the instance exists.
     server: asyncio.Task[None] | None = None
-    started: asyncio.Future[None] | None = None  # Made by the first that waits for the end of STARTING.
-    gone: asyncio.Future[None] | None = None  # Made by the first that waits until it is GONE.
-    saving: asyncio.Lock | None = None  # Made by the first checkpoint.
-    acting: asyncio.Lock | None = None  # The agent's own calls of its effects take turns by this lock.
-    labels: Labels | None = None  # Made by the first turn, if sessions share the agent.
-    plan_rules: str = ""  # The label of the rules on its `on_start` and `on_stop`.
-    claimed_by: str = ""  # The cell that has claimed this agent while it was not ready to go.
-    turns: dict[RunningTurn, None] = field(default_factory=dict)  # In order of their start.
-    run: str = ""  # The run whose message activated it.
-    # The run that it is part of, which the agents that it spawns inherit; "" for one that anybody may call.
+    started: asyncio.Future[None] | None = None  # Resolved when STARTING ends. Created lazily.
+    gone: asyncio.Future[None] | None = None  # Resolved when the state becomes GONE. Created lazily.
+    saving: asyncio.Lock | None = None  # Serialises checkpoints. Created lazily.
+    acting: asyncio.Lock | None = None  # Serialises the agent's calls to its own effect capabilities.
+    labels: Labels | None = None  # Created by the first turn, if several sessions share the agent.
+    plan_rules: str = ""  # Identifies the plan rules that apply to `on_start` and `on_stop`.
+    claimed_by: str = ""  # The cell that has claimed this agent and awaits its hand-over.
+    turns: dict[RunningTurn, None] = field(default_factory=dict)  # The running turns, in start order.
+    run: str = ""  # The run whose message activated the agent.
+    # The run that the agent belongs to, which the agents that it spawns inherit; "" if anybody may call it.
     works_for: str = ""
 
     def when_gone(self, release: Callable[[], None]) -> None:
-        """Call this however the activation ends: one that is fenced or fails gets no `on_stop`."""
+        """Call `release` when the activation ends in any way, including fencing or failure, which skip `on_stop`."""
         self.gone = self.gone or asyncio.get_running_loop().create_future()
         self.gone.add_done_callback(lambda _: release(), context=contextvars.Context())
 
     def note(self, size_bytes: int, now: float, limits: Limits) -> float:
-        """Count a note for the audit log against this agent's rate. Returns how many seconds it has to wait."""
+        """Count an audit entry against this agent's rate limit, and return how many seconds the agent must wait."""
         cost_s = max(1 / limits.notes_per_s, size_bytes / limits.note_bytes_per_s)
         self.noted_until = max(self.noted_until, now) + cost_s
         return max(0.0, self.noted_until - now - limits.notes_ahead_s)
 
     def describe(self, cell: str) -> AgentView:
-        """The agent as `aip agents list` shows it; `cell` hosts it."""
+        """Return the agent's row for `aip agents list`. `cell` is the name of the cell that hosts it."""
         return {
             "address": self.address,
             "type": self.kind.name,

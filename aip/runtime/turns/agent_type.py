@@ -1,4 +1,4 @@
-"""A type of agent in a cell: imports its class and makes its instances."""
+"""`AgentType`: imports an agent's class in a cell and creates its instances."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from ...errors import UserError
 from ..agent_error import copy_hint, own_line
 from .frameworks import watch_imports
 
-# In the configuration of code that was deployed before steps kept their types. It takes this way to reach sandboxes too.
+# A config key that marks deployments whose steps return plain values, not their own types. It is in the config so that it
+# reaches sandboxes too.
 PLAIN_RESULTS = "aip:plain_results"
 
 
@@ -26,24 +27,25 @@ class AgentType:
 
     name: str
     entry: str  # "module:Class"
-    code_root: str = ""  # The folder of the user's own code: errors point into it.
+    code_root: str = ""  # The folder of the user's code, used to locate errors.
     cls: type[Agent] | None = None
     config: Mapping[str, Any] = field(default_factory=dict)
-    data_dir: Callable[[], Path] | None = None  # Makes the folder of `ctx.data_dir`.
-    refuses_ungoverned: bool = False  # Its plan has `ungoverned: refuse`.
-    repeated_tools: tuple[str, ...] | None = None  # Its plan's `repeat_framework_tools`.
-    has_plan_rules: bool = False  # Its plan has rules, so it takes no call that they would not judge.
-    is_explicit: bool = False  # Its plan has `apiVersion: aip/v2`.
-    before_import: Callable[[], None] | None = None  # It sets the plan's environment, or `cls`.
-    reproduction: str = ""  # A command that imports the code as this process does.
+    data_dir: Callable[[], Path] | None = None  # Creates and returns the folder for `ctx.data_dir`.
+    refuses_ungoverned: bool = False  # Whether the plan has `ungoverned: refuse`.
+    repeated_tools: tuple[str, ...] | None = None  # The plan's `repeat_framework_tools`.
+    has_plan_rules: bool = False  # Whether the plan has rules. The agent then refuses calls that bypass them.
+    is_explicit: bool = False  # Whether the plan has `apiVersion: aip/v2`.
+    # A hook that applies the plan's environment, or sets `cls`.
+    before_import: Callable[[], None] | None = None
+    reproduction: str = ""  # A shell command that reproduces this import, for error hints.
 
     def make(self) -> Agent:
-        """A new instance with its configuration. Raises `UserError` where the code or its configuration is wrong."""
+        """Create a configured instance. Raises `UserError` if the code or its configuration is invalid."""
         kind = self.load()
         instance = kind()
         config = dict(self.config)
         if config.pop(PLAIN_RESULTS, False) and not any(
-            "step_results" in vars(one) for one in kind.__mro__ if one is not Agent
+            "step_results" in vars(cls) for cls in kind.__mro__ if cls is not Agent
         ):
             vars(instance).setdefault("step_results", "plain")
         instance.config = configuration(kind, config)
@@ -92,17 +94,17 @@ class AgentType:
 
 
 def _key_hint(error: Exception) -> str:
-    """The cure for code that demands a vendor's key at its import."""
-    if (found := re.search(r"\b[A-Z][A-Z_]*_API_KEY\b", str(error))) is None:
+    """Return a hint for code that needs a vendor's API key at import time, or "" for any other error."""
+    if (match := re.search(r"\b[A-Z][A-Z_]*_API_KEY\b", str(error))) is None:
         return ""
     return (
-        f"export {found[0]} here and before the platform starts; the code does not see `aip secret set`. "
-        f"Any value will do if the plan's models answer for it and none of them has the key secret:{found[0]}"
+        f"export {match[0]} here and before the platform starts; the code does not see `aip secret set`. "
+        f"Any value will do if the plan's models answer for it and none of them has the key secret:{match[0]}"
     )
 
 
 def _add_src(code_root: str, package: str) -> None:
-    """Put the `src/` of a project on the import path, behind its folder and so before an installed copy.
+    """Add a project's `src/` to the import path, right after the project folder, so that it wins over an installed copy.
 
     A `src` that is itself a package stays off the path: its `email.py` would hide Python's.
     """
@@ -120,7 +122,7 @@ def _source(folder: Path, name: str) -> Path | None:
 
 
 def _no_such_agent(loaded: ModuleType, attribute: str) -> UserError:
-    """The error for a name that a module lacks, with the agents that the module does define."""
+    """Build the error for a name that a module lacks. Its hint lists the agents that the module defines."""
     module = loaded.__name__
     defined = [
         f"{module}:{name}"
@@ -134,10 +136,10 @@ def _no_such_agent(loaded: ModuleType, attribute: str) -> UserError:
 
 
 def _check_not_shadowed(loaded: ModuleType, code_root: str) -> None:
-    """Raise `UserError` if Python imported another module than the user's own file of this name."""
+    """Raise `UserError` if Python imported a different module instead of the user's file of the same name."""
     name = loaded.__name__.partition(".")[0]
-    own = _source(Path(code_root), name) or _source(Path(code_root, "src"), name)
-    if not code_root or own is None:
+    source = _source(Path(code_root), name) or _source(Path(code_root, "src"), name)
+    if not code_root or source is None:
         return
     # Modules built into the interpreter have no file, and namespace packages have folders only.
     places = [getattr(loaded, "__file__", None), *getattr(loaded, "__path__", ())]
@@ -150,6 +152,6 @@ def _check_not_shadowed(loaded: ModuleType, code_root: str) -> None:
         else f"the installed package at {origin.parent}"
     )
     raise UserError(
-        f"{own.name} has the name of a module of {owner}, which is imported instead",
-        hint=f"rename {own.name}",
+        f"{source.name} has the name of a module of {owner}, which is imported instead",
+        hint=f"rename {source.name}",
     )

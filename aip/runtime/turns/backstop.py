@@ -1,4 +1,4 @@
-"""Reports or refuses each request from a turn to a vendor (`vendors.py`), below all SDKs.
+"""Intercepts a turn's direct requests to model vendors (`vendors.py`) below the SDKs, and reports or refuses them.
 
 AIP calls the plan's models itself, so every other such request is ungoverned (`ungoverned.py`). The checks stand at public
 functions, on two levels:
@@ -39,14 +39,15 @@ OWN_CLIENTS = (
     ("aip.protocols.mcp.tool_server", "ToolServer"),
 )
 IS_CHECKED = ContextVar("aip_request_is_checked", default=False)
-IS_REPORTED = ContextVar("aip_request_is_reported", default=False)  # The hook of an SDK has named its model.
+# Whether an SDK hook has already reported the request.
+IS_REPORTED = ContextVar("aip_request_is_reported", default=False)
 PLACEHOLDERS: set[str] = (
     set()
-)  # Clients without a key have got these instead (`aip/adapters/missing_keys.py`).
+)  # The placeholder API keys given to clients without one (`aip/adapters/missing_keys.py`).
 _REQUEST_LINE = re.compile(rb"([A-Z]+) (\S+) HTTP/1\.[01]\r\n")
 _HEADER = re.compile(rb"\r\n(host|user-agent): *([^\r]*)", re.IGNORECASE)
 _GEMINI_MODEL = re.compile(r"/models/([\w.-]+):[a-z]+[A-Z]")  # As in /models/NAME:generateContent.
-_OPENED = "_aip_destination"  # A websocket keeps the destination of its handshake here.
+_OPENED = "_aip_destination"  # The attribute in which a websocket keeps its handshake's destination.
 
 Locate = Callable[..., Destination | None]
 
@@ -59,19 +60,19 @@ def flagged(flag: ContextVar[bool]) -> Iterator[None]:
     try:
         yield
     finally:
-        flag.set(before)  # A token would fail where the collector closes a coroutine.
+        flag.set(before)  # `reset(token)` would fail if the garbage collector closes the coroutine.
 
 
 def _watched_turn() -> Any:
     turn = current_turn()
     if turn is None or IS_REPORTED.get():
         return None
-    own = tuple(getattr(sys.modules.get(module), name, ()) for module, name in OWN_CLIENTS)
-    return None if isinstance(getattr(turn, "instance", None), own) else turn
+    exempt = tuple(getattr(sys.modules.get(module), name, ()) for module, name in OWN_CLIENTS)
+    return None if isinstance(getattr(turn, "instance", None), exempt) else turn
 
 
 def _check_key(destination: Destination | None) -> None:
-    """Refuse a request whose key is a placeholder, also outside of turns: its prompt was meant for a model of the plan."""
+    """Refuse a request with a placeholder API key, even outside of turns: it was meant for one of the plan's models."""
     if destination and any(key in value for key in PLACEHOLDERS for _, value in destination.headers):
         raise UsageError(
             f"the client for {destination.address} has no API key, and no model of the plan has taken the request",
@@ -103,7 +104,7 @@ def _report(turn: Any, destination: Destination, why: str) -> None:
 def _guard(
     owner: Any, name: str, locate: Locate, *, is_request: bool = False, is_async: bool = False
 ) -> None:
-    """Check each call of `owner.name`. `locate` takes the same arguments, and returns their destination."""
+    """Patch `owner.name` to check each call. `locate` takes the same arguments, and returns the call's destination."""
     original = getattr(owner, name)
 
     def turn_to_check(arguments: Any, options: Any) -> Any:
@@ -123,7 +124,7 @@ def _guard(
         if (turn := turn_to_check(arguments, options)) is None:
             return await original(*arguments, **options)
         await _check_async(turn, locate(*arguments, **options))
-        if not is_request:  # The callbacks of the new connection would keep the flag.
+        if not is_request:  # Do not set the flag here: the new connection's callbacks would inherit it.
             return await original(*arguments, **options)
         with flagged(IS_CHECKED):
             return await original(*arguments, **options)
@@ -150,7 +151,7 @@ def _at(host: Any = None, port: Any = None, *_: Any, **__: Any) -> Destination |
 
 
 def _of_url(url: str, port: int | None, method: str = "", headers: Headers = ()) -> Destination | None:
-    """The destination of a URL. `port` counts if the URL has neither a port nor a scheme."""
+    """Parse a URL into a `Destination`. `port` is the default if the URL has neither a port nor a known scheme."""
     try:
         parts = urlsplit(url)
         port = parts.port or PORTS.get(parts.scheme, port)
@@ -174,7 +175,7 @@ def install_socket(socket: ModuleType) -> None:
 
 
 def install_ssl(ssl: ModuleType) -> None:
-    """The start of TLS names the server, whichever proxy or resolver has led there."""
+    """Check the server name at the start of TLS, which is known whichever proxy or resolver was used."""
 
     def server_at(position: int) -> Locate:
         return lambda *arguments, server_hostname=None, **_: _at(
@@ -186,7 +187,7 @@ def install_ssl(ssl: ModuleType) -> None:
 
 
 def install_uvloop(uvloop: ModuleType) -> None:
-    """uvloop resolves and connects without the module `socket`."""
+    """Patch uvloop's loop, which resolves names and connects without the `socket` module."""
     located: dict[str, Locate] = {
         "getaddrinfo": lambda _, *arguments, **options: _at(*arguments, **options),
         "create_connection": lambda _, protocol_factory, *arguments, **options: _at(*arguments, **options),
@@ -223,7 +224,7 @@ def install_urllib3(urllib3: ModuleType) -> None:
         headers = _headers((headers or pool.headers).items())
         if url.startswith("/"):
             return Destination(pool.host, pool.port or PORTS.get(pool.scheme), url, method, headers)
-        return _of_url(url, None, method, headers)  # The pool is that of a proxy.
+        return _of_url(url, None, method, headers)  # An absolute URL means that the pool connects to a proxy.
 
     _guard(urllib3.HTTPConnectionPool, "urlopen", locate, is_request=True)
 
@@ -262,7 +263,7 @@ def install_websockets(client: ModuleType) -> None:
 
 
 def install_websockets_connect(client: ModuleType) -> None:
-    """Refuse before the connection opens, so that not even a proxy or the start of TLS hears of it."""
+    """Check a websocket before its connection opens, so that a refused one reaches no proxy and starts no TLS."""
 
     def locate(uri: str, *_: Any, **options: Any) -> Destination | None:
         more = options.get("additional_headers") or ()
@@ -278,7 +279,7 @@ def install_websockets_connect(client: ModuleType) -> None:
 
 
 def install_grpc(grpc: ModuleType) -> None:
-    """gRPC has sockets of its own, so each call on a channel to a vendor is checked. Other channels stay as they are."""
+    """Check each call on a gRPC channel to a vendor, since gRPC bypasses Python's sockets. Other channels are not patched."""
 
     def checking(open_channel: Any) -> Any:
         @functools.wraps(open_channel)
@@ -307,7 +308,7 @@ def _grpc_method(make: Any, destination: Destination, /, *arguments: Any, **opti
 
 @functools.cache
 def _guarded_class(base: type, destination: Destination) -> type:
-    """A subclass, since Google's clients tell the kinds of methods apart by their classes."""
+    """Return a checking subclass. A wrapper would not work, because Google's clients identify method kinds by class."""
     guarded = type(base.__name__, (base,), {"__slots__": ()})
     for name in ("__call__", "with_call", "future"):
         if hasattr(base, name):

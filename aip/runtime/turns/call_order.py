@@ -1,10 +1,10 @@
-"""Keeps a rule's approval from changing the order of the calls that a framework's model has asked for.
+"""Preserves the order of the tool calls that a framework's model requested, when a rule makes one wait for approval.
 
-The framework starts them in their order and knows of no wait, so `book` would pass a `cancel` that waits for a person. Each call
-therefore acts only after the guard has decided on the earlier ones of its run. If one of those waits, it ends in that same wait,
-without having acted, but after its own review: an approver gets all requests together.
+The framework starts the calls in order and is unaware of approvals, so `book` could overtake a `cancel` that waits for a
+person. Each call therefore acts only after the guard has decided the earlier calls of its run. If one of those waits, the later
+call ends in the same wait without acting. It is still reviewed first, so that an approver gets all requests together.
 
-An approval that the framework itself demands holds no other call back, as it does not without AIP.
+An approval that the framework itself requires holds no other call back, just as without AIP.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ async def in_order(
     *,
     holds_others: bool,
 ) -> bytes:
-    """Make the `call` of a tool, which runs its `action` if the guard lets it."""
+    """Make a tool `call`, and run its `action` only once the guard has allowed it and decided the group's earlier calls."""
     undecided = turn.keys.undecided
     before = undecided.get(group)
-    # It gets the wait of this call or of an earlier one, or None once they have all been decided otherwise.
+    # Resolves to the `ApprovalNeeded` of this or an earlier call, or to None if none of them has to wait.
     verdict = undecided[group] = asyncio.get_running_loop().create_future()
 
     def decide(wait: ApprovalNeeded | None = None) -> None:

@@ -1,7 +1,7 @@
-"""Log lines of an agent for its caller, if the caller asks for them (`Envelope.log_level`).
+"""Forwards an agent's log lines to its caller, if the caller requests them (`Envelope.log_level`).
 
-A filter on the logger of `ctx.log` sees each line within the turn that logs it, also those of threads and sandboxes. Lines below
-the logger's own level do not reach it, and those of agents that the agent calls go to that agent alone.
+A filter on the `ctx.log` logger sees each line in the turn that logs it, including lines from threads and sandboxes. Lines
+below the logger's own level never reach the filter. Lines are forwarded only to the direct caller.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ LINE_CHARS_MAX = 8_000
 
 
 class LogReader(NamedTuple):
-    """What a caller wants of an agent's log: lines of this level of `logging` and above."""
+    """A caller's subscription to an agent's log: `read` receives the lines at this `logging` level and above."""
 
     level: int
     read: Callable[[int, str], None]
 
 
-class _ForCaller(logging.Filter):
+class _CallerLogFilter(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         turn = CURRENT.get()
         if turn is not None and 0 < (envelope := turn.reported).log_level <= record.levelno:
@@ -34,7 +34,7 @@ class _ForCaller(logging.Filter):
         return True
 
 
-_FOR_CALLER = _ForCaller()
+_FOR_CALLER = _CallerLogFilter()
 
 
 def send_to_callers() -> None:

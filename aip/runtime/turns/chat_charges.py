@@ -1,4 +1,4 @@
-"""Tells a chat's turn of each charge of the ledger that any agent causes for it (`aip/messaging/chat_output.py`)."""
+"""Reports each cost that an agent incurs for a chat turn to that turn in the broker (`aip/messaging/chat_output.py`)."""
 
 from __future__ import annotations
 
@@ -11,17 +11,18 @@ import msgspec
 from ...errors import AIPError
 from .turn import CellTurn
 
-WAIT_S_MAX = 2.0  # A paid answer waits no longer for the broker. The note goes on by itself.
+# The longest that an answer waits for the broker. The report then continues in the background.
+WAIT_S_MAX = 2.0
 
 
 async def note_charge(turn: CellTurn, usage: Mapping[str, int]) -> None:
-    """Return when the broker has the charge, so that the last event of the chat's turn counts it."""
+    """Report a charge to the broker and wait briefly for it, so that the chat turn's last event includes it."""
     cell = turn.cell
     if not any(usage.values()) or cell.tasks.ended or not {"conversation", "message"} <= turn.labels.keys():
         return
 
     async def note() -> None:
-        with suppress(AIPError):  # The ledger has the charge, and budgets go by that.
+        with suppress(AIPError):  # A lost report is harmless: budgets use the ledger, which has the charge.
             broker, work = cell.services.files, msgspec.structs.replace(turn.envelope, payload=b"")
             await broker.note_charge(work, cell.new_id(), dict(usage))
 

@@ -1,9 +1,9 @@
-"""Compares, records and restores the fields of a framework's context under `aip/v2` (`adapters/declared_context.py`). Pure.
+"""Compares, records and restores the fields of a framework's context object under `aip/v2` (`adapters/declared_context.py`).
 
-A record has each *place* that a call has changed: a key of a map, an attribute, or a whole list or set. It has no data that the
-place had before (`given_data.py`). The code around a run may hold an object of the context, such as its cart. So a replay changes
-in place each object that the call has changed in place. A record names those as a nested list of pairs, `[[KEY, INNER], …]`;
-None stands for a replaced value.
+A record lists each *place* that a call changed: a dict key, an attribute, or a whole list or set. It omits the data that the
+place held before (`given_data.py`). Surrounding code may hold a reference to an object in the context, such as a cart. So a
+replay mutates in place each object that the call mutated in place. A record names those objects as a nested list of pairs,
+`[[KEY, INNER], …]`, where None means that the value was replaced.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from .object_forms import attributes_of, form_of, is_plain, is_recordable, tree_
 
 FIELD_BYTES_MAX = 256 * 1024
 DEPTH_MAX = 64
-WHOLE = ""  # This names the only field of a context that has none, such as a list.
+WHOLE = ""  # The field name used for a context without named fields, such as a list.
 _COLLECTIONS = (list, set, deque, bytearray)
 
 InPlace = list[Any] | None
 
 
 class Picture(NamedTuple):
-    """A value at one moment: the pictures of its `parts` if it is a container, and else its `content`."""
+    """A snapshot of a value: the snapshots of its `parts` if it is a container, otherwise its `content`."""
 
     value: Any
     parts: dict[Any, Picture] | None = None
@@ -63,13 +63,15 @@ def parts_of(value: Any) -> dict[Any, Any] | None:
 
 
 def fields(context: Any) -> dict[Any, Any]:
-    """The recorded fields of a context, by name."""
+    """Return the fields of a context object that are recorded, by name."""
     parts, services = (
         None if isinstance(context, _COLLECTIONS) else parts_of(context),
         declared(type(context), SERVICE),
     )
-    found = {WHOLE: context} if parts is None else parts
-    return {name: value for name, value in found.items() if name not in services and not is_of_turn(value)}
+    candidates = {WHOLE: context} if parts is None else parts
+    return {
+        name: value for name, value in candidates.items() if name not in services and not is_of_turn(value)
+    }
 
 
 def shown(context: Any, name: Any) -> str:
@@ -82,7 +84,7 @@ def pictures(context: Any) -> dict[Any, Picture]:
 
 
 def picture(context: Any, name: Any, value: Any) -> Picture:
-    """Raises `InvalidPayload` for a field that cannot be recorded, as soon as it has seen too much of one."""
+    """Take a snapshot of a field. Raises `InvalidPayload` if it cannot be recorded, stopping early if it is too large."""
     room = FIELD_BYTES_MAX
 
     def of(part: Any, depth: int) -> Picture:
@@ -110,7 +112,7 @@ def picture(context: Any, name: Any, value: Any) -> Picture:
 
 
 def recorded(context: Any, name: Any, value: Any) -> Any:
-    """The value of a field with its types. Raises `InvalidPayload`."""
+    """Return a field's value as a typed tree for its record. Raises `InvalidPayload`."""
     picture(context, name, value)
     try:
         codec.encode(tree := tree_of([value]))
@@ -138,7 +140,7 @@ def is_unchanged(old: Picture, new: Picture) -> bool:
 
 
 def in_place(old: Picture | None, new: Picture) -> InPlace:
-    """The objects that have kept their identity. A list's items are not among them: a replay may have others at their places."""
+    """Return the changed objects that kept their identity. List items are excluded, since a replay may have different ones."""
     if (
         old is None
         or old.value is not new.value
@@ -151,7 +153,7 @@ def in_place(old: Picture | None, new: Picture) -> InPlace:
 
 
 class Place(NamedTuple):
-    """A changed value. Its `path` begins with the name of its field, and a picture is None where the value is absent."""
+    """A changed value in a context. `path` starts with the field name; `old` or `new` is None if the value was absent."""
 
     path: list[Any]
     old: Picture | None
@@ -174,14 +176,14 @@ def changed_places(path: list[Any], old: Picture | None, new: Picture | None, ow
 
 
 def is_single(value: Any) -> bool:
-    """Whether a value, such as a number or a date, has no parts that a later value could include."""
+    """Return whether a value is atomic, like a number or a date, so that no later value can contain a part of it."""
     return form_of(type(value)) == "scalar" and type(value) not in (str, bytes, frozenset)
 
 
 def earlier_trees(old: Picture) -> Iterator[Any]:
-    """The trees of the data in a picture. An object that has changed since gives those of its parts."""
+    """Yield the data in a snapshot as typed trees. For an object that has changed since, yield the trees of its parts."""
     if _is_current(old):
-        with suppress(InvalidPayload):  # No record can have such a value.
+        with suppress(InvalidPayload):  # A value that cannot be recorded cannot appear in a record.
             yield from tree_of([old.value])
     elif old.parts is None:
         yield from (
@@ -210,7 +212,7 @@ def changeable_objects(taken: Picture) -> Iterator[Any]:
 
 
 def changed_objects(old: Picture | None, new: Picture | None) -> Iterator[Any]:
-    """The objects that were changed in place, with those around them."""
+    """Yield the objects that were mutated in place, and the objects that contain them."""
     if old and new and old.value is new.value and not is_unchanged(old, new):
         yield new.value
         before = {id(part.value): part for part in (old.parts or {}).values()}
@@ -219,7 +221,7 @@ def changed_objects(old: Picture | None, new: Picture | None) -> Iterator[Any]:
 
 
 def objects_at(value: Any, kept: InPlace) -> Iterator[Any]:
-    """The objects that `merged` changes."""
+    """Yield the objects that `merged` would mutate."""
     if kept is not None and not is_constant(value):
         yield value
         parts = parts_of(value) or {}
@@ -228,7 +230,7 @@ def objects_at(value: Any, kept: InPlace) -> Iterator[Any]:
 
 
 def merged(current: Any, value: Any, kept: InPlace) -> Any:
-    """Return the recorded `value`, or `current` after it was made equal to that."""
+    """Mutate `current` to equal the recorded `value` and return it, or return `value` if it must be replaced."""
     if kept is None or type(current) is not type(value):
         return current if _is_equal(current, value) else value
     if isinstance(current, set):
@@ -243,7 +245,7 @@ def merged(current: Any, value: Any, kept: InPlace) -> Any:
         parts = {
             key: merged(old[key], part, inner.get(key)) if key in old else part for key, part in new.items()
         }
-        if isinstance(current, dict):  # The order of its keys is restored too.
+        if isinstance(current, dict):  # Rebuild the dict, to restore its key order too.
             current.clear()
             current.update(parts)
             return current

@@ -1,17 +1,17 @@
-"""Keep what an agent's code starts itself within its turn: threads, worker pools, tasks, programs.
+"""Propagates the current turn to the threads, worker pools, tasks and subprocesses that an agent's code starts.
 
-The context variable `CURRENT` holds the turn at work; logs and prints are attributed by it (`actors/base/run_log.py`). Python
-hands it on to tasks, and to nothing else:
+The context variable `CURRENT` holds the running turn, to which logs and prints are attributed (`actors/base/run_log.py`).
+Python propagates it only to tasks:
 
     threading.Thread                            begins with an empty context (before Python 3.14)
-    ThreadPoolExecutor, ProcessPoolExecutor,    a worker keeps the context of its first customer
+    ThreadPoolExecutor, ProcessPoolExecutor,    a worker keeps the context of its first job
     multiprocessing.Pool, ThreadPool
     programs                                    inherit the descriptors of the cell, which are one log for all runs
 
-`inherit` gives threads the turn that started them, to their end and in `threading.excepthook`, and pools the turn that submitted
-the piece of work. Only variables of AIP go along: authors may count on the others being as Python leaves them.
-`catch_programs` gives a program that would inherit stdout or stderr a pipe, and prints in its turn what comes out. `contain`
-keeps a task that calls `sys.exit` from ending the loop of all agents of the cell.
+`inherit` gives a thread the turn that started it, for its whole life including `threading.excepthook`, and gives a pool job the
+turn that submitted it. Only AIP's variables are propagated, so other context variables behave as usual. `catch_programs`
+redirects a subprocess's inherited stdout and stderr to pipes, and prints the output in its turn. `contain` keeps a task that
+calls `sys.exit` from stopping the event loop that all agents of the cell share.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ from ..guard.credential import person_of
 from .frameworks import place_in_framework
 from .turn import CURRENT
 
-CHUNK_BYTES = 64 * 2**10  # As much as a pipe holds.
+CHUNK_BYTES = 64 * 2**10  # The capacity of a pipe.
 
 
 # Threads and pools
 
 
 def inherit(variable: ContextVar[Any], *, processes: bool = True) -> None:
-    """Have all threads and pools of this process inherit `variable`; without `processes` only pools of threads."""
+    """Make all threads and pools in this process inherit `variable`. If `processes` is false, skip process pools."""
     _wrap_threads(variable)
     for owner, name, place in ((ThreadPoolExecutor, "submit", 1), *(_with_processes() if processes else ())):
         _wrap_pool(variable, owner, name, place)
@@ -61,11 +61,11 @@ def _wrap_pool(variable: ContextVar[Any], owner: type, name: str, place: int) ->
 
 
 def _with_processes() -> tuple[tuple[type, str, int], ...]:
-    """Methods that accept a piece of work, and the place of its function among their arguments.
+    """Return the pool methods that accept a job, as (class, method name, position of the function argument).
 
-    The last one is behind `map`, `starmap` and `imap` of a pool.
+    The last method implements a pool's `map`, `starmap` and `imap`.
     """
-    from concurrent.futures import ProcessPoolExecutor  # A sandbox has no processes, and starts quickly.
+    from concurrent.futures import ProcessPoolExecutor  # Imported lazily: sandboxes do not need it.
     from multiprocessing.pool import Pool
 
     return (ProcessPoolExecutor, "submit", 1), (Pool, "apply_async", 1), (Pool, "_guarded_task_generation", 2)
@@ -77,8 +77,8 @@ def _starting(start: Callable[[Thread], None], variable: ContextVar[Any]) -> Cal
         value, place, run = variable.get(), place_in_framework(), thread.run
 
         def inheriting() -> None:
-            del thread.run  # It refers to itself through this function.
-            _set({**place, variable: value})  # For good: `excepthook` is called after `run`.
+            del thread.run  # Break the reference cycle through this function.
+            _set({**place, variable: value})  # Never reset: `excepthook` is called after `run`.
             run()
 
         if value is not None and thread.ident is None:
@@ -91,12 +91,12 @@ def _starting(start: Callable[[Thread], None], variable: ContextVar[Any]) -> Cal
 def _submitting(submit: Callable[..., Any], place: int, variable: ContextVar[Any]) -> Callable[..., Any]:
     @functools.wraps(submit)
     def submitted(*arguments: Any, **named: Any) -> Any:
-        given = list(arguments)
-        if len(given) > place:
-            given[place] = _PooledWork(variable, variable.get(), given[place], place_in_framework())
-        token = variable.set(None)  # A worker that is started for this piece of work serves others later.
+        args = list(arguments)
+        if len(args) > place:
+            args[place] = _PooledWork(variable, variable.get(), args[place], place_in_framework())
+        token = variable.set(None)  # A worker started for this job serves other turns later.
         try:
-            return submit(*given, **named)
+            return submit(*args, **named)
         finally:
             variable.reset(token)
 
@@ -104,12 +104,12 @@ def _submitting(submit: Callable[..., Any], place: int, variable: ContextVar[Any
 
 
 def _set(values: Mapping[ContextVar[Any], Any]) -> list[Token[Any]]:
-    return [one.set(value) for one, value in values.items()]
+    return [variable.set(value) for variable, value in values.items()]
 
 
 @dataclass(eq=False, repr=False)
 class _PooledWork:
-    """A function to be called under a value of a context variable. In another process a turn is its names."""
+    """A pool job that runs with a given value of a context variable. Pickling replaces the turn with its `_Names`."""
 
     variable: ContextVar[Any]
     value: Any
@@ -134,7 +134,7 @@ class _PooledWork:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Names:
-    """The names of a turn, for its work in another process."""
+    """The picklable identity of a turn, for its jobs in another process."""
 
     run: str
     agent: str
@@ -144,7 +144,7 @@ class _Names:
 
 
 def callers_of(turn: Any) -> tuple[str, ...]:
-    """The sender of a turn's message and the agents that wait for it, also in a process that works for the turn."""
+    """Return the sender of a turn's message and the agents that wait for it. This also works in a pool's worker process."""
     return turn.callers if isinstance(turn, _Names) else (turn.envelope.sender, *turn.envelope.chain)
 
 
@@ -160,7 +160,7 @@ def _unpickled(names: _Names | None, function: Callable[..., Any]) -> _PooledWor
 
 
 def code_at_work() -> str | None:
-    """The folder of the code whose turn this is; None outside of turns."""
+    """Return the code folder of the current turn's agent, or None outside of a turn."""
     turn = CURRENT.get()
     return None if turn is None else turn.activation.kind.code_root
 
@@ -177,11 +177,11 @@ def contain(loop: asyncio.AbstractEventLoop, code_root: Callable[[], str | None]
         loop: asyncio.AbstractEventLoop, work: Any, new_task: Any = None, **options: Any
     ) -> asyncio.Future[Any]:
         root = code_root()
-        held = work if root is None else _contained(work, root)
-        make = new_task or before  # Durable work has tasks of its own (`branches.py`).
-        task = make(loop, held, **options) if make else asyncio.Task(held, loop=loop, **options)
-        if held is not work:
-            # A task that is cancelled before it begins never gets to its work, which Python would complain of.
+        wrapped = work if root is None else _contained(work, root)
+        make = new_task or before  # Durable work uses its own task class (`branches.py`).
+        task = make(loop, wrapped, **options) if make else asyncio.Task(wrapped, loop=loop, **options)
+        if wrapped is not work:
+            # If the task is cancelled before it starts, close the coroutine to avoid Python's "never awaited" warning.
             task.add_done_callback(lambda _: work.close())
         return task
 
@@ -199,11 +199,11 @@ async def _contained(work: Coroutine[Any, Any, Any], code_root: str) -> Any:
 
 
 def catch_programs(turn: ContextVar[Any]) -> None:
-    """Have programs that are started in a turn print in that turn. Needs `inherit`.
+    """Capture the output of subprocesses that a turn starts, and print it in that turn. Requires `inherit`.
 
-    Covers `subprocess`, `os.system`, `os.popen` and asyncio's subprocesses (on its own loops they are `subprocess`; uvloop starts
-    processes by itself). Output past Python, such as that of a C library or of a process that multiprocessing spawns, stays in
-    Ray's log of the worker.
+    Covers `subprocess`, `os.system`, `os.popen` and asyncio's subprocesses (the standard loop uses `subprocess`; uvloop starts
+    processes itself). Output that bypasses Python, such as that of a C library or of a process that multiprocessing spawns,
+    stays in Ray's worker log.
     """
     subprocess.Popen.__init__ = _popen(subprocess.Popen.__init__, turn)  # type: ignore[method-assign]
     os.system = _system
@@ -217,10 +217,10 @@ def _popen(init: Callable[..., None], turn: ContextVar[Any]) -> Callable[..., No
 
     @functools.wraps(init)
     def start(*arguments: Any, **named: Any) -> None:
-        given = signature.bind(*arguments, **named)
-        with _pipes(given.arguments, turn) as pipes:
-            given.arguments.update(pipes)
-            init(*given.args, **given.kwargs)
+        bound = signature.bind(*arguments, **named)
+        with _pipes(bound.arguments, turn) as pipes:
+            bound.arguments.update(pipes)
+            init(*bound.args, **bound.kwargs)
 
     return start
 
@@ -228,35 +228,35 @@ def _popen(init: Callable[..., None], turn: ContextVar[Any]) -> Callable[..., No
 def _on_loop(start: Callable[..., Any], turn: ContextVar[Any]) -> Callable[..., Any]:
     @functools.wraps(start)
     async def started(*arguments: Any, **options: Any) -> Any:
-        unsaid = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-        with _pipes({**unsaid, **options}, turn) as pipes:
+        defaults = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+        with _pipes({**defaults, **options}, turn) as pipes:
             return await start(*arguments, **{**options, **pipes})
 
     return started
 
 
 def _system(command: Any) -> int:
-    """`os.system`, whose shell would inherit past `subprocess`. The answer is a wait status, as there."""
+    """Replace `os.system` with `subprocess`, so that its output is captured. Like the original, return a wait status."""
     code = subprocess.call(command, shell=True)  # noqa: S602 - the author's own command, as given
     return code << 8 if code >= 0 else -code
 
 
 @contextmanager
 def _pipes(options: Mapping[str, Any], turn: ContextVar[Any]) -> Iterator[dict[str, int]]:
-    """In a turn, give pipes for the streams that a program would inherit, open until it has them."""
-    found: dict[str, int] = {}
+    """Within a turn, yield pipes to replace the streams that a subprocess would inherit. They stay open until it has started."""
+    pipes: dict[str, int] = {}
     with ExitStack() as opened:
         for name in ("stdout", "stderr") if turn.get() is not None else ():
             stream = getattr(sys, name) if options.get(name) is None else options[name]
             if stream in (sys.stdout, sys.stderr):
-                source, found[name] = os.pipe()
-                opened.callback(os.close, found[name])
+                source, pipes[name] = os.pipe()
+                opened.callback(os.close, pipes[name])
                 Thread(target=_print, args=(source, stream), name=f"{name} of a program", daemon=True).start()
-        yield found
+        yield pipes
 
 
 def _print(source: int, stream: TextIO) -> None:
-    """Print all that comes out of a pipe until its other end is closed."""
+    """Copy a pipe's output to `stream` until the pipe's other end is closed."""
     decoder = codecs.getincrementaldecoder("utf-8")("replace")
     with open(source, "rb", buffering=0) as pipe:
         while data := pipe.read(CHUNK_BYTES):
@@ -264,7 +264,7 @@ def _print(source: int, stream: TextIO) -> None:
 
 
 class OutputStream(io.TextIOBase):
-    """A stand-in for stdout or stderr. A subclass implements `write`; the rest is that of the stream `beneath`."""
+    """A replacement for stdout or stderr. Subclasses implement `write`; the rest is delegated to the stream `beneath`."""
 
     encoding = "utf-8"
     errors = "replace"
@@ -282,4 +282,4 @@ class OutputStream(io.TextIOBase):
         return self._beneath.fileno()
 
     def reconfigure(self, **_: Any) -> None:
-        """Accepted without effect: scripts set UTF-8 at their start, which it is."""
+        """Do nothing. Scripts often call this to select UTF-8, which the stream already uses."""

@@ -41,12 +41,13 @@ from .turn import DIVERGED, CellTurn, PartTurn
 if TYPE_CHECKING:
     from ..durable.playback import Player
 
-UNRECORDED = "aip."  # Starting and describing an agent: repeats change nothing, and an activation asks once.
-SLEEP_HERE_S_MAX = 2.0  # A longer sleep ends the turn: the agent's other messages would wait for it.
+# The prefix of capabilities that start or describe an agent. They are safe to repeat, so not recorded.
+UNRECORDED = "aip."
+SLEEP_HERE_S_MAX = 2.0  # A longer sleep ends the turn, so that it does not block the agent's other messages.
 
 Make = Callable[
     [str, str, Any], Awaitable[Any]
-]  # Takes the recipient, the idempotency key and the function of a step.
+]  # Performs a step, given its recipient, idempotency key and function.
 
 
 async def attempt(
@@ -55,8 +56,8 @@ async def attempt(
     """Run one attempt at the durable capability of this turn."""
     cell, cancels = turn.cell, CANCEL in turn.labels
     assert cell.steps is not None
-    if cancels:  # The calls of its `finally` blocks must not have the label.
-        labels = tuple(one for one in turn.envelope.labels if one[0] != CANCEL)
+    if cancels:  # Calls made by the work's `finally` blocks must not inherit the cancel label.
+        labels = tuple(label for label in turn.envelope.labels if label[0] != CANCEL)
         turn.envelope = msgspec.structs.replace(turn.envelope, labels=labels)
     envelope, agent = turn.envelope, turn.activation.instance
     player = None if cell.player_of is None else cell.player_of(envelope)
@@ -120,7 +121,7 @@ async def _run(
                     await code.settle()
                     await recorder.drain()
                     if not isinstance(raised, ENDS_THE_ATTEMPT):
-                        code.finished()  # The exception may only follow from a value that the replay could not give.
+                        code.finished()  # Check for divergence, which may be the real cause of the exception.
             elif code.is_cancelled and is_running():
                 raise turn.keys.misuse or cancelled(turn.agent) from None
             raise
@@ -129,7 +130,7 @@ async def _run(
     except asyncio.CancelledError:
         if turn.stopped is not None and code.has_other_tasks and not turn.cell.tasks.ended:
             recorder.halt()
-            await code.settle()  # Their `finally` blocks may change the agent's attributes too.
+            await code.settle()  # Wait for the other tasks' `finally` blocks, which may change the agent.
         raise
     try:
         code.finished()
@@ -145,7 +146,7 @@ async def _run(
 
 
 class DurableTurn:
-    """A `Turn`. All that is not a step is that of the turn beneath."""
+    """The `Turn` of a durable capability. It records steps, and delegates everything else to the underlying turn."""
 
     __slots__ = ("_actions", "_recorder", "keys", "turn")
     is_durable = True
@@ -175,7 +176,7 @@ class DurableTurn:
 
     @property
     def state_records(self) -> StateRecords | None:
-        """For a sandbox, with `note_state`."""
+        """The recorded state of the agent. A sandbox uses this together with `note_state`."""
         return self._recorder.state if isinstance(self._recorder, Recorder) else None
 
     def note_state(self, note: bytes) -> None:
@@ -221,8 +222,8 @@ class DurableTurn:
         async def make(_: str, key: str, tool: Any) -> Any:
             async def run() -> Any:
                 repeat = None if function and function.only_delegates else asked.repeat
-                if repeat and (known := await result_on_record(turn, asked, repeat)) is not None:
-                    return [known]  # As `adapters/recorded_call.py` has a result.
+                if repeat and (result := await result_on_record(turn, asked, repeat)) is not None:
+                    return [result]  # The result format of `adapters/recorded_call.py`.
                 try:
                     return await tool()
                 except Exception as error:
@@ -266,7 +267,7 @@ class DurableTurn:
         if not self._recorder.takes_messages:
             return await turn.ask_caller(put)
         payload = codec.encode(question.checked(put))
-        with turn.keys.within(Scope()):  # Equal questions are counted in the whole turn.
+        with turn.keys.within(Scope()):  # Identical questions are numbered across the whole turn.
             key = turn.keys.numbered(hashlib.sha256(payload).hexdigest()[:16])
             question.check_count(turn.agent, turn.keys.count("aip.questions")[1] - 1)
         asked = self._asked("step", turn.keys.numbered("aip.question"), payload, key=key)
@@ -332,18 +333,18 @@ class DurableTurn:
         self._known_by(asked, hashlib.sha256(asked.payload).digest())
 
         def make(_: str, given: str, __: None) -> Awaitable[Any]:
-            # The agent may change its own request while the step waits.
+            # Use the encoded request: the agent may mutate its own while the step waits.
             return self._actions.ask_effect(connector, codec.decode(asked.payload), given, timeout_s)
 
         return await self._step(asked, make)
 
     def _effect_key(self, given: str, key: str | None) -> str:
-        """The key of the turn is written as "", also in the digest of an approval."""
+        """Return the key for an effect's record. The turn's own key is stored as "", as it is in an approval's digest."""
         is_numbered = not key or key != self.turn.idempotency_key
         return "" if is_numbered and given == self.turn.idempotency_key else given
 
     async def step(self, name: str, action: Action) -> Any:
-        """`name` has its scope and its number."""
+        """Run or replay a `ctx.step`. `name` already includes its scope and sequence number."""
 
         async def make(_: str, __: str, function: Action) -> Any:
             try:
@@ -390,7 +391,7 @@ class DurableTurn:
         await self._code.ask(wake.origin, lambda *_: self._recorder.timer(wake, left_s, sleeping))
 
     async def event(self, step: str, name: str, timeout_s: float) -> list[Any]:
-        """Two steps: the deadline, and the claim, which is made again in each attempt until it has an outcome."""
+        """Wait for an event in two steps: record the deadline, then claim the event in each attempt until that resolves."""
         clock, (scope, _, number) = self.turn.cell.clock, step.rpartition("aip.event")
 
         async def due(*_: Any) -> float:
@@ -401,13 +402,13 @@ class DurableTurn:
         self._known_by(deadline, name)
         until_s = await self._step(deadline, due)
         claim = self._asked("step", step, payload, key=step)
-        claim.is_exact = False  # A playback gives its result, and skips only sleeps.
+        claim.is_exact = False  # A playback returns the claim's result; it skips only sleeps.
         claim.event = name
         self._known_by(claim, name)
         return list(await self._step(claim, lambda _, key, __: self._actions.claim_event(name, key, until_s)))
 
     async def timer(self, origin: Origin, name: str, delay_s: float) -> None:
-        """Wait for a timer of asyncio."""
+        """Wait for an asyncio timer through the recorder."""
         await self._recorder.timer(Asked("step", self.turn.keys.scope(), name, origin=origin), delay_s)
 
     async def drain(self) -> None:
@@ -464,9 +465,9 @@ class DurableTurn:
         return Asked("effect", turn.keys.scope(), f"effect {name}", payload, "", name, key, False, origin)
 
     def _known_by(self, asked: Asked, *values: Any, **more: Any) -> None:
-        """Have a step recognised by these values, as one with a function is."""
+        """Set the fingerprint by which a replay recognises a step that has no function, from these values."""
         fingerprint = self.keys.rules.fingerprint({"": values})
-        if self.keys.is_explicit and asked.event:  # A replay that waits for another event stops.
+        if self.keys.is_explicit and asked.event:  # Stop a replay that waits for a different event.
             more["values"] = msgspec.structs.replace(asked.origin.values or Values(), given=fingerprint)
         asked.origin = msgspec.structs.replace(asked.origin, fingerprint=fingerprint, **more)
 
@@ -495,7 +496,7 @@ class DurableTurn:
         typed = asked.kind if asked.has_code and asked.kind != "call" else ""
         try:
             return await self._code.ask(asked.origin, send, action, typed)
-        except StepsDiverged as error:  # Its result no longer fits its class.
+        except StepsDiverged as error:  # The recorded result no longer fits its class.
             await self._recorder.abort(asked, error)
 
     def _unapproved(self, needed: ApprovalNeeded) -> Exception:
@@ -506,11 +507,11 @@ class DurableTurn:
 
 
 def _counted(key: str) -> tuple[str, int]:
-    """The name and the number in a key. One that `StepKeys` has changed gets a number that no count reaches."""
+    """Split a step key into its name and number. A key that `StepKeys` renamed gets a negative number, which cannot collide."""
     name, _, number = key.rpartition("-")
     return name, -int(number.partition("~")[2]) if "~" in number else int(number)
 
 
 def _raw(asked: Asked) -> Any:
-    """The arguments of a step, which are encoded already: the agent may have changed its own since."""
+    """Return a step's already encoded arguments, since the agent may have mutated the originals in the meantime."""
     return msgspec.Raw(asked.payload)

@@ -1,8 +1,8 @@
 """Installs the hooks of `aip.adapters` in agent frameworks and vendors' SDKs, as an author's code imports them.
 
-A process pays only for what its agents import. Only those of `missing_keys` act outside of a turn.
-If a hook cannot be installed, or its module has moved, the import fails: the framework would run past the guard.
-The checks of `backstop.py` are installed in the same way.
+Hooks are installed only for the modules that a process imports. Only the hooks of `missing_keys` act outside of a turn. If a
+hook cannot be installed, or its module has moved, the import fails, because the framework would bypass the guard. The checks of
+`backstop.py` are installed in the same way.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from ...errors import UsageError
 from ..current_turn import current_turn as current_turn
 from . import backstop, private_names
 
-# By module, the function in `aip.adapters` that gets it. Its own module must import no framework.
+# For each module to hook, the installer in `aip.adapters`. The installer's module must not import any framework.
 HOOKS = {
     "openai": "vendor_sdk_hooks:install_openai",
     "anthropic": "vendor_sdk_hooks:install_anthropic",
@@ -44,7 +44,7 @@ HOOKS = {
     "langgraph.pregel._runner": "langgraph_hooks:install_nodes",
     "langgraph.pregel.main": "langgraph_rewind:install",
 }
-# A module without this attribute is another one of the same name, such as an author's `agents.py`.
+# An attribute that identifies each library, to tell it from a module of the same name such as a user's `agents.py`.
 SIGNATURES = {
     "agents": "RunContextWrapper",
     "anthropic": "Anthropic",
@@ -55,20 +55,21 @@ SIGNATURES = {
 }
 _PACKAGES = (name.rpartition(".")[0] for name in HOOKS if "." in name)
 _WATCHED = dict.fromkeys([*backstop.HOOKS, *HOOKS, *private_names.PRIVATE_NAMES, *_PACKAGES])
-# These tools of LangChain were made before the hooks, so the code may hold their functions without a guard.
+# LangChain tools created before the hooks were installed. User code may hold unguarded references to their functions.
 EARLIER_TOOLS: list[str] = []
 
 
 def place_in_framework() -> dict[ContextVar[Any], Any]:
-    """AIP's context variables, if a framework works in this turn. By them a thread's calls belong to its node or tool."""
+    """Return the context variables that tie a new thread's calls to the current framework node or tool."""
     turn = current_turn() if "aip.adapters.turn_limits" in sys.modules else None
     if turn is None or turn.keys.adapter is None or turn.keys.adapter.is_older:
-        return {backstop.IS_CHECKED: True} if backstop.IS_CHECKED.get() else {}  # A thread looks up the host.
-    return {one: value for one, value in copy_context().items() if one.name.startswith("aip_")}
+        # DNS lookups run in a thread.
+        return {backstop.IS_CHECKED: True} if backstop.IS_CHECKED.get() else {}
+    return {variable: value for variable, value in copy_context().items() if variable.name.startswith("aip_")}
 
 
 def watch_imports() -> None:
-    """Hook the modules that are imported already, and each further one at its import."""
+    """Hook the modules that are already imported, and install an import hook for the rest."""
     if _Finder not in sys.meta_path:
         sys.meta_path.insert(0, _Finder)
         if base := getattr(sys.modules.get("langchain_core.tools.base"), "BaseTool", None):
@@ -106,8 +107,8 @@ class _Finder:
     ) -> ModuleSpec | None:
         if name not in _WATCHED:
             return None
-        others = (one for one in sys.meta_path if one is not cls and hasattr(one, "find_spec"))
-        spec = next(filter(None, (one.find_spec(name, path, target) for one in others)), None)
+        others = (finder for finder in sys.meta_path if finder is not cls and hasattr(finder, "find_spec"))
+        spec = next(filter(None, (finder.find_spec(name, path, target) for finder in others)), None)
         if spec is not None and spec.loader is not None:
             spec.loader = _Loader(spec.loader)  # type: ignore[assignment]
         return spec

@@ -1,12 +1,12 @@
-"""Leaves the data that a context had before a call out of that call's record, since it may be other people's. Pure.
+"""Omits from a call's record the data that its context already held, since that data may belong to other people.
 
     before the call    ["Bob's ticket"]
     after it           ["Bob's ticket", "Ada's ticket"]
     its record         [DIGEST, "Ada's ticket"]
 
-A replay takes the *given* data from its own context. It finds each part by its digest, so it gets exactly the recorded value, or
-stops. A part is an item, a key or an attribute's value at any depth, a line of a text, or a longer passage of one. The functions
-here work on the trees of `object_forms.tree_of`.
+A replay takes the *given* (pre-existing) data from its own context. It looks up each part by its digest, so it either gets
+exactly the recorded value or stops. A part is an item, key or attribute value at any depth, a line of a text, or a longer
+passage. The functions here work on the trees of `object_forms.tree_of`.
 """
 
 from __future__ import annotations
@@ -20,29 +20,29 @@ from typing import Any
 from ..transcripts.typed_values import TYPE
 from .object_forms import is_recordable, tree_of
 
-# These stand where a tree names a class, so an AIP that does not know them stops.
+# These markers take the place of a class name in a tree, so a release that does not know them stops instead of misreading.
 PART, ITEMS, MAP, TEXT = "aip:given", "aip:given_items", "aip:given_map", "aip:given_text"
 DIGEST_CHARS = 16
-LINE_CHARS_MIN = 3  # A shorter line occurs in other texts by chance.
-PASSAGE_CHARS_MIN = 24  # So does a shorter part of a line, such as the date of a timestamp.
-_BLOCK_CHARS = PASSAGE_CHARS_MIN // 2  # Each passage covers one whole block of its text.
+LINE_CHARS_MIN = 3  # A shorter line would match other texts by chance.
+PASSAGE_CHARS_MIN = 24  # A shorter passage, such as a timestamp's date, also matches by chance.
+_BLOCK_CHARS = PASSAGE_CHARS_MIN // 2  # At this size, every passage contains at least one whole block.
 _SETS = ("builtins:set", "builtins:frozenset")
 _TIMES = ("datetime:datetime", "datetime:time", "datetime:timedelta")
 
 
 class GivenDataGone(Exception):
-    """The context of a replay lacks a part that a record has left out."""
+    """Raised when a replay's context lacks data that the record omitted."""
 
 
 class GivenData:
-    """The parts of some trees, by their digests."""
+    """An index, by digest, of the data that a context held before a call."""
 
     def __init__(self, trees: Iterable[Any] = ()) -> None:
         self._parts: dict[str, Any] = {}
         self._texts: list[Any] = []
-        self._blocks: dict[Any, tuple[Any, int]] = {}  # Each block has its text and its offset.
-        self._lines: dict[Any, tuple[Any, int]] = {}  # So has each line that is shorter than a passage.
-        self._lengths: defaultdict[Any, set[int]] = defaultdict(set)  # Those lines, by their beginnings.
+        self._blocks: dict[Any, tuple[Any, int]] = {}  # Maps each block to its source text and offset.
+        self._lines: dict[Any, tuple[Any, int]] = {}  # The same for each line shorter than a passage.
+        self._lengths: defaultdict[Any, set[int]] = defaultdict(set)  # The lengths of those lines, by prefix.
         for tree in trees:
             self._add(tree)
 
@@ -70,7 +70,7 @@ class GivenData:
             offset += len(whole_line)
 
     def left_out(self, tree: Any) -> Any:
-        """Return a tree with digests in place of its given parts."""
+        """Return the tree with each pre-existing part replaced by its digest."""
         if not self._parts:
             return tree
         if (digest := digest_of_tree(tree)) in self._parts and is_same_tree(tree, self._parts[digest]):
@@ -93,7 +93,7 @@ class GivenData:
         return recorded
 
     def _pieces(self, text: Any) -> Iterator[Any]:
-        """Yield new text and given passages in turn. A passage has its offsets from both ends, its length and its digest."""
+        """Yield new text alternating with references to existing passages: [offset, offset from the end, length, digest]."""
         done = at = 0
         while at < len(text):
             if (match := self._passage_at(text, at, done)) is None:
@@ -106,7 +106,7 @@ class GivenData:
         yield text[done:]
 
     def _passage_at(self, text: Any, at: int, done: int) -> tuple[Any, int, int, int] | None:
-        """Return the source of a given passage, its offset there, and its start and end in `text`."""
+        """Find an existing passage at `at`. Return its source text, its offset there, and its start and end in `text`."""
         if block := self._blocks.get(text[at : at + _BLOCK_CHARS]):
             source, shift, start, end = block[0], block[1] - at, at, at
             while start > max(done, -shift) and text[start - 1] == source[start - 1 + shift]:
@@ -121,7 +121,7 @@ class GivenData:
         return None
 
     def filled(self, tree: Any) -> Any:
-        """Return the tree that `left_out` was given. Raises `GivenDataGone`."""
+        """Reverse `left_out`, by replacing digests with their data. Raises `GivenDataGone`."""
         if isinstance(tree, list):
             return [
                 part
@@ -156,7 +156,7 @@ class GivenData:
 
 
 class RemovedKeys:
-    """Finds the keys that one record has removed. It has only their digests, since a key may name another person."""
+    """Looks up the keys that a record removed. The record holds only their digests, since a key may name another person."""
 
     def __init__(self) -> None:
         self._by_owner: dict[int, dict[str, Any]] = {}
@@ -172,12 +172,12 @@ class RemovedKeys:
 
 
 def digest_of_tree(tree: Any) -> str:
-    """Return a digest that is the same in each process. Records hold it, so it must not change."""
+    """Return a digest of a tree that is the same in every process. It is stored in records, so it must never change."""
     return hashlib.sha256(_canonical(tree, sorted).encode()).hexdigest()[:DIGEST_CHARS]
 
 
 def is_same_tree(first: Any, second: Any) -> bool:
-    """Whether two trees are equal, also in the order of their keys, which a digest ignores."""
+    """Return whether two trees are equal including their key order, which a digest ignores."""
     return _canonical(first, list) == _canonical(second, list)
 
 
@@ -200,11 +200,11 @@ def _is_typed(tree: Any) -> bool:
 
 
 def _with_content(tree: dict[str, Any], convert: Callable[[Any], Any]) -> dict[str, Any]:
-    """Convert the data in a typed tree. The names of attributes are no data, and a date or a decimal has no parts."""
+    """Apply `convert` to the data in a typed tree. Attribute names, dates and decimals are left unchanged."""
     content = tree["value"]
     if isinstance(content, dict):
         tree = {**tree, "value": {name: convert(part) for name, part in content.items()}}
-        if "more" in tree:  # A model of pydantic has its private attributes there.
+        if "more" in tree:  # This holds a pydantic model's private attributes.
             tree["more"] = [tree["more"][0], convert(tree["more"][1])]
     elif isinstance(content, list | bytes) and tree[TYPE] not in _TIMES:
         tree = {**tree, "value": convert(content)}

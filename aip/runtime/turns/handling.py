@@ -31,11 +31,12 @@ from .rules import under_own_rules
 from .state_labels import StateLabels
 from .turn import CellTurn, note_refusal
 
-READER_LOOK_S = 1.5  # A frame to a client that is gone is given up within it.
+# How often a blocked stream probes its client. A send to a dead client fails within this time.
+READER_LOOK_S = 1.5
 
 
 def context_of(turn: CellTurn) -> Context:
-    """The turn as its agent sees it."""
+    """Return the `Context` through which the agent uses this turn."""
     if turn.recorder is None:
         return Context(Actions(turn))
     from .durable_turn import DurableTurn
@@ -44,7 +45,7 @@ def context_of(turn: CellTurn) -> Context:
 
 
 async def perform(turn: CellTurn, instead: Callable[[], Awaitable[bytes]] | None = None) -> bytes:
-    """Run the capability that the message names, or a function `instead`; returns the payload of its reply."""
+    """Run the capability that the message names, or the function `instead`, and return the reply's payload."""
     cell, envelope = turn.cell, turn.envelope
     if turn.stopped is not None:
         raise turn.stopped
@@ -85,11 +86,11 @@ async def _answer(turn: CellTurn) -> bytes:
     if spec is None and not instance.open_ended:
         raise unknown_capability(type(instance), envelope.capability)
     if spec is None and (before := getattr(type(instance), "_before_terms", None)):
-        await before(instance, context_of(turn))  # A tool server's terms may depend on the person.
+        await before(instance, context_of(turn))  # A tool server's options may depend on the person.
     terms = instance.terms_of(envelope.capability) if spec is None else spec.terms
     if envelope.labels and _cancels(turn) and not hasattr(type(instance), "_passes_on"):
         return await _cancel(turn, instance, spec, terms)
-    if terms.effect and AGAIN in envelope.idempotency_key:  # No person is asked to approve it.
+    if terms.effect and AGAIN in envelope.idempotency_key:  # Check this before asking anyone for approval.
         turn.check_may_act(envelope.capability, envelope.idempotency_key)
     if instance.keeps_conversation:
         cell.services.restore_labels(turn.as_call(turn.agent, ""))
@@ -113,7 +114,7 @@ async def _cancel(turn: CellTurn, instance: Agent, spec: Capability | None, term
     try:
         return await Review(turn, spec, terms).run(lambda: _begin(turn, instance, spec, terms, sent))
     except ApprovalNeeded:
-        if turn.recorder is None:  # It was never let in.
+        if turn.recorder is None:  # The work was never approved, so it never started.
             raise cancelled(turn.agent) from None
         raise
 
@@ -121,12 +122,12 @@ async def _cancel(turn: CellTurn, instance: Agent, spec: Capability | None, term
 def _begin(
     turn: CellTurn, instance: Agent, spec: Capability | None, terms: Terms, sent: bytes
 ) -> Awaitable[bytes]:
-    given = codec.decode(turn.envelope.payload)
+    arguments = codec.decode(turn.envelope.payload)
     if not terms.durable or turn.cell.steps is None:
-        return _handle(turn, instance, spec, terms, given)
-    from .durable_turn import attempt  # Cells without durable work do without it.
+        return _handle(turn, instance, spec, terms, arguments)
+    from .durable_turn import attempt  # Imported lazily: many cells run no durable work.
 
-    return attempt(turn, terms.effect, lambda: _handle(turn, instance, spec, terms, given), sent)
+    return attempt(turn, terms.effect, lambda: _handle(turn, instance, spec, terms, arguments), sent)
 
 
 async def _handle(
@@ -148,9 +149,9 @@ async def _handle(
     try:
         async with asyncio.timeout(spec.timeout_s) as time:
             return await _invoke(turn, instance, spec, given)
-    except (TimeoutError, asyncio.CancelledError):  # The latter where a TaskGroup left a cancellation.
+    except (TimeoutError, asyncio.CancelledError):  # A `TaskGroup` can surface the timeout as a cancellation.
         if not time.expired():
-            raise  # The agent's own.
+            raise  # The agent's own code raised this.
         late = f"{envelope.recipient} was still at {spec.name} after its {spec.timeout_s:g} s"
         raise DeadlineExceeded(late) from None
 
@@ -188,9 +189,9 @@ async def _run_method(turn: CellTurn, spec: Capability, method: Any, arguments: 
 
 
 async def _send_parts(turn: CellTurn, promised: Callable[[Any], Any], parts: Any) -> bytes:
-    """Send parts as they come, at most a window ahead of the reader; the reply says how many there were.
+    """Send a stream's parts as they are produced, at most one window ahead of the reader. The reply is their count.
 
-    The reply to a call is the list of all parts.
+    For a plain call, the reply is instead the list of all parts.
     """
     cell, envelope = turn.cell, turn.envelope
     if envelope.kind == Kind.CALL:
@@ -200,7 +201,7 @@ async def _send_parts(turn: CellTurn, promised: Callable[[Any], Any], parts: Any
     passages = None if passes_on else PassageWriter.of(cell.live_text, envelope, cell.limits)
     turn.wake = asyncio.Event()
     try:
-        async with aclosing(parts):  # The clean-up of the agent's generator belongs to this turn.
+        async with aclosing(parts):  # Run the generator's cleanup within this turn.
             async for part in parts:
                 if envelope.kind != Kind.STREAM:
                     number += 1
@@ -215,9 +216,9 @@ async def _send_parts(turn: CellTurn, promised: Callable[[Any], Any], parts: Any
                     while needs_receipt(data) and turn.credited < number:
                         await _wait_for_reader(turn, turn.wake)
                 if passages and (yielded := yielded + 1) % cell.limits.stream_window == 0:
-                    await asyncio.sleep(0)  # No window stops an agent that never waits.
+                    await asyncio.sleep(0)  # Yield, since flow control does not pause live text.
     finally:
-        # Readers have this text already, so it travels with the reply.
+        # Readers already have this text, so it can wait to be sent with the reply.
         for data in passages.end() if passages else ():
             cell.router.send(envelope.origin, Part(envelope.id, number, data), is_deferred=True)
             number += 1
@@ -225,7 +226,7 @@ async def _send_parts(turn: CellTurn, promised: Callable[[Any], Any], parts: Any
 
 
 async def _wait_for_reader(turn: CellTurn, wake: asyncio.Event) -> None:
-    """Wait for credit. The membership tells of a cell's end (`Cell.moved`), but a client's shows only in a failed frame."""
+    """Wait for flow-control credit. If the reader is a client, probe it, since only a failed frame reveals that it has exited."""
     cell, reader, loop = turn.cell, turn.envelope.origin, asyncio.get_running_loop()
     timer: asyncio.TimerHandle
 
@@ -250,5 +251,5 @@ async def _wait_for_reader(turn: CellTurn, wake: asyncio.Event) -> None:
 
 
 def _unchecked(part: Any) -> Any:
-    """A part of a capability that is not declared, and so has no return type to hold it to."""
+    """Return a stream part unvalidated, since an undeclared capability has no return type."""
     return part

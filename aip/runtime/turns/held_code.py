@@ -1,4 +1,4 @@
-"""Finds the author's functions within the tools, agents and graphs of frameworks, in the same order in each attempt."""
+"""Finds the user's functions inside the tools, agents and graphs of frameworks, in the same order in every attempt."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from ...agent import Agent
 from ..durable.introspection import by_class
 from .object_forms import is_authors
 
-HELD_MAX = 4_096  # Items of one list or map among which tools are looked for.
+HELD_MAX = 4_096  # The most items of one list or dict that are searched for tools.
 FRAMEWORKS = ("agents", "pydantic_ai", "langchain", "langchain_core", "langgraph")
 _CODE = (FunctionType, MethodType, functools.partial)
-# The attributes by which the objects of frameworks lead to an author's functions.
+# The attributes of framework objects that can lead to the user's functions.
 _HOLDS = (
     *("__wrapped__", "func", "afunc", "coroutine", "function"),
     *("nodes", "bound", "writers", "_tools_by_name", "_wrap_tool_call", "_awrap_tool_call"),
@@ -38,7 +38,7 @@ _HOLDS = (
 
 
 def parts_with_code(value: Any) -> Iterator[Any]:
-    """The parts of a value that may lead to further code."""
+    """Yield the parts of a value that may lead to more code."""
     if isinstance(value, FunctionType):
         held = [cell.cell_contents for cell in value.__closure__ or () if cell != CellType()]
         if is_authors(value.__module__):
@@ -51,7 +51,7 @@ def parts_with_code(value: Any) -> Iterator[Any]:
     elif isinstance(value, MethodType):
         owner = value.__self__
         yield value.__func__
-        if isinstance(owner, Agent):  # Its attributes change with other messages.
+        if isinstance(owner, Agent):  # Skip the agent: other messages change its attributes.
             return
         if is_authors(type(owner).__module__) and role_of(type(owner)) == "data":
             yield from _own(owner).values()
@@ -63,14 +63,14 @@ def parts_with_code(value: Any) -> Iterator[Any]:
     elif role_of(type(value)) == "own":
         yield from (vars(type(value)).get("__call__"), *_own(value).values())
     elif role_of(type(value)) == "framework":
-        own = _own(value)
-        yield from (own[name] for name in _HOLDS if name in own)
+        attributes = _own(value)
+        yield from (attributes[name] for name in _HOLDS if name in attributes)
         if type(value).__name__ == "FunctionTool":
             yield getattr(value, "__wrapped__", None)
 
 
 def _own(value: Any) -> dict[str, Any]:
-    """Properties and `__getattr__` may run code."""
+    """Return an object's instance attributes without triggering properties or `__getattr__`, which may run code."""
     return dict(getattr(value, "__dict__", {}))
 
 
@@ -80,13 +80,13 @@ def _may_hold_code(value: Any) -> bool:
 
 @by_class
 def role_of(kind: type) -> str:
-    """`own` for a class of the author's whose objects a framework calls; else `framework` or `data`."""
-    modules = [one.__module__ for one in kind.__mro__]
+    """Classify a class: "own" if it is user-defined and a framework calls its objects, else "framework" or "data"."""
+    modules = [cls.__module__ for cls in kind.__mro__]
     if issubclass(kind, type) or any(
-        one.startswith(("langchain_core.messages", "pydantic_ai.messages")) for one in modules
+        module.startswith(("langchain_core.messages", "pydantic_ai.messages")) for module in modules
     ):
         return "data"
-    is_derived = any(one.partition(".")[0] in FRAMEWORKS for one in modules)
+    is_derived = any(module.partition(".")[0] in FRAMEWORKS for module in modules)
     if not is_authors(modules[0]):
         return "framework" if is_derived else "data"
-    return "own" if is_derived or any("__call__" in vars(one) for one in kind.__mro__) else "data"
+    return "own" if is_derived or any("__call__" in vars(cls) for cls in kind.__mro__) else "data"

@@ -1,7 +1,7 @@
-"""Finds the objects that outlast a turn, since its agent or a global variable of the application leads to them.
+"""Finds the objects that outlive a turn because they are reachable from its agent or from the application's globals.
 
-The search follows the references that the garbage collector knows. It begins at the agent, at the author's modules, and at the
-modules that these import from. It enters no other module, no running code and no object of AIP, which all lead to the turn.
+The search follows the references that the garbage collector tracks. It starts at the agent, the user's modules, and the modules
+that those import from. It skips other modules, running code and AIP's objects, which all lead back to the turn.
 """
 
 from __future__ import annotations
@@ -32,31 +32,32 @@ _NOT_ENTERED = (
 
 
 def lasting_ids(agent: object) -> set[int]:
-    """Return the ids of those objects. The time for this grows with the application's data."""
+    """Return the ids of the objects that outlive the agent's turn. The cost grows with the application's data."""
     modules = {
         name: vars(module) for name, module in sys.modules.copy().items() if type(module) is ModuleType
     }
     package = _package(type(agent).__module__)
     foreign = {*_OF_PLATFORM, *sys.stdlib_module_names}
     packages = {name for name in set(map(_package, modules)) - foreign if name == package or is_authors(name)}
-    own = {name for name in modules if _package(name) in packages}
+    user_modules = {name for name in modules if _package(name) in packages}
     imported = {
-        source for name in own for source in _sources(modules[name]) if _package(source) not in foreign
+        source
+        for name in user_modules
+        for source in _sources(modules[name])
+        if _package(source) not in foreign
     }
-    entered = own | imported & modules.keys()
+    entered = user_modules | imported & modules.keys()
     seen = {id(sys.modules), *map(id, modules.values())}
     level = [agent, *type(agent).__mro__, *(modules[name] for name in entered)]
-    while level:  # No loop of Python runs over all objects, which may be millions.
+    while level:  # There may be millions of objects, so no Python-level loop visits them all.
         referents = gc.get_referents(*level)
-        referents += chain.from_iterable(
-            _of_kinds(level, {dict})
-        )  # The collector leaves out keys that are texts.
+        referents += chain.from_iterable(_of_kinds(level, {dict}))  # `gc.get_referents` omits string keys.
         by_id = dict(zip(map(id, referents), referents, strict=True))
         values = list(map(by_id.get, filterfalse(seen.__contains__, by_id)))
         seen.update(by_id)
         kinds = set(map(type, values))
         classes = _of_kinds(values, {kind for kind in kinds if issubclass(kind, type)})
-        level = [kind for kind in classes if str(kind.__module__) in own]
+        level = [kind for kind in classes if str(kind.__module__) in user_modules]
         level += _of_kinds(values, set(filter(_is_entered, kinds)))
     return seen
 

@@ -1,4 +1,4 @@
-"""Sorts the objects of an application by their classes, and converts its data for the records of frameworks' calls."""
+"""Classifies an application's objects by type, and converts its data for the records of framework calls."""
 
 from __future__ import annotations
 
@@ -21,12 +21,13 @@ from ..transcripts import typed_values
 LIBRARIES_OF_MODELS = ("agents", "pydantic_ai", "langchain_core", "langgraph", "openai", "anthropic")
 RECORDED = "_aip_recorded"  # Marks a method that AIP has wrapped.
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes})
-_ARRAYS = ("numpy", "pandas", "polars", "array", "_io")  # Changed in place, and compared by their pickles.
+# Packages whose objects are mutable and compared by pickling.
+_ARRAYS = ("numpy", "pandas", "polars", "array", "_io")
 _SLOTTED = (("langgraph.types", "Send"), ("langgraph.store.base", "Item"))
 
 
 def is_authors(module: str) -> bool:
-    """Whether a module is neither of AIP, nor of Python, nor of an installed package."""
+    """Return whether a module is user code: not part of AIP, the standard library or an installed package."""
     top = (module or "").partition(".")[0]
     file = getattr(sys.modules.get(module), "__file__", None) or ""
     if top == "aip" or top in sys.stdlib_module_names or "-packages/" in file:
@@ -36,7 +37,7 @@ def is_authors(module: str) -> bool:
 
 @functools.lru_cache(CODES_MAX)
 def _is_installed(package: str, folder: str) -> bool:
-    """Whether pip has put a package there, as with `--target`."""
+    """Return whether pip installed the package in this folder, as it does with `--target`."""
     records = Path(folder).parent.glob("*.dist-info/RECORD") if folder else ()
     return any(f"\n{package}/" in f"\n{record.read_text(errors='replace')}" for record in records)
 
@@ -67,14 +68,14 @@ def form_of(kind: type) -> str:
 
 def attributes_of(value: Any) -> dict[str, Any]:
     slots = (name for base in type(value).__mro__ for name in _slots(base) if not name.startswith("__"))
-    found: dict[str, Any] = {}
+    attributes: dict[str, Any] = {}
     for name in slots:
-        with suppress(AttributeError):  # Not `getattr`, which runs `__getattr__` for a missing one.
-            found[name] = object.__getattribute__(value, name)
+        with suppress(AttributeError):  # `getattr` would run `__getattr__` for an unset slot.
+            attributes[name] = object.__getattribute__(value, name)
     for more in ("__dict__", "__pydantic_extra__", "__pydantic_private__"):
         with suppress(AttributeError):
-            found |= object.__getattribute__(value, more) or {}
-    return found
+            attributes |= object.__getattribute__(value, more) or {}
+    return attributes
 
 
 def _slots(kind: type) -> Sequence[str]:
@@ -95,8 +96,8 @@ def is_plain(kind: type) -> bool:
 
 
 def tree_of(value: Any) -> Any:
-    """A copy of a value with its types, as plain values. Raises `InvalidPayload`."""
-    # `pack` would return a plain value itself, and the application may go on changing that. It copies a tuple.
+    """Return a copy of a value as a tree of plain values that keeps its types. Raises `InvalidPayload`."""
+    # Wrap the value in a tuple to force a copy: `pack` returns plain values as they are, and the application may mutate them.
     return typed_values.tree_of(typed_values.pack((value,), is_plain))["value"][0]
 
 
@@ -109,5 +110,5 @@ def is_recordable(value: Any) -> bool:
 
 
 def value_of(tree: Any) -> Any:
-    """The value that `tree_of` was given. Raises `StepsDiverged`."""
+    """Rebuild a value from the result of `tree_of`. Raises `StepsDiverged`."""
     return typed_values.unpack({typed_values.TYPED: [tree]}, is_plain)[0]

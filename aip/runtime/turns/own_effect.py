@@ -1,4 +1,4 @@
-"""Effects that an agent does itself: `ctx.effect` with a function, and capabilities with `effect=True`.
+"""Runs the effects that an agent performs itself: `ctx.effect` with a function, and capabilities with `effect=True`.
 
 the action                                          its record      its work gets
 returns                                             done            the result
@@ -7,8 +7,8 @@ loses its answer (`unknown_outcome.py`), is cut
 off, or has a result that cannot be recorded        begun           `EffectInDoubt` (`doubt.py`), or its cancellation
 raises any other exception                          raised          that exception; the next try is in doubt (rule 2)
 
-A try that has raised stays in the sums of rules, and the next one needs its own approval (`tries.py`). Under `aip/v1` it has no
-record, and an action that has sent no request, or that waits, counts as failed.
+An attempt that raised still counts in the totals of rules, and the next attempt needs its own approval (`tries.py`). Under
+`aip/v1` such an attempt has no record, and an action that sent no request, or that waits, counts as failed.
 """
 
 from __future__ import annotations
@@ -59,28 +59,29 @@ from .turn import CURRENT, CellTurn, NoteRaised, person_detail
 if TYPE_CHECKING:
     from ...agent import Capability
 
-FAILED_EFFECT = "failed_effect"  # This detail of an error names the effect that has certainly failed.
+FAILED_EFFECT = "failed_effect"  # The error detail that names the effect that definitely failed.
 RAISED_WARNING = (
     "effect %r has raised %s, and may have acted before that, so a retry may act twice; "
     "raise aip.EffectFailed if nothing was done, or aip.EffectInDoubt to have a person check"
 )
 _log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
-_GIVEN, _RESULT = b"given", b"result"  # The record of an effect with arguments: their digest, and its result.
-_RAISED = b"raised"  # The record of an effect that has raised has its error under this key.
+# Record keys for an effect with arguments: their digest, and the result.
+_GIVEN, _RESULT = b"given", b"result"
+_RAISED = b"raised"  # The record key for the error of an effect that raised.
 _encode = msgspec.msgpack.Encoder().encode
 
 
 async def ledger_key(turn: CellTurn, name: str, key: str | None) -> str | None:
-    """The key under which the ledger has an effect. It differs only for a keyless one of work that is not durable.
+    """Return the key under which the ledger records an effect. It differs from `key` only for keyless, non-durable effects.
 
-    Such an effect is recorded under its number, so that a retry with other arguments stops. The ledger also keeps that number
-    under the arguments, so that a retry finds the effect at any place of its order.
+    Such an effect is recorded under its sequence number, so that a retry with other arguments stops. The ledger also maps the
+    arguments to that number, so that a retry finds the effect even if the order has changed.
     """
     if not key or KEYLESS not in key or (placed := PLACED.fullmatch(key)) is None:
         return key
     is_namesake = (
         name == turn.envelope.capability and _capability(turn)[1].effect
-    )  # That one has the number 1.
+    )  # The capability's own effect has the number 1.
     counter = f"{name}:{key.rpartition('#')[0]}"
     number = await count(turn, counter, 0) or await count(turn, counter, int(placed[2]) + is_namesake)
     return placed[1] if number == 1 else f"{placed[1]}#{number}"
@@ -95,7 +96,7 @@ async def perform(
     timeout_s: float | None,
     arguments: bytes = b"",
 ) -> Any:
-    """Perform the function of `ctx.effect`. `arguments` is the digest of those that it has got for the function."""
+    """Run the function of a `ctx.effect`. `arguments` is the digest of the function's arguments."""
     once = functools.partial(_perform, turn, name, action, key, idempotent, timeout_s, arguments)
     if turn.review is None or idempotent:  # An idempotent function does its work once, however often it runs.
         return await once(None)
@@ -142,19 +143,20 @@ async def _perform(
         except asyncio.CancelledError:
             if (
                 asyncio.current_task() is caller
-            ):  # The outcome is known, and must not be lost with its caller.
+            ):  # The outcome is known, so record it even though the caller was cancelled.
                 _finish(turn, end(result, kind, **more))
             raise
         cell.audit.note(kind, turn.agent, about | more)
         if result is None and MAY_HAVE_ACTED not in more:
             turn.keys.effects_begun -= 1
-            with suppress(AIPError):  # Then it counts as done, which is the safe side.
+            with suppress(AIPError):  # On failure the effect stays listed as done, which is safer.
                 await cell.services.note_effect(turn.envelope, turn.agent, key, "")
 
     if grant.status == "doubt":
         raise await in_doubt("an earlier attempt did not end")
     if raised and not idempotent and not await count(turn, f"asked {key}", 0):
-        await count(turn, f"asked {key}", 1)  # The next try follows a person's word that it has not happened.
+        # The next attempt runs only after a person confirms that the effect did not happen.
+        await count(turn, f"asked {key}", 1)
         raise await in_doubt(f"an earlier try has raised {raised}, and may have acted before that")
     caller = asyncio.current_task()
     about: dict[str, Any] = {"effect": name, "key": key, "run": turn.run, **person_detail(turn.envelope)}
@@ -173,7 +175,7 @@ async def _perform(
         raise
     refusal = cell.guard.fence.effect(turn.envelope, cell.clock())
     if refusal is not None:
-        # The order came while the intent was being written. Nothing was done, and that is what the record says.
+        # A kill order arrived while the intent was being written. Record that nothing was done.
         await end(None, "effect.refused", code=refusal.code)
         raise refusal
 
@@ -201,7 +203,8 @@ async def _perform(
         raise
     except _Unknown as unknown:
         doubt = await in_doubt(_reason(unknown.error))
-        if idempotent and not isinstance(unknown.error, EffectInDoubt):  # A retry may repeat it.
+        # An idempotent effect may simply be retried.
+        if idempotent and not isinstance(unknown.error, EffectInDoubt):
             raise unknown.error from unknown.error.__cause__
         raise doubt from unknown.error
     except BaseException as error:
@@ -209,16 +212,16 @@ async def _perform(
             speak_only_for(name, error)
             await end(None, "effect.failed", error=_reason(error))
             raise
-        told = _cannot_wait(name, error) if is_final and _is_wait(error) else error
+        reported = _cannot_wait(name, error) if is_final and _is_wait(error) else error
         if is_final:
-            mark_acted(told)
+            mark_acted(reported)
         elif not idempotent:
             _log.warning(RAISED_WARNING, name, type(error).__name__)
             _note_guess(name, error)
-        await end_raised(_reason(told))
-        if told is error:
+        await end_raised(_reason(reported))
+        if reported is error:
             raise
-        raise told from None
+        raise reported from None
     try:
         data = codec.encode(result, cell.limits)
         result = codec.decode(data)
@@ -231,7 +234,7 @@ async def _perform(
 
 
 async def _begin(turn: CellTurn, name: str, key: str, idempotent: bool) -> tuple[str, EffectGrant, str]:
-    """Record the intent of an effect. Returns the key of this try, the ledger's answer, and the error of the try before it."""
+    """Record an effect's intent. Return this attempt's key, the ledger's answer, and the previous attempt's error."""
     own_key, raised = key, ""
     for number in itertools.count(2):
         try:
@@ -249,7 +252,7 @@ async def _begin(turn: CellTurn, name: str, key: str, idempotent: bool) -> tuple
 
 
 def has_failed(error: BaseException) -> bool:
-    """Whether an action says by this error that it has changed nothing. The error of an effect within it does not."""
+    """Return whether the error guarantees that the action changed nothing. The failure of a nested effect does not."""
     is_certain = isinstance(error, AIPError) and (
         isinstance(error, EffectFailed) or error.details.get(UNKNOWN) is False
     )
@@ -257,7 +260,7 @@ def has_failed(error: BaseException) -> bool:
 
 
 def _is_taken_for_failed(error: BaseException, handled: BaseException | None) -> bool:
-    """Under `aip/v1` an action has not acted if it has sent no request, or waits: it then runs again from its first line."""
+    """Return whether `aip/v1` treats the action as not performed, because it sent no request or is waiting."""
     is_of_inner_effect = isinstance(error, AIPError) and (
         isinstance(error, EffectFailed) or error.details.get(UNKNOWN) is False
     )
@@ -283,7 +286,7 @@ def _note_guess(name: str, error: BaseException) -> None:
 
 
 def speak_only_for(name: str, error: BaseException) -> None:
-    """Name the effect that an error has ended. An effect around that one may have acted before it passes the error on."""
+    """Tag the error with the effect that it ended, so that an enclosing effect, which may have acted, is not taken as failed."""
     if isinstance(error, AIPError) and not isinstance(error, WAITS):
         error.details.setdefault(FAILED_EFFECT, name)
 
@@ -300,7 +303,7 @@ def _recorded(name: str, result: Any, arguments: bytes) -> Any:
 
 
 class _Unknown(Exception):
-    """An action has raised `error`, and may have had its effect."""
+    """Wraps an `error` after which it is unknown whether the action had its effect."""
 
     def __init__(self, error: BaseException) -> None:
         self.error = error
@@ -308,7 +311,7 @@ class _Unknown(Exception):
 
 @contextmanager
 def _judged() -> Iterator[None]:
-    """Judge an exception where it is raised: on its way out of a thread it may lose its context."""
+    """Classify an exception where it is raised, because it may lose its context when it leaves a thread."""
     handled = sys.exception()
     try:
         yield
@@ -325,7 +328,7 @@ def _reason(error: BaseException) -> str:
 
 
 def _finish(turn: CellTurn, record: Coroutine[Any, Any, Any]) -> None:
-    """Write a record for which the turn cannot wait. If the cell ends first, the shard finds the effect."""
+    """Write a record in the background. If the cell exits first, the checkpoint shard finds the unfinished effect."""
     if turn.cell.tasks.ended:
         record.close()
     else:
@@ -346,7 +349,7 @@ def _approvers(turn: CellTurn) -> tuple[str, ...]:
 
 
 def _doubt(turn: CellTurn, name: str, key: str, why: str) -> Doubt:
-    """The effect as an operator sees it: with the arguments of a tool, and never the prompt of a conversation."""
+    """Describe an effect in doubt for an operator. This includes a tool's arguments, but never a conversation's prompt."""
     envelope, (spec, terms), says, gives = turn.envelope, _capability(turn), "", None
     if terms.effect or terms.approval or name.endswith(f".{envelope.capability}"):
         says = json.dumps(codec.as_json(codec.decode(envelope.payload)), ensure_ascii=False)
@@ -369,7 +372,7 @@ def _doubt(turn: CellTurn, name: str, key: str, why: str) -> Doubt:
 
 
 def _as_message(turn: CellTurn, name: str, key: str | None) -> Envelope:
-    """An effect that this agent is about to do itself, as a message for the guard: on whose behalf, with which budget."""
+    """Describe an effect that the agent is about to perform as a message, so that the guard can check it."""
     return msgspec.structs.replace(
         turn.as_call(OWN, name),
         id=turn.cell.new_id(),
@@ -382,7 +385,7 @@ def _as_message(turn: CellTurn, name: str, key: str | None) -> Envelope:
 
 async def _act(turn: CellTurn, action: Callable[[], Any], timeout_s: float | None) -> Any:
     def check() -> None:
-        # There may have been a wait for the thread: an order that came meanwhile still comes in time (K1).
+        # Check again after waiting for a thread, so that a kill order issued in the meantime still applies (K1).
         if (refusal := turn.cell.guard.fence.effect(turn.envelope, turn.cell.clock())) is not None:
             refusal.details[UNKNOWN] = False
             raise refusal
@@ -399,7 +402,8 @@ async def _act(turn: CellTurn, action: Callable[[], Any], timeout_s: float | Non
                 result = await turn.cell.threads.run(CURRENT.get(), blocking, check)
             with _judged():
                 return await result if inspect.isawaitable(result) else result
-    except (Exception, asyncio.CancelledError):  # Also what the action has made of its cancellation.
+    # The action may have turned its cancellation into another error.
+    except (Exception, asyncio.CancelledError):
         if not time.expired():
             raise
         raise _Unknown(EffectInDoubt("it was cut off after its time")) from None
@@ -430,6 +434,7 @@ async def of_capability(
     def perform(key: str) -> Awaitable[Any]:
         return _perform(turn, name, action, key, False, timeout_s, b"", note_raised)
 
-    async with turn.alone():  # Before the intent is recorded, so a crash leaves no waiting effect in doubt.
+    # Lock before recording the intent, so that a crash leaves no queued effect in doubt.
+    async with turn.alone():
         done = await (perform("") if turn.is_explicit else turn.keys.rules.effect(name, action, perform))
     return turn.reply(done)

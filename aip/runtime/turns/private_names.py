@@ -1,8 +1,8 @@
 """Lists every private name of another package that `aip.adapters` patches, imports or reads.
 
 `frameworks.py` checks each group when its module is imported, so a version that lacks a name fails at once. A test fails if an
-adapter uses a private name that is missing here. Frameworks attach their public extension points to one agent or graph, and
-these names reach the runs, models and tools that an unchanged program makes for itself.
+adapter uses a private name that is missing here. Private names are needed because the frameworks' public extension points
+attach to a single agent or graph, and cannot reach the runs, models and tools that an unmodified program creates itself.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import importlib
 import inspect
 from typing import Any
 
-# A name is `module:attribute`. Without a module it belongs to that of its group.
+# Each name is `module:attribute`. An empty module means the group's module.
 PRIVATE_NAMES = {
     "openai.resources.embeddings": (":Embeddings._client",),
     "pydantic_ai": (
@@ -63,7 +63,7 @@ PRIVATE_NAMES = {
     ),
     "langgraph.store.memory": (":InMemoryStore._data",),
 }
-# Only some versions have these, and no request passes the guard where they are missing.
+# These names exist only in some versions. Their absence lets no request bypass the guard.
 OPTIONAL_NAMES = ("anthropic:Anthropic._copy_and_prepare", "langchain_openai:ChatOpenAI._use_responses_api")
 
 

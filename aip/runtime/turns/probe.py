@@ -1,16 +1,16 @@
-"""Keeps code without a record from starting again at each attempt of an outage (semantics Q17).
+"""Probes an outage before a retry, so that unrecorded code does not rerun on every attempt (semantics Q17).
 
-A capability that is not durable, a framework's tool and a step begin anew in each attempt, with all their side effects. An error
-with an outside cause that has left such code says so, and names the call that has failed. The next attempts of its message get
-that in a label (`messaging/retries.py`), and probe the cause before any of the author's code runs:
+A non-durable capability, a framework's tool and a step all restart in each attempt, with all their side effects. When an error
+with an external cause passes through such code, it is marked, and names the failed call. Later attempts carry that information
+in a label (`messaging/retries.py`), and probe the cause before any user code runs:
 
     the error was                  the probe
     a spent budget                 reserves the amount that was lacking, and releases it
     that of a model's call         is a request of two words to that model, or to its fallbacks
     that of another call           asks for that agent's description, for which a tool server connects
 
-A probe is a call of the message's agent, which passes the guard and is paid for like any other. If it ends in anything but an
-outside cause or a kill order, the code starts.
+A probe is a call by the message's agent, so it passes the guard and is billed like any other. The code starts unless the probe
+fails with an external cause or a kill order.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ PROMPT = "Say OK."
 
 
 class _Cause(msgspec.Struct):
-    """The details of an error, which may come from an author's code."""
+    """The error details that say what to probe. They are validated because user code may have produced them."""
 
     restarts: str
     callee: tuple[str, str] | None = None
@@ -42,14 +42,14 @@ class _Cause(msgspec.Struct):
 
 
 async def check_cause(turn: CellTurn) -> None:
-    """Take the first label off the turn's message, and raise the error of its probe."""
+    """Remove the probe label from the turn's message and run the probe. Raise its error if the outage persists."""
     (_, label), *labels = turn.envelope.labels
     turn.envelope = msgspec.structs.replace(turn.envelope, labels=tuple(labels))
     try:
         cause = msgspec.convert(json.loads(label), _Cause)
     except ValueError:
         return
-    if cause.restarts != turn.activation.kind.name:  # Other code may make other calls.
+    if cause.restarts != turn.activation.kind.name:  # Another version of the code may make different calls.
         return
     try:
         await _probe(Actions(turn), cause)

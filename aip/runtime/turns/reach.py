@@ -1,8 +1,9 @@
-"""Finds what an author's code can reach by its names: closures, global variables, imports, and the values within those.
+"""Finds what user code can reach by name: closures, globals, imports, and the values inside them.
 
-`held_code.py` finds the values that records name by their order, and so follows only what is fixed. This search also follows
-what may differ between attempts. It ends at a tool, whose call passes the guard by itself, and leaves out the arguments of
-`bind_tools`, which only describes them to a model. It does not enter libraries: any but the listed ones counts as a way to act.
+`held_code.py` finds values that records identify by their order, so it follows only what is fixed. This search also follows
+what may differ between attempts. It stops at a tool, whose call passes the guard anyway, and skips the arguments of
+`bind_tools`, which only describes tools to a model. It does not enter libraries: any library that is not listed as harmless is
+assumed to have side effects.
 """
 
 from __future__ import annotations
@@ -25,14 +26,15 @@ from ..durable.introspection import CODES_MAX, by_class, function_of
 from .held_code import parts_with_code
 from .object_forms import attributes_of, form_of, is_authors
 
-REACHED_MAX = 2_048  # Objects of one search, the nearest first.
+REACHED_MAX = 2_048  # The most objects that one breadth-first search visits.
 _LOADS = ("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_DEREF")
-_CONSTANTS = ("LOAD_CONST", "LOAD_SMALL_INT")  # Python 3.14 loads the level of an import by the second.
+_CONSTANTS = ("LOAD_CONST", "LOAD_SMALL_INT")  # Python 3.14 loads an import's level with the second.
 _RUNS_TEXT = frozenset({"__import__", "eval", "exec"})
 _BY_NAME = frozenset({"getattr", "globals", "vars"})
-_AROUND_TOOLS = "wrap_tool_call"  # Only a `ToolNode` runs this hook of a middleware, so only it leads there.
+# Only a `ToolNode` runs this middleware hook, so it is followed only from there.
+_AROUND_TOOLS = "wrap_tool_call"
 _FINDS_CODE = frozenset({"importlib", "pkgutil", "pydoc", "runpy"})
-# These only compute or log, or their calls pass the guard by themselves.
+# Packages that only compute or log, or whose calls already pass the guard.
 _HARMLESS = frozenset(
     {"aip", "langchain", "langchain_core", "langgraph", "pydantic", "pydantic_core", "typing_extensions"}
     | {"abc", "builtins", "collections", "copy", "dataclasses", "datetime", "decimal", "enum", "fractions"}
@@ -43,12 +45,13 @@ _HARMLESS = frozenset(
 
 @dataclass(slots=True)
 class Reach:
-    objects: dict[int, Any] = field(default_factory=dict)  # By id.
-    words: set[str] = field(default_factory=set)  # The names and texts in the author's code.
-    spreads_arguments: bool = False  # It calls some function with `**call["args"]`.
-    is_partial: bool = False  # It gets code in a way that this search cannot follow.
-    libraries: set[str] = field(default_factory=set)  # The packages by which it can act outside.
-    has_memory: bool = False  # It names a container or an object that outlives it.
+    objects: dict[int, Any] = field(default_factory=dict)  # The reachable objects, by id.
+    words: set[str] = field(default_factory=set)  # The identifiers and string literals in the user's code.
+    spreads_arguments: bool = False  # Whether the code calls a function with `**call["args"]`.
+    is_partial: bool = False  # Whether the code loads other code in a way that the search cannot follow.
+    # The packages through which the code can have side effects.
+    libraries: set[str] = field(default_factory=set)
+    has_memory: bool = False  # Whether the code refers to a container or object that outlives the call.
     # The global variables that this code names, each with the namespace of its module.
     variables: dict[tuple[int, str], dict[str, Any]] = field(default_factory=dict)
 
@@ -56,27 +59,27 @@ class Reach:
 class _Names(NamedTuple):
     variables: frozenset[str]
     words: frozenset[str]
-    imports: frozenset[str]  # Within the function. A relative one begins with its dots.
+    imports: frozenset[str]  # The imports inside the function. Relative ones keep their dots.
 
 
 def reach_of(holder: Any, *given: Any) -> Reach:
-    """`given` are the values that the code gets when it runs."""
-    found, waiting = Reach({id(one): one for one in (holder, *given)}), deque([holder, *given])
-    while waiting and len(found.objects) < REACHED_MAX:
-        if (one := waiting.popleft()) is holder or not is_tool(one):
-            for part in _parts(one, found):
-                found.libraries |= _libraries_of(part)
-                if id(part) not in found.objects and form_of(type(part)) != "scalar":
-                    found.objects[id(part)] = part
+    """Search everything reachable from `holder`, and from the values `given` that its code receives when it runs."""
+    reach, waiting = Reach({id(root): root for root in (holder, *given)}), deque([holder, *given])
+    while waiting and len(reach.objects) < REACHED_MAX:
+        if (value := waiting.popleft()) is holder or not is_tool(value):
+            for part in _parts(value, reach):
+                reach.libraries |= _libraries_of(part)
+                if id(part) not in reach.objects and form_of(type(part)) != "scalar":
+                    reach.objects[id(part)] = part
                     waiting.append(part)
-    found.libraries.update(*map(_libraries_of, given))
-    found.is_partial |= not _FINDS_CODE.isdisjoint(found.libraries)
-    return found
+    reach.libraries.update(*map(_libraries_of, given))
+    reach.is_partial |= not _FINDS_CODE.isdisjoint(reach.libraries)
+    return reach
 
 
 def is_tool(value: Any) -> bool:
     """Whether this is a tool of LangChain."""
-    return any(one.__name__ == "BaseTool" for one in type(value).__mro__)
+    return any(cls.__name__ == "BaseTool" for cls in type(value).__mro__)
 
 
 def _libraries_of(value: Any) -> frozenset[str]:
@@ -89,11 +92,11 @@ def _libraries_of(value: Any) -> frozenset[str]:
 
 @by_class
 def _libraries_of_class(kind: type) -> frozenset[str]:
-    if any(one.__name__ in ("BaseChatModel", "BaseTool") for one in kind.__mro__):
+    if any(cls.__name__ in ("BaseChatModel", "BaseTool") for cls in kind.__mro__):
         return frozenset()
-    if issubclass(kind, Agent):  # Its attributes are not followed.
+    if issubclass(kind, Agent):  # An agent's attributes are not searched.
         return frozenset({"aip.Agent"})
-    return frozenset().union(*(_library(one.__module__) for one in kind.__mro__))
+    return frozenset().union(*(_library(cls.__module__) for cls in kind.__mro__))
 
 
 @functools.lru_cache(CODES_MAX)
@@ -112,14 +115,14 @@ def _parts(value: Any, found: Reach) -> Iterator[Any]:
         yield value.__func__
     elif isinstance(value, type):
         if is_authors(value.__module__) and not issubclass(value, Agent):
-            yield from (one for name, one in vars(value).items() if not name.endswith(_AROUND_TOOLS))
+            yield from (member for name, member in vars(value).items() if not name.endswith(_AROUND_TOOLS))
             yield from value.__bases__
     elif isinstance(value, FunctionType):
         cells = zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
         apart = {
             id(cell.cell_contents) for name, cell in cells if _AROUND_TOOLS in name and cell != CellType()
         }
-        yield from (one for one in parts_with_code(value) if id(one) not in apart)
+        yield from (part for part in parts_with_code(value) if id(part) not in apart)
     elif isinstance(value, functools.partial):
         yield from (value.func, *value.args, *value.keywords.values())
     else:
@@ -172,9 +175,9 @@ def _finds_modules(words: frozenset[str]) -> bool:
 
 
 def _imported(function: FunctionType, names: _Names, found: Reach) -> Iterator[ModuleType | None]:
-    """The author's modules that a function imports when it runs; None for one that is not loaded yet."""
+    """Yield the user modules that a function imports when it runs, and None for each that is not loaded yet."""
     for name in names.imports:
-        with suppress(ImportError, ValueError):  # The function's own import fails too.
+        with suppress(ImportError, ValueError):  # The import will also fail when the function runs.
             top = (name := resolve_name(name, function.__globals__.get("__package__"))).partition(".")[0]
             found.libraries |= _library(name) if top in sys.modules else {top} - _HARMLESS
             if top in sys.modules and is_authors(top):
@@ -188,14 +191,17 @@ def _imported(function: FunctionType, names: _Names, found: Reach) -> Iterator[M
 @functools.lru_cache(CODES_MAX)
 def _names(code: CodeType) -> _Names:
     variables, words, is_binding = set[str](), set(code.co_names), False
-    imports, constants = set[str](), deque[Any](maxlen=2)  # An import follows its level and its names.
-    for one in dis.get_instructions(code):
-        if one.opname == "IMPORT_NAME":
-            imports.add("." * constants[0] + one.argval)
-        constants.extend([one.argval] if one.opname in _CONSTANTS else ())
-        if one.opname in _LOADS and not is_binding:
-            variables.add(one.argval)
-        is_binding = not one.opname.startswith("CALL") and (is_binding or one.argval == "bind_tools")
+    # An import is preceded by two constants: its level and its names.
+    imports, constants = set[str](), deque[Any](maxlen=2)
+    for instruction in dis.get_instructions(code):
+        if instruction.opname == "IMPORT_NAME":
+            imports.add("." * constants[0] + instruction.argval)
+        constants.extend([instruction.argval] if instruction.opname in _CONSTANTS else ())
+        if instruction.opname in _LOADS and not is_binding:
+            variables.add(instruction.argval)
+        is_binding = not instruction.opname.startswith("CALL") and (
+            is_binding or instruction.argval == "bind_tools"
+        )
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             inner = _names(constant)
@@ -204,19 +210,19 @@ def _names(code: CodeType) -> _Names:
             imports |= inner.imports
         else:
             words.update(
-                one for one in (constant if type(constant) is tuple else [constant]) if type(one) is str
+                item for item in (constant if type(constant) is tuple else [constant]) if type(item) is str
             )
     return _Names(frozenset(variables), frozenset(words), frozenset(imports))
 
 
 @functools.lru_cache(CODES_MAX)
 def _spreads_arguments(code: CodeType) -> bool:
-    """A name with a capital is taken for a class, as in `Plan(**call["args"])`."""
+    """Return whether the code calls a function with `**call["args"]`. Capitalised names count as classes, and are ignored."""
     function = function_of(code)
     return any(
-        one.arg is None and ast.unparse(one.value).endswith(("['args']", ".get('args', {})"))
+        keyword.arg is None and ast.unparse(keyword.value).endswith(("['args']", ".get('args', {})"))
         for call in (ast.walk(function) if function else ())
         if isinstance(call, ast.Call)
         and not getattr(call.func, "id", getattr(call.func, "attr", ""))[:1].isupper()
-        for one in call.keywords
+        for keyword in call.keywords
     )

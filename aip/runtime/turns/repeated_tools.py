@@ -1,14 +1,15 @@
-"""Decides on a framework's tool that may have acted in an earlier attempt, and has no outcome on record (semantics W24).
+"""Decides whether to rerun a framework's tool that may have acted in an earlier attempt but has no recorded outcome (W24).
 
     the plan's `repeat_framework_tools`    the tool
     matches it                             runs again, with the audit entry `tool.repeated`
     does not match it                      is an effect in doubt, until a person says whether it has happened
 
-A list that is left out is empty under `aip/v2`, where a tool that has raised has no outcome either. Under `aip/v1` it has all.
+If the plan omits the list, it is empty under `aip/v2` and matches every tool under `aip/v1`. Under `aip/v2`, a tool that raised
+also counts as having no outcome.
 
-A call that the author's code carries out by itself cannot be skipped, so its work stops if it has happened. Its repetition would
-pass no rule, so a tool that a rule keeps a sum of is never repeated in that way, whatever the plan says. Work that is not
-durable has no records: it stops before such a tool if an earlier attempt has begun one.
+A call that user code executes itself cannot be skipped, so the work stops if that call has happened. Repeating it would bypass
+the rules, so a tool that a rule keeps a total of is never repeated in that way, whatever the plan says. Non-durable work has no
+records, so it stops before such a tool if an earlier attempt began one.
 """
 
 from __future__ import annotations
@@ -31,16 +32,16 @@ from .turn import CellTurn, person_detail
 
 KEY = "repeat_framework_tools"
 REPEATED = "tool.repeated"
-HELD_TOOLS = "tools"  # This detail of an `EffectInDoubt` names the tools that are held.
-BEGUN = "aip.tools"  # The effect that marks work without records.
-HAPPENED = "done"  # The model reads this if the person gives no result.
+HELD_TOOLS = "tools"  # The `EffectInDoubt` detail that names the held tools.
+BEGUN = "aip.tools"  # The effect that records that non-durable work has begun running tools.
+HAPPENED = "done"  # The tool result that the model gets if the person supplies none.
 
 
 async def result_on_record(turn: CellTurn, asked: Asked, repeat: Repeat) -> str | None:
-    """The result that a person has given for the call; None if it is to be made. Raises `EffectInDoubt` until then."""
+    """Return the result that a person supplied for the call, or None to run it. Raises `EffectInDoubt` until they decide."""
     cell, held = turn.cell, unlisted(repeat.tools, turn.repeated_tools)
     counted = [] if asked.kind == "call" else _counted(turn, repeat.tools)
-    held += [one for one in counted if one not in held]
+    held += [tool for tool in counted if tool not in held]
     if not held:
         detail = {"tools": list(repeat.tools), "id": turn.envelope.id, "run": turn.run}
         tenant = {"tenant": turn.envelope.tenant} if turn.envelope.tenant else {}
@@ -62,20 +63,20 @@ async def result_on_record(turn: CellTurn, asked: Asked, repeat: Repeat) -> str 
         doubt = await report(ledger, _doubt(turn, asked, repeat.key, name, bool(counted)))
         doubt.details[HELD_TOOLS] = held
         raise doubt
-    # The person has said that it did not happen.
+    # A person has confirmed that the call did not happen.
     await ledger.end_effect(turn.agent, incarnation, repeat.key, None)
     return None
 
 
 async def check_first_attempt(turn: CellTurn, tool: str) -> None:
-    """Raise `StepsDiverged` before a tool of work that is not durable, if an earlier attempt has begun an unlisted one."""
+    """Raise `StepsDiverged` if non-durable work is about to run a non-repeatable tool, and an earlier attempt began one."""
     if (
         turn.recording is not None
         or not turn.envelope.idempotency_key
         or not unlisted([tool], turn.repeated_tools)
     ):
         return
-    if turn.keys.has_begun_tools is None:  # Tools may run side by side.
+    if turn.keys.has_begun_tools is None:  # Concurrent tools share one check.
         turn.keys.has_begun_tools = turn.cell.tasks.start(_note_tools(turn))
     if isinstance(had_begun := await asyncio.shield(turn.keys.has_begun_tools), AIPError):
         raise had_begun
@@ -88,7 +89,7 @@ async def check_first_attempt(turn: CellTurn, tool: str) -> None:
 
 
 async def _note_tools(turn: CellTurn) -> bool | AIPError:
-    """Record in the ledger of effects that this work begins its tools. Returns whether it has done so before."""
+    """Record in the effect ledger that this work is starting its tools. Return whether an earlier attempt already did."""
     ledger, where = turn.cell.checkpoints, (turn.agent, turn.activation.incarnation)
     key = f"{BEGUN}:{turn.idempotency_key}"
     try:
@@ -103,18 +104,20 @@ async def _note_tools(turn: CellTurn) -> bool | AIPError:
 
 
 def unlisted(tools: Sequence[str], patterns: Sequence[str] | None) -> list[str]:
-    """The tools that a plan with these patterns does not let run twice."""
-    return [] if patterns is None else [one for one in tools if not _matches(one, patterns)]
+    """Return the tools that match none of the plan's patterns, and so must not run twice. None allows all tools."""
+    return [] if patterns is None else [tool for tool in tools if not _matches(tool, patterns)]
 
 
 def _counted(turn: CellTurn, tools: Sequence[str]) -> list[str]:
     judge = turn.cell.guard.judge
-    return [one for one in tools if judge and judge.counts(turn.envelope, turn.agent, capability_name(one))]
+    return [
+        tool for tool in tools if judge and judge.counts(turn.envelope, turn.agent, capability_name(tool))
+    ]
 
 
 def _matches(tool: str, patterns: Sequence[str]) -> bool:
-    """A tool may come by its own name, by that of its capability, or with `_` for all other signs."""
-    return any(fnmatchcase(_plain(tool), _plain(one)) for one in patterns)
+    """Return whether a tool's name matches any pattern, ignoring case and punctuation."""
+    return any(fnmatchcase(_plain(tool), _plain(pattern)) for pattern in patterns)
 
 
 def _plain(name: str) -> str:
@@ -128,11 +131,11 @@ def _as_text(result: Any) -> str:
 
 
 def _would_repeat(tools: Sequence[str], counted: Sequence[str]) -> StepsDiverged:
-    way = f"if a repeat is harmless, add the tool to `{KEY}` in the plan, and retry the work"
-    way = f"a rule keeps a sum of {', '.join(counted)}, which a repeat would pass" if counted else way
+    advice = f"if a repeat is harmless, add the tool to `{KEY}` in the plan, and retry the work"
+    advice = f"a rule keeps a sum of {', '.join(counted)}, which a repeat would pass" if counted else advice
     return StepsDiverged(
         f"the code has carried out {', '.join(tools)} by itself in an earlier attempt, and would do that again",
-        hint=f"carry out each call in a `ctx.effect` or `ctx.step` with the tool's name; {way}",
+        hint=f"carry out each call in a `ctx.effect` or `ctx.step` with the tool's name; {advice}",
     )
 
 

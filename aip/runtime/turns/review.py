@@ -1,4 +1,4 @@
-"""The review of a call in its recipient's turn: an approver's correction, rules, approvals, and the record of their outcome."""
+"""Reviews a call in its recipient's turn: applies corrections, checks rules and approvals, and records the outcome."""
 
 from __future__ import annotations
 
@@ -41,12 +41,13 @@ from .turn import CellTurn, NoteRaised, PartTurn
 if TYPE_CHECKING:
     from ...agent import Capability
 
-JUDGEMENTS_MAX = 20  # Of one attempt. Each further one follows a race with another call for the same sum.
+# The most rule evaluations per attempt. A repeat follows a race with another call for the same total.
+JUDGEMENTS_MAX = 20
 GROWN = " (Asked again, since the total is higher than its approver saw)"
 
 
 class Review:
-    """`function` describes a tool of another framework, which runs in place of a capability."""
+    """Checks one call against rules and approvals, then runs it. `function` is set if it runs another framework's tool."""
 
     def __init__(
         self, turn: CellTurn, spec: Capability | None, terms: Terms, function: Function | None = None
@@ -56,13 +57,13 @@ class Review:
         self._grants = approval.Grants.of(self._sent)
         self._correction: Correction | None = None
         self._recall: Recall | None = None
-        self._refusal = ""  # Of the correction.
+        self._refusal = ""  # The reason why the correction was refused, if it was.
         by_policy = approval.digest_of(self._sent) if self._grants else ""
         self._by_policy = [by_policy] if self._grants.approvers(by_policy) else []
         self._used = [*self._by_policy]
-        self._tries: Tries | None = None  # Those of the effect or the tool that this review admits.
+        self._tries: Tries | None = None  # The failed attempts of the effect or tool under review.
         self._raised_keys: set[str] = set()  # The effects within this call that have raised in this attempt.
-        # The policy's own approval is given before the turn, for the bytes that were sent.
+        # An approval that the policy required was given before the turn, for the exact payload, so it allows no correction.
         self._can_correct = not self._used and (function is None or function.schema is not None)
 
     async def run(self, handle: Callable[[], Awaitable[bytes]]) -> bytes:
@@ -102,13 +103,13 @@ class Review:
     ) -> Any:
         """Perform an effect within this call. If an earlier try of it has raised, the call is reviewed again first.
 
-        `perform` gets the function by which it reports that its action has raised.
+        `perform` receives a callback with which it reports that its action has raised.
         """
         of_effect = approval.digest_of(effect) if self._grants else ""
         by_policy = [*self._by_policy, *([of_effect] if self._grants.approvers(of_effect) else [])]
         if not (by_policy or self._is_guarded):
             return await perform(None)
-        # A further try of the whole call was admitted anew, and so begins a new count for the effects within it.
+        # A retry of the whole call is admitted afresh, so the effects within it start a new count.
         outer = self._tries.repeat if self._tries else ""
         tries = Tries(self._turn, self._sent, f"{key} {outer}", by_policy)
         await tries.read()
@@ -127,7 +128,7 @@ class Review:
         if not tries.repeat or not (acts_once(self._turn, self._terms) or key in self._raised_keys):
             again._recall = (
                 self._recall
-            )  # This attempt was counted already, and the effect has not used that.
+            )  # This attempt is already counted, and the effect has not used that reservation.
             await again._admit(recalls=False)
             again._recall = None
         else:
@@ -141,7 +142,7 @@ class Review:
         return result
 
     async def note_raised(self) -> None:
-        """Record that the call's own action has raised, if a further try would need an approval or count in a sum."""
+        """Record that the call's action raised, if a retry would need a new approval or count in a rule's total."""
         if self._tries is not None and self._is_guarded:
             await self._tries.add()
 
@@ -163,7 +164,7 @@ class Review:
             )
 
     async def _admit_and_count(self) -> None:
-        """A call counts for the sums of rules once nothing else can stop it."""
+        """Admit the call, and only then add it to the totals of rules. Retry if a concurrent call changes those totals."""
         used = self._used
         for _ in range(JUDGEMENTS_MAX):
             self._turn.envelope, self._used, self._refusal = self._sent, [*used], ""
@@ -180,7 +181,7 @@ class Review:
         )
 
     async def _keep_files(self) -> None:
-        """Approvers get files as links, so the broker must have them, and keep them while the call waits."""
+        """Make sure that the broker has the call's files while it waits, since approvers get them as links."""
         work = msgspec.structs.replace(self._turn.envelope, payload=b"")
         for file in self._files():
             with suppress(AIPError):  # The approver is then told that the file is missing.
@@ -191,21 +192,21 @@ class Review:
                     await store.store_file(work, file.name, file.data, False)
 
     def _files(self) -> list[File]:
-        given = codec.decode(self._turn.envelope.payload)
+        payload = codec.decode(self._turn.envelope.payload)
         if self._spec is None:
-            shown, sent = bytes_as_links(given)
+            shown, sent = bytes_as_links(payload)
             linked = links_in(json.dumps(codec.as_json(shown)))[:FILES_MAX]
-            known = {one.sha256: one for one in sent}
-            return [known.get(one.sha256, one) for one in linked]
-        arguments = self._spec.bind(given)
+            by_digest = {file.sha256: file for file in sent}
+            return [by_digest.get(file.sha256, file) for file in linked]
+        arguments = self._spec.bind(payload)
         return files_in([arguments.get(name) for name in self._spec.file_parameters])
 
     async def _admit(self, recalls: bool = True) -> None:
-        """Raise what keeps the call from starting. Without `recalls`, rules use the verdicts that this review has."""
+        """Raise an error if the call may not start. If `recalls` is false, reuse the rule history that was already fetched."""
         turn, function = self._turn, self._function
-        found = [correction for correction in corrections(self._grants) if correction.call == self._call]
-        if found:
-            correction = self._correction = found[-1]
+        matching = [correction for correction in corrections(self._grants) if correction.call == self._call]
+        if matching:
+            correction = self._correction = matching[-1]
             try:
                 self._apply(correction)
                 await self._check(recalls)
@@ -215,7 +216,7 @@ class Review:
             except (InvalidPayload, Refused) as error:
                 turn.envelope, self._refusal, self._used = self._sent, error.message[:400], []
             await self._check(recalls)
-            # Also if nothing demands an approval any more: this person did not want the original call.
+            # Ask again even if no approval is required any more, because this approver rejected the original arguments.
             self._demand(Approval(*correction.approvers, exclude_requester=bool(correction.excluded)))
         else:
             await self._check(recalls)
@@ -225,7 +226,7 @@ class Review:
         return None
 
     def _keep_denials(self) -> None:
-        """A call that a person has denied stays denied, also if its rule no longer asks: on the next day, or after an update."""
+        """Keep a denied call denied, even if its rule no longer requires approval, as on the next day or after an update."""
         for digest, answer in (
             decode_answers(self._sent.answers).items() if approval.has_denied_calls(self._sent) else ()
         ):
@@ -267,13 +268,13 @@ class Review:
         if self._terms.approval is not None:
             self._demand(self._terms.approval)
         for digest, repeat in self._tries.policy_repeats().items() if self._tries else ():
-            # The policy has accepted its earlier approval, so the same persons are asked here.
+            # The policy accepted the earlier approval, so ask the same people again.
             approvers = self._grants.approvers(digest)
             for approver in [name for name in approvers if name.startswith("user:")] or approvers:
                 self._demand(Approval(approver), repeat=repeat)
-        if (last := self._correction) and not self._refusal:  # Its new values may need no approval.
+        if (last := self._correction) and not self._refusal:  # The corrected values may need no approval.
             own = last.mark(last.approvers, last.excluded)
-            self._used = [*(one for one in self._used if one != own), last.digest]
+            self._used = [*(digest for digest in self._used if digest != own), last.digest]
 
     @property
     def _repeat(self) -> str:
@@ -317,7 +318,7 @@ class Review:
             mark, corrected, grown = approval.asked_again(used), [], GROWN
 
     def _covers_total(self, rule: str, *digests: str) -> bool:
-        """Whether the approver has seen the sum that the rule has now."""
+        """Return whether the rule's current total is within the total that the approver saw."""
         if self._recall is not None:
             for now in (total for total in self._recall.totals() if total.rule == rule):
                 if (approved := approved_total(self._grants, digests, now)) is not None:
@@ -327,7 +328,10 @@ class Review:
         return True
 
     def _refuse_changing_values(self) -> None:
-        """An approval holds for exact values, so a call with a default such as `uuid4` would ask again without end."""
+        """Raise `InvalidPayload` for a changing default such as `uuid4`.
+
+        Approvals cover exact values, so none would ever match.
+        """
         envelope = self._turn.envelope
         first, second = (codec.as_json(self._validated(codec.decode(envelope.payload))) for _ in range(2))
         if names := [name for name in first if json.dumps(first[name]) != json.dumps(second[name])]:
@@ -337,12 +341,12 @@ class Review:
             )
 
     def _own_condition(self, needed: Approval, arguments: Any) -> str:
-        """The condition of the capability's own approval, if it holds and the decision on a rule's demand meets it too."""
+        """Return the condition of the capability's own approval, if it holds and has the same approvers as `needed`; else ""."""
         if (own := self._terms.approval) is None or not own.when or own.approvers != needed.approvers:
             return ""
         from ..guard.arguments import plain_values
 
-        with suppress(AIPError):  # It asks then, too.
+        with suppress(AIPError):  # A condition that fails to evaluate requires approval too.
             if (holds := self._turn.cell.services.holds) and not holds(own.when, plain_values(arguments)):
                 return ""
         return own.when
@@ -364,12 +368,12 @@ class Review:
         return approval.call_digest(self._sent)
 
     async def _record(self, outcome: str) -> None:
-        """It is synced before the reply, so work that has ended has its receipt."""
+        """Audit the use of approvals. The entry is on disk before the reply is sent, so finished work always has one."""
         if self._used:
             sent = self._sent
             detail = {"capability": sent.capability, "state": outcome, "run": sent.run, "id": sent.id}
             detail |= {"tenant": sent.tenant} if sent.tenant else {}
-            with suppress(AIPError):  # The call has run, and the note stays queued for the log.
+            with suppress(AIPError):  # The call has run, and the entry stays queued for the log.
                 await self._turn.cell.audit.record(
                     "approval.used", sent.recipient, detail | approval.used(sent.labels, *self._used)
                 )

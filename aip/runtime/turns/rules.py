@@ -1,4 +1,4 @@
-"""Describes the call, the tells and the own effects of a turn to the guard's `Judge`, and records its refusals."""
+"""Passes a turn's call, tells and effects to the guard's `Judge` for rule checks, and audits the refusals."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def under_own_rules(turn: CellTurn) -> Envelope:
-    """The message to an agent of a plan with rules, with their label, however it was addressed. Raises `Denied`."""
+    """Return the turn's message labelled with its plan's rules, however it was addressed. Raises `Denied` if it cannot be."""
     envelope, run = turn.envelope, turn.activation.run
     label = plan_rules(envelope)
     if label and (not run or label.startswith(f"{run} ")):
@@ -34,7 +34,7 @@ def under_own_rules(turn: CellTurn) -> Envelope:
             hint="call it by the name that its service gives it, PLAN.AGENT: see `aip agents list`",
         )
     labels = [label for label in envelope.labels if label[0] != PLAN_RULES]
-    # Without a digest the label names the rules that the run has now. Grants count only as the last label.
+    # A label without a digest means the run's current rules. Insert it before the grants, which must be the last label.
     labels.insert(len(labels) - bool(Grants.of(envelope)), (PLAN_RULES, f"{run} "))
     return msgspec.structs.replace(envelope, labels=tuple(labels))
 
@@ -47,8 +47,8 @@ def judge_call(
     demand: Callable[[Approval, str], None] | None = None,
     recall: Recall | None = None,
 ) -> None:
-    """Raise what refuses the turn's own message."""
-    if turn.labels.get("sender", "").startswith("client/user:webhook=2F"):  # `actors/broker/triggers.py`
+    """Raise an error if a rule refuses the message that this turn handles."""
+    if turn.labels.get("sender", "").startswith("client/user:webhook=2F"):  # See `actors/broker/triggers.py`.
         label_untrusted(turn)
     callee = _callee(turn, spec, terms, function)._replace(demand=demand, recall=recall)
     if _judged(turn, turn.envelope, callee):
@@ -58,7 +58,7 @@ def judge_call(
 async def recall_call(
     turn: CellTurn, spec: Capability | None, terms: Terms, function: Function | None, repeat: str = ""
 ) -> Recall | None:
-    """What the rules on the turn's own message remember; None if they need nothing."""
+    """Fetch the history that stateful rules need for the turn's message. Return None if no such rule applies."""
     if (judge := turn.cell.guard.judge) is None or not judge.remembers(turn.envelope):
         return None
     session = sessions_of(turn.as_call(turn.agent, "")).own[0]
@@ -67,14 +67,14 @@ async def recall_call(
 
 
 def acts_once(turn: CellTurn, terms: Terms) -> bool:
-    """Whether a further attempt at the turn's call continues its reservation, instead of counting again."""
+    """Return whether a retry of the turn's call reuses its reservation in a rule's total, instead of being counted again."""
     return terms.effect or terms.acts_once or (terms.durable and turn.cell.steps is not None)
 
 
 def _callee(turn: CellTurn, spec: Capability | None, terms: Terms, function: Function | None) -> Callee:
     arguments = partial(_arguments, turn.envelope, spec)
     only_admits = bool(function and function.only_admits)
-    # Durable work repeats an admission only if it has not got past it (`repeated_tools.py`).
+    # Durable work repeats an admission only if it never got past it (`repeated_tools.py`).
     is_continued = acts_once(turn, terms) or (only_admits and turn.recording is not None)
     return Callee(
         arguments,
@@ -90,12 +90,12 @@ def _callee(turn: CellTurn, spec: Capability | None, terms: Terms, function: Fun
 
 
 def judge_tell(turn: CellTurn, tell: Envelope) -> None:
-    """Raise what will refuse a tell, as far as its sender can know."""
+    """Raise an error if the sender can already see that a rule will refuse this tell."""
     _judged(turn, tell, Callee(partial(_arguments, tell, None), is_preview=True))
 
 
 def judge_effect(turn: CellTurn, effect: Envelope) -> AIPError | None:
-    """The refusal of an agent's own effect. Its arguments are those of the turn."""
+    """Return a rule's refusal of an effect that the agent performs itself, or None. Rules see the turn's arguments."""
     cause, instance, judge = turn.envelope, turn.activation.instance, turn.cell.guard.judge
     assert judge is not None
     spec, terms = None, PLAIN
@@ -104,7 +104,7 @@ def judge_effect(turn: CellTurn, effect: Envelope) -> AIPError | None:
         terms = instance.terms_of(cause.capability) if spec is None else spec.terms
     is_namesake = effect.capability == cause.capability
     if (is_namesake and terms.effect) or effect.capability in turn.keys.functions:
-        return None  # It was judged as a call.
+        return None  # The effect was already checked as a call.
     arguments = partial(_arguments, cause, spec)
     try:
         if judge.judge(
@@ -127,7 +127,7 @@ def _judged(turn: CellTurn, envelope: Envelope, callee: Callee) -> bool:
 
 
 def label_untrusted(turn: CellTurn) -> None:
-    """Record that the turn reads an outsider's text, where that is tracked."""
+    """Record that the turn has read untrusted text, if its work tracks that."""
     if (judge := turn.cell.guard.judge) is not None and judge.tracks(turn.envelope):
         _label(turn)
 
@@ -139,5 +139,5 @@ def _label(turn: CellTurn) -> None:
 
 
 def _arguments(envelope: Envelope, spec: Capability | None) -> Any:
-    given = codec.decode(envelope.payload)
-    return given if spec is None else spec.with_defaults(given)
+    arguments = codec.decode(envelope.payload)
+    return arguments if spec is None else spec.with_defaults(arguments)

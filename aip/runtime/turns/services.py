@@ -1,6 +1,6 @@
-"""The services of a turn beside messages: credentials, the registry, the run's plan, budgets, the effect gateway.
+"""The platform services that a turn uses besides messaging: credentials, the registry, plans, budgets and the effect gateway.
 
-A cell may lack any of them. Then the error says so.
+A cell may lack any of them. Using a missing service raises an error that names it.
 """
 
 from __future__ import annotations
@@ -26,8 +26,9 @@ if TYPE_CHECKING:
     from ..spending import Charge
 
 _ONE_MESSAGE = {"messages": 1}
-STARTED_CHARS_MAX = 100  # Of the name of work that a chat's turn starts.
-NOTED_MAX = 1_000  # Such names that a cell knows the broker to have, so that a loop of tells asks once.
+STARTED_CHARS_MAX = 100  # The length limit for the name of background work that a chat turn starts.
+# How many reported names a cell caches, so that a loop of tells contacts the broker only once.
+NOTED_MAX = 1_000
 
 
 class TurnServices:
@@ -41,7 +42,7 @@ class TurnServices:
         labels: DataLabels | None,
         holds: Callable[[str, Any], bool] | None = None,
     ) -> None:
-        self.holds = holds  # Evaluates the condition of an approval. Without it each call needs the approval.
+        self.holds = holds  # Evaluates an approval's condition. If None, every call needs the approval.
         self._audit = audit
         self._credentials = credentials
         self._resolver = resolver
@@ -50,7 +51,7 @@ class TurnServices:
         self._effects = effects
         self._labels = labels
         self._noted: dict[tuple[str, str], None] = {}
-        # In a node cell: leaves an agent type to the control node.
+        # Set in a node cell: makes an agent type run on the control node instead.
         self.keep_at_control: Callable[[str], Awaitable[None]] | None = None
 
     @property
@@ -62,7 +63,7 @@ class TurnServices:
         return self._credentials
 
     def person(self, envelope: Envelope) -> str:
-        """The person that a message's credential proves; "" where it has none, or one that does not verify."""
+        """Return the person in a message's credential, or "" if the credential is missing or invalid."""
         if not envelope.credential or self._credentials is None:
             return ""
         try:
@@ -71,20 +72,20 @@ class TurnServices:
             return ""
 
     def acting_for(self, envelope: Envelope) -> str:
-        """The person behind an admitted message, also if it is the platform's owner, who needs no credential."""
+        """Return the person behind an admitted message, including the platform's owner, who needs no credential."""
         return self.claims(envelope).person
 
     def claims(self, envelope: Envelope) -> Claims:
         return Claims("") if self._credentials is None else self._credentials.of(envelope).claims
 
     def check_live(self, act: str) -> None:
-        """Raises in the cell of a rehearsal, for the acts that pass no check of its guard."""
+        """Do nothing. A rehearsal's cell overrides this to refuse actions that its guard does not check."""
 
     def skip_rehearsed(self, agent: str, cause: AIPError) -> None:
-        """In the cell of a rehearsal, leave this agent's turn uncompared, also if its code catches the error."""
+        """In a rehearsal, exclude this agent's turn from the comparison, even if its code catches the error."""
 
     def note_blocked(self, agent: str, attempt: str) -> None:
-        """In the cell of a rehearsal, report that this agent's code has tried to act by itself."""
+        """In a rehearsal, report that this agent's code tried to perform a side effect directly."""
 
     def data_labels(self, envelope: Envelope, more: Sequence[str]) -> Sequence[str]:
         for label in more:
@@ -97,7 +98,7 @@ class TurnServices:
         return self._labels.data_labels(envelope, more)
 
     def seen_labels(self, envelope: Envelope, more: Sequence[str]) -> Sequence[str]:
-        """The same for the record of a step, whose labels were checked before. A cell without a policy knows none."""
+        """Like `data_labels`, for already validated labels such as those of a recorded step. Returns () without a policy."""
         if self._labels is None:
             return ()
         seen = self._labels.data_labels(envelope, ())
@@ -121,7 +122,7 @@ class TurnServices:
         return await self._resolver.resolve(capability, person)
 
     async def named(self, run: str, name: str) -> str:
-        """The address of an agent by its name in the plan of `run`."""
+        """Return the address of the agent that has this name in the plan of `run`."""
         if not run or self._resolver is None:
             raise UsageError(
                 f"{name!r} is not an address, and this turn works for no run whose plan could name it",
@@ -144,7 +145,7 @@ class TurnServices:
         await self._resolver.resource_updated(uri)
 
     async def send(self, message: NewMessage) -> str:
-        """Have the broker accept a message, which costs its sender's account as much as a call does."""
+        """Submit a durable message to the broker. It costs the sender's account as much as a call."""
         if self._resolver is None:
             raise UsageError("this cell has no broker: use ctx.tell")
         if message.budget:
@@ -152,13 +153,16 @@ class TurnServices:
         return await self._resolver.send(message)
 
     async def note_effect(self, work: Envelope, agent: str, key: str, name: str) -> None:
-        """Tell the chat turn behind this work, if any, of an effect that begins; without a name, that it was not done."""
+        """Report a starting effect to the chat turn behind this work, if any. An empty `name` reports it as not performed."""
         if self._resolver is not None and {"conversation", "message"} <= dict(work.labels).keys():
             id = hashlib.sha256(f"{agent} {key}".encode(errors="surrogatepass")).hexdigest()[:16]
             await self._resolver.note_effect(msgspec.structs.replace(work, payload=b""), id, name)
 
     async def note_started(self, work: Envelope, name: str) -> None:
-        """Tell the chat turn behind this work, if any, of work that may outlive it, and so counts as an effect."""
+        """Report background work to the chat turn behind this work, if any.
+
+        It may outlive that turn, so it counts as an effect.
+        """
         labels = dict(work.labels)
         if "conversation" not in labels:
             return
@@ -188,7 +192,7 @@ class TurnServices:
         await self._resolver.add_tasks(run, attempt, tasks)
 
     async def spend(self, envelope: Envelope, amounts: Mapping[str, int]) -> None:
-        if account := envelope.budget:  # Else this work has no budget.
+        if account := envelope.budget:  # Work without an account has no budget.
             await self._budgets_of(account).spend(account, amounts, self._spender(envelope))
         self._count(envelope, amounts, None)
 
@@ -209,27 +213,27 @@ class TurnServices:
 
     def _count(self, envelope: Envelope, spent: Mapping[str, int], of_model: Charge | None) -> None:
         if self.budgets is not None and (of_model or spent.get("usd_micro")):
-            from ..spending import Charge  # A client's cell has no turns.
+            from ..spending import Charge  # Imported lazily: a client's cell runs no turns.
 
             self.budgets.count(
                 envelope.tenant, self._spender(envelope), of_model or Charge.of("", spent), envelope.run
             )
 
     def _spender(self, envelope: Envelope) -> str:
-        """The person whose budget pays. `on_start` has no credential, and counts for the owner of its conversation."""
+        """Return the person whose budget pays. `on_start` has no credential, so it is billed to its conversation's owner."""
         if envelope.credential:
             return (person := self.person(envelope)) and (self.claims(envelope).paid_by or person)
         owners = map(conversation_owner, (*envelope.chain, envelope.sender))
         return next(filter(None, owners), "") or self.acting_for(envelope)
 
     async def know_budget(self, account: str) -> None:
-        """Take a lease of the account, so that this cell knows its rest when a policy decides on an effect."""
+        """Lease from the account, so that this cell knows the remaining budget when a policy decides on an effect."""
         if account and self.budgets is not None:
             try:
-                # As a lease: returned unspent when the turn ends.
+                # This is only a lease, and is returned unspent when the turn ends.
                 await self.budgets.fill(account, _ONE_MESSAGE)
             except (BudgetExceeded, NotFound):
-                return  # The budget is used up, which is known now too; or the run is over and has no ledger any more.
+                return  # Either the budget is known to be exhausted, or the run has ended and has no ledger.
 
     @property
     def effects(self) -> Effects:
@@ -250,7 +254,7 @@ class TurnServices:
         return self.budgets
 
     async def settle_account(self, account: str) -> None:
-        """Report to the account's ledger what was spent. If it cannot be reached, the turn's answer still goes out."""
+        """Report the spending to the account's ledger. A failure is audited, and does not block the turn's answer."""
         if self.budgets is not None:
             try:
                 await self.budgets.close(account)

@@ -1,7 +1,8 @@
-"""Finds out whether a budget is spent, before a request whose cost is unknown (`ungoverned.py`).
+"""Checks whether a budget is exhausted, before a request whose cost is unknown (`ungoverned.py`).
 
-A budget seldom reaches zero: it refuses a model's call as soon as the rest is below that call's reservation. So it counts as
-spent while it has nothing left, and while it lacks the amount for which it has lately ended a turn of the same agent and person.
+A budget seldom reaches zero, because it refuses a model call as soon as the remainder is below that call's reservation. So it
+counts as exhausted if nothing is left, or if it still lacks the amount for which it recently failed a turn of the same agent
+and person.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from ..envelope import Envelope
 from ..guard.credential import person_of
 
 LEAST = {"tokens": 1, "usd_micro": 1}
-REMEMBERED_S = 300.0  # One call that was too large must not stop smaller ones for ever.
+REMEMBERED_S = 300.0  # Refusals expire, so that one oversized call does not block smaller ones for ever.
 REFUSALS_MAX = 10_000
 
 
@@ -30,7 +31,7 @@ class Reservations(Protocol):
 
 
 class SpentBudgets:
-    """The last refusals of budgets in one cell, with their times."""
+    """Caches a cell's recent budget refusals, with their times."""
 
     def __init__(self, services: Reservations) -> None:
         self._services = services
@@ -44,14 +45,14 @@ class SpentBudgets:
                 del self._refusals[next(iter(self._refusals))]
 
     def refusal(self, envelope: Envelope) -> AIPError | None:
-        """The refusal that still holds for this work. Any thread may ask."""
-        known = self._refusals.get(self._key(envelope))
-        return from_record(known[0]) if known and time.monotonic() - known[1] < REMEMBERED_S else None
+        """Return the cached refusal for this work, unless it has expired. This is safe to call from any thread."""
+        cached = self._refusals.get(self._key(envelope))
+        return from_record(cached[0]) if cached and time.monotonic() - cached[1] < REMEMBERED_S else None
 
     async def check(self, envelope: Envelope, timeout_s: float) -> None:
-        """Bring `refusal` up to date, by reserving the amount in question and releasing it."""
-        known = self.refusal(envelope)
-        amounts = LEAST | ({known.details["unit"]: known.details["wanted"]} if known else {})
+        """Refresh the cached refusal by trying to reserve the refused amount, and releasing it again."""
+        refusal = self.refusal(envelope)
+        amounts = LEAST | ({refusal.details["unit"]: refusal.details["wanted"]} if refusal else {})
         try:
             async with asyncio.timeout(timeout_s):
                 await self._services.hold(envelope, amounts)
@@ -68,7 +69,7 @@ class SpentBudgets:
 
 
 def _is_spent(error: AIPError) -> bool:
-    """Whether the amount would not fit even if all reservations were released."""
+    """Return whether the error shows an exhausted budget: the amount would not fit even with all reservations released."""
     details = error.details
     if not isinstance(error, BudgetExceeded) or not details.keys() >= {"unit", "limit", "spent", "wanted"}:
         return False

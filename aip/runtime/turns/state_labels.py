@@ -1,14 +1,14 @@
-"""Labels of the data in the state of an agent that several sessions share (`sessions.py`).
+"""Tracks the data labels of the state of an agent that several sessions share (`sessions.py`).
 
-An agent that keeps something of one session's work may give it to the next. So its state gets the labels of each turn that may
-have changed it, and each turn gets the labels of the state. An agent that keeps nothing passes nothing on.
+An agent that stores data from one session may reveal it to the next. So its state inherits the labels of each turn that may
+have changed it, and each turn inherits the labels of the state. A stateless agent passes no labels on.
 
 A turn may have changed the state if it checkpoints, or if a fingerprint differs from the last one. The fingerprint covers the
 agent's attributes and those of its class, and the containers and texts of its module. It is taken at the agent's first turn, and
 then only while a turn has a label that the state lacks. Files and other processes are not covered.
 
-A change of class or module also labels the run's other agents of that module, except as `untrusted`: one shared list would have
-every conversation ask for approvals.
+A change to class or module data also labels the run's other agents from that module. The label `untrusted` is exempt, since
+otherwise one shared list would make every conversation require approvals.
 """
 
 from __future__ import annotations
@@ -36,30 +36,31 @@ if TYPE_CHECKING:
     from .activation import Labels
     from .turn import CellTurn
 
-OBJECTS_MAX = 20_000  # Of one fingerprint, some milliseconds. A larger state counts as changed.
+# The most objects in a fingerprint, which takes milliseconds. A larger state counts as changed.
+OBJECTS_MAX = 20_000
 
 _ATOMS = (str, bytes, int, float, type(None))
 _MODULE_DATA = (str, bytes, dict, list, set, tuple, deque, type(cache(id)))
-# Through these all of the process can be reached.
+# These types are skipped, because the whole process is reachable through them.
 _NO_DATA = (type, ModuleType, FunctionType, MethodType, BuiltinFunctionType, FrameType)
 _NO_STATE = (*_NO_DATA, logging.Logger, asyncio.AbstractEventLoop)
 
 
 class StateLabels:
-    """The labels of one activation's state."""
+    """Tracks the data labels of one activation's state."""
 
     __slots__ = ("_facts", "_of_class", "_own", "_settled", "_suspects")
 
     def __init__(self, instance: Agent) -> None:
         kind: type = type(instance)
         self._own, self._of_class = fingerprint(_own_data(instance)), _at_first_turn(kind)
-        self._settled: object = None  # Stands for the last turn, if it had no label that the state lacks.
-        self._facts = 0  # Of the node's labels, when all running turns were last looked at.
+        self._settled: object = None  # Identifies the last turn, if it had no label that the state lacks.
+        self._facts = 0  # The value of `label_facts` when all running turns were last checked.
         self._suspects: Sequence[RunningTurn] = ()  # Running turns with labels that the state lacks.
 
     @classmethod
     def of(cls, turn: CellTurn) -> Labels | None:
-        """None where a turn can pass no label on to another session."""
+        """Return the tracker for the agent's state labels, or None if its turns cannot pass labels to another session."""
         activation, envelope = turn.activation, turn.envelope
         kind: type = type(instance := activation.instance)
         if activation.labels is None and instance is not None and _is_watched(kind):
@@ -69,7 +70,7 @@ class StateLabels:
         return activation.labels
 
     def exchange(self, turn: CellTurn, *, begins: bool = False, saves: bool = False) -> None:
-        """Label the state by the turns that may have changed it, and `turn` by the state."""
+        """Add to the state the labels of the turns that may have changed it, and add the state's labels to `turn`."""
         services, activation = turn.cell.services, turn.activation
         if not (facts := services.label_facts()) or (instance := activation.instance) is None:
             return
@@ -80,17 +81,20 @@ class StateLabels:
         state, module = _sessions(turn.agent, type(instance).__module__)
         kept = services.seen_labels(state, ())
         running = activation.turns if facts != self._facts else self._suspects
-        turns = {turn, *(one for one in running if one in activation.turns)}
-        lacking = {one: more for one in turns if (more := {*one.seen_labels(())}.difference(kept))}
+        turns = {turn, *(other for other in running if other in activation.turns)}
+        lacking = {other: more for other in turns if (more := {*other.seen_labels(())}.difference(kept))}
         self._facts, self._suspects = (
             facts,
-            tuple(one for one in lacking if begins or saves or one is not turn),
+            tuple(other for other in lacking if begins or saves or other is not turn),
         )
         self._settled = None if lacking else alike
         if lacking:
-            labels = {label for one in lacking if not (begins and one is turn) for label in lacking[one]}
+            labels = {
+                label for other in lacking if not (begins and other is turn) for label in lacking[other]
+            }
             if not saves and getattr(instance, "_is_sandboxed", False):
-                labels.discard(UNTRUSTED)  # Its memory cannot be seen: a secret counts as kept.
+                # A sandbox's memory cannot be inspected, so assume that it kept secrets.
+                labels.discard(UNTRUSTED)
             else:
                 own, of_class = fingerprint(_own_data(instance)), fingerprint(_class_data(type(instance)))
                 if of_class is None or of_class != self._of_class:
@@ -99,13 +103,13 @@ class StateLabels:
                     labels.clear()
                 self._own, self._of_class = own, of_class
             kept = services.seen_labels(state, sorted(labels))
-        if found := (*kept, *services.seen_labels(module, ())):
-            turn.seen_labels(found)
+        if inherited := (*kept, *services.seen_labels(module, ())):
+            turn.seen_labels(inherited)
 
 
 @lru_cache(AGENTS_MAX)
 def _sessions(agent: str, module: str) -> tuple[Envelope, Envelope]:
-    """Messages of the sessions of an agent's state, and of the data that it shares with others of its run and module."""
+    """Return placeholder messages for two sessions: the agent's state, and the module data that it shares within its run."""
     own = state_session(agent)
     state = Envelope("", Kind.TELL, agent, agent, "", b"", run=f"{own} state")
     return state, state if is_standing(agent) else replace(
@@ -114,28 +118,28 @@ def _sessions(agent: str, module: str) -> tuple[Envelope, Envelope]:
 
 
 def fingerprint(roots: Iterable[object]) -> int | None:
-    """A hash of the data that these objects hold; None for too many."""
-    found, seen, marks = list(roots), set[int](), list[object]()
-    for one in found:
-        kind = type(one)
+    """Return a hash of the data reachable from these objects, or None if there are too many objects."""
+    queue, seen, marks = list(roots), set[int](), list[object]()
+    for value in queue:
+        kind = type(value)
         if kind in _ATOMS:
-            marks.append(one)
-        elif id(one) not in seen and not issubclass(kind, _NO_STATE) and not _is_of_aip(kind):
-            seen.add(id(one))
-            marks.append(id(one))
-            found += _held_by(one)
-            if len(found) > OBJECTS_MAX:
+            marks.append(value)
+        elif id(value) not in seen and not issubclass(kind, _NO_STATE) and not _is_of_aip(kind):
+            seen.add(id(value))
+            marks.append(id(value))
+            queue += _held_by(value)
+            if len(queue) > OBJECTS_MAX:
                 return None
     return hash(tuple(marks))
 
 
-def _held_by(one: Any) -> list[object]:
-    if isinstance(one, bytearray):
-        return [bytes(one)]
+def _held_by(value: Any) -> list[object]:
+    if isinstance(value, bytearray):
+        return [bytes(value)]
     return [
-        *gc.get_referents(one),
-        *(one if type(one) is dict else ()),
-    ]  # The collector skips keys that are texts.
+        *gc.get_referents(value),
+        *(value if type(value) is dict else ()),
+    ]  # `gc.get_referents` omits string keys.
 
 
 def _is_of_aip(kind: type) -> bool:
@@ -143,7 +147,7 @@ def _is_of_aip(kind: type) -> bool:
 
 
 def _is_watched(kind: type) -> bool:
-    """AIP's own agents keep the labels of their data themselves.
+    """Return whether a class's state needs label tracking. AIP's built-in agents track their labels themselves.
 
     The result is not cached: each service has a class of its own, which refers to its run.
     """
@@ -160,9 +164,11 @@ def _own_data(instance: Agent) -> list[object]:
 
 @cache
 def _names_of_aip(kind: type) -> frozenset[str]:
-    """The private attributes that AIP's base classes use."""
-    methods = (one for base in kind.__mro__ if _is_of_aip(base) for one in vars(base).values())
-    names = (name for one in methods if isinstance(one, FunctionType) for name in one.__code__.co_names)
+    """Return the names of the attributes that AIP's base classes use: `config` and their private ones."""
+    methods = (member for base in kind.__mro__ if _is_of_aip(base) for member in vars(base).values())
+    names = (
+        name for method in methods if isinstance(method, FunctionType) for name in method.__code__.co_names
+    )
     return frozenset({"config", *(name for name in names if name.startswith("_"))})
 
 

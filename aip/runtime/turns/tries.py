@@ -1,9 +1,9 @@
 """Counts the tries of an effect that have raised an exception, so that each further try is admitted anew (semantics E10).
 
-An exception does not prove that nothing has happened. A try that raises therefore stays in the sums of rules, and has used its
-approvals. The count is part of the next try's reservation and of the digests of its approvals, so neither is found again.
+An exception does not prove that nothing happened. So a try that raises still counts in the totals of rules, and uses up its
+approvals. The count is part of the next try's reservation key and approval digests, so the old ones no longer match.
 
-The counts are in the agent's ledger of effects, and are kept only for calls that rest on an approval or a sum.
+The counts are stored in the agent's effect ledger, and only for calls that depend on an approval or a rule's total.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ PREFIX = "aip.raised:"
 
 
 class Tries:
-    """The raised tries of one action within one call.
+    """Counts how often one action within one call has raised an exception.
 
     An approval that the policy demands covers all equal calls of its work, whatever their idempotency keys are. So its tries
     are counted apart, under its digest.
@@ -43,11 +43,11 @@ class Tries:
 
     @property
     def repeat(self) -> str:
-        """The name of the next try within its call, or "" for the first."""
+        """An identifier for the next try within its call, or "" for the first try."""
         return self._name(self._key)
 
     def policy_repeats(self) -> dict[str, str]:
-        """The name of the next try, by the digest of each approval of the policy that a raised try has used."""
+        """Return the next try's identifier for each policy approval that a failed try has used up, keyed by its digest."""
         return {digest: self._name(key) for digest, key in self._policy_keys.items() if self._counts[key]}
 
     def _name(self, key: str) -> str:
@@ -64,7 +64,7 @@ class Tries:
 
 
 async def count(turn: CellTurn, key: str, at_least: int) -> int:
-    """Raise a number in the agent's ledger of effects to `at_least`, and return it. With 0 this only reads it."""
+    """Increase a counter in the agent's effect ledger to `at_least`, and return it. Pass 0 to only read it."""
     try:
         return await turn.cell.checkpoints.count_tries(turn.agent, turn.activation.incarnation, key, at_least)
     except Fenced as error:

@@ -1,8 +1,8 @@
-"""The state of one turn, in which one agent handles one message, and the envelopes that follow from it.
+"""The state of a turn, in which one agent handles one message, and the construction of the messages that it sends.
 
-A turn ends in exactly one outcome for its caller. It may be stopped from outside: its caller has left, its deadline has passed,
-or a kill order covers it. Then `stopped` holds the error that says so, and the agent sees an ordinary `CancelledError` at its
-next await and may clean up.
+A turn ends in exactly one outcome for its caller. It may be stopped from outside, because its caller cancelled, its deadline
+passed, or a kill order covers it. `stopped` then holds the error, and the agent gets an ordinary `CancelledError` at its next
+await, so that it can clean up.
 """
 
 from __future__ import annotations
@@ -62,31 +62,34 @@ if TYPE_CHECKING:
     from ..transcripts.transcript import Steps
     from .services import TurnServices
 
-CURRENT: ContextVar[CellTurn | None] = ContextVar("aip_turn", default=None)  # Whose log lines these are.
+# The running turn, to which logs are attributed.
+CURRENT: ContextVar[CellTurn | None] = ContextVar("aip_turn", default=None)
 TURNS.append(CURRENT)
 
-DIVERGED = "aip.diverged"  # The label of a call that is not on record, while a recorded act is missing (W2).
+# The label of an unrecorded call that is made while a recorded action has not been replayed (W2).
+DIVERGED = "aip.diverged"
 _NONE: frozenset[str] = frozenset()
 
-NoteRaised = Callable[[], Awaitable[None]]  # Records that an effect has raised, and may have acted.
+# A callback that records that an effect raised, and may have acted.
+NoteRaised = Callable[[], Awaitable[None]]
 
 
 class Fallback(Protocol):
-    """The rest of a call that has failed. It raises the error if no other agent stands in."""
+    """Retries a failed call on fallback agents. It re-raises the error if no fallback applies."""
 
     async def call(self, error: AIPError) -> Any: ...
     def stream(self, error: AIPError) -> AsyncGenerator[Any, None]: ...
 
 
 class Extension(Protocol):
-    """The part of a cell that knows some capabilities by name. `aip/models/routing/model_calls.py` has that for models."""
+    """A plug-in that gives some capabilities special handling in a cell, as `aip/models/routing/model_calls.py` does."""
 
     def fallback(self, turn: CellTurn, failed: Envelope, timeout_s: float | None) -> Fallback | None: ...
     def references(self, envelope: Envelope) -> References | None: ...
 
 
 class EffectReview(Protocol):
-    """The review of a call as the effects within that call use it (`review.py`)."""
+    """The part of a call's `Review` (`review.py`) that the effects within that call use."""
 
     async def run_effect(
         self, effect: Envelope, key: str, perform: Callable[[NoteRaised | None], Awaitable[Any]]
@@ -95,7 +98,7 @@ class EffectReview(Protocol):
 
 
 class CellPort(Protocol):
-    """A cell as its turns and its host use it (`hosting/cell.py`)."""
+    """The interface of a cell (`hosting/cell.py`) that its turns and its host use."""
 
     name: str
     clock: Clock
@@ -133,7 +136,7 @@ class CellPort(Protocol):
 
 
 class CellTurn:
-    """A turn in a cell."""
+    """The state of one agent's handling of one message in a cell."""
 
     __slots__ = (
         "_keys",
@@ -166,20 +169,20 @@ class CellTurn:
         self.started = self.waited_until = cell.clock()
         self.stopped: AIPError | None = None
         self.begun = False
-        self.runs_unrecorded = False  # Code has begun that is not durable.
+        self.runs_unrecorded = False  # Whether non-durable capability code has started.
         self.task: asyncio.Task[Any] | None = None
         self.credited = 0
         self.wake: asyncio.Event | None = None
-        self.parts: dict[str, None] = {}  # Accounts that were split off the turn's own.
-        self.questions: dict[str, Question] | None = None  # That it has asked its caller, by their ids.
+        self.parts: dict[str, None] = {}  # The budget accounts that `ctx.split` created in this turn.
+        self.questions: dict[str, Question] | None = None  # The questions asked of the caller, by id.
         self._keys: TurnKeys | None = None
-        self._ungoverned: frozenset[str] = _NONE  # As far as it is reported.
-        self.recorder: Recorder | Player | None = None  # Of a durable capability, while it runs.
-        self.review: EffectReview | None = None  # It is set while a call runs that was reviewed.
+        self._ungoverned: frozenset[str] = _NONE  # The ungoverned requests that are already reported.
+        self.recorder: Recorder | Player | None = None  # Set while a durable capability runs.
+        self.review: EffectReview | None = None  # Set while a reviewed call runs.
 
     @property
     def context(self) -> Context:
-        """The turn as its agent sees it."""
+        """The `Context` through which the agent uses this turn."""
         return self.cell.context_of(self)
 
     @property
@@ -190,7 +193,7 @@ class CellTurn:
 
     @property
     def is_explicit(self) -> bool:
-        """Whether this turn has the rules of `aip/v2`: by its records, else by its class, else by its plan."""
+        """Whether this turn follows the rules of `aip/v2`. Its records decide first, then its agent's class, then its plan."""
         if self._keys is not None:
             return self._keys.is_explicit
         stated = getattr(self.activation.instance, STATED_VERSION, "")
@@ -248,11 +251,11 @@ class CellTurn:
 
     @property
     def recording(self) -> Recorder | Player | None:
-        """The recorder of this turn, or of the one that it is a part of."""
+        """The recorder of this turn, or of the enclosing turn."""
         return self.recorder
 
     def note_ungoverned(self, what: str, why: str) -> None:
-        """Report a request past the guard (`ungoverned.py`), from any thread."""
+        """Report a request that bypasses the guard (`ungoverned.py`). This is safe to call from any thread."""
         from ..durable.recorder import Recorder
         from ..transcripts.transcript import REHEARSAL, Ungoverned
         from . import ungoverned
@@ -277,7 +280,8 @@ class CellTurn:
         }
         self.cell.audit.note(ungoverned.REFUSED if is_refused else ungoverned.PASSED, self.agent, detail)
         if isinstance(recorder, Recorder):
-            with contextlib.suppress(AIPError):  # The attempt has ended, or its next step meets this error.
+            # Either the attempt has ended, or its next step gets the same error.
+            with contextlib.suppress(AIPError):
                 recorder.note_ungoverned(Ungoverned(self.cell.clock(), what, why, is_refused))
         elif is_rehearsal:
             self.cell.services.skip_rehearsed(self.agent, ungoverned.refusal(what, why, is_rehearsal))
@@ -289,12 +293,12 @@ class CellTurn:
         """End this turn from outside with `error` as its outcome."""
         if self.stopped is None:
             self.stopped = error
-            # A turn that has not begun ends when it begins. One that stops itself (it was fenced) raises its error next.
+            # Cancel only a started turn, and not from its own task. The others raise `stopped` themselves.
             if self.begun and self.task is not None and self.task is not asyncio.current_task():
                 self.task.cancel()
 
     def error_for(self, raised: BaseException, *, is_unrecorded: bool = False) -> AIPError:
-        """The error for its caller. That of an outage says whether a retry starts the author's code anew (`probe.py`)."""
+        """Convert an exception to the error for the caller. For an outage, mark whether a retry reruns user code (`probe.py`)."""
         if self.stopped is not None:
             return self.stopped
         error = agent_error(raised, self.activation.kind.code_root)
@@ -318,9 +322,9 @@ class CellTurn:
             raise self.stopped
 
     async def uncancel(self) -> None:
-        """Leave no cancellation of this turn's task behind: the task serves many turns (D1).
+        """Clear any pending cancellation of this turn's task, because the same task runs later turns (D1).
 
-        In Python 3.11 and 3.12 a `TaskGroup` whose task failed leaves one, too.
+        In Python 3.11 and 3.12, a `TaskGroup` with a failed task also leaves a pending cancellation.
         """
         task = self.task
         if task is None or not task.cancelling() or self.cell.tasks.ended:
@@ -328,7 +332,7 @@ class CellTurn:
         while task.uncancel() > 0:
             continue
         with contextlib.suppress(asyncio.CancelledError):
-            # One that is still to be delivered comes now, not in the middle of later work.
+            # Absorb an undelivered cancellation here, so that it does not hit later work.
             await asyncio.sleep(0)
 
     def has_rules(self) -> bool:
@@ -340,7 +344,7 @@ class CellTurn:
             await judge.load(self.envelope)
 
     def alone(self) -> AbstractAsyncContextManager[object]:
-        """Wait until no other effect capability of the agent runs. The mailbox has seen to that for a message."""
+        """Return a lock that excludes the agent's other effect capabilities. For a message, the mailbox already does that."""
         return contextlib.nullcontext()
 
     @property
@@ -349,13 +353,13 @@ class CellTurn:
         return self.envelope.capability == "aip.lifecycle"
 
     def objection_to(self, capability: str, terms: Terms, arguments: Mapping[str, Any]) -> str:
-        """Why a guarded capability must not run in place with these arguments, or "". Any thread may ask."""
+        """Return why a guarded capability must not run as a plain method call, or "" if it may. Safe from any thread."""
         if terms.approval is None and not self.has_rules():
             return ""
         ask = functools.partial(self._objection_to, capability, terms, arguments)
         if self.task is None or asyncio._get_running_loop() is (loop := self.task.get_loop()):
             return ask()
-        answer: Future[str] = Future()  # The policy's engine belongs to the thread of the loop.
+        answer: Future[str] = Future()  # The policy engine must run on the loop's thread.
 
         def ask_on_loop() -> None:
             try:
@@ -386,17 +390,17 @@ class CellTurn:
         return ""
 
     def in_thread(self, action: Callable[[], Any]) -> Awaitable[Any]:
-        """Run blocking code of the agent."""
+        """Run the agent's blocking code in a thread."""
         return self.cell.threads.run(CURRENT.get(), action, self._check_in_thread)
 
     def _check_in_thread(self) -> None:
-        """There may have been a wait for the thread: an order or an end that came meanwhile still comes in time (K1)."""
+        """Raise if the turn was stopped, or a kill order arrived, while it waited for a thread (K1)."""
         refusal = self.stopped or self.cell.guard.fence.peek(self.envelope, self.cell.clock())
         if refusal is not None:
             raise refusal
 
     def reply(self, answer: Any) -> bytes:
-        """The payload of the reply. The reader of a stream gets the answer as its only part."""
+        """Encode the answer as the reply's payload. For a stream, send the answer as its only part."""
         if self._keys is not None and self._keys.refusal is not None:
             raise self._keys.refusal
         data = codec.encode(answer, self.cell.limits)
@@ -406,7 +410,7 @@ class CellTurn:
         return codec.encode(1)
 
     def credit(self, number: int) -> None:
-        """The reader has taken the parts up to `number`."""
+        """Let the stream continue, since its reader has consumed the parts up to `number`."""
         self.credited = max(self.credited, number)
         if self.wake is not None:
             self.wake.set()
@@ -415,7 +419,7 @@ class CellTurn:
         return self.cell.extension.fallback(self, failed, timeout_s) if self.cell.extension else None
 
     def check_orders(self, target: str, capability: str) -> None:
-        """Raise what has stopped this turn, or the kill order that would refuse this message."""
+        """Raise if this turn has been stopped, or if a kill order forbids this call."""
         self._check(capability or "step")
         if target and (
             refusal := self.cell.guard.fence.enters(self.as_call(target, capability), self.cell.clock())
@@ -433,14 +437,14 @@ class CellTurn:
         return self.envelope.for_model
 
     def session(self) -> str:
-        """The session of this work, for messages that do not carry its chain of callers; "" where their run names it."""
+        """Return this work's session, for messages that carry no caller chain. It is "" if the run identifies the session."""
         cause = self.envelope
         if cause.conversation or self.run:
             return cause.conversation
         return agent_session(cause.chain[0] if cause.chain else self.agent)
 
     def readers(self) -> tuple[Envelope, ...]:
-        """Messages whose senders read this turn's data: its caller, and the agent itself where that begins a session."""
+        """Return messages whose senders see this turn's data: the caller, and the agent itself if it starts a session."""
         cause = self.envelope
         if cause.run or cause.chain or is_well_known(self.agent):
             return (cause,)
@@ -450,7 +454,10 @@ class CellTurn:
         return self.cell.services.seen_labels(self.as_call(self.agent, ""), more)
 
     async def ask_caller(self, asked: Question, before: int | None = None) -> Any:
-        """Durable work counts the equal questions `before` this one by itself, and gathers those that wait."""
+        """Return the caller's answer to a question, or raise `InputNeeded`.
+
+        Durable work passes `before`, its own count of earlier identical questions, and collects the unanswered ones itself.
+        """
         self.check_running()
         cause = self.envelope
         if self.reported.kind == Kind.TELL:
@@ -463,17 +470,19 @@ class CellTurn:
         if before is None:
             questions = self.questions = self.questions or {}
             question.check_count(self.agent, len(questions))
-            before = sum(msgspec.structs.replace(one, id="") == asked for one in questions.values())
+            before = sum(msgspec.structs.replace(earlier, id="") == asked for earlier in questions.values())
         own_id = question.question_id(asked, before, self.agent, cause)
         questions[own_id] = msgspec.structs.replace(asked, id=own_id)
-        given = question.decode_answers(cause.answers)
+        answers = question.decode_answers(cause.answers)
         for key in (own_id, asked.name):
-            if key in given:
-                if given[key] is None:
+            if key in answers:
+                if answers[key] is None:
                     raise InputDeclined(f"{self.agent} asked and got no answer: {asked.text or asked.kind}")
-                return given[key]
-        await asyncio.sleep(0)  # Questions that are asked at the same time reach the caller together.
-        missing = {key: one for key, one in questions.items() if key not in given and one.name not in given}
+                return answers[key]
+        await asyncio.sleep(0)  # Yield, so that concurrent questions reach the caller together.
+        missing = {
+            key: other for key, other in questions.items() if key not in answers and other.name not in answers
+        }
         raise question.input_needed(missing, self.agent)
 
     def of_own_code(self, kind: str) -> str:
@@ -481,7 +490,7 @@ class CellTurn:
         return f"{kind}{at}{digest}"
 
     def with_digest(self, target: str) -> str:
-        """Add the digest that an agent leaves out of the address of another one of its own code."""
+        """Complete an address that omits the code digest, as an agent may do for agents of the same code."""
         if "@" in target or self.cell.locator.locate(target) is not None:
             return target
         kind, _, key = target.partition("/")
@@ -492,7 +501,7 @@ class CellTurn:
         return sibling
 
     def check_may_act(self, name: str, key: str) -> None:
-        """Raise `StepsDiverged` if the call of this turn may only read: it is not on record, or equals an earlier one."""
+        """Raise `StepsDiverged` if this call must not have effects, because it is unrecorded or duplicates an earlier call."""
         from ..transcripts.transcript import AGAIN, StepsDiverged
 
         if parted := self.labels.get(DIVERGED):
@@ -509,7 +518,7 @@ class CellTurn:
         return target if is_placed(target) else await self._find(target, capability)
 
     async def _find(self, target: str | None, capability: str) -> str:
-        """The address of an agent with the capability, or of one by its name in the plan or by its type without a digest."""
+        """Resolve a target to a full address: by capability, by its name in the plan, or by a type without a digest."""
         self._check(capability)
         if target is None:
             return await self.cell.services.resolve(capability, person_of(self.envelope.credential))
@@ -521,15 +530,15 @@ class CellTurn:
         return address
 
     def _workspace_key(self) -> str:
-        """The key of the agent that has the workspace of this conversation, or else of this one piece of work."""
+        """Return the key of the workspace agent for this conversation or, without one, for this piece of work."""
         cause, person = self.reported, self.cell.services.acting_for(self.reported)
         key = next(filter(None, map(conversation_of, (cause.conversation, *cause.chain, self.agent))), "")
         if not key:
-            # As for the id of durable work: a plan may give one idempotency key to all items of a task.
+            # Include the item, because a plan may give all items of a task the same idempotency key.
             item = self.labels.get("attempt", "").rpartition(".")[0]
             work = self.run, item, name_in_plan(self.agent), cause.idempotency_key or cause.id
             key = conversation_key(person, "\0".join(work) + hashlib.sha256(cause.payload).hexdigest())
-        # A name with many dots leaves no room for itself. The broker still gives each person their own files.
+        # If the key would be too long, use only its hash. The broker still keeps each person's files apart.
         is_short = len(f"{self.run}.{WORKSPACE}:{key}") + 2 * key.count(".") <= 128
         return served_key(self.run, WORKSPACE, key if is_short else key[-HASH_CHARS:])
 
@@ -564,7 +573,7 @@ class CellTurn:
                 deadline = min(deadline, cause.deadline)
                 deadline_max = min(deadline_max, max(cause.deadline_max, cause.deadline))
         of_model = self._keys.model_calls.get(key) if self._keys is not None else None
-        # By position: twenty names would cost as much as all the rest of this function.
+        # Positional arguments: twenty keywords would double the cost of this function.
         return Envelope(
             cell.new_id(),
             kind,
@@ -594,7 +603,7 @@ class CellTurn:
 
 
 class PartTurn(CellTurn):
-    """The same turn, paying from a part of its account or limited to some capabilities."""
+    """A view of a turn that pays from a part of its budget, or may call only some capabilities."""
 
     __slots__ = ("whole",)
 
@@ -630,7 +639,7 @@ class PartTurn(CellTurn):
         super().check_running()
         if self.envelope.deadline != (
             deadline := self.whole.envelope.deadline
-        ):  # It has waited for a vendor.
+        ):  # A wait for a vendor has extended the deadline.
             self.envelope = msgspec.structs.replace(self.envelope, deadline=deadline)
 
     def remaining_s(self) -> float:
@@ -638,7 +647,7 @@ class PartTurn(CellTurn):
 
 
 def note_refusal(audit: Audit, envelope: Envelope, refusal: AIPError) -> None:
-    """Record that a message was refused where its receiver lives."""
+    """Write an audit entry for a message that was refused in its receiver's cell."""
     detail = {
         "sender": envelope.sender,
         "capability": envelope.capability,
@@ -652,7 +661,7 @@ def note_refusal(audit: Audit, envelope: Envelope, refusal: AIPError) -> None:
 
 
 def person_detail(envelope: Envelope) -> dict[str, str]:
-    """The person behind a message that the guard has admitted, as a detail of an audit entry."""
+    """Return the `person` field of an audit entry for an admitted message, or {} if it has no credential."""
     person = person_of(envelope.credential)
     return {"person": person} if person else {}
 

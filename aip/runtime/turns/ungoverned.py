@@ -1,12 +1,12 @@
-"""Requests that an agent's code makes past the guard, such as to a vendor's model that no model of the plan serves.
+"""Reports or refuses requests by agent code that bypass the guard, such as to a vendor's model that the plan does not serve.
 
     in                                  the request     transcript   audit log
     a plan without `ungoverned`         goes out        has it       `ungoverned.passed`
     a plan with `ungoverned: refuse`    is refused      has it       `ungoverned.refused`
     a rehearsal                         is refused; the report has the turn as skipped, with the cause
 
-A turn reports each `what` once. The report is no step: a replay ignores it, and the request does not wait for it to be on disk.
-The setting belongs to the agent's pool, so it holds whoever has sent the message, and in `on_start` too.
+A turn reports each `what` once. The report is not a step: a replay ignores it, and the request does not wait for it to be on
+disk. The setting belongs to the agent's pool, so it applies whoever sent the message, and in `on_start` too.
 
 The hooks of `aip.adapters` report a model or a tool by its name, and `backstop.py` reports any other request by its address.
 An allowed request is not charged, but it is refused under a kill order and once the budget is spent.
@@ -22,25 +22,23 @@ from typing import Any, NoReturn
 from ...errors import AIPError, Denied, Killed
 from ..agent_error import mark_stopped_request, sendable
 
-PASSED, REFUSED = "ungoverned.passed", "ungoverned.refused"  # Kinds in the audit log.
-REPORTS_MAX = 32  # Of one turn, whose code may make up a name for each request.
+PASSED, REFUSED = "ungoverned.passed", "ungoverned.refused"  # The kinds of the audit entries.
+REPORTS_MAX = 32  # The most reports per turn, since code could invent a new name for each request.
 TEXT_CHARS_MAX = 200
-BUDGET_CHECK_S = (
-    2.0  # A check that takes longer waits for the reservations of others, so the budget is not spent.
-)
-REQUEST = "a request to "  # The reports of the backstop begin so.
+BUDGET_CHECK_S = 2.0  # A slower check is waiting for other reservations, so the budget is not exhausted.
+REQUEST = "a request to "  # The prefix of reports from `backstop.py`.
 UNSERVED = "no model of the plan serves it"
 BLOCKS = "it is called synchronously on the event loop"
 
 
 class UngovernedRefused(Denied):
-    """The agent's code was about to make a request past the guard, and its plan has `ungoverned: refuse`."""
+    """The agent's code tried to make a request that bypasses the guard, and its plan has `ungoverned: refuse`."""
 
     code = "refused.ungoverned"
 
 
 def cure(what: str, why: str) -> str:
-    """The change that brings a request under the guard."""
+    """Return a hint on how to route an ungoverned request through the guard."""
     if why == UNSERVED:
         return f"add `serves: [{what.removeprefix('model ')}]` to a model of the plan"
     if what.startswith(REQUEST):
@@ -73,14 +71,14 @@ def is_refusing(turn: Any) -> bool:
 
 
 def report(turn: Any, what: str, why: str, *, is_in_client: bool = False) -> None:
-    """Note that `what`, such as `model gpt-4o`, is about to pass the guard, and raise if it must not.
+    """Report that `what`, such as `model gpt-4o`, is about to bypass the guard, and raise if that is not allowed.
 
-    Any thread may call this, and it does not block. A refusal ends the framework's run, as a spent budget does.
-    `is_in_client` says that an HTTP client calls, whose SDK may wrap the error.
+    Any thread may call this, and it does not block. A refusal ends the framework's run, as an exhausted budget does.
+    `is_in_client` means that the caller is an HTTP client, whose SDK may wrap the error.
     """
     what, why = (sendable(text)[:TEXT_CHARS_MAX] for text in (what, why))
     if (cell := getattr(turn, "cell", None)) is not None:  # A sandbox has no cell, and no network.
-        # A thread outlives a kill order, and inside an application nothing ends it.
+        # Check kill orders here: a thread survives them, and an embedding application is never terminated.
         stopped = cell.guard.fence.peek(turn.envelope, cell.clock()) or turn.stopped
         if isinstance(stopped, Killed):
             _stop(turn, stopped, is_in_client)
@@ -97,7 +95,7 @@ async def check_budget(turn: Any) -> None:
 
 
 def check_budget_blocking(turn: Any) -> None:
-    """Do the same for synchronous code. On the turn's own loop it cannot wait, and goes by the previous check."""
+    """The synchronous form of `check_budget`. On the turn's own loop it cannot wait, so it uses the previous result."""
     if (checking := _start_budget_check(turn)) is not None:
         if asyncio._get_running_loop() is not turn.keys.task.get_loop():
             concurrent.futures.wait([checking], BUDGET_CHECK_S)
@@ -112,7 +110,7 @@ def _start_budget_check(turn: Any) -> concurrent.futures.Future[None] | None:
     if (adapter is not None and adapter.has_own_model) or not task.get_loop().is_running():
         return None
     checking = turn.cell.services.spent_budgets.check(turn.envelope, BUDGET_CHECK_S)
-    # The check is no task of the turn, since those are ordered for a replay.
+    # Use an empty context so that the check is not one of the turn's tasks, which are ordered for replay.
     return contextvars.Context().run(asyncio.run_coroutine_threadsafe, checking, task.get_loop())
 
 

@@ -1,11 +1,11 @@
-"""Decides whether a request or a connection goes to a vendor of models. It does so in each of these cases:
+"""Decides whether a request or connection goes to a model vendor. It counts as such in each of these cases:
 
     its host is a vendor's                                  https://api.groq.com
     its address lies under a vendor's variable              GROQ_BASE_URL, GROQ_API_BASE
     its `User-Agent` names a vendor's SDK                   Groq/Python, AsyncGroq/Python, groq-python/1.0
     it posts to a route that only models have               /chat/completions
 
-The last two find an address that the code has given to its client. A new vendor needs only its line in `HOSTS`.
+The last two detect a custom address that the code gave to its client. To add a vendor, add a line to `HOSTS`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import re
 from typing import NamedTuple
 from urllib.parse import SplitResult, urlsplit
 
-# Each vendor has the hosts of its APIs for models. Its website and its other services are not listed.
+# The hosts of each vendor's model APIs. Its website and other services are not listed.
 HOSTS = {
     "ai21": "api.ai21.com",
     "anthropic": "api.anthropic.com",
@@ -69,7 +69,7 @@ Headers = tuple[tuple[str, str], ...]  # The names are in lower case.
 
 
 class Destination(NamedTuple):
-    """The target of a request. A bare connection has no `path`, and a look-up of a name may have no `port`."""
+    """The target of a request. A bare connection has no `path`, and a DNS lookup may have no `port`."""
 
     host: str
     port: int | None
@@ -84,7 +84,7 @@ class Destination(NamedTuple):
 
 
 def why_vendor(destination: Destination) -> str:
-    """The reason for which `destination` counts as a vendor's, or "" for the application's other traffic."""
+    """Return why `destination` counts as a model vendor, or "" for the application's other traffic."""
     hosts, sdks = _patterns()
     if vendor := hosts.match(_host(destination.host)):
         return f"that host belongs to {vendor.lastgroup}"
