@@ -3,20 +3,21 @@
     POST /a2a/greeter                                     JSON-RPC
     /a2a/greeter/message:send, …/tasks/ID, …              HTTP+JSON
     /a2a/greeter/.well-known/agent-card.json              the agent card; without a key for public types
-    /.well-known/agent-card.json                          that of the first public type
+    /.well-known/agent-card.json                          the card of the first public type
 
-A slash at the end changes nothing. `aip.protocols.a2a` has the protocol. This module connects it to HTTP, by the SDK's
-dispatchers, and to the messages of the caller.
+A trailing slash is ignored. `aip.protocols.a2a` implements the protocol. This module connects it to HTTP, through the SDK's
+dispatchers, and to the caller's messages.
 
-**Cards** have the URL of gateway.yaml, else the address that the request was sent to. The platform signs a card only for an
-address that is its own, because a request could name any other.
+**Cards** contain the URL from gateway.yaml, or else the address that the request was sent to. The platform signs a card only
+for its own address, because a request can name any host.
 
-**Versions.** A request that names no version is of 0.3 (A2A 1.0, 3.6.2). Clients of 1.0 often read the card without naming one,
-so a type's card then has the members of both versions, and two signatures: of all that is sent, and of the members of 1.0. The
-card at the host's root has those of 0.3 only on request: the protocol's test kit reads it with a schema that allows no others.
+**Versions.** A request without a version means 0.3 (A2A 1.0, 3.6.2). Clients of 1.0 often fetch the card without a version, so
+a type's card then has the fields of both versions, and two signatures: one over the full card and one over the 1.0 fields. The
+card at the host's root has the 0.3 fields only on request, because the schema of the protocol's test kit allows no extra
+fields.
 
-**Types of content.** Answers of HTTP+JSON are `application/a2a+json` for clients that send or accept it. Others, such as those of
-A2A 1.0.0, get `application/json`.
+**Content types.** HTTP+JSON responses are `application/a2a+json` for clients that send or accept that type. Other clients, such
+as those of A2A 1.0.0, get `application/json`.
 """
 
 from __future__ import annotations
@@ -62,8 +63,8 @@ if TYPE_CHECKING:
 
     from .service import Service
 
-CARDS_PER_S = 5.0  # Of one address. A card is some kilobytes, and clients may keep it.
-CARD_S = 60  # How long a client may keep a card: after an upgrade it can be outdated so long.
+CARDS_PER_S = 5.0  # The rate limit per client address. A card is a few kilobytes, and clients may cache it.
+CARD_S = 60  # How long a client may cache a card. After an upgrade, the card can be stale for this long.
 A2A_JSON, JSON = "application/a2a+json", "application/json"
 VERSION_HEADER = "A2A-Version"
 ERRORS_MODULE = "aip.protocols.a2a.errors"
@@ -75,7 +76,7 @@ Endpoint = Callable[[Request], Awaitable[Response]]
 
 
 class CallersTasks(CallersMessages):
-    """The messages of a caller to the agents of one type."""
+    """A caller's messages to the agents of one type, which A2A presents as tasks."""
 
     def __init__(self, service: Service, caller: Caller, kind: str, place: Place) -> None:
         super().__init__(service, caller, only_own=True)
@@ -83,23 +84,23 @@ class CallersTasks(CallersMessages):
         self._place = place
 
     async def _type(self) -> TypeRecord:
-        """Raises `NotFound`."""
+        """Return the record of the agent type. Raises `NotFound`."""
         return (await self._service.offered(self._caller, self._kind))[self._kind]
 
     async def send(
         self, message: Mapping[str, Any], capability: str, *, wait: bool, webhook: WebhookView | None = None
     ) -> MessageView:
         agent = conversation_key(self._caller.person, message["conversation"])
-        # Without a key: a client's repetition is another message.
+        # There is no idempotency key, so a client's retry counts as a new message.
         return await self.exchange(
             Draft(f"{(await self._type()).name}/{agent}", message, capability), wait, webhook
         )
 
     async def show(self, id: str) -> MessageView:
-        found = await super().show(id)
-        if base_type(found["recipient"]) != base_type((await self._type()).name):
+        view = await super().show(id)
+        if base_type(view["recipient"]) != base_type((await self._type()).name):
             raise NotFound(f"there is no task {id[:80]!r} of {self._kind}")
-        return found
+        return view
 
     async def sent(
         self,
@@ -115,9 +116,9 @@ class CallersTasks(CallersMessages):
         )
 
     async def card(self) -> Json:
-        """The card with the capabilities that the caller's key allows."""
-        found = await self._type()
-        return await card_of(self._service, self._kind, found, self._place, self._caller)
+        """Return the agent card, with only the capabilities that the caller's key allows."""
+        record = await self._type()
+        return await card_of(self._service, self._kind, record, self._place, self._caller)
 
 
 # Cards -------------------------------------------------------------------------------------------------------------------
@@ -125,18 +126,18 @@ class CallersTasks(CallersMessages):
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where a client reaches the gateway. `is_known`: whether that is surely this gateway."""
+    """The URL at which a client reaches the gateway. `is_known` is true if the URL certainly belongs to this gateway."""
 
     url: str
     is_known: bool
 
 
 def place_of(request: Request, url: str) -> Place:
-    """`url`: that of gateway.yaml, which counts if there is one."""
+    """Return the gateway's URL for this request. The `url` from gateway.yaml takes precedence if it is set."""
     if url:
         return Place(url, True)
-    own = request.scope.get("server") or ("",)
-    return Place(str(request.base_url).rstrip("/"), request.url.hostname in (*OWN_NAMES, own[0]))
+    server = request.scope.get("server") or ("",)
+    return Place(str(request.base_url).rstrip("/"), request.url.hostname in (*OWN_NAMES, server[0]))
 
 
 async def card_of(
@@ -153,12 +154,12 @@ async def card_of(
     version = found.name.rpartition("@")[2].rpartition(".")[2]
     card = agent_card(name, manifest, place.url, version=version)
     sent, readings = (card_for_both(card), [card]) if spoken == LEGACY else (card, [])
-    # In a thread: nodes may hold the key.
+    # Sign in a thread, because the key may be held by other nodes.
     return await asyncio.to_thread(sign_card, sent, service.issuer.key, *readings) if place.is_known else sent
 
 
 def card_response(request: Request, card: Mapping[str, Any], deployed_at: float) -> Response:
-    """A card with its tag, or 304 for a client that has it."""
+    """Return the card with its ETag, or 304 if the client has this version cached."""
     body = msgspec.json.encode(card)
     tag = f'"{hashlib.sha256(body).hexdigest()}"'
     headers = {
@@ -176,10 +177,10 @@ def card_response(request: Request, card: Mapping[str, Any], deployed_at: float)
 
 
 class ErrorResponse(Response):
-    """An error that A2A has no name for, in the form of the binding that the request's path belongs to.
+    """A response for an error that A2A does not define, in the format of the request's binding (JSON-RPC or HTTP+JSON).
 
-    The status is that of the same error in `/v1`. Only JSON-RPC answers a request that it has read, which has an `id`, with 200:
-    clients would not read the error otherwise.
+    The status is the same as in `/v1`, except that a parsed JSON-RPC request with an `id` gets 200. With any other status,
+    clients would not read the error.
     """
 
     def __init__(self, error: BaseException, id: str | int | None = None) -> None:
@@ -189,29 +190,30 @@ class ErrorResponse(Response):
         self._id = id
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if ERRORS_MODULE not in sys.modules:  # A refusal may come before the mount has imported the SDK.
+        # A request may be refused before the mount has imported the SDK.
+        if ERRORS_MODULE not in sys.modules:
             await asyncio.to_thread(importlib.import_module, ERRORS_MODULE)
         from ..protocols.a2a.errors import http_error, rpc_error
 
         is_rpc = scope["method"] == "POST" and not split(scope["path"])[1]
         status = self.status_code
-        said = rpc_error(self._error, status, self._id) if is_rpc else http_error(self._error, status)
+        body = rpc_error(self._error, status, self._id) if is_rpc else http_error(self._error, status)
         if is_rpc and self._id is not None:
             self.status_code = 200
-        self.body = msgspec.json.encode(said)
+        self.body = msgspec.json.encode(body)
         self.headers["Content-Length"] = str(len(self.body))
         await super().__call__(scope, receive, send)
 
 
 class ProtectedRequest(Request):
-    """A request for the SDK, whose long integers protobuf cannot round."""
+    """A request whose large integers are encoded so that the SDK's protobuf parser cannot round them."""
 
     async def body(self) -> bytes:
         return protected_body(await super().body())
 
 
 async def send_restored(response: Response, scope: Scope, receive: Receive, send: Send) -> None:
-    """Send a response of the SDK with its whole numbers as integers. A stream writes each event at once."""
+    """Send an SDK response with its whole numbers restored to integers. Stream events are sent without buffering."""
 
     async def send_event(message: Message) -> None:
         if body := message.get("body"):
@@ -228,7 +230,7 @@ async def send_restored(response: Response, scope: Scope, receive: Receive, send
 
 
 def version_named(request: Request) -> str:
-    """The version in a header or, failing that, a parameter (A2A 1.0, 3.6.1)."""
+    """Return the A2A version from the header, or else from the query parameter (A2A 1.0, 3.6.1)."""
     return request.headers.get(VERSION_HEADER) or request.query_params.get(VERSION_HEADER, "")
 
 
@@ -237,13 +239,13 @@ def version_spoken(request: Request) -> str:
 
 
 def split(path: str) -> tuple[str, str]:
-    """The type that a path names, and the rest, which is empty or begins with a slash."""
+    """Split a path into the agent type and the remainder, which is empty or begins with a slash."""
     kind, slash, rest = path.removeprefix(PATH).strip("/").partition("/")
     return kind, f"{slash}{rest}"
 
 
 class AgentApp:
-    """The ASGI app of all types."""
+    """The ASGI app that serves A2A for all agent types."""
 
     def __init__(self, service: Service, url: str) -> None:
         from a2a.server.routes import create_rest_routes
@@ -251,22 +253,22 @@ class AgentApp:
 
         from ..protocols.a2a.server import Tasks
 
-        # It would log each mistake of a client, with its data. `Tasks` logs defects.
+        # The SDK would log every client mistake, with the client's data. `Tasks` logs real defects itself.
         logging.getLogger("a2a").setLevel(logging.CRITICAL)
         tasks, builder = Tasks(), context_builder()
         self._service = service
         self._url = url
         self._rpc: Endpoint = JsonRpcDispatcher(tasks, builder, enable_v0_3_compat=True).handle_requests
-        # Without the SDK's mount for tenants: a type has its own path here.
+        # Omit the SDK's mount for tenants, because each agent type has its own path here.
         routes = create_rest_routes(tasks, builder, enable_v0_3_compat=True)
-        self._routes = [one for one in routes if isinstance(one, Route)]
+        self._routes = [route for route in routes if isinstance(route, Route)]
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = ProtectedRequest(scope, receive)
-        await request.body()  # For `while_connected`.
+        await request.body()  # `while_connected` requires that the body has been read.
         response = await self._respond(request)
-        spoken = f"{request.headers.get('accept')} {request.headers.get('content-type')}"
-        if response.media_type == A2A_JSON and A2A_JSON not in spoken:
+        media_types = f"{request.headers.get('accept')} {request.headers.get('content-type')}"
+        if response.media_type == A2A_JSON and A2A_JSON not in media_types:
             response.headers["Content-Type"] = JSON
         await send_restored(response, scope, receive, send)
 
@@ -299,24 +301,24 @@ class AgentApp:
         return response
 
     async def _card(self, request: Request, kind: str, place: Place, caller: Caller | None) -> Response:
-        """The card of a type; of the first public one without a name. Raises `NotFound`."""
+        """Return the card of type `kind`, or of the first public type if `kind` is empty. Raises `NotFound`."""
         if caller is not None:
-            found = await self._service.offered(caller, kind)
+            types = await self._service.offered(caller, kind)
         else:
-            found = await self._service.public_types()
-        name = kind or next(iter(found), "")
+            types = await self._service.public_types()
+        name = kind or next(iter(types), "")
         if not name:
             raise NotFound(
                 "no type of agents is public here", hint="name one in gateway.yaml: `public: [greeter]`"
             )
-        if name not in found:
+        if name not in types:
             raise unknown(name)
         spoken = version_spoken(request) if kind or version_named(request) else VERSION
-        card = await card_of(self._service, name, found[name], place, caller, spoken)
-        return card_response(request, card, found[name].at)
+        card = await card_of(self._service, name, types[name], place, caller, spoken)
+        return card_response(request, card, types[name].at)
 
     def _endpoint(self, request: Request, rest: str) -> Endpoint:
-        """Raises `NotFound`, or `WrongMethod`."""
+        """Return the SDK's handler for the request. Raises `NotFound` or `WrongMethod`."""
         path = request.scope["path"]
         if not rest:
             if request.method != "POST":
@@ -324,9 +326,9 @@ class AgentApp:
             return self._rpc
         scope, methods = {**request.scope, "path": rest, "root_path": ""}, set()
         for route in self._routes:
-            match, found = route.matches(scope)
+            match, matched = route.matches(scope)
             if match is Match.FULL:
-                request.scope["path_params"] = found["path_params"]
+                request.scope["path_params"] = matched["path_params"]
                 endpoint: Endpoint = route.endpoint
                 return endpoint
             if match is Match.PARTIAL:
@@ -344,7 +346,7 @@ def check_type(request: Request) -> None:
 
 
 def request_id(request: Request) -> str | int | None:
-    """The id of a request of JSON-RPC, which the SDK has read already."""
+    """Return the id of a JSON-RPC request whose body the SDK has already parsed."""
     body = getattr(request, "_json", None)
     id = body.get("id") if isinstance(body, dict) else None
     return id if isinstance(id, str | int) else None

@@ -48,7 +48,7 @@ Json = Mapping[str, Any]
 
 
 def error_response(error: BaseException) -> Response:
-    """An error as ACP has it: one of its three codes. `data` is the problem as `/v1` has it."""
+    """Return an ACP error response, with one of ACP's three codes. Its `data` holds the problem document of `/v1`."""
     problem, record = problem_response(error), to_record(error)
     data = msgspec.json.decode(bytes(problem.body))
     code = "server_error"
@@ -62,21 +62,21 @@ def error_response(error: BaseException) -> Response:
 
 
 class CallersRuns(CallersMessages):
-    """The agents of the caller's project, and the caller's own messages, as runs."""
+    """Gives ACP the agents of the caller's project, and presents the caller's own messages as ACP runs."""
 
     def __init__(self, service: Service, request: Request) -> None:
         super().__init__(service, request.state.caller, only_own=True)
         self.base_url = f"{place_of(request, service.configured_url).url}{PATH}"
 
     async def agents(self) -> Mapping[str, Json]:
-        found = await self._service.offered(self._caller)
-        return {name: allowed(self._caller, one) for name, one in found.items()}
+        types = await self._service.offered(self._caller)
+        return {name: allowed(self._caller, record) for name, record in types.items()}
 
     async def _recipient(self, agent: str, message: Json) -> tuple[str, Json]:
-        """The agent that has the conversation of a message, and its manifest. Raises `NotFound`."""
-        found = (await self._service.offered(self._caller, agent))[agent]
+        """Return the address and the manifest of the agent that handles the message's conversation. Raises `NotFound`."""
+        record = (await self._service.offered(self._caller, agent))[agent]
         key = conversation_key(self._caller.person, message["conversation"])
-        return f"{found.name}/{key}", found.manifest
+        return f"{record.name}/{key}", record.manifest
 
     async def call(self, agent: str, message: Json) -> Json:
         recipient, manifest = await self._recipient(agent, message)
@@ -88,12 +88,12 @@ class CallersRuns(CallersMessages):
                 self._caller, recipient, capability, arguments, self._service.limits.call_s, id
             )
             if manifest["capabilities"].get(capability, {}).get("kind") == "stream":
-                ended["answer"] = joined(ended["answer"])  # As in the other modes.
-        except InputNeeded:  # A message that waits for the answer goes on with the work, under the same key.
+                ended["answer"] = joined(ended["answer"])  # Join the chunks, as the other run modes do.
+        except InputNeeded:  # Continue as a durable message with the same id, which can wait for the input.
             return await self.exchange(Draft(recipient, message), wait=True, id=id)
         except AIPError as error:
             if isinstance(error, ApprovalNeeded | Sleeping | EffectInDoubt) and "message_id" in error.details:
-                waits = await self.show(error.details["message_id"])  # The broker has taken the call over.
+                waits = await self.show(error.details["message_id"])  # The broker has taken over the call.
                 return {**waits, "conversation": message["conversation"]}
             if isinstance(error, Refused | UserError):
                 raise
@@ -131,8 +131,8 @@ async def lifespan(service: Service) -> AsyncIterator[ASGIApp]:
         caller.may(SCOPE, Role.OPERATOR)
         runs = CallersRuns(service, Request(scope))
         scope["state"] |= {"runs": runs, "messages": CallersMessages(service, caller)}
-        # Every body is JSON. The SDK's client names no type, and `curl -d` calls each body a form.
-        scope["headers"] = [one for one in scope["headers"] if one[0] != b"content-type"]
+        # Treat every body as JSON: the SDK's client sends no content type, and `curl -d` labels every body as a form.
+        scope["headers"] = [header for header in scope["headers"] if header[0] != b"content-type"]
         await app(scope, receive, send)
 
     yield serve

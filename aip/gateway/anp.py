@@ -1,12 +1,12 @@
-"""ANP over HTTP: strangers find the public agents, and agents of other platforms call them and announce themselves.
+"""ANP over HTTP: anyone can discover the public agents, and agents of other platforms can call them and announce themselves.
 
     GET  /.well-known/agent-descriptions      the public types of gateway.yaml, in pages
     GET  /anp/TYPE/ad.json                    the description of a type; without a key for public ones
     POST /anp/TYPE                            a call of one of its capabilities, by JSON-RPC 2.0
-    GET  /anp/ad.json, POST /anp              the same of the registry, which is an agent for others: `REGISTRY`
+    GET  /anp/ad.json, POST /anp              the same for the registry, which is served as an agent: `REGISTRY`
 
-`aip.protocols.anp` has the documents and JSON-RPC. Callers have a key, or sign their requests (`signatures.py`). The registry is
-public where gateway.yaml names `dids` that may come in. An agent that signed is announced under its own DID.
+`aip.protocols.anp` implements the documents and JSON-RPC. Callers send a key or sign their requests (`signatures.py`). The
+registry is public if gateway.yaml lists allowed `dids`. An agent that signs its request is announced under its own DID.
 """
 
 from __future__ import annotations
@@ -51,8 +51,9 @@ if TYPE_CHECKING:
     from .service import Service
 
 SCOPE = "anp"
-DOCUMENTS_PER_S = 5.0  # Of one address. A crawler reads a page, and then each description once.
-DOCUMENT_S = 60  # How long a client may keep a document.
+# The rate limit per client address. A crawler reads a page, and then each description once.
+DOCUMENTS_PER_S = 5.0
+DOCUMENT_S = 60  # How long a client may cache a document.
 REGISTRY_NAME = "registry"
 
 Json = dict[str, Any]
@@ -106,7 +107,7 @@ REGISTRY: Mapping[str, Any] = {
 
 
 class AgentNetwork:
-    """The ASGI app of the protocol."""
+    """The ASGI app that serves ANP."""
 
     def __init__(self, service: Service) -> None:
         self._service = service
@@ -141,27 +142,29 @@ class AgentNetwork:
         text = request.query_params.get("page", "1")
         if not text.isdecimal() or len(text) > 6:
             raise UsageError(f"page is not a number: {text[:50]!r}")
-        return collection_page(url, [(one or REGISTRY_NAME, place_of(url, one)) for one in names], int(text))
+        return collection_page(
+            url, [(name or REGISTRY_NAME, place_of(url, name)) for name in names], int(text)
+        )
 
     async def _description(self, request: Request, name: str, caller: Caller | None) -> Json:
         place, issuer = gateway_place(request, self._service.configured_url), self._service.issuer
         manifest: Mapping[str, Any] = REGISTRY
         if name:
-            found = await (self._service.offered(caller, name) if caller else self._service.public_types())
-            if name not in found:
+            types = await (self._service.offered(caller, name) if caller else self._service.public_types())
+            if name not in types:
                 raise NotFound(f"there is no public agent {name!r}")
-            manifest = allowed(caller, found[name]) if caller else found[name].manifest
-            key: proof.SigningKey = issuer.key_of_agent(f"{found[name].name}/{ANY}")
+            manifest = allowed(caller, types[name]) if caller else types[name].manifest
+            key: proof.SigningKey = issuer.key_of_agent(f"{types[name].name}/{ANY}")
         elif caller is None and not self._has_strangers:
             raise KeyRefused("authentication required", hint="send Authorization: Bearer KEY")
         else:
             key = issuer.key
         did, url = did_of(key.public_key()), place.url
-        made = agent_description(name or REGISTRY_NAME, manifest, url, place_of(url, name), did)
-        if not place.is_known:  # A request can name any host.
-            return made
+        description = agent_description(name or REGISTRY_NAME, manifest, url, place_of(url, name), did)
+        if not place.is_known:  # A request can name any host, so do not sign for an unknown one.
+            return description
         created = proof.time_text(issuer.public_time())
-        return await asyncio.to_thread(proof.sign, made, key, method_of(did), created=created)
+        return await asyncio.to_thread(proof.sign, description, key, method_of(did), created=created)
 
     def _document(self, found: Json) -> Response:
         return Response(_encode(found), 200, {"Cache-Control": f"max-age={DOCUMENT_S}"}, "application/json")
@@ -169,7 +172,7 @@ class AgentNetwork:
     # Calls
 
     async def _answer(self, request: Request, name: str, caller: Caller) -> Response:
-        """The answer to a call. An error of the call itself is an answer, too. Raises what the gateway itself refuses."""
+        """Handle a JSON-RPC call. Errors become JSON-RPC errors, except `NotAllowed` and `QuotaExceeded`, which are raised."""
         called = None
         try:
             called = rpc.read(await request.body())
@@ -185,10 +188,10 @@ class AgentNetwork:
 
     async def _call(self, caller: Caller, name: str, called: rpc.Request) -> Any:
         caller.may(SCOPE, Role.OPERATOR)
-        found = (await self._service.offered(caller, name))[name]
-        said = found.manifest["capabilities"].get(called.method, {})
-        arguments = called.arguments(list((said.get("input") or {}).get("properties", ())))
-        target, limit_s = unnamed_agent(caller, found), self._service.limits.call_s
+        record = (await self._service.offered(caller, name))[name]
+        capability = record.manifest["capabilities"].get(called.method, {})
+        arguments = called.arguments(list((capability.get("input") or {}).get("properties", ())))
+        target, limit_s = unnamed_agent(caller, record), self._service.limits.call_s
         return await self._service.call(caller, target, called.method, arguments, limit_s, "")
 
     async def _ask_registry(self, caller: Caller, called: rpc.Request) -> Any:
@@ -199,21 +202,23 @@ class AgentNetwork:
             )
         kind = METHODS[called.method]
         try:
-            given = kind.model_validate(called.arguments(list(kind.model_fields)))
+            params = kind.model_validate(called.arguments(list(kind.model_fields)))
         except ValidationError as error:
-            problems = "; ".join(f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in error.errors())
+            problems = "; ".join(
+                f"{'.'.join(map(str, issue['loc']))}: {issue['msg']}" for issue in error.errors()
+            )
             raise InvalidPayload(f"{called.method}: {problems}") from None
         registry, tenant = self._service.cell.registry, caller.project.tenant
-        if isinstance(given, Search):
-            return await registry.search(given.words, given.capability, given.limit, tenant, caller.person)
+        if isinstance(params, Search):
+            return await registry.search(params.words, params.capability, params.limit, tenant, caller.person)
         did = caller.person.removeprefix("user:")
         if not did.startswith("did:"):
             raise Denied(
                 "only an agent with a DID announces itself",
                 hint="announce its signed card: aip agents announce",
             )
-        if isinstance(given, Announce):
-            card = msgspec.json.encode(card_of(given.description, did))
+        if isinstance(params, Announce):
+            card = msgspec.json.encode(card_of(params.description, did))
             return await registry.announce(card, tenant, caller.person, proven=did)
         return await self._service.change_registry(caller, called.method, did)
 

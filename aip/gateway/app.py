@@ -56,17 +56,17 @@ V1_ROUTES = [
     *LOGIN_ROUTES,
 ]
 OPENAPI, DOCUMENTATION = "/openapi.json", "/docs"
-DOCUMENTS_PER_S = 1.0  # Of one address: people and clients read them now and then.
+DOCUMENTS_PER_S = 1.0  # The rate limit per client address. These documents are read only occasionally.
 
 
 def replica(home: Home, places: Sequence[Mapping[str, Any]], public: Sequence[str]) -> FastAPI:
-    """The app that `aip.actors.serving.deployment` builds in each replica."""
-    gc.freeze()  # A full collection of all that is imported would stall the requests in progress.
-    return application(home, [Endpoint(**one) for one in places], public=public, is_watched=True)
+    """Build the app for one gateway replica. `aip.actors.serving.deployment` calls this."""
+    gc.freeze()  # A full garbage collection over all imported objects would stall requests in progress.
+    return application(home, [Endpoint(**place) for place in places], public=public, is_watched=True)
 
 
 class GatewayApp(FastAPI):
-    """An application with its own OpenAPI document: that of `/v1`, whose routes are plain ones."""
+    """A FastAPI app that builds its own OpenAPI document, because the `/v1` routes are plain Starlette routes."""
 
     def openapi(self) -> dict[str, Any]:
         if self.openapi_schema is None:
@@ -74,7 +74,7 @@ class GatewayApp(FastAPI):
         return self.openapi_schema
 
     def build_middleware_stack(self) -> ASGIApp:
-        """Without the middleware that only FastAPI's own routes need. A mounted FastAPI has its own."""
+        """Omit the middleware that only FastAPI's own routes need. A mounted FastAPI app brings its own."""
         return Starlette.build_middleware_stack(self)
 
 
@@ -86,8 +86,11 @@ def application(
     *,
     is_watched: bool = False,
 ) -> FastAPI:
-    """`places`: where the app itself listens while it runs, beside any other server that serves it. `public`: types of agents
-    that are public beside those of gateway.yaml. `is_watched`: the node agent ends this process if it freezes."""
+    """Build the gateway's ASGI app.
+
+    The app itself listens on `places` while it runs, in addition to any server that hosts it. `public` lists public agent types
+    beyond those in gateway.yaml. With `is_watched`, the node agent kills this process if it freezes.
+    """
     chosen = settings.load(home).with_public(public)
     url = chosen.url or (places[0].url if places else "")
     service = Service(home, chosen, url)
@@ -126,8 +129,8 @@ def application(
             await service.open()
             stack.push_async_callback(service.close)
             await stack.enter_async_context(service.replicas.opened(app, service.sockets))
-            for one in mounted:  # The lifespan of a mounted app never runs by itself.
-                await stack.enter_async_context(one.opened())
+            for protocol in mounted:  # Starlette does not run the lifespan of a mounted app.
+                await stack.enter_async_context(protocol.opened())
             await stack.enter_async_context(listening(app, places, home, connections_max))
             if url:
                 stack.enter_context(offer(home, "console", url))
@@ -141,7 +144,7 @@ def application(
             *hooks.HOOK_ROUTES,
             Route(DOCUMENTATION, documentation),
             *metadata.routes(),
-            *(route for one in mounted for route in one.routes()),
+            *(route for protocol in mounted for route in protocol.routes()),
         ],
         middleware=[
             Middleware(CrossOriginMiddleware, mounts=mounts, origins=chosen.origins),
@@ -174,7 +177,7 @@ def application(
         docs_url=None,  # FastAPI's own page loads scripts from another host.
         redoc_url=None,
         redirect_slashes=False,
-        telemetry={"tracing": False, "metrics": False, "logs": False},  # Of requests; AIP traces the calls.
+        telemetry={"tracing": False, "metrics": False, "logs": False},  # AIP traces calls, not HTTP requests.
     )
     app.state.service, app.state.tokens = service, tokens
     return app
@@ -187,8 +190,8 @@ async def documentation(request: Request) -> Response:
 def refusal_response(
     mounts: Sequence[Mount], metadata: ResourceMetadata, scope: Scope, error: AIPError
 ) -> Response:
-    """A refusal in the form of the protocol whose path was requested."""
-    mount = next((one for one in mounts if one.covers(scope["path"])), None)
+    """Return a refusal in the error format of the protocol that serves the requested path."""
+    mount = next((mount for mount in mounts if mount.covers(scope["path"])), None)
     if mount is None:
         return problem_response(error)
     response = mount.problem(error)
@@ -198,19 +201,22 @@ def refusal_response(
 
 
 class RestRouter(Router):
-    """Routes by path and method (RFC 9110, 9.1 and 15.5.6).
+    """A router that dispatches by path and method (RFC 9110, 9.1 and 15.5.6).
 
-    Starlette's own answer to a wrong method names the methods of one route, where a path may have several. It redirects
-    `/runs/` to `/runs`, which some clients follow without the body of a POST, and to http behind a proxy that ends TLS.
+    Starlette's router has two faults here. Its 405 lists the methods of only one route, although a path may have several. It
+    also redirects `/runs/` to `/runs`: some clients then drop the POST body, and behind a proxy that terminates TLS the
+    redirect points to http.
     """
 
     def __init__(self, routes: Sequence[Route]) -> None:
         super().__init__(routes)
         names = {
-            _first_segment(one.path) for one in routes
-        }  # So that a request is compared with few of the routes.
+            _first_segment(route.path) for route in routes
+        }  # Grouping keeps the routes to try per request few.
         self._by_segment = {
-            name: Router([one for one in routes if _first_segment(one.path) == name], redirect_slashes=False)
+            name: Router(
+                [route for route in routes if _first_segment(route.path) == name], redirect_slashes=False
+            )
             for name in names
         }
 
@@ -260,5 +266,5 @@ async def _no_route(request: Request, error: Exception) -> Response:
 
 
 async def _internal_error(request: Request, error: Exception) -> Response:
-    """Starlette raises the error again after this answer, so that the log has all of it. The client learns no internals."""
+    """Return an error response that hides internals. Starlette then re-raises the error, so the log has the details."""
     return problem_response(shown_error(error))

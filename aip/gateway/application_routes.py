@@ -15,7 +15,7 @@ from ..storage.settings import Home
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Receive, Scope, Send
 
-# An application's port is usually public, so the routes of operators stay off it.
+# An application's port is usually public, so the operator routes are not served on it.
 PATHS = ("/hooks/", "/v1/chat/", "/v1/approvals/", "/v1/inbox/", "/openai/", "/ag-ui/")
 
 
@@ -53,7 +53,7 @@ class _Routes:
         except AIPError as error:
             await problem_response(error)(scope, receive, send)
             return
-        # The gateway compares whole paths, and must not take the application's state for its own.
+        # The gateway matches on full paths, and must not mistake the application's state for its own.
         inner = {
             key: value for key, value in scope.items() if key not in ("router", "route", "app_root_path")
         }

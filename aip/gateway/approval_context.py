@@ -1,7 +1,7 @@
 """The request and the steps that led to an approval, for a plan with `approvers_see: steps`.
 
-The plan that decides is that of the service which got the message, or that of the run. Approvers read this one request: never a
-model's instructions, earlier turns of the conversation, or the steps of another plan's agents.
+The setting is read from the plan of the run, or of the service that received the message. Approvers see only this one request.
+They never see a model's instructions, earlier turns of the conversation, or the steps of another plan's agents.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from ..runtime.transcripts.transcript import EMBED
 from ..runtime.waits import approval_in
 from ..storage.settings import DEFAULT_LIMITS, Home
 
-STEPS_MAX = 100  # The last ones.
-TASKS_MAX = 10  # Of those that a task needs: each is read from the run's journal.
+STEPS_MAX = 100  # Only the most recent steps are shown.
+TASKS_MAX = 10  # The most dependencies of a task to show. Each is read from the run's journal.
 REQUEST_CHARS_MAX = 20_000
 STEP_CHARS_MAX = 4_000
 
 
 class Step(TypedDict):
-    """`kind` is that of a transcript's step, or `task` for an earlier task of the run."""
+    """One step shown to an approver. `kind` is the kind of a transcript step, or `task` for an earlier task of the run."""
 
     kind: str
     agent: str
@@ -48,7 +48,10 @@ class Step(TypedDict):
 
 
 class Context(TypedDict):
-    """Without `is_shown` the plan keeps all from approvers. `has_transcript` is false if the agent's own steps were not found."""
+    """The request and steps shown to an approver.
+
+    `is_shown` is false if the plan hides them. `has_transcript` is false if the agent's own steps were not found.
+    """
 
     is_shown: bool
     request: str
@@ -61,14 +64,14 @@ HIDDEN: Context = {"is_shown": False, "request": "", "steps": [], "steps_total":
 
 
 def of_message(home: Home, tenant: str, origin: Origin, runs: Sequence[RunRow]) -> Context:
-    """`runs`: the project's unfinished ones."""
+    """Return the context for an approval that a message waits for. `runs` are the project's unfinished runs."""
     pool = type_of(origin["recipient"]).partition("@")[2]
-    services = (one for one in runs if not one["tasks"] and service_pool_name(tenant, one["plan"]) == pool)
-    run = next((one["run"] for one in services), "")
+    services = (row for row in runs if not row["tasks"] and service_pool_name(tenant, row["plan"]) == pool)
+    run = next((row["run"] for row in services), "")
     if not run or not _shows_steps(home, run):
         return HIDDEN
     reader = transcript_reader(home, Viewer(tenant, origin["person"]))
-    works = [found for _, found in _works(reader, run=run, message=origin["work"])]
+    works = [work for _, work in _works(reader, run=run, message=origin["work"])]
     return _context(origin["arguments"], [], works)
 
 
@@ -76,17 +79,18 @@ def of_task(home: Home, tenant: str, row: Mapping[str, Any]) -> Context:
     run = row["run"]
     if not _shows_steps(home, run):
         return HIDDEN
-    task = row["task"].rpartition(".")[0] or row["task"]  # An approval is named after the task that asks.
+    # An approval is named after the task that requests it.
+    task = row["task"].rpartition(".")[0] or row["task"]
     needs = stored_task(home, run, task)["needs"][-TASKS_MAX:]
-    earlier = [_of_earlier_task(stored_task(home, run, one)) for one in needs]
+    earlier = [_of_earlier_task(stored_task(home, run, need)) for need in needs]
     items: dict[str, list[TranscriptView]] = {}
-    for item, found in _works(transcript_reader(home, Viewer(tenant, "")), run=run, task=task):
-        items.setdefault(item, []).append(found)
+    for item, work in _works(transcript_reader(home, Viewer(tenant, "")), run=run, task=task):
+        items.setdefault(item, []).append(work)
     # Two items of a `for_each` may wait for equal calls, and the steps of the wrong one would mislead.
-    asking = [works for works in items.values() if any(_waits_for(one, row) for one in works)]
+    asking = [works for works in items.values() if any(_waits_for(work, row) for work in works)]
     if len(asking) != 1:
         return _context(msgspec.msgpack.decode(read_spec(home, run).inputs), earlier, [])
-    return _context(min(asking[0], key=lambda one: one["started_at_s"])["arguments"], earlier, asking[0])
+    return _context(min(asking[0], key=lambda work: work["started_at_s"])["arguments"], earlier, asking[0])
 
 
 def _shows_steps(home: Home, run: str) -> bool:
@@ -95,29 +99,29 @@ def _shows_steps(home: Home, run: str) -> bool:
 
 
 def _works(reader: TranscriptReader, **named: Any) -> Iterator[tuple[str, TranscriptView]]:
-    """The waiting works that fit, each with the name of its task's item."""
+    """Yield the transcripts of waiting work that match the filters, each with the name of its task item."""
     for row in reader.transcripts(state="waiting", limit=LISTED_MAX, **named)["transcripts"]:
         if log := reader.log(row["id"]):
             yield log.work.labels.get("attempt", "").rpartition(".")[0], view(log)
 
 
 def _waits_for(work: TranscriptView, row: Mapping[str, Any]) -> bool:
-    errors = (one["error"] for one in work["steps"] if one["state"] == "waiting" and one["error"])
+    errors = (step["error"] for step in work["steps"] if step["state"] == "waiting" and step["error"])
     for error in errors:
-        if (asked := approval_in(ErrorRecord(**error))) is None:
+        if (approval := approval_in(ErrorRecord(**error))) is None:
             continue
-        if asked.pieces:
-            if (asked.capability, asked.arguments) == (row["capability"], row["arguments"]):
+        if approval.pieces:
+            if (approval.capability, approval.arguments) == (row["capability"], row["arguments"]):
                 return True
-        elif asked.question in row["question"]:
+        elif approval.question in row["question"]:
             return True
     return False
 
 
 def _context(request: Any, earlier: list[Step], works: Sequence[TranscriptView]) -> Context:
-    made = [(one, work["agent"]) for work in works for one in work["steps"] if not one["dropped"]]
-    made.sort(key=lambda pair: pair[0]["started_at_s"])
-    steps = [*earlier, *filter(None, (_step(*pair) for pair in made))]
+    recorded = [(step, work["agent"]) for work in works for step in work["steps"] if not step["dropped"]]
+    recorded.sort(key=lambda pair: pair[0]["started_at_s"])
+    steps = [*earlier, *filter(None, (_step(*pair) for pair in recorded))]
     if isinstance(request, dict) and list(request) == ["prompt"]:
         request = request["prompt"]
     return {
@@ -130,7 +134,11 @@ def _context(request: Any, earlier: list[Step], works: Sequence[TranscriptView])
 
 
 def _step(step: StepView, agent: str) -> Step | None:
-    """Of a model only its words: its calls are steps of their own. Memories and the code's own steps may hold earlier turns."""
+    """Convert a transcript step for approvers, or return None to omit it.
+
+    A model step shows only its text, because its tool calls are separate steps. Memory steps and the code's own steps show no
+    data, because they may contain earlier turns.
+    """
     arguments, result = step["request"], step["result"]
     if step["kind"] == "model":
         arguments, result = None, result.get("text") if isinstance(result, dict) else None

@@ -1,4 +1,4 @@
-"""Approvals and questions over HTTP: the list of what waits for the caller, and decisions (`aip/client/approvals.py`)."""
+"""HTTP routes to list and decide the approvals and questions that wait for the caller (`aip/client/approvals.py`)."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ from .requests import (
 
 
 class Decision(RequestBody):
-    approve: bool  # Without a default, so that an empty body approves nothing.
+    approve: bool  # There is no default, so that an empty body approves nothing.
     comment: Annotated[str, Field(max_length=10_000)] = ""
-    answer: Any = None  # To a question of an agent.
-    arguments: dict[str, Any] | None = None  # Of the call, as the approver has corrected them.
+    answer: Any = None  # The answer to an agent's question.
+    arguments: dict[str, Any] | None = None  # The call's arguments, as corrected by the approver.
     totals: list[dict[str, Any]] | None = None  # The approver saw these totals.
 
 
@@ -52,20 +52,20 @@ class HoldDecision(RequestBody):
 
 
 async def approvals(request: Request) -> Response:
-    """`AIP-Total` counts all that fit, and `AIP-Next` is the `after` of the next page."""
-    given = request.query_params
+    """List waiting items. The header `AIP-Total` counts all matches, and `AIP-Next` is the `after` value for the next page."""
+    params = request.query_params
     query = WaitQuery.of(
-        filter(None, given.get("kind", "").split(",")),
+        filter(None, params.get("kind", "").split(",")),
         failed=bool_parameter(request, "failed"),
         all=bool_parameter(request, "all"),
         limit=min(int_parameter(request, "limit", LISTED_MAX), LISTED_MAX),
-        **{name: given.get(name, "") for name in ("agent", "id", "after")},
+        **{name: params.get(name, "") for name in ("agent", "id", "after")},
     )
-    found = await service_of(request).waits(_reader(request), query)
-    response = json_response(found["rows"])
-    response.headers["AIP-Total"] = str(found["total"])
-    if found["next"]:
-        response.headers["AIP-Next"] = found["next"]
+    page = await service_of(request).waits(_reader(request), query)
+    response = json_response(page["rows"])
+    response.headers["AIP-Total"] = str(page["total"])
+    if page["next"]:
+        response.headers["AIP-Next"] = page["next"]
     return response
 
 
@@ -90,9 +90,11 @@ async def decide(request: Request) -> Response:
 
 async def resolve_effect(request: Request) -> Response:
     caller, body = caller_of(request, "agents", Role.OPERATOR), await read_body(request, Resolution)
-    said = service_of(request).platform, request.path_params["doubt"], body.happened, body.result
+    resolution = service_of(request).platform, request.path_params["doubt"], body.happened, body.result
     by, role, project = caller.person, str(caller.role), caller.project.tenant
-    done = await asyncio.to_thread(resolve, *said, comment=body.comment, by=by, role=role, project=project)
+    done = await asyncio.to_thread(
+        resolve, *resolution, comment=body.comment, by=by, role=role, project=project
+    )
     return json_response(done)
 
 
@@ -101,9 +103,9 @@ async def decide_restored(request: Request) -> Response:
     body = await read_body(request, HoldDecision)
     action, rows, after = restored.checked(body.action, body.ids, body.all), list[ApprovalRow](), ""
     while True:
-        found = await service.waits(caller, WaitQuery.of([RESTORED], all=True, after=after))
-        rows += found["rows"]
-        if not (after := found["next"]):
+        page = await service.waits(caller, WaitQuery.of([RESTORED], all=True, after=after))
+        rows += page["rows"]
+        if not (after := page["next"]):
             break
     decision = service.platform, restored.chosen(rows, body.ids), action, caller.person, body.comment
     return json_response(await asyncio.to_thread(restored.end_holds, *decision))

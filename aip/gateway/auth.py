@@ -7,28 +7,27 @@
     AIP-User: NAME                  with the key of an application: the request is one of this user. `AIP-Role` chooses among
                                     the key's roles, and `AIP-App` demands that the key is that application's
 
-A request that has none of them may be paid for instead, where something is sold to strangers (`paid_calls.py`). Then there is a
-`Stranger` in `scope["state"]["stranger"]`, and no caller.
+A request without credentials may instead be paid for, if the capability is sold to anonymous clients (`paid_calls.py`). Such a
+request has a `Stranger` in `scope["state"]["stranger"]`, and no caller.
 
-Without authentication are the two paths that answer only yes or no, those with the public key of agents' identities, and the
-public paths of the documentation and of mounts (`mount.py`), which one address may request only so often.
+These paths need no authentication: the health and readiness checks, the public key of agent identities, and the public paths of
+the documentation and of mounts (`mount.py`). The public paths are rate-limited per client address.
 
-**Tokens** (RFC 7519) are verified by PyJWT, with the keys of the issuer and key id that they name. Only asymmetric signatures
-are taken, so that a verifier cannot sign. A token needs a subject, an audience and an expiry; `claims.py` reads whom it
-names. Keys are fetched again when a token names an unknown one, at most every `AGAIN_S`, so that a flood of made-up key ids asks
-the issuer nothing more than that.
-While the keys cannot be read, a token that needs them gets 503 and not 401, on which a client would discard it and log in again.
+**Tokens** (RFC 7519) are verified by PyJWT, with the key that their issuer and key id select. Only asymmetric signatures are
+accepted, so that a verifier cannot sign. A token needs a subject, an audience and an expiry; `claims.py` extracts the person.
+An unknown key id triggers a new fetch of the keys, at most every `AGAIN_S`, so that made-up ids cannot flood the issuer. While
+the keys cannot be fetched, a token gets 503. On a 401, the client would discard the token and log in again.
 
-**Certificates** were verified by the TLS handshake before a request is read. The first of these names counts: the subject's
-common name, an email address, a URI or a DNS name of its alternative names (RFC 5280, 4.1.2.6 and 4.2.1.6).
+**Certificates** are verified by the TLS handshake, before the request is read. The person is the first name present among the
+subject's common name and the email address, URI and DNS name of its alternative names (RFC 5280, 4.1.2.6 and 4.2.1.6).
 
-**End users** and approvers reach only the paths that `end_users.py` lists. An issuer with `role: user` makes an end user of each
-person who is no member.
+**End users** and approvers can reach only the paths that `end_users.py` lists. With an issuer that has `role: user`, every
+person who is not a project member is an end user.
 
-**Rates** are counted here (`rate_limits.py`). **Refusals** go to the audit log, summed up so that a client that tries on and on
-does not fill it: refusals of the same kind to the same client become one entry every `TELL_EVERY_S`, with their number; of more
-than `NAMED_MAX` different ones the rest share an entry, which counts them by person. So a replica adds about one entry a second
-at most. An entry names the person wherever the request has proven one, also by a key that has ended.
+**Rate limits** are enforced here (`rate_limits.py`). **Refusals** are aggregated, so that a retrying client cannot fill the
+audit log. Every `TELL_EVERY_S`, refusals with the same code and client become one entry with a count. Beyond `NAMED_MAX` such
+groups, the rest share one entry that counts them by person. A replica thus adds at most about one entry a second. An entry
+names the person if the request identified one, even through a key that is no longer valid.
 """
 
 from __future__ import annotations
@@ -67,27 +66,31 @@ from .settings import SECURE_URL, Issuer, Limits
 
 KEY_SET, DISCOVERY = "/.well-known/jwks.json", "/.well-known/openid-configuration"
 OPEN_PATHS = frozenset({"/v1/health", "/v1/ready", KEY_SET, DISCOVERY})
-REST_SCOPES = ("runs", "agents", "status", "kill")  # Of `/v1`; `protocols.SCOPES` has those of all mounts.
+# The scopes of `/v1`. `protocols.SCOPES` has those of all mounts.
+REST_SCOPES = ("runs", "agents", "status", "kill")
 
-TOKENS_MAX = 10_000  # Tokens that were accepted, by their signatures: no more is kept of them.
+TOKENS_MAX = 10_000  # The most accepted tokens to remember. Only their signatures are kept.
 RSA_ALGORITHMS = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512")
 ALGORITHMS = (*RSA_ALGORITHMS, "ES256", "ES384", "ES512", "EdDSA")
-KEY_TYPES = frozenset({"RSA", "EC", "OKP"})  # Not `oct`: a shared secret would let its reader sign.
+# `oct` is excluded, because anyone who reads a shared secret could sign.
+KEY_TYPES = frozenset({"RSA", "EC", "OKP"})
 AGAIN_S = 30.0
-RETRY_S = 5.0  # After the keys could not be read.
-FRESH_S = 600.0  # A key that its issuer took back is believed so long at most.
+RETRY_S = 5.0  # The pause before the next fetch after the keys could not be read.
+FRESH_S = 600.0  # The longest time for which a key is trusted after its issuer revoked it.
 FETCH_S = 5.0
 JWKS_BYTES_MAX = 2**20
-LEEWAY_S = 30.0  # Between two clocks that are set by the network.
-# Google documents both as the `iss` of its tokens.
+LEEWAY_S = 30.0  # The allowed skew between two network-synchronized clocks.
+# Google documents both spellings as the `iss` of its tokens.
 ISSUER_ALIASES = {"accounts.google.com": "https://accounts.google.com"}
-ALTERNATIVE_NAMES = ("email", "URI", "DNS")  # Of a certificate, in the order in which they count.
+# A certificate's kinds of alternative name, in order of precedence.
+ALTERNATIVE_NAMES = ("email", "URI", "DNS")
 
 REFUSED = "gateway.refused"
 TELL_EVERY_S = 10.0
 NAMED_MAX = 9
 OTHERS = "others"
-PERSONS_MAX = 100  # In the entry of the others, which has to fit the limit of an entry.
+# The most persons listed in the `OTHERS` entry, which must fit the size limit of an audit entry.
+PERSONS_MAX = 100
 
 Note = Callable[[str, str, Mapping[str, Any]], None]
 
@@ -105,10 +108,10 @@ class Caller:
     role: Role
     scopes: tuple[str, ...] = ()
     key: str = ""
-    attributes: Mapping[str, Any] = field(default_factory=dict)  # Of the person, for policies.
-    capabilities: tuple[str, ...] = ()  # Those that a key is limited to; none: all that the policy allows.
-    deploys: bool = False  # It has a deploy key.
-    names_users: bool = False  # It has the key of an application, and has named no user yet.
+    attributes: Mapping[str, Any] = field(default_factory=dict)  # The person's attributes, for policies.
+    capabilities: tuple[str, ...] = ()  # The capabilities that the key is limited to; empty for no limit.
+    deploys: bool = False  # Whether the caller has a deploy key.
+    names_users: bool = False  # Whether the caller has an application's key and has not named a user yet.
     names_approvers: bool = False
 
     @property
@@ -118,7 +121,7 @@ class Caller:
 
     @property
     def submitter(self) -> Submitter:
-        """The caller as the person behind a run. A key's role is its own; a member's is looked up as the run goes on."""
+        """The caller as the submitter of a run. A key's role is fixed, while a member's role is looked up during the run."""
         role = str(self.role) if self.key else ""
         return Submitter(self.person, role, dict(self.attributes), self.capabilities)
 
@@ -145,7 +148,7 @@ class Caller:
         return replace(self, person=person, role=wanted, names_users=False, names_approvers=False)
 
     def may(self, scope: str, role: Role) -> None:
-        """Raises `Denied`."""
+        """Raise `NotAllowed` unless the caller has this scope and at least this role."""
         if self.scopes and scope not in self.scopes:
             raise NotAllowed(f"this key is limited to {', '.join(self.scopes)}, and does not cover {scope}")
         if not self.role.covers(role):
@@ -161,7 +164,7 @@ class Stranger:
     """A client without a credential, who may pay for this request."""
 
     address: str
-    paid: Callable[[], None]  # Until it is called, the request counts as one without a valid key.
+    paid: Callable[[], None]  # Until this is called, the request counts as a failed authentication.
 
 
 def _named_user(caller: Caller, headers: Headers) -> Caller:
@@ -191,15 +194,19 @@ class AuthMiddleware:
         is_for_sale: Callable[[Scope], bool] = lambda scope: False,
         respond: Callable[[Scope, AIPError], Response] = lambda scope, error: problem_response(error),
     ) -> None:
-        """`public`: paths without authentication, with the requests a second of one address. Those in `with_caller` authenticate
-        a request that has a credential. `is_for_sale`: whether strangers can pay for a request. `respond` makes a refusal."""
+        """Wrap `app` with authentication.
+
+        `public` maps the paths that need no authentication to their rate limit per client address. On the paths in
+        `with_caller`, a credential is still checked if one is sent. `is_for_sale` returns whether an anonymous client can pay
+        for a request. `respond` builds the response for a refusal.
+        """
         self._app = app
         self._projects = projects
         self._tokens = tokens
         self._callers = CallerLimits(limits)
         self._unauthenticated = UnauthenticatedLimits(limits)
         self._refusals = refusals
-        self._accepted: dict[str, None] = {}  # Signatures of tokens, the oldest first.
+        self._accepted: dict[str, None] = {}  # The signatures of accepted tokens, oldest first.
         self._clock = clock
         self._public = {path: PublicLimits(per_s) for path, per_s in public.items()}
         self._with_caller = with_caller
@@ -231,10 +238,10 @@ class AuthMiddleware:
         await self._app(scope, receive, send)
 
     def _check_path(self, scope: Scope, caller: Caller) -> None:
-        """Raises `NotAllowed` for an end user's request that is not for a chat, and an approver's that is not for approvals."""
+        """Raise `NotAllowed` if an end user requests anything but chat, or an approver anything but approvals."""
         if not end_users.is_allowed(scope.get("method", ""), scope["path"], caller.role):
-            who = caller.name, caller.project.name, caller.person
-            self._refusals.add(Refusal(NotAllowed.code, client_address(scope), *who))
+            identity = caller.name, caller.project.name, caller.person
+            self._refusals.add(Refusal(NotAllowed.code, client_address(scope), *identity))
             if caller.role is Role.APPROVER:
                 raise NotAllowed(
                     "the role approver may only list and decide the approvals that wait for it",
@@ -256,19 +263,19 @@ class AuthMiddleware:
         return Stranger(address, lambda: self._unauthenticated.paid(address, time.monotonic()))
 
     async def _admit(self, headers: Headers, address: str, certified: str, is_urgent: bool) -> Caller:
-        """The caller, if it may send a request now. Notes a refusal. Urgent requests have a rate limit of their own."""
+        """Authenticate and rate-limit the caller, and audit any refusal. Urgent requests have a separate rate limit."""
         name = project = person = ""
         try:
             credential = bearer_of(headers)
             name = id_of(credential) if is_key(credential) else ""
             if name not in self._projects.page().keys:
                 name = ""
-            known = name or (self._accepted_before(credential) if credential else certified)
-            self._unauthenticated.check(address, known, time.monotonic())
+            identity = name or (self._accepted_before(credential) if credential else certified)
+            self._unauthenticated.check(address, identity, time.monotonic())
             try:
                 caller = await self.authenticate(headers, certified)
             except KeyRefused:
-                self._unauthenticated.failed(address, known, time.monotonic())
+                self._unauthenticated.failed(address, identity, time.monotonic())
                 raise
             name, project, person = caller.name, caller.project.name, caller.person
             self._callers.count(f"{name} urgent" if is_urgent else name, time.monotonic())
@@ -281,9 +288,9 @@ class AuthMiddleware:
         return caller
 
     async def authenticate(self, headers: Headers, certified: str = "") -> Caller:
-        """The caller, by the request's key or token, otherwise by the name in the client's certificate.
+        """Return the caller, identified by the request's key or token, or else by the name in the client's certificate.
 
-        Raises `KeyRefused` where there is neither, `Denied` where that person is no member here.
+        Raises `KeyRefused` without a valid credential, and `Denied` if the person is not a member of the project.
         """
         caller = await self._proven(headers, certified)
         person = await self._tokens.spelled(caller.person)
@@ -314,7 +321,7 @@ class AuthMiddleware:
             )
         person = await self._tokens.person(credential)
         self._remember(credential)
-        claims, keys = self._tokens.unverified(credential)  # `person` has verified them.
+        claims, keys = self._tokens.unverified(credential)  # `person()` above has verified the claims.
         issuer = keys.issuer
         open_project = (issuer.project or DEFAULT) if issuer.role else ""
         caller = self._member(person, headers, self._tokens.attributes(credential), open_project)
@@ -324,30 +331,32 @@ class AuthMiddleware:
     def _member(
         self, person: str, headers: Headers, attributes: Mapping[str, Any], open_project: str = ""
     ) -> Caller:
-        """A person as a member of the request's project, or of the only one; else an end user of `open_project`."""
-        found = [one for one in self._projects.page().all() if one.role_of(person) is not None]
+        """Return the person as a member of the requested project or of their only one, or else as an end user of
+        `open_project`.
+        """
+        projects = [project for project in self._projects.page().all() if project.role_of(person) is not None]
         wanted = headers.get("aip-project")
         if wanted:
-            found = [one for one in found if one.name == wanted]
-        if not found and open_project and wanted in (None, "", open_project) and MEMBER.match(person):
-            found = [one for one in self._projects.page().all() if one.name == open_project]
-        if not found:
+            projects = [project for project in projects if project.name == wanted]
+        if not projects and open_project and wanted in (None, "", open_project) and MEMBER.match(person):
+            projects = [project for project in self._projects.page().all() if project.name == open_project]
+        if not projects:
             raise NotAllowed(
                 f"{person} is not a member of {wanted or 'any project'}",
                 hint="ask the platform's owner",
                 person=person,
             )
-        if len(found) > 1:
+        if len(projects) > 1:
             raise UsageError(
-                f"{person} is a member of {len(found)} projects",
-                hint=f"send AIP-Project: {found[0].name}",
+                f"{person} is a member of {len(projects)} projects",
+                hint=f"send AIP-Project: {projects[0].name}",
                 person=person,
             )
-        role = found[0].role_of(person)
-        return Caller(person, found[0], Role.USER if role is None else role, attributes=attributes)
+        role = projects[0].role_of(person)
+        return Caller(person, projects[0], Role.USER if role is None else role, attributes=attributes)
 
     def _accepted_before(self, token: str) -> str:
-        """The signature of a token that was accepted before; "" of any other."""
+        """Return the token's signature if the token was accepted before, or else ""."""
         signature = token.rpartition(".")[2]
         return signature if signature in self._accepted else ""
 
@@ -359,7 +368,7 @@ class AuthMiddleware:
 
 
 def bearer_of(headers: Headers) -> str:
-    """The key or token of a request; "" where it has none. Some of Anthropic's clients send a key as `X-Api-Key`."""
+    """Return the request's key or token, or "" if it has none. Some of Anthropic's clients send the key as `X-Api-Key`."""
     scheme, _, credential = headers.get("authorization", "").partition(" ")
     if scheme.lower() == "bearer":
         return credential
@@ -367,19 +376,19 @@ def bearer_of(headers: Headers) -> str:
 
 
 def certified_person(scope: Scope) -> str:
-    """`user:NAME` of the client's certificate; "" without one, or where it has no name."""
+    """Return `user:NAME` for the client's certificate, or "" if there is no certificate or it has no name."""
     name = name_in(scope.get("state", {}).get(CLIENT_CERTIFICATE) or {})
     return person_of_issuer("", name) if name else ""
 
 
 def name_in(certificate: Mapping[str, Any]) -> str:
-    """The name in a certificate, as `ssl.SSLSocket.getpeercert` returns it."""
+    """Return the name in a certificate, which has the format of `ssl.SSLSocket.getpeercert`."""
     subject = {key: value for part in certificate.get("subject", ()) for key, value in part}
-    others = dict(reversed(certificate.get("subjectAltName", ())))  # Of several of a kind, the first.
-    found = subject.get("commonName") or next(
+    others = dict(reversed(certificate.get("subjectAltName", ())))  # The first name of each kind wins.
+    name = subject.get("commonName") or next(
         (others[kind] for kind in ALTERNATIVE_NAMES if kind in others), ""
     )
-    return str(found)
+    return str(name)
 
 
 # Tokens --------------------------------------------------------------------------------------------------------------------
@@ -389,15 +398,15 @@ class Tokens:
     """Verifies tokens of the issuers that gateway.yaml names."""
 
     def __init__(self, issuers: Sequence[Issuer], people: People | None = None) -> None:
-        """Without `people`, which records names, there can be one issuer only."""
+        """Trust the given issuers. More than one issuer requires `people`, which records each person's name."""
         if people is None and len(issuers) > 1:
             raise UsageError("the people of several issuers need recorded names")
         self._people = people
-        self._issuers = {one.issuer: KeySet(one) for one in issuers}
+        self._issuers = {issuer.issuer: KeySet(issuer) for issuer in issuers}
         self.of_console = {name: keys for name, keys in self._issuers.items() if keys.issuer.console}
 
     def unverified(self, text: str) -> tuple[dict[str, Any], KeySet]:
-        """The claims that a token makes, and the keys of the issuer that it names. Raises `KeyRefused`."""
+        """Return a token's unverified claims and the key set of its issuer. Raises `KeyRefused`."""
         try:
             claims = jwt.decode(text, options={"verify_signature": False})
         except jwt.PyJWTError as error:
@@ -409,12 +418,18 @@ class Tokens:
         return claims, keys
 
     async def person(self, text: str) -> str:
-        """`user:NAME` of a valid token. Raises `KeyRefused`, and `PlatformUnavailable` without the issuer's keys."""
+        """Verify a token and return `user:NAME`.
+
+        Raises `KeyRefused`, or `PlatformUnavailable` if the issuer's keys are unreadable.
+        """
         _, keys = self.unverified(text)
         return await self.person_in(await keys.verified(text, keys.issuer.audience), keys.issuer)
 
     async def person_in(self, claims: Mapping[str, Any], issuer: Issuer) -> str:
-        """The person of verified claims. Raises `KeyRefused`, and `NotAllowed` for a name that is undecided or another's."""
+        """Return the person that verified claims identify.
+
+        Raises `KeyRefused`, or `NotAllowed` if the name is bound to another account or its issuer was never recorded.
+        """
         account = account_in(claims, issuer)
         if self._people is None:
             return person_of_issuer("", account.name)
@@ -431,16 +446,16 @@ class Tokens:
         )
 
     async def spelled(self, person: str) -> str:
-        """The name of a person who has been admitted, whatever capitals their address has this time."""
+        """Return the recorded spelling of an admitted person's name, however their email address is capitalized this time."""
         return person if self._people is None else await self._people.spelled(person)
 
     def attributes(self, text: str) -> dict[str, Any]:
-        """The person's attributes: the claims that gateway.yaml names for the issuer. Call it after `person`, which verifies."""
+        """Return the claims that gateway.yaml lists as attributes. This does not verify the token, so call `person` first."""
         claims, keys = self.unverified(text)
         return attributes_in(claims, keys.issuer)
 
     async def bind(self, claims: Mapping[str, Any], issuer: Issuer) -> None:
-        """Bind the account of a person who has been admitted. Raises `NotAllowed` if another has been faster."""
+        """Bind an admitted person's name to their account. Raises `NotAllowed` if another account bound the name first."""
         account = account_in(claims, issuer)
         if self._people is not None and not await self._people.bind(issuer.issuer, account):
             raise self._taken(self._people, issuer, account)
@@ -471,31 +486,31 @@ class Provider(msgspec.Struct):
 
 
 class KeySet:
-    """The keys of one issuer, as they were last read."""
+    """The cached signing keys of one issuer."""
 
     def __init__(self, issuer: Issuer) -> None:
         self.issuer = issuer
-        self._keys: dict[str, dict[str, jwt.PyJWK]] = {}  # By their ids, then by algorithm.
+        self._keys: dict[str, dict[str, jwt.PyJWK]] = {}  # The keys by id, then by algorithm.
         self._read_at = self._tried_at = float("-inf")
-        self._failure = ""  # Of the last attempt to read them.
+        self._failure = ""  # The error of the last attempt to read the keys, if it failed.
         self._reading = asyncio.Lock()
         self._provider: tuple[float, Provider] | None = None
 
     async def provider(self) -> Provider:
-        """Raises `PlatformUnavailable`."""
+        """Return the issuer's metadata, cached for `FRESH_S`. Raises `PlatformUnavailable`."""
         if self._provider is None or time.monotonic() - self._provider[0] > FRESH_S:
             url, hint = self.issuer.issuer.rstrip("/") + DISCOVERY, "check `issuer` in gateway.yaml"
             try:
-                found = msgspec.convert(await fetch_json("GET", url), Provider)
+                provider = msgspec.convert(await fetch_json("GET", url), Provider)
             except msgspec.ValidationError as error:
                 raise PlatformUnavailable(f"{url} is unusable: {error}", hint=hint) from None
-            if found.issuer != self.issuer.issuer:
-                raise PlatformUnavailable(f"{url} names another issuer: {found.issuer[:200]}", hint=hint)
-            self._provider = time.monotonic(), found
+            if provider.issuer != self.issuer.issuer:
+                raise PlatformUnavailable(f"{url} names another issuer: {provider.issuer[:200]}", hint=hint)
+            self._provider = time.monotonic(), provider
         return self._provider[1]
 
     async def verified(self, token: str, audience: Sequence[str]) -> dict[str, Any]:
-        """The claims of a valid token. Raises as `key` does."""
+        """Verify a token and return its claims. Raises `KeyRefused` or `PlatformUnavailable`."""
         try:
             head = jwt.get_unverified_header(token)
             claims = jwt.decode(
@@ -521,7 +536,7 @@ class KeySet:
         return claims
 
     async def key(self, name: str, algorithm: str) -> jwt.PyJWK:
-        """Raises `KeyRefused`, and `PlatformUnavailable` where only keys that cannot be read could tell."""
+        """Return the key with this id. Raises `KeyRefused`, or `PlatformUnavailable` if the key set is needed but unreadable."""
         if not self._has(name):
             async with self._reading:
                 pause_s = RETRY_S if self._failure else AGAIN_S
@@ -561,7 +576,8 @@ async def _fetch(method: str, url: str, **request: Any) -> bytes:
         httpx2.AsyncClient(timeout=FETCH_S, follow_redirects=False) as client,
         client.stream(method, url, **request) as answer,
     ):
-        if method != "POST" or answer.status_code not in (400, 401):  # A token endpoint says why.
+        # A token endpoint explains the error in the body.
+        if method != "POST" or answer.status_code not in (400, 401):
             answer.raise_for_status()
         data = b""
         async for part in answer.aiter_bytes():
@@ -572,7 +588,7 @@ async def _fetch(method: str, url: str, **request: Any) -> bytes:
 
 
 async def fetch_json(method: str, url: str, **request: Any) -> dict[str, Any]:
-    """An issuer's answer. Raises `PlatformUnavailable`."""
+    """Send a request to an issuer and return its JSON response. Raises `PlatformUnavailable`."""
     try:
         return msgspec.json.decode(await _fetch(method, url, **request), type=dict[str, Any])
     except (httpx2.HTTPError, ValueError, msgspec.DecodeError) as error:
@@ -588,26 +604,26 @@ class _PublishedKeys(msgspec.Struct):
 
 
 def _keys_in(data: bytes) -> dict[str, dict[str, jwt.PyJWK]]:
-    """The usable keys of a key set. An RSA key that names no algorithm serves each (RFC 7517, 4.4). Raises `ValueError`."""
-    found: dict[str, dict[str, jwt.PyJWK]] = {}
-    for one in msgspec.json.decode(data, type=_PublishedKeys).keys:
-        if isinstance(one, dict) and str(one.get("kty")) in KEY_TYPES:
-            is_open = one["kty"] == "RSA" and not one.get("alg")
-            with suppress(jwt.PyJWTError):  # Such as a key for encryption.
-                keys = [jwt.PyJWK(one, algorithm) for algorithm in (RSA_ALGORITHMS if is_open else (None,))]
-                found.setdefault(str(one.get("kid") or ""), {}).update(
+    """Parse a key set's usable keys. An RSA key without `alg` serves all RSA algorithms (RFC 7517, 4.4). Raises `ValueError`."""
+    by_id: dict[str, dict[str, jwt.PyJWK]] = {}
+    for jwk in msgspec.json.decode(data, type=_PublishedKeys).keys:
+        if isinstance(jwk, dict) and str(jwk.get("kty")) in KEY_TYPES:
+            is_open = jwk["kty"] == "RSA" and not jwk.get("alg")
+            with suppress(jwt.PyJWTError):  # Skip unusable keys, such as encryption keys.
+                keys = [jwt.PyJWK(jwk, algorithm) for algorithm in (RSA_ALGORITHMS if is_open else (None,))]
+                by_id.setdefault(str(jwk.get("kid") or ""), {}).update(
                     {key.algorithm_name: key for key in keys}
                 )
-    if not found:
+    if not by_id:
         raise ValueError("the key set has no signing key")
-    return found
+    return by_id
 
 
 # Refusals ------------------------------------------------------------------------------------------------------------------
 
 
 class Refusal(NamedTuple):
-    """`name` is the id of a key, or a person; "" where the request has no credential that is known here."""
+    """A refused request. `name` is a key id or a person, or "" if the request had no known credential."""
 
     code: str
     address: str
@@ -617,7 +633,7 @@ class Refusal(NamedTuple):
 
 
 def refusal_of(scope: Scope, error: BaseException) -> Refusal | None:
-    """The entry for an error by which the gateway refuses a known caller. The guard has audited its own refusals of calls."""
+    """Return the `Refusal` to audit if the gateway refused a known caller, or else None. The guard audits its own refusals."""
     if not isinstance(error, NotAllowed | QuotaExceeded) or "caller" not in scope["state"]:
         return None
     caller: Caller = scope["state"]["caller"]
@@ -625,11 +641,11 @@ def refusal_of(scope: Scope, error: BaseException) -> Refusal | None:
 
 
 class Refusals:
-    """Sums refusals up for the audit log."""
+    """Aggregates refusals for the audit log."""
 
     def __init__(self) -> None:
         self._counts: Counter[Refusal] = Counter()
-        self._others: Counter[str] = Counter()  # By person; "" where none is known.
+        self._others: Counter[str] = Counter()  # Refusals beyond `NAMED_MAX`, by person ("" if unknown).
 
     def add(self, refusal: Refusal) -> None:
         if refusal in self._counts or len(self._counts) < NAMED_MAX:

@@ -1,4 +1,4 @@
-"""Bodies of requests: read whole, within limits of size, time and nesting."""
+"""Reads complete request bodies, with limits on size, time and nesting."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ from starlette.requests import Request
 from ..errors import UsageError
 from .problem import MediaType, TooDeep, TooLarge
 
-BODY_S = 60.0  # A body that takes longer is meant to hold a connection.
+BODY_S = 60.0  # The time limit for a body. A slower client is assumed to be tying up the connection.
 
-# A string of JSON, or what is left of one at the end. It never backtracks, whatever the body is.
+# Matches a JSON string, even one that is cut off at the end of the body. The pattern never backtracks.
 _STRING = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+["\\]?', re.DOTALL)
 _BRACKETS = bytes.maketrans(b"[]{}", b"()()")
 _OTHERS = bytes(set(range(256)) - set(b"[]{}"))
 
 
 async def read_bytes(request: Request, most: int, within_s: float = BODY_S) -> bytes:
-    """The body. Raises `TooLarge`, `MediaType`, `UsageError`, or `ClientDisconnect` where it does not come to its end."""
+    """Read the request body. Raises `TooLarge`, `MediaType`, `UsageError`, or `ClientDisconnect` if the body is cut off."""
     coding = request.headers.get("content-encoding", "identity")
     if coding.lower() != "identity":
         raise MediaType(f"the body is compressed: {coding[:50]}", hint="send it as it is")
     length = request.headers.get("content-length", "")
     if length.isdecimal() and int(length) > most:
-        # Refused before a client that waits for a 100 sends the body.
+        # Refuse now, so that a client that waits for 100 Continue never sends the body.
         raise TooLarge(f"the body has {length} bytes; the limit is {most}")
     data = bytearray()
     try:
@@ -40,9 +40,9 @@ async def read_bytes(request: Request, most: int, within_s: float = BODY_S) -> b
 
 
 def check_nesting(data: bytes, levels: int) -> None:
-    """Raise `TooDeep` for JSON with more levels of lists and objects, before a recursive reader sees it.
+    """Raise `TooDeep` if JSON has more than `levels` nested lists and objects. Call this before a recursive parser.
 
-    It does not parse: each pass removes the innermost level in one call of `replace`. A text that is no JSON may pass.
+    The text is not parsed: each pass removes the innermost level with one `replace`. Invalid JSON may pass the check.
     """
     if data.count(b"[") + data.count(b"{") <= levels:
         return

@@ -1,7 +1,7 @@
 """Chat for the gateway's routes and mounts: the methods of `aip.client.chat.ChatAPI` as coroutines, for one caller.
 
-A stream holds no thread. It asks the broker for the next events when its reader has taken the last ones, so a slow reader
-buffers nothing and delays no turn.
+A stream needs no thread. It requests more events from the broker only after its reader has consumed the previous ones, so a
+slow reader causes no buffering and delays no turn.
 """
 
 from __future__ import annotations
@@ -35,18 +35,18 @@ class CallersChat:
         return CallersChat(self._service, caller)
 
     def _client(self) -> ChatClient:
-        """The client of a caller who may chat. Routes and mounts check the scopes of keys. Raises `NotAllowed`."""
+        """Return the caller's chat client. Raises `NotAllowed` for the wrong role; routes and mounts check key scopes."""
         caller = self._caller
         caller.may(caller.scopes[0] if caller.scopes else "", Role.USER)
         return self._service.chat_client(caller)
 
     async def _offered(self) -> Mapping[str, TypeRecord]:
-        """The types that the caller may ask, by name."""
-        found = await self._service.offered_for(self._caller, "ask_stream")
+        """Return the agent types that the caller may chat with, by name."""
+        types = await self._service.offered_for(self._caller, "ask_stream")
         return {
-            name: one
-            for name, one in found.items()
-            if is_for_chat(one.manifest) and is_offered(self._caller, one.name)
+            name: record
+            for name, record in types.items()
+            if is_for_chat(record.manifest) and is_offered(self._caller, record.name)
         }
 
     async def agents(self) -> list[ChatAgent]:
@@ -106,7 +106,7 @@ class CallersChat:
         return shown(self._caller, await self._client().stop(conversation, turn))
 
     async def leave(self, conversation: str, turn: str, *, stops: bool) -> None:
-        """Say that the client has hung up (`actors/broker/live_turns.py`)."""
+        """Notify the broker that the client has disconnected (`actors/broker/live_turns.py`)."""
         with suppress(NotFound):
             await self._client().leave(conversation, turn, stops)
 

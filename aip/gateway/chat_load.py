@@ -13,40 +13,42 @@ from .auth import Caller
 from .settings import Limits
 
 RETRY_AFTER_S = 1.0
-STREAMS_OF_END_USER, STREAMS_OF_OTHERS = 1_000, 10_000  # A front end may have one key for all.
-SENT_AT_ONCE = 128  # The broker answers in order, and an approval must not wait behind all new turns.
+STREAMS_OF_END_USER, STREAMS_OF_OTHERS = 1_000, 10_000  # A front end may share one key among all its users.
+# The broker replies in order, so this limit keeps approvals from queueing behind new turns.
+SENT_AT_ONCE = 128
 
 
 class ChatLoad:
-    """The open streams of all callers, and their turns to send and to delete."""
+    """Counts the open chat streams of all callers, and limits concurrent sends and deletions."""
 
     def __init__(self) -> None:
-        self._streams: Counter[tuple[str, str]] = Counter()  # By project and person.
+        # The number of open streams by project and person.
+        self._streams: Counter[tuple[str, str]] = Counter()
         self._count = 0
         self.sending = asyncio.Semaphore(SENT_AT_ONCE)
         self.deleting = asyncio.Lock()  # Each deletion rewrites journals that all people share.
 
     @contextmanager
     def counted(self, caller: Caller, limits: Limits) -> Iterator[None]:
-        """Count a stream while it lasts. Raises `BulkheadFull`."""
-        whose = caller.project.name, caller.person
-        own = STREAMS_OF_END_USER if caller.role is Role.USER else STREAMS_OF_OTHERS
-        for count, most, what in (
-            (self._streams[whose], limits.chat_streams_per_person or own, "you have"),
+        """Count a stream as open within the context. Raises `BulkheadFull` at the limit."""
+        owner = caller.project.name, caller.person
+        default = STREAMS_OF_END_USER if caller.role is Role.USER else STREAMS_OF_OTHERS
+        for count, most, subject in (
+            (self._streams[owner], limits.chat_streams_per_person or default, "you have"),
             (self._count, limits.chat_streams, "the gateway has"),
         ):
             if count >= most:
                 raise BulkheadFull(
-                    f"{what} {most} open streams of conversations, the limit",
+                    f"{subject} {most} open streams of conversations, the limit",
                     hint="the turn goes on: ask for its events again later",
                     retry_after_s=RETRY_AFTER_S,
                 )
-        self._streams[whose] += 1
+        self._streams[owner] += 1
         self._count += 1
         try:
             yield
         finally:
             self._count -= 1
-            self._streams[whose] -= 1
-            if not self._streams[whose]:
-                del self._streams[whose]
+            self._streams[owner] -= 1
+            if not self._streams[owner]:
+                del self._streams[owner]

@@ -53,9 +53,9 @@ class TurnBody(RequestBody):
 
 class InterruptAnswer(RequestBody):
     id: Name
-    approve: bool  # Without a default, so that a forgotten field approves nothing.
+    approve: bool  # There is no default, so that a forgotten field approves nothing.
     answer: Any = None
-    arguments: dict[str, Any] | None = None  # Of the call, as the approver has corrected them.
+    arguments: dict[str, Any] | None = None  # The call's arguments, as corrected by the approver.
     comment: Annotated[str, Field(max_length=10_000)] = ""
 
 
@@ -113,8 +113,10 @@ async def events(request: Request) -> Response:
         await chat.conversation(path["conversation"], last=0)
         return Response(None, 200, media_type=EVENTS)
     after = request.headers.get("last-event-id") or request.query_params.get("after", "")
-    found = chat.events(path["conversation"], path["turn"], after=after, wait=bool_parameter(request, "wait"))
-    return PartStream(found, id_key="cursor")
+    stream = chat.events(
+        path["conversation"], path["turn"], after=after, wait=bool_parameter(request, "wait")
+    )
+    return PartStream(stream, id_key="cursor")
 
 
 async def resume(request: Request) -> Response:

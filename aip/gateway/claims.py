@@ -1,11 +1,11 @@
-"""Reads the verified claims of a token: whom they name, and what they say of that person. Pure.
+"""Pure functions that extract a person's name, account and attributes from the verified claims of a token.
 
-**An address** that its issuer calls unverified is no name and no attribute. `email_verified` (OpenID Connect Core 1.0, 5.1) and
-Microsoft Entra's `xms_edov` speak of `email`, and so of each claim that repeats it. `NAME_verified` speaks of the claim `NAME`,
-such as `phone_number`. Where a token has no such claim, the issuer's `trust_emails` decides.
+**An email address** that the issuer marks as unverified is used neither as a name nor as an attribute. `email_verified` (OpenID
+Connect Core 1.0, 5.1) and Microsoft Entra's `xms_edov` apply to `email` and to every claim with the same value. `NAME_verified`
+applies to the claim `NAME`, such as `phone_number`. Without such a claim, the issuer's `trust_emails` setting decides.
 
-**An account** is what stays when its name changes (5.7). Its id is `sub`, with two exceptions. Entra gives each application
-another `sub`, and all the same `oid`. Okta's access tokens have the login in `sub`, and the `sub` of its ID tokens in `uid`.
+**An account** is the identity that survives a change of name (5.7). Its id is `sub`, with two exceptions. Entra's `sub` differs
+per application, so `oid` is used. Okta's access tokens hold the login in `sub`, and the stable id in `uid`.
 """
 
 from __future__ import annotations
@@ -19,34 +19,34 @@ from ..governance.projects.bindings import Account
 from .settings import ADDRESS_CLAIMS, Issuer
 
 OF_EMAIL = ("email_verified", "xms_edov")
-VERIFIED = (True, "true", "True", "1")  # Some issuers send it as a text.
-# Each names one person, and can pass to another. Other claims, such as that of a team, may be shared on purpose.
+VERIFIED = (True, "true", "True", "1")  # Some issuers send the flag as a string.
+# These claims identify one person, but can be reassigned. Other claims, such as a team name, may be shared on purpose.
 CHANGEABLE = (*ADDRESS_CLAIMS, "phone_number", "username", "cognito:username")
 
 
 def claim_in(claims: Mapping[str, Any], name: str) -> Any:
-    """A claim by its name, else by its path: Keycloak has `realm_access.roles`, and Auth0's names are URLs, with dots."""
+    """Look up a claim by its name, or else as a dotted path: Keycloak has `realm_access.roles`, and Auth0's names are URLs."""
     if name in claims:
         return claims[name]
-    found = (
+    values = (
         claim_in(inner, name[len(outer) + 1 :])
         for outer, inner in claims.items()
         if isinstance(inner, dict) and name.startswith(f"{outer}.")
     )
-    return next((one for one in found if one is not None), None)
+    return next((value for value in values if value is not None), None)
 
 
 def is_verified(claims: Mapping[str, Any], name: str) -> bool | None:
-    """Return whether the issuer has verified the claim of this name, or None if the token is silent."""
+    """Return whether the issuer has verified this claim, or None if the token does not state it."""
     value, email = str(claim_in(claims, name)), claims.get("email")
     is_email = is_same(value, email) if isinstance(email, str) else is_address(value)
-    said = [claim_in(claims, key) for key in (f"{name}_verified", *(OF_EMAIL if is_email else ()))]
-    verdicts = [verdict in VERIFIED for verdict in said if verdict is not None]
+    flags = [claim_in(claims, key) for key in (f"{name}_verified", *(OF_EMAIL if is_email else ()))]
+    verdicts = [verdict in VERIFIED for verdict in flags if verdict is not None]
     return all(verdicts) if verdicts else None
 
 
 def _lacks_trust(claims: Mapping[str, Any], name: str, issuer: Issuer) -> bool:
-    """Whether a claim is an address of which the token is silent, and the operator has said that those do not count."""
+    """Return whether the claim is an email address without a verification flag, and `trust_emails` is false."""
     is_email = name == "email" or is_address(str(claim_in(claims, name)))
     return issuer.trust_emails is False and is_email and is_verified(claims, name) is None
 
@@ -59,8 +59,8 @@ def account_in(claims: Mapping[str, Any], issuer: Issuer) -> Account:
             hint="have the issuer add it, or change `person` of the issuer in gateway.yaml",
         )
     if is_verified(claims, issuer.person) is False:
-        what = "email address" if issuer.person == "email" else f"claim `{issuer.person}`"
-        raise KeyRefused(f"the token's issuer has not verified its {what}", hint="verify it there")
+        label = "email address" if issuer.person == "email" else f"claim `{issuer.person}`"
+        raise KeyRefused(f"the token's issuer has not verified its {label}", hint="verify it there")
     if _lacks_trust(claims, issuer.person, issuer):
         raise KeyRefused(
             "the token does not say that its email address is verified",
@@ -87,7 +87,7 @@ def _account_id(claims: Mapping[str, Any], issuer: Issuer, name: str) -> str:
 
 
 def attributes_in(claims: Mapping[str, Any], issuer: Issuer) -> dict[str, Any]:
-    """Return the attributes that gateway.yaml names for the issuer, without addresses that do not count."""
+    """Return the attributes that gateway.yaml lists for the issuer, omitting unverified or untrusted claims."""
     counting = {
         name: claim
         for name, claim in issuer.attributes.items()
@@ -97,12 +97,12 @@ def attributes_in(claims: Mapping[str, Any], issuer: Issuer) -> dict[str, Any]:
 
 
 def plain_claims(claims: Mapping[str, Any], named: Mapping[str, str]) -> dict[str, Any]:
-    """The attributes that a person has by these claims, by the attributes' names."""
-    return {name: found for name, claim in named.items() if _is_plain(found := claim_in(claims, claim))}
+    """Return a person's attributes. `named` maps each attribute name to the claim that supplies it."""
+    return {name: value for name, claim in named.items() if _is_plain(value := claim_in(claims, claim))}
 
 
 def _is_plain(value: object) -> bool:
-    """Whether a claim is one value or a list of values: rules compare those, and nothing deeper."""
+    """Return whether a claim is a scalar or a list of scalars. Policy rules compare nothing more deeply nested."""
     if isinstance(value, list):
         return all(isinstance(item, str | int | float | bool) for item in value)
     return isinstance(value, str | int | float | bool)

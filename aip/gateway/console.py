@@ -1,14 +1,14 @@
-"""The console at `/console`: static pages, which are a client of `/v1`, and the way to sign in.
+"""The console at `/console`: static pages that act as a client of `/v1`, and the routes for signing in.
 
     GET  /console             one page for every view; the view is in the query (`?run=…&task=…`)
-    GET  /console/FILE        its modules and styles, as they lie in `static/`
+    GET  /console/FILE        its modules and styles, served unchanged from `static/`
     POST /v1/console/codes    a one-time code for the caller: `aip --context NAME console`
-    POST /v1/console/keys     a key for this code, which ends after 12 hours (`aip.governance.projects.sign_in`)
+    POST /v1/console/keys     exchanges the code for a key that expires in 12 hours (`aip.governance.projects.sign_in`)
     DELETE /v1/console/session    revokes that key
-    GET  /console/callback    the same page, to which `sign_on.py` and `login_routes.py` have browsers sent back
+    GET  /console/callback    the same page, as the redirect target of `sign_on.py` and `login_routes.py`
 
-The static files open without a key. A browser sends the key as `Authorization`, never as a cookie, which other ports of the same
-host would get too. `POLICY` allows the pages no script, style or request but the gateway's own.
+The static files need no key. A browser sends the key in `Authorization`, never as a cookie, because other ports of the same
+host would receive a cookie too. `POLICY` restricts the pages to the gateway's own scripts, styles and endpoints.
 """
 
 from __future__ import annotations
@@ -61,11 +61,11 @@ FILES = {
 }
 CALLBACK = f"{PATH}/callback"
 KEY_PATH = f"/v1{PATH}/keys"
-FILES_PER_S = 5.0  # Of one address, for each file: somebody who opens many tabs at once.
+FILES_PER_S = 5.0  # The rate limit per client address and file. It allows for opening many tabs at once.
 CODES_PER_S = 1.0
 PUBLIC = {**dict.fromkeys((*FILES, CALLBACK), FILES_PER_S), KEY_PATH: CODES_PER_S}
 CODE_BYTES_MAX = 1_000
-CALLBACK_BYTES_MAX = 16_000  # Some issuers' codes have kilobytes.
+CALLBACK_BYTES_MAX = 16_000  # Some issuers' authorization codes are kilobytes long.
 
 
 class CodeBody(RequestBody):
@@ -73,7 +73,7 @@ class CodeBody(RequestBody):
 
 
 class Callback(RequestBody):
-    """The answer of an authorization server (RFC 6749, 4.1.2; RFC 9207)."""
+    """The response of an authorization server (RFC 6749, 4.1.2; RFC 9207)."""
 
     code: str
     state: str
@@ -81,19 +81,19 @@ class Callback(RequestBody):
 
 
 def callback_url(request: Request) -> str:
-    """The address that gets a browser's code: the gateway's, or that of a tunnel on the browser's own machine."""
-    own = origin_of(service_of(request).url or str(request.base_url))
-    origin = origin_of(request.headers.get("origin", own))
-    if origin != own and urlsplit(origin).hostname not in LOCAL:
+    """Return the redirect URL for a browser's login: on the gateway, or on a tunnel on the browser's own machine."""
+    gateway = origin_of(service_of(request).url or str(request.base_url))
+    origin = origin_of(request.headers.get("origin", gateway))
+    if origin != gateway and urlsplit(origin).hostname not in LOCAL:
         raise UsageError(
-            f"a login cannot return to {origin}: the gateway's address is {own}",
+            f"a login cannot return to {origin}: the gateway's address is {gateway}",
             hint="open the console there, or correct `url` in gateway.yaml",
         )
     return origin + CALLBACK
 
 
 def guarded(handler: Callable[[Request], Awaitable[Response]]) -> Callable[[Request], Awaitable[Response]]:
-    """The handler for requests that name the gateway's own host (`mount.py`)."""
+    """Wrap a handler so that it refuses requests with a foreign Host or Origin header (`mount.py`)."""
 
     async def guard(request: Request) -> Response:
         check_host(request, urlsplit(service_of(request).url).hostname)
@@ -138,11 +138,11 @@ async def key(request: Request) -> Response:
         with service.projects.changed(service.record) as page:
             return exchange(page, body.code, time.time())
 
-    found = await asyncio.to_thread(give)
-    if isinstance(found, KeyRefused):
-        service.refusals.add(Refusal(found.code, client_address(request.scope)))
-        raise found
-    return json_response({"key": found}, 201)
+    result = await asyncio.to_thread(give)
+    if isinstance(result, KeyRefused):
+        service.refusals.add(Refusal(result.code, client_address(request.scope)))
+        raise result
+    return json_response({"key": result}, 201)
 
 
 async def sign_out(request: Request) -> Response:

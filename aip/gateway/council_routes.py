@@ -1,4 +1,4 @@
-"""Councils over HTTP: a member project reads questions and votes, with the scope and the roles that gates need."""
+"""Council routes: a member project reads questions and casts votes. They need the same scope and roles as gates."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ _NUMBER = re.compile(r"[0-9]{1,15}\Z")
 
 
 class VoteBody(RequestBody):
-    approve: bool  # No default: a vote is final.
+    approve: bool  # There is no default, because a vote is final.
     comment: Annotated[str, Field(max_length=1_000)] = ""
-    member: Annotated[str, Field(max_length=24)] = ""  # If given, the key must be of this project.
+    member: Annotated[str, Field(max_length=24)] = ""  # If set, the caller's key must belong to this project.
 
 
 async def councils(request: Request) -> Response:
     caller = caller_of(request, "runs", Role.VIEWER)
-    found = await asyncio.to_thread(CouncilStore(service_of(request).home).all, caller.project.tenant)
-    return json_response(msgspec.to_builtins(found))
+    rows = await asyncio.to_thread(CouncilStore(service_of(request).home).all, caller.project.tenant)
+    return json_response(msgspec.to_builtins(rows))
 
 
 async def council(request: Request) -> Response:
@@ -45,9 +45,9 @@ async def vote(request: Request) -> Response:
     body, member = await read_body(request, VoteBody), caller.project.name
     if body.member not in ("", member):
         raise Denied(f"a key of {member} cannot vote for {body.member}", hint="use a key of that project")
-    given = Vote(approve=body.approve, by=caller.person, comment=body.comment)
+    ballot = Vote(approve=body.approve, by=caller.person, comment=body.comment)
     clerk = service.cell.orchestrator
-    return json_response(await clerk.council_vote(*_question(request), member, given, caller.project.tenant))
+    return json_response(await clerk.council_vote(*_question(request), member, ballot, caller.project.tenant))
 
 
 async def decision(request: Request) -> Response:

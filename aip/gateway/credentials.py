@@ -2,11 +2,11 @@
 
     the agent          presents a credential of its platform to this gateway, signed with its own key (`aip.identity.credential`)
     gateway.yaml       names the issuer, and the project, role and capabilities of its agents
-    the answer         an ordinary key, which ends after `KEY_S`
+    the answer         an ordinary key, which expires after `KEY_S`
 
-A presentation counts once, at any replica: each key has the digest of its presentation, and the file of keys is changed by one
-process at a time. The issuer's status list is read for each request, at the address in gateway.yaml, and only after issuer and
-signature have proven good. A key that was given before a revocation ends by itself.
+A presentation can be used only once across all replicas: each key stores the digest of its presentation, and only one process
+at a time changes the key file. The issuer's status list is fetched for each request, from the address in gateway.yaml, but only
+after the issuer and the signature are verified. A key issued before a revocation stays valid until it expires.
 """
 
 from __future__ import annotations
@@ -29,9 +29,10 @@ from .claims import plain_claims
 from .rate_limits import TooOften
 from .settings import CredentialIssuer
 
-KEY_S = 900.0  # An agent whose credential was revoked works on so long at most.
-REMEMBERED_S = 600.0  # Longer than any presentation counts.
-GIVEN_MAX = KEYS_MAX // 2  # At a time, so that there is room for the keys of people.
+# The lifetime of a key, and so the longest that an agent can work after its credential is revoked.
+KEY_S = 900.0
+REMEMBERED_S = 600.0  # Used presentations are remembered for longer than any presentation is valid.
+GIVEN_MAX = KEYS_MAX // 2  # The most such keys at a time. The rest is left for people's keys.
 
 
 class CredentialExchange:
@@ -43,8 +44,8 @@ class CredentialExchange:
         fetch: Callable[[str], Json] = fetch_document,
         clock: Callable[[], float] = time.time,
     ) -> None:
-        """`audience`: the gateway's own address, for which presentations have to be made."""
-        self._accepted = {one.issuer: one for one in accepted}
+        """Accept credentials of the `accepted` issuers. Presentations must be made for `audience`, the gateway's own URL."""
+        self._accepted = {rules.issuer: rules for rules in accepted}
         self._issuers = {did: keys_of(did) for did in self._accepted}
         self._projects = projects
         self._audience = audience
@@ -52,16 +53,16 @@ class CredentialExchange:
         self._clock = clock
 
     def exchange(self, data: bytes, record: Record) -> Json:
-        """The key for a presentation. It blocks while it reads the issuer's list. Raises `ProofRefused`."""
+        """Issue a key for a presentation. Blocks while it fetches the issuer's status list. Raises `ProofRefused`."""
         now = self._clock()
         presented = verify_presentation(
             read_document(data), self._audience, self._issuers, now, is_revoked=self._is_revoked
         )
         if len(presented.credentials) != 1:
             raise ProofRefused("present one credential", reason="size")
-        (found,) = presented.credentials
-        rules = self._accepted[found.issuer]
-        lasts_s = KEY_S if found.valid_until is None else min(KEY_S, found.valid_until - now)
+        (verified,) = presented.credentials
+        rules = self._accepted[verified.issuer]
+        lasts_s = KEY_S if verified.valid_until is None else min(KEY_S, verified.valid_until - now)
         key, text = mint(
             rules.project,
             Role.named(rules.role),
@@ -69,8 +70,8 @@ class CredentialExchange:
             now,
             lasts_s=lasts_s,
             scopes=("agents", "mcp"),
-            may=_allowed(found.claims.get(MAY), rules.may),
-            attributes=plain_claims(found.claims, rules.attributes),
+            may=_allowed(verified.claims.get(MAY), rules.may),
+            attributes=plain_claims(verified.claims, rules.attributes),
             presentation=hashlib.sha256(f"{presented.holder} {presented.nonce}".encode()).hexdigest(),
         )
         give_once(self._projects, key, record, now)
@@ -97,31 +98,31 @@ class CredentialExchange:
 
 
 def give_once(projects: ProjectStore, key: AccessKey, record: Record, now: float) -> None:
-    """Enter a key, if no replica has given one for the same presentation. Raises `ProofRefused`, `TooOften`."""
+    """Store a key, unless a replica has already issued one for the same presentation. Raises `ProofRefused` or `TooOften`."""
     with projects.changed(record) as page:
         _forget_old(page.keys, now)
-        given = [one for one in page.keys.values() if one.presentation]
-        if any(one.presentation == key.presentation for one in given):
+        issued = [other for other in page.keys.values() if other.presentation]
+        if any(other.presentation == key.presentation for other in issued):
             raise ProofRefused("this presentation was used before", reason="replay", hint="make a new one")
-        if len(given) >= GIVEN_MAX:
+        if len(issued) >= GIVEN_MAX:
             raise TooOften(f"limit of {GIVEN_MAX} valid keys for credentials reached", retry_after_s=KEY_S)
         page.add_key(key)
 
 
 def _allowed(by_issuer: object, here: tuple[str, ...]) -> tuple[str, ...]:
-    """The capabilities that both the credential and gateway.yaml allow, where they name any."""
+    """Return the capabilities that both the credential and gateway.yaml allow. A side that lists none sets no limit."""
     if by_issuer is None:
         return here
     named: list[Any] = by_issuer if isinstance(by_issuer, list) else [by_issuer]
-    condition(CALL, named)  # Raises for what names no capability.
-    allowed = tuple(one for one in named if not here or is_named(one, frozenset(here)))
+    condition(CALL, named)  # This raises if an entry is not a capability name.
+    allowed = tuple(name for name in named if not here or is_named(name, frozenset(here)))
     if not allowed:
         raise ProofRefused("the credential allows nothing that gateway.yaml allows", reason="issuer")
     return allowed
 
 
 def _forget_old(keys: dict[str, AccessKey], now: float) -> None:
-    """Remove ended keys of presentations, which would fill the file."""
-    for key in [one for one in keys.values() if one.presentation]:
+    """Remove expired keys that were issued for presentations, so that they do not fill the key file."""
+    for key in [key for key in keys.values() if key.presentation]:
         if now > max(key.expires_at, key.created_at + REMEMBERED_S):
             del keys[key.id]

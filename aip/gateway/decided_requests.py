@@ -1,11 +1,11 @@
-"""The request behind a past decision, from the records of its work. The audit log has only its digest.
+"""Finds the request behind a past decision in the records of its work. The audit log has only the request's digest.
 
     work             record                                              kept
     a task, a gate   the run's journal                                   as long as the run
     a message        its progress (`aip.messaging.states.Decided`)       up to seven days after its end
                      then, for an approval, its transcripts              as its plan says
 
-A request is found by its digest, so that the arguments of another call are never shown in its place. These functions block.
+A request is matched by its digest, so that another call's arguments are never shown in its place. These functions block.
 """
 
 from __future__ import annotations
@@ -29,29 +29,32 @@ from ..storage.settings import Home
 
 
 def of_run(home: Home, run: str, gate: str, digest: str, until_s: float) -> Decided | None:
-    """The last decision of a gate up to a time. The entry of an answer has no `digest`."""
-    asked, found = None, None
-    with suppress(NotFound, FileNotFoundError):  # It was removed meanwhile.
+    """Return the gate's last decided request up to `until_s`. `digest` is empty for an answer, whose audit entry has none."""
+    request, decided = None, None
+    with suppress(NotFound, FileNotFoundError):  # The run may have been removed meanwhile.
         for event in events_in(folder(home, run)):
             if isinstance(event, ev.ApprovalAsked) and event.gate == gate:
-                asked = event.asked
-            elif isinstance(event, ev.GateOpened) and event.task == gate and not (asked and asked.run):
-                own = hashlib.sha256(event.question.encode()).hexdigest()[:DIGEST_CHARS]
-                asked = Asked(run="", digest=own, question=event.question, approvers=())
+                request = event.asked
+            elif isinstance(event, ev.GateOpened) and event.task == gate and not (request and request.run):
+                hashed = hashlib.sha256(event.question.encode()).hexdigest()[:DIGEST_CHARS]
+                request = Asked(run="", digest=hashed, question=event.question, approvers=())
             elif isinstance(event, ev.GateDecided) and event.task == gate and event.at_s <= until_s:
-                answer = event.answer if asked and asked.schema is not None else None  # Else a correction.
-                found = Decided(asked, answer or b"") if asked and digest in ("", asked.digest) else found
-    return found
+                # Otherwise it is a correction.
+                answer = event.answer if request and request.schema is not None else None
+                decided = (
+                    Decided(request, answer or b"") if request and digest in ("", request.digest) else decided
+                )
+    return decided
 
 
 def in_transcripts(home: Home, tenant: str, message: str, digest: str) -> tuple[Decided | None, bool]:
-    """An approval that durable work has asked for, and whether that work is of a conversation."""
+    """Find an approval request in a message's transcripts. Return it, and whether the work belongs to a conversation."""
     reader = transcript_reader(home, None)
     rows = reader.transcripts(message=message, limit=LISTED_MAX)["transcripts"]
     for log in filter(None, (reader.log(row["id"]) for row in rows)):
         for entry in map(decode_entry, log.entries) if log.work.tenant == tenant else ():
             if isinstance(entry, StepEnded | Outcome) and entry.error:
-                for asked in asked_in(entry.error):
-                    if asked.digest == digest and asked.kind == "approval":
-                        return Decided(asked), any(one["is_private"] for one in rows)
+                for request in asked_in(entry.error):
+                    if request.digest == digest and request.kind == "approval":
+                        return Decided(request), any(row["is_private"] for row in rows)
     return None, True

@@ -1,8 +1,8 @@
 """Past decisions and their receipts, read from the audit log.
 
-A person reads their own decisions, and an admin all of the project. The log has no arguments, questions or answers: one decision
-at a time gets them from the records of its work (`decided_requests.py`). An admin reads those and the correction of another
-person's decision only outside conversations, as in the inbox, and never its comment.
+A person can read their own decisions, and an admin all decisions of the project. The log holds no arguments, questions or
+answers; those are read for one decision at a time from the records of its work (`decided_requests.py`). For another person's
+decision, an admin sees them and the correction only outside conversations, as in the inbox, and never sees the comment.
 """
 
 from __future__ import annotations
@@ -37,9 +37,10 @@ from .auth import Caller
 
 LISTED = 50
 LISTED_MAX = 500
-EXAMINED = 1_000  # Entries at a time.
-EXAMINED_MAX = 20_000  # A page ends after so many, whether or not it is full. Its cursor goes on there.
-ANSWERED = "run.decide"  # Also written for approvals, which have a better entry.
+EXAMINED = 1_000  # The number of audit entries read per search.
+# A page ends after this many entries even if it is not full. Its cursor continues there.
+EXAMINED_MAX = 20_000
+ANSWERED = "run.decide"  # Approvals write this audit entry too, but they also have a more detailed one.
 OF_MESSAGE = "question.answered"
 RESOLVED, RESOLUTION_VOID = "effect.resolved", "effect.resolution_void"
 ASKED = DECIDED, ANSWERED, OF_MESSAGE
@@ -49,8 +50,11 @@ _WORDS = {"approve": "approved", "deny": "denied"}
 
 
 class DecisionRow(TypedDict):
-    """`decision` is `approved`, `denied` or `expired`; of a `question` `answered` or `declined`; of a `doubt` `happened` or
-    `did not happen`."""
+    """One past decision.
+
+    `decision` is `approved`, `denied` or `expired` for an approval, `answered` or `declined` for a question, and `happened` or
+    `did not happen` for an effect in doubt.
+    """
 
     id: str
     kind: str
@@ -68,8 +72,11 @@ class DecisionRow(TypedDict):
 
 
 class DecisionView(DecisionRow):
-    """`arguments` are those before the correction. `record` is `kept`, or says why the request is missing: `expired`, `erased`,
-    `private`, or `sealed` without the key."""
+    """A past decision with its request. `arguments` are the original ones, before any correction.
+
+    `record` is `kept`, or the reason why the request is missing: `expired`, `erased`, `private`, or `sealed` (the decryption
+    key is unavailable).
+    """
 
     record: str
     question: str
@@ -78,7 +85,7 @@ class DecisionView(DecisionRow):
 
 
 class Decisions:
-    """Make one for each request. Its methods block."""
+    """Reads the past decisions that a caller may see. Create an instance per request. Its methods block."""
 
     def __init__(self, home: Home, caller: Caller) -> None:
         self._home = home
@@ -87,7 +94,7 @@ class Decisions:
         self._project_of_run = cache(self._project_of)
 
     def page(self, limit: int, after: str, of_all: bool) -> tuple[list[DecisionRow], str]:
-        """Decisions, the newest first, and the cursor of the next page, if there may be one."""
+        """Return a page of decisions, newest first, and the cursor of the next page ("" at the end)."""
         if not 1 <= limit <= LISTED_MAX:
             raise UsageError(f"a page has 1 to {LISTED_MAX} decisions, not {limit}")
         place, rows = _place(after), dict[str, DecisionRow]()
@@ -96,32 +103,32 @@ class Decisions:
             voids = index.search(Query(kinds=(VOID, RESOLUTION_VOID), limit=LIMIT_MAX)).entries
             for _ in range(EXAMINED_MAX // EXAMINED):
                 until = math.nextafter(place[0], math.inf) if place[0] < math.inf else None
-                found = index.search(Query(kinds=(*ASKED, RESOLVED), until=until, limit=EXAMINED))
-                for entry in found.entries:
+                page = index.search(Query(kinds=(*ASKED, RESOLVED), until=until, limit=EXAMINED))
+                for entry in page.entries:
                     if (entry["at"], entry["index"]) >= place:
                         continue
                     if self._reads(entry, of_all) and not _is_void(entry, voids):
                         if len(rows) == limit:
                             return [*rows.values()], _cursor(place)
-                        # After a crash an approval may have been decided again, and only that decision counts.
+                        # After a crash an approval may have been decided again, and only the latest decision counts.
                         rows.setdefault(
                             str(detail_of(entry).get("approvals", entry["index"])), self._row(entry)
                         )
                     place = entry["at"], entry["index"]
-                if found.complete:
+                if page.complete:
                     return [*rows.values()], ""
         return [*rows.values()], _cursor(place)
 
     def receipt(self, id: str) -> tuple[bytes, dict[str, Any]]:
-        """The file of a receipt, and the facts that it proves. Raises `NotFound`."""
+        """Return the receipt file of a decision, and the facts that it proves. Raises `NotFound`."""
         with AuditIndex(self._home.audit) as index:
             index.catch_up()
-            found = index.search(Query(subject=id.partition("/")[0], kind=DECIDED, limit=LIMIT_MAX)).entries
+            entries = index.search(Query(subject=id.partition("/")[0], kind=DECIDED, limit=LIMIT_MAX)).entries
         path = log_path(self._home.audit)
         log = SignedLog(path)
         last = next(
-            (one for one in found if self._row(one)["id"] == id), None
-        )  # A retried gate is decided again.
+            (entry for entry in entries if self._row(entry)["id"] == id), None
+        )  # A retried gate has several decisions.
         if last is None or not self._reads(last, of_all=True):
             raise NotFound(f"you have no receipt for {id[:120]!r}", hint="the history lists your decisions")
         if last["index"] >= log.size:
@@ -130,34 +137,34 @@ class Decisions:
         return data, receipt.verify(data, verifiers(path))
 
     def entry(self, id: str) -> Entry:
-        """The decrypted entry of the last decision or answer with this id. Raises `NotFound`."""
+        """Return the decrypted audit entry of the last decision or answer with this id. Raises `NotFound`."""
         with AuditIndex(self._home.audit) as index:
             index.catch_up()
             kinds = (*ASKED, VOID)
-            found = index.search(Query(subject=id.partition("/")[0], kinds=kinds, limit=LIMIT_MAX)).entries
-        voids = [one for one in found if one["kind"] == VOID]
-        for one in found:
-            is_read = one["kind"] != VOID and self._reads(one, of_all=True) and not _is_void(one, voids)
-            if is_read and self._row(one)["id"] == id:
-                return self._disclosed(one)
+            entries = index.search(Query(subject=id.partition("/")[0], kinds=kinds, limit=LIMIT_MAX)).entries
+        voids = [entry for entry in entries if entry["kind"] == VOID]
+        for entry in entries:
+            is_read = entry["kind"] != VOID and self._reads(entry, of_all=True) and not _is_void(entry, voids)
+            if is_read and self._row(entry)["id"] == id:
+                return self._disclosed(entry)
         raise NotFound(f"you have no decision {id[:120]!r}", hint="GET /v1/inbox/history lists yours")
 
     def view(self, entry: Entry, found: Decided | None, is_private: bool) -> DecisionView:
-        """A decision with the request that its work still has."""
+        """Combine a decision's audit entry with its request, if that is still stored and the caller may read it."""
         row, content = self._row(entry), detail_of(entry).get(CONTENT)
         hidden: DecisionView = {**row, "record": "expired", "question": "", "arguments": None, "answer": None}
-        if content is not None:  # Else it was decrypted.
+        if content is not None:  # The content could not be decrypted.
             return {**hidden, "record": "erased" if content == "erased" else "sealed"}
         if found is None:
             return hidden
         if is_private and not is_same(row["by"], self._caller.person):
             return {**hidden, "record": "private"}
-        asked = row_of("", "", {**shown(found.asked), "question": found.asked.question})
+        request = row_of("", "", {**shown(found.asked), "question": found.asked.question})
         return {
             **hidden,
             "record": "kept",
-            "question": asked["question"],
-            "arguments": asked["arguments"],
+            "question": request["question"],
+            "arguments": request["arguments"],
             "answer": codec.as_json(codec.decode(found.answer)) if found.answer else None,
             "correction": _correction(entry),
         }
@@ -176,7 +183,7 @@ class Decisions:
     def _project_of(self, run: str) -> str | None:
         try:
             return ownership(self._home, run).project
-        except NotFound:  # It was removed, and its entries name no project.
+        except NotFound:  # The run was removed, and its audit entries name no project.
             return None
 
     def _row(self, entry: Entry) -> DecisionRow:
@@ -211,17 +218,17 @@ class Decisions:
 
 
 def _correction(entry: Entry) -> str:
-    """The changed arguments, without the comment that the log has behind them."""
+    """Return the corrected arguments, without the comment that the audit log appends to them."""
     return text_of(entry, "correction").removesuffix(f" ({text_of(entry, 'comment')})")
 
 
 def _is_void(decision: Entry, voids: Iterable[Entry]) -> bool:
-    """Whether the work had ended while the decision was entered."""
+    """Return whether a decision was voided because its work ended while the decision was being recorded."""
 
     def about(entry: Entry) -> tuple[Any, ...]:
         return entry["subject"], *map(detail_of(entry).get, ("approvals", "doubt", "by"))
 
-    return any(one["index"] > decision["index"] and about(one) == about(decision) for one in voids)
+    return any(void["index"] > decision["index"] and about(void) == about(decision) for void in voids)
 
 
 def _cursor(place: tuple[float, int]) -> str:
@@ -231,8 +238,8 @@ def _cursor(place: tuple[float, int]) -> str:
 def _place(cursor: str) -> tuple[float, int]:
     if not cursor:
         return math.inf, 0
-    if not (found := _CURSOR.match(cursor)):
+    if not (match := _CURSOR.match(cursor)):
         raise UsageError(
             f"not a place in the list of decisions: {cursor[:80]!r}", hint="use the header AIP-Next"
         )
-    return float(found[1]), int(found[2])
+    return float(match[1]), int(match[2])

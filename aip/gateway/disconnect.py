@@ -1,4 +1,4 @@
-"""Cancellation of the work behind a request whose client has hung up (`http.disconnect` of ASGI)."""
+"""Cancels the work for a request when its client disconnects (ASGI's `http.disconnect`)."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from starlette.responses import Response
 
 T = TypeVar("T")
 
-WATCH_AFTER_S = 0.05  # Most calls of agents are answered earlier, and would pay for a second task in vain.
+WATCH_AFTER_S = 0.05  # Most agent calls finish sooner, and so avoid the cost of a watcher task.
 
 
 async def while_connected(request: Request, work: Awaitable[T]) -> T:
-    """The result of `work`, which is cancelled when the client hangs up; then this raises `ClientDisconnect`.
+    """Await `work`. If the client disconnects first, cancel the work and raise `ClientDisconnect`.
 
     The request's body must have been read.
     """
@@ -41,7 +41,7 @@ async def while_connected(request: Request, work: Awaitable[T]) -> T:
     except asyncio.CancelledError:
         if is_gone and not task.uncancel():
             raise ClientDisconnect from None
-        raise  # Somebody else cancelled the request, too.
+        raise  # The request was cancelled from elsewhere.
     finally:
         timer.cancel()
         if watcher is not None:
@@ -49,5 +49,5 @@ async def while_connected(request: Request, work: Awaitable[T]) -> T:
 
 
 async def disconnected(request: Request, error: Exception) -> Response:
-    """The end of a request without a client. Nothing arrives of it; the status is that of nginx's log."""
+    """Return nginx's status 499 for a request whose client has disconnected. The client never receives it."""
     return Response(status_code=499)

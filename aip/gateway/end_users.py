@@ -3,8 +3,8 @@
     aip project grant acme chat:desk.support          offers an agent
     aip project key acme --for user:bob --role user   lets a person in
 
-`AuthMiddleware` refuses them every request that `ALLOWED` does not list, so a new route or mount is closed until it is entered
-here. The routes in it know only the caller's own conversations, and the agents for which `is_offered` holds.
+`AuthMiddleware` refuses every end user's request that `ALLOWED` does not list, so new routes and mounts are closed by default.
+The listed routes expose only the caller's own conversations, and the agents for which `is_offered` is true.
 
 The role `approver` is confined in the same way, to `ALLOWED_TO_APPROVERS`.
 """
@@ -73,18 +73,18 @@ class Member(Protocol):
 
 
 def is_allowed(method: str, path: str, role: Role = Role.USER) -> bool:
-    """Whether a role reaches a route at all. The routes check the other roles themselves."""
+    """Return whether a role may reach a route. Roles other than user and approver pass, and are checked by the route."""
     if role not in _PATTERNS:
         return True
-    return any(method == known and pattern.fullmatch(path.rstrip("/")) for known, pattern in _PATTERNS[role])
+    return any(method == verb and pattern.fullmatch(path.rstrip("/")) for verb, pattern in _PATTERNS[role])
 
 
 def shown(caller: Member, value: Shown) -> Shown:
-    """A conversation, a turn or an event as the caller may see it."""
+    """Return a conversation, turn or event, without the details that end users may not see if the caller is one."""
     return for_end_user(value) if caller.role is Role.USER else value
 
 
 def is_offered(caller: Member, agent: str) -> bool:
-    """Whether the caller may chat with an agent of their project, given by its type or its address."""
+    """Return whether the caller may chat with an agent of their project. `agent` is a type or an address."""
     names = base_type(agent), plain_type(agent)
     return caller.role is not Role.USER or any(caller.project.allows(f"chat:{name}") for name in names)

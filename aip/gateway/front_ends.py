@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 OPENAI_PATH, AG_UI_PATH = "/openai", "/ag-ui"
 BASE = f"{OPENAI_PATH}/v1"
 BODY_BYTES_MAX = 64 * 2**20  # A request repeats all files of its conversation, in base64.
-FAILED_TURN = 424  # Clients repeat a request after a 5xx by themselves, and with it the effects of its turn.
+FAILED_TURN = 424  # Not a 5xx, which clients retry automatically. A retry would repeat the turn's effects.
 
 Handler = Callable[[CallersChat, Request], Awaitable[ASGIApp]]
 
@@ -58,13 +58,13 @@ def _event(value: Json) -> bytes:
 
 
 def openai_error(error: BaseException, *, of_turn: bool = False) -> Response:
-    """`of_turn`: a turn has ended with it, so that a retry would get it again."""
-    problem, known = problem_response(error), from_record(to_record(error))
+    """Return an error in OpenAI's format. `of_turn` means that a turn failed with it, so a retry would get the same error."""
+    problem, typed = problem_response(error), from_record(to_record(error))
     status = FAILED_TURN if of_turn and problem.status_code >= 500 else problem.status_code
-    status, body = completions.error_of(known, status)
+    status, body = completions.error_of(typed, status)
     response = json_response(body, status)
     response.headers.update(headers_of(problem))
-    can_pass = known.retryable and not of_turn and body["error"]["code"] != "insufficient_quota"
+    can_pass = typed.retryable and not of_turn and body["error"]["code"] != "insufficient_quota"
     response.headers["X-Should-Retry"] = "true" if can_pass else "false"
     return response
 
@@ -77,7 +77,7 @@ async def _openai(chat: CallersChat, request: Request) -> ASGIApp:
     if path != f"{BASE}/models" and not path.startswith(f"{BASE}/models/"):
         raise NotFound(f"there is no {path[:200]}", hint=f"{BASE} has /models and /chat/completions")
     _only("GET", request)
-    models = {one["agent"]: completions.model_of(one) for one in await chat.agents()}
+    models = {agent["agent"]: completions.model_of(agent) for agent in await chat.agents()}
     name = path.removeprefix(f"{BASE}/models")[1:]
     if name and name not in models:
         raise completions.unknown_model(name)
@@ -85,29 +85,29 @@ async def _openai(chat: CallersChat, request: Request) -> ASGIApp:
 
 
 async def _complete(chat: CallersChat, request: Request) -> ASGIApp:
-    asked = completions.read_request(await request.body())
-    name, caller = asked.safety_identifier or asked.user, request.state.caller
+    params = completions.read_request(await request.body())
+    name, caller = params.safety_identifier or params.user, request.state.caller
     if caller.names_users and name not in (None, ""):
         chat = chat.of(caller := caller.as_user(name))
-        asked.safety_identifier = caller.person  # Its spellings are one user.
+        params.safety_identifier = caller.person  # All spellings of the name map to one user.
     is_retry = request.headers.get("x-stainless-retry-count", "0") != "0"
-    reply = await completion_turns.begin(chat, asked, idempotency_key(request), is_retry, time.time())
+    reply = await completion_turns.begin(chat, params, idempotency_key(request), is_retry, time.time())
     turn = reply.turns[-1]
-    # A whole answer is mostly left by a time-out, and asked for again.
-    stops = bool(asked.stream) and not idempotency_key(request)
+    # A non-streaming client usually disconnects on a timeout and then retries, so its turn keeps running.
+    stops = bool(params.stream) and not idempotency_key(request)
     leave = partial(chat.leave, turn["conversation"], turn["turn"], stops=stops)
 
     async def answer(scope: Scope, receive: Receive, send: Send) -> None:
         try:
-            if asked.stream:
+            if params.stream:
                 stream = PartStream(
-                    _chunks(asked, reply), end=b"data: [DONE]\n\n", problem=_error_chunk, on_hang_up=leave
+                    _chunks(params, reply), end=b"data: [DONE]\n\n", problem=_error_chunk, on_hang_up=leave
                 )
                 await stream(scope, receive, send)
             else:
                 text = await while_connected(request, reply.whole())
                 whole = completions.completion(
-                    turn, asked.model, text, reply.usages, reply.left_out, reply.finish_reason
+                    turn, params.model, text, reply.usages, reply.left_out, reply.finish_reason
                 )
                 await json_response(whole)(scope, receive, send)
         except ClientDisconnect:
@@ -122,7 +122,7 @@ async def _complete(chat: CallersChat, request: Request) -> ASGIApp:
 
 
 async def _chunks(asked: completions.Request, reply: completion_turns.Reply) -> AsyncGenerator[Json, None]:
-    """The first chunk waits for the first text, so that an earlier error has its own status."""
+    """Yield the completion chunks. Nothing is sent before the first text, so an earlier error can still set the HTTP status."""
     turn, role = reply.turns[-1], {"role": "assistant"}
     async with aclosing(reply.pieces()) as pieces:
         async for piece in pieces:
@@ -145,10 +145,10 @@ async def _ag_ui(chat: CallersChat, request: Request) -> ASGIApp:
     if not agent:
         raise NotFound("the URL names no agent", hint=f"post to {AG_UI_PATH}/AGENT")
     _only("POST", request)
-    given = ag_ui.read_input(await request.body())
-    turns = await ag_ui.begin(chat, agent, given)
+    run_input = ag_ui.read_input(await request.body())
+    turns = await ag_ui.begin(chat, agent, run_input)
     return PartStream(
-        ag_ui.events(chat, given, turns),
+        ag_ui.events(chat, run_input, turns),
         end=b"",
         problem=lambda error: _event(ag_ui.run_error(error)),
         on_hang_up=partial(chat.leave, turns[-1]["conversation"], turns[-1]["turn"], stops=True),

@@ -22,7 +22,7 @@ from .body import read_bytes
 from .rate_limits import client_address
 from .requests import json_response, service_of
 
-PUBLIC = {"/hooks/": 200.0}  # Requests a second of one address.
+PUBLIC = {"/hooks/": 200.0}  # The most requests per second from one client address.
 BODY_BYTES_MAX = 4 * 2**20
 
 
@@ -36,7 +36,7 @@ async def receive(request: Request) -> Response:
     body = await read_bytes(request, BODY_BYTES_MAX)
     try:
         key = await asyncio.to_thread(secret.resolve, trigger.secret, service.home)
-    except AIPError:  # Its text is not for strangers.
+    except AIPError:  # Do not show this error's text to unauthenticated clients.
         raise PlatformUnavailable("the trigger's secret cannot be read", hint="aip secret set NAME") from None
     try:
         event = verified_event(trigger.webhook, key, request.headers, body, time.time())
@@ -48,7 +48,7 @@ async def receive(request: Request) -> Response:
     message = None
     dropped = why_unwanted(trigger, event) if is_news(trigger.webhook, request.headers, event) else "echo"
     if not dropped:
-        codec.encode(event)  # Refuses what is too deep.
+        codec.encode(event)  # This raises if the event is nested too deeply.
         message = await service.cell.broker.trigger(*named, event)
     answer = Response() if shows_answer(trigger.webhook, event) else json_response({"message": message})
     if dropped:

@@ -1,8 +1,8 @@
-"""Uvicorn's HTTP on a listening socket, with AIP's own way to accept connections.
+"""Runs Uvicorn's HTTP protocol on a listening socket, with a custom accept loop.
 
-libuv accepts one connection in each round of the event loop. The rounds of a busy replica are long, so a probe or a kill order
-would wait behind the kernel's whole queue. This server accepts many at once. At its limit it closes idle connections, so that
-there is always room for one more request, which `overload.py` then answers or refuses.
+libuv accepts one connection per event loop iteration. On a busy replica the iterations are long, so a health probe or a kill
+order would wait behind the kernel's entire backlog. This server accepts many connections at once. At its limit it closes idle
+connections, so that there is always room for another request, which `overload.py` then admits or refuses.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from uvicorn.protocols.http.auto import AutoHTTPProtocol
 KEEP_ALIVE_S = 75
 LEAVE_S = 10
 ACCEPTED_AT_ONCE = 256
-CLOSED_AT_ONCE = 256  # Each search for idle connections looks at all.
-IDLE_AFTER_S = 2.0  # A new connection has this long for its request before it may have to make room.
+CLOSED_AT_ONCE = 256  # Close in batches, because each search for idle connections scans all connections.
+IDLE_AFTER_S = 2.0  # A new connection has this long to send its request before it may be closed as idle.
 HANDSHAKE_S = 10.0
 FULL_PAUSE_S = 0.1
 CLIENT_CERTIFICATE = "client_certificate"  # The key in a request's `state`.
 
 
 class Connection(AutoHTTPProtocol):  # type: ignore[misc,valid-type]  # One of two classes, by what is installed.
-    """Its requests have the client's certificate in their `state`."""
+    """An HTTP connection that puts the client's certificate into the `state` of each request."""
 
     app_state: dict[str, Any]
 
@@ -71,7 +71,7 @@ class _Acceptor:
                 accepted, _address = self._listener.accept()
             except (BlockingIOError, ConnectionAbortedError):
                 return
-            except OSError:  # The process has no files left.
+            except OSError:  # The process has run out of file descriptors.
                 break
             self._opening.add(task := self._loop.create_task(self._open(accepted)))
             task.add_done_callback(self._opening.discard)
@@ -79,17 +79,17 @@ class _Acceptor:
             return
         now = time.monotonic()
         idle = sorted(
-            (one for one in connections if isinstance(one, Connection) and one.is_idle(now)),
-            key=lambda one: one.made_at,
+            (conn for conn in connections if isinstance(conn, Connection) and conn.is_idle(now)),
+            key=lambda conn: conn.made_at,
         )
-        for one in idle[:CLOSED_AT_ONCE]:
-            one.transport.close()
+        for conn in idle[:CLOSED_AT_ONCE]:
+            conn.transport.close()
         self._loop.remove_reader(self._listener)
         self._pause = self._loop.call_later(FULL_PAUSE_S, self._resume)
 
     async def _open(self, accepted: socket.socket) -> None:
         config, state = self._server.config, self._server.server_state
-        with suppress(OSError):  # The client has left, or its handshake has failed.
+        with suppress(OSError):  # The client disconnected, or its TLS handshake failed.
             await self._loop.connect_accepted_socket(
                 lambda: Connection(config=config, server_state=state, app_state={}), accepted, **self._tls
             )

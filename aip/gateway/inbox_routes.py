@@ -1,7 +1,9 @@
-"""The inbox over HTTP: the files and steps behind a wait (`approval_routes.py` lists and decides), past decisions, and receipts.
+"""Inbox routes: the files and steps behind a pending approval, past decisions, and receipts.
 
-A file opens only while a wait that the caller may decide links to it in its arguments. Any other
-request gets the answer for a wait that does not exist.
+`approval_routes.py` lists and decides the approvals.
+
+A file can be read only while a pending approval that the caller may decide links to it in its arguments. Any other request gets
+the same response as for an approval that does not exist.
 """
 
 from __future__ import annotations
@@ -30,13 +32,13 @@ from .openapi import Operation, Parameter
 from .requests import bool_parameter, caller_of, int_parameter, json_response, service_of
 
 OCTETS = "application/octet-stream"
-TEXT_CHARS_MAX = 100_000  # Of a file's text in a page.
-SEARCHED_MAX = 1_000  # Waits that are searched for a file, if the request names none.
+TEXT_CHARS_MAX = 100_000  # The most characters of a file's text to return for display.
+SEARCHED_MAX = 1_000  # The most pending approvals to search for a file if the request names no approval.
 ID = Parameter("id", "The id of the wait, as `/approvals` lists it")
 
 
 def attachment(name: str, data: bytes) -> Response:
-    """Never as a page: its scripts would have the console's origin, and so its key."""
+    """Return a file as a download. Rendered as a page, its scripts would run in the console's origin and could read the key."""
     headers = {
         "Content-Disposition": f"attachment; filename*=UTF-8''{quote(name, safe='')}",
         "Content-Security-Policy": "sandbox; default-src 'none'",
@@ -47,7 +49,7 @@ def attachment(name: str, data: bytes) -> Response:
 
 
 def _caller(request: Request) -> Caller:
-    """Every role has an inbox. A key needs one of the two scopes that list waits."""
+    """Return the caller. Every role has an inbox, but a scoped key needs the scope `agents` or `runs`."""
     caller: Caller = request.state.caller
     return caller_of(request, "agents" if "agents" in caller.scopes else "runs", caller.role)
 
@@ -59,8 +61,8 @@ def _id(request: Request) -> str:
 
 
 async def _own_wait(request: Request) -> ApprovalRow:
-    found = await service_of(request).waits(_caller(request), WaitQuery(id=(id := _id(request))))
-    if (wait := next((one for one in found["rows"] if one["id"] == id), None)) is None:
+    page = await service_of(request).waits(_caller(request), WaitQuery(id=(id := _id(request))))
+    if (wait := next((row for row in page["rows"] if row["id"] == id), None)) is None:
         raise not_waiting(id)
     return wait
 
@@ -76,12 +78,12 @@ async def file(request: Request) -> Response:
     data, text, problem = await _open(request, wait, link, as_text)
     if not as_text:
         return attachment(link.name, data)
-    shown = {"name": link.name, "text": text[:TEXT_CHARS_MAX], "is_cut": len(text) > TEXT_CHARS_MAX}
-    return json_response({**shown, "problem": problem})
+    preview = {"name": link.name, "text": text[:TEXT_CHARS_MAX], "is_cut": len(text) > TEXT_CHARS_MAX}
+    return json_response({**preview, "problem": problem})
 
 
 async def file_of_any_wait(request: Request, sha256: str) -> Response | None:
-    """A file that one of the caller's oldest waits links to; None if none does."""
+    """Return the file with this digest if one of the caller's oldest pending approvals links to it, or else None."""
     query = WaitQuery(kinds=("approval",), limit=SEARCHED_MAX)
     for wait in (await service_of(request).waits(_caller(request), query))["rows"]:
         if link := approval_files.by_digest(wait).get(sha256):
@@ -115,7 +117,7 @@ async def history(request: Request) -> Response:
 
 
 async def _request_of(request: Request, entry: Entry) -> tuple[Decided | None, bool]:
-    """The request behind a decision, and whether it is of a conversation."""
+    """Return the request behind a decision, and whether it belongs to a conversation."""
     service, tenant = service_of(request), request.state.caller.project.tenant
     work, digest = entry["subject"], text_of(entry, "digest")
     if not is_of_message(work):
@@ -123,8 +125,8 @@ async def _request_of(request: Request, entry: Entry) -> tuple[Decided | None, b
         return await asyncio.to_thread(decided_requests.of_run, service.home, *gate), False
     with suppress(NotFound):
         data, is_private = await service.cell.broker.decided(work, digest, tenant)
-        if found := msgspec.msgpack.decode(data, type=Decided | None):
-            return found, is_private
+        if decided := msgspec.msgpack.decode(data, type=Decided | None):
+            return decided, is_private
     return await asyncio.to_thread(decided_requests.in_transcripts, service.home, tenant, work, digest)
 
 

@@ -1,8 +1,10 @@
-"""The kill switch over HTTP (`/v1/kill`), for admins of the home's own project, since an order may name anything of any project.
+"""The kill switch over HTTP (`/v1/kill`).
 
-An order is on disk and in force when it is answered, and stands in the audit log under the person's name, like one that was typed
-on the platform's machine. It is lifted by a signed reset. The signing keys stay with the operators: the gateway returns the
-document to sign, and accepts it with its signatures.
+It is restricted to admins of the default project, since an order can target any project.
+
+By the time of the response, an order is on disk and in force. The audit log records it under the person's name, as it does for
+a local command. An order is lifted by a signed reset. The signing keys stay with the operators: the gateway returns the
+document to sign, and accepts it back with the signatures.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from .body import read_bytes
 from .openapi import ANY_OBJECT, Operation
 from .requests import RequestBody, caller_of, json_response, read_body, service_of
 
-OPERATOR = "gateway"  # The signer where one signature is enough; the person is recorded beside it.
+OPERATOR = "gateway"  # The signer's name if one signature is enough. The person is recorded as well.
 
 KILL_BYTES_MAX = 16 * 2**10
 
@@ -56,7 +58,7 @@ class ResetBody(RequestBody):
 
 
 def kill_switch_for(request: Request, role: Role = Role.ADMIN) -> KillService:
-    """Gives orders in the caller's name. Raises `Denied`."""
+    """Return a `KillService` that acts in the caller's name. Raises `Denied`."""
     caller = caller_of(request, "kill", role)
     if caller.project.name != DEFAULT:
         raise NotAllowed(
@@ -67,7 +69,7 @@ def kill_switch_for(request: Request, role: Role = Role.ADMIN) -> KillService:
 
 
 async def standing_orders(request: Request) -> Response:
-    """For sites, whose key need not be an admin's."""
+    """List the kill orders in force. The role viewer is enough, so that sites need no admin key."""
     return json_response({"orders": await asyncio.to_thread(kill_switch_for(request, Role.VIEWER).orders)})
 
 
@@ -77,7 +79,7 @@ async def kill_status(request: Request) -> Response:
 
 async def kill(request: Request) -> Response:
     switch, body = kill_switch_for(request), await read_body(request, KillBody, KILL_BYTES_MAX)
-    # Not in the threads of `Service`: an order must not wait for listings of runs.
+    # Avoid the thread pool of `Service`, where an order could queue behind run listings.
     return json_response(
         await asyncio.to_thread(switch.kill, body.target, body.reason, body.level, body.rate), 201
     )

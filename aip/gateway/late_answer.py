@@ -1,6 +1,6 @@
-"""An answer of JSON that may be long in coming: then it becomes a stream of events, with a comment from time to time.
+"""Turns a slow JSON response into an event stream with periodic keep-alive comments.
 
-Proxies close connections on which nothing arrives, often after a minute.
+Proxies close idle connections, often after a minute.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ PING_EVERY_S = 15.0  # The interval that the HTML standard advises for event str
 HEADERS = [
     (b"content-type", b"text/event-stream"),
     (b"cache-control", b"no-cache, no-transform"),
-    (b"x-accel-buffering", b"no"),  # For nginx, which would hold the comments back.
+    (b"x-accel-buffering", b"no"),  # Without this, nginx would buffer the comments.
 ]
 
 
 class LateAnswer:
-    """Passes an answer on to `send`. The body has to come in one message."""
+    """Forwards a response to `send`, and sends keep-alive comments while it is late. The body must arrive in one message."""
 
     def __init__(self, send: Send) -> None:
         self._send = send
@@ -43,7 +43,7 @@ class LateAnswer:
             await self._send({"type": "http.response.body", "body": event})
 
     def close(self) -> None:
-        """Send no further comments. Call it also where no answer comes."""
+        """Stop the keep-alive comments. Call this even if no response is ever sent."""
         self._timer.cancel()
         if self._pinging is not None:
             self._pinging.cancel()

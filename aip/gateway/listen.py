@@ -1,11 +1,11 @@
 """The sockets of a replica of the gateway, shared with the other replicas of this machine.
 
-Each replica opens the same port (`actors/serving/shared_port.py`), and the kernel distributes the connections. Nothing stands
-between a client and the app, no proxy has to be trusted, and TLS ends where the keys are checked. Only TLS 1.3 is accepted. With
-`client_ca` a connection without a certificate of that authority is refused before a byte of HTTP is read; `auth.py` reads the
-name in it.
+Each replica binds the same port (`actors/serving/shared_port.py`), and the kernel distributes the connections. There is no
+proxy to trust between a client and the app, and TLS terminates in the process that checks the keys. Only TLS 1.3 is accepted.
+With `client_ca`, a connection without a certificate from that authority is refused before any HTTP is read; `auth.py` reads the
+name in the certificate.
 
-A replica that leaves stops accepting, finishes its requests, and closes after `http_server.LEAVE_S` at the latest.
+A replica that shuts down stops accepting, finishes its requests, and closes after `http_server.LEAVE_S` at the latest.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from ..storage.settings import Home
 from .http_server import serving
 
 BACKLOG = 4_096  # Linux's default limit.
-CONNECTIONS = 2_000  # Where the caller names no limit.
+CONNECTIONS = 2_000  # The default limit on open connections.
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
     host: str
     port: int
-    certificate: str = ""  # Files in PEM. Without one it speaks plain HTTP.
+    certificate: str = ""  # Paths of PEM files. Without a certificate, the endpoint serves plain HTTP.
     key: str = ""
     client_ca: str = ""
 
@@ -43,11 +43,11 @@ class Endpoint:
         return f"{'https' if self.certificate else 'http'}://{host}:{self.port}"
 
     def socket(self) -> socket.socket:
-        """Raises `PortTaken`."""
-        made = shared_port.bind_shared(self.host, self.port)
-        made.listen(BACKLOG)
-        made.setblocking(False)
-        return made
+        """Return a non-blocking socket that listens on the shared port. Raises `PortTaken`."""
+        listener = shared_port.bind_shared(self.host, self.port)
+        listener.listen(BACKLOG)
+        listener.setblocking(False)
+        return listener
 
     def context(self) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -63,7 +63,7 @@ class Endpoint:
 async def listening(
     app: ASGIApp, places: Sequence[Endpoint], home: Home, connections_max: int = CONNECTIONS
 ) -> AsyncIterator[None]:
-    """Serve at these places while the context is open, beside other replicas of the home's platform. Raises `PortTaken`."""
+    """Serve on these endpoints while the context is open, sharing them with the platform's other replicas. Raises `PortTaken`."""
     async with AsyncExitStack() as stack:
         listeners = []
         for place in places:

@@ -20,26 +20,27 @@ if TYPE_CHECKING:
 
 
 def _own(request: Request) -> list[PersonalStorage]:
-    from ..protocols.mcp.personal_login import logins_of  # With the MCP SDK, which most replicas never need.
+    # This imports the MCP SDK, which most replicas never need.
+    from ..protocols.mcp.personal_login import logins_of
 
     caller = caller_of(request, "agents", request.state.caller.role)
     return logins_of(service_of(request).home, caller.person, caller.project.name)
 
 
 def _named(request: Request) -> PersonalStorage:
-    if found := [one for one in _own(request) if one.id == request.path_params["login"]]:
-        return found[0]
+    if matches := [login for login in _own(request) if login.id == request.path_params["login"]]:
+        return matches[0]
     raise NotFound("you have no such login, and no agent has asked you for it", hint="ask the agent again")
 
 
 async def logins(request: Request) -> Response:
-    return json_response([one.row() for one in _own(request)])
+    return json_response([login.row() for login in _own(request)])
 
 
 async def begin(request: Request) -> Response:
     storage = _named(request)
     if not storage.row()["needed"] and await _resume(request, storage):
-        return json_response({})  # A crash has come between the login and the answer.
+        return json_response({})  # The login was completed, but a crash left its question unanswered.
     return json_response(await storage.begin(callback_url(request)))
 
 
@@ -51,20 +52,20 @@ async def finish(request: Request) -> Response:
 
 
 async def _resume(request: Request, storage: PersonalStorage) -> bool:
-    """Answer the questions for this login in the caller's own work. Returns whether there were any."""
+    """Answer the caller's pending questions that wait for this login. Return whether there were any."""
     from ..protocols.mcp.personal_login import DONE
 
     service, caller = service_of(request), request.state.caller
-    asked = [
+    pending = [
         row["id"]
         for row in await service.approvals(caller, kinds=["login"])
         if (row["kind"], row["requested_by"]) == ("question", caller.person)
         and row["schema"].get(LOGIN_FIELD) == storage.id
     ]
-    for id in asked:
-        with suppress(NotFound, UsageError):  # It was answered or stopped meanwhile.
+    for id in pending:
+        with suppress(NotFound, UsageError):  # The question was answered or cancelled meanwhile.
             await service.decide(caller, id, True, "", DONE)
-    return bool(asked)
+    return bool(pending)
 
 
 async def revoke(request: Request) -> Response:

@@ -1,18 +1,18 @@
 """MCP over HTTP: `/mcp` offers all of the caller's agents, `/mcp/TYPE` those of one type.
 
-`aip.protocols.mcp.server` has the protocol. This module connects it to HTTP, by the SDK's transport, and to the agents of the
-caller.
+`aip.protocols.mcp.server` implements the protocol. This module connects it to HTTP, through the SDK's transport, and to the
+caller's agents.
 
-**Versions.** A request of 2026-07-28 stands alone, so any replica answers it. Older versions begin with a handshake, after which
-the client sends the id of its session. `replicas.py` passes such a request on to the replica that has the session, and so the
-answers to questions of agents. A session belongs to the caller who began it. It is kept for a day without requests,
-because several clients do not begin a new one. Beyond `SESSIONS_MAX` the caller with the most sessions loses an idle one.
+**Versions.** Requests of version 2026-07-28 are stateless, so any replica can handle them. Older versions begin with a
+handshake, after which the client sends a session id. `replicas.py` forwards such requests, including answers to agents'
+questions, to the replica that holds the session. A session belongs to the caller who began it. An idle session is kept for a
+day, because several clients cannot start a new one. Above `SESSIONS_MAX`, the caller with the most sessions loses an idle one.
 
-**Calls without news.** The SDK's transport runs a request in two tasks beside its own, so that progress and log lines can precede
-the answer. Most requests ask for neither, and are handled at once (`_wants_news`).
+**Calls without notifications.** The SDK's transport starts two extra tasks per request, so that progress and log notifications
+can precede the result. Most requests need neither, and are handled directly (`_needs_stream`).
 
-**Errors** before the protocol has read a message (no key, wrong host, a body that is too large) are errors of JSON-RPC without an
-id, with the status of the same error in `/v1`; `data` has AIP's code and hint.
+**Errors** that occur before the protocol has read a message (no key, wrong host, body too large) are JSON-RPC errors without an
+id. They have the same status as in `/v1`, and their `data` holds AIP's code and hint.
 """
 
 from __future__ import annotations
@@ -54,34 +54,34 @@ if TYPE_CHECKING:
 
 PATH, SCOPE = "/mcp", "mcp"
 SESSION = "mcp-session-id"
-SESSIONS_MAX = 2_000  # Of older clients in one replica: each takes some 40 KiB.
-SESSIONS_OPENING_MAX = 100  # Beyond those, until idle ones have made room.
-SESSION_IDLE_S = 86_400.0  # Some clients leave without a word; others come back after a night.
+SESSIONS_MAX = 2_000  # The most sessions of older clients per replica. Each takes about 40 KiB.
+SESSIONS_OPENING_MAX = 100  # Extra sessions allowed while idle ones are being evicted.
+SESSION_IDLE_S = 86_400.0  # Some clients never close their session, while others resume it the next day.
 INVALID_REQUEST = -32_600  # JSON-RPC 2.0, section 5.1.
 FORM_HINT = "POST JSON as application/json, and accept application/json and text/event-stream"
 
 
 class CallersAgents:
-    """The agents of the caller's project; with a `kind`, only those of this type."""
+    """The agents of the caller's project, restricted to the type `kind` if one is given."""
 
     def __init__(self, service: Service, caller: Caller, kind: str) -> None:
         self._service = service
         self.caller = caller
         self._kind = kind
         self.project = caller.project.tenant
-        # Equal for callers who have the same tools.
+        # Callers who have the same tools get the same scope.
         self.scope = " ".join((caller.project.name, kind, *sorted(caller.capabilities)))
 
     async def revision(self) -> int:
         return await self._service.revision()
 
     async def manifests(self) -> Mapping[str, Mapping[str, Any]]:
-        """For a key that is limited to capabilities, only those are there."""
+        """Return the manifests by type. A key that is limited to certain capabilities sees only those."""
         offered = await self._service.offered(self.caller, self._kind)
         if not self.caller.capabilities:
-            return {name: one.manifest for name, one in offered.items()}
-        limited = {name: allowed(self.caller, one) for name, one in offered.items()}
-        return {name: one for name, one in limited.items() if one["capabilities"]}
+            return {name: record.manifest for name, record in offered.items()}
+        limited = {name: allowed(self.caller, record) for name, record in offered.items()}
+        return {name: manifest for name, manifest in limited.items() if manifest["capabilities"]}
 
     async def call(
         self,
@@ -93,10 +93,10 @@ class CallersAgents:
         log: LogReader | None,
     ) -> Any:
         name, _, key = address.partition("/")
-        found = (await self._service.offered(self.caller, self._kind)).get(name)
-        if found is None:
-            raise unknown(name)  # It was removed since the list was made.
-        target = unnamed_agent(self.caller, found) if key == ANY else f"{found.name}/{key}"
+        record = (await self._service.offered(self.caller, self._kind)).get(name)
+        if record is None:
+            raise unknown(name)  # The type was removed after the tools were listed.
+        target = unnamed_agent(self.caller, record) if key == ANY else f"{record.name}/{key}"
         return await self._service.call(
             self.caller,
             target,
@@ -120,23 +120,23 @@ async def lifespan(service: Service) -> AsyncIterator[ASGIApp]:
 
     def agents_of(request: Request) -> CallersAgents:
         http = request.request
-        assert http is not None  # Over HTTP each message has one.
+        assert http is not None  # Over HTTP, every MCP message has an HTTP request.
         return CallersAgents(service, http.state.caller, http.scope["path"].removeprefix(PATH).strip("/"))
 
     def person_of(request: Request) -> str:
         caller = agents_of(request).caller
         return f"{caller.project.name} {caller.person}"
 
-    sealed = security(request_state_key(service.home), person_of)
-    server = AgentServer(agents_of, service.updated, VERSION, sealed).server
-    # No agent takes arguments from headers (`x-mcp-header`). Without an answer the SDK lists all tools at each call to find out.
+    protection = security(request_state_key(service.home), person_of)
+    server = AgentServer(agents_of, service.updated, VERSION, protection).server
+    # No agent takes arguments from headers (`x-mcp-header`). Without this hook, the SDK lists all tools on each call to check.
     server.get_tool_input_schema = lambda name: None
 
     def manager(*, json_response: bool) -> StreamableHTTPSessionManager:
         return StreamableHTTPSessionManager(
             server,
             json_response=json_response,
-            # The mount has checked both.
+            # The mount has already checked the Host and Origin headers.
             security_settings=TransportSecuritySettings(enable_dns_rebinding_protection=False),
             max_request_body_size=DEFAULT_LIMITS.payload_bytes_max,
             max_sessions=SESSIONS_MAX + SESSIONS_OPENING_MAX,
@@ -151,20 +151,20 @@ async def lifespan(service: Service) -> AsyncIterator[ASGIApp]:
 @dataclass(slots=True)
 class _Session:
     caller: Caller
-    requests: int = 0  # Under way, with the stream on which its client listens.
+    requests: int = 0  # The requests in progress, including the client's listening stream.
 
 
 class Sessions:
-    """The SDK's app behind ids of sessions that begin with the name of their replica: `REPLICA.ID`."""
+    """Wraps the SDK's app, and prefixes each session id with the name of its replica: `REPLICA.ID`."""
 
     def __init__(
         self, streaming: StreamableHTTPSessionManager, direct: StreamableHTTPSessionManager, service: Service
     ) -> None:
-        """`direct` answers requests that stand alone with JSON."""
+        """Use `direct` for stateless requests, which get a plain JSON response, and `streaming` for all others."""
         self._streaming = streaming
         self._direct = direct
         self._replicas = service.replicas
-        self._sessions: dict[str, _Session] = {}  # By the SDK's ids, the least recently used first.
+        self._sessions: dict[str, _Session] = {}  # The sessions by their SDK id, least recently used first.
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         caller: Caller = scope["state"]["caller"]
@@ -180,22 +180,23 @@ class Sessions:
         async def answer(message: Message) -> None:
             nonlocal refused
             if message["type"] == "http.response.start":
-                given = MutableHeaders(scope=message)
-                if SESSION in given:
+                outgoing = MutableHeaders(scope=message)
+                if SESSION in outgoing:
                     if not replica and message["status"] < 400:
-                        self._sessions[given[SESSION]] = _Session(caller)
-                        await self._make_room()  # Before the client can use its new session.
-                    given[SESSION] = f"{self._replicas.name}.{given[SESSION]}"
-                if message["status"] >= 400 and given.get("content-type") != "application/json":
-                    refused = message  # The SDK's transport says it as plain text, or only by its status.
+                        self._sessions[outgoing[SESSION]] = _Session(caller)
+                        await self._make_room()  # Evict before the client can use its new session.
+                    outgoing[SESSION] = f"{self._replicas.name}.{outgoing[SESSION]}"
+                if message["status"] >= 400 and outgoing.get("content-type") != "application/json":
+                    # The SDK's transport reports this error as plain text, or only by its status.
+                    refused = message
                     return
             if refused is not None:
                 await _refusal(refused, message["body"])(scope, receive, send)
                 return
             await send(message)
 
-        body = (await receive())["body"]  # `Mounted` hands it over as a whole.
-        if not _wants_news(headers, body):
+        body = (await receive())["body"]  # `Mounted` delivers the complete body in one message.
+        if not _needs_stream(headers, body):
             late = LateAnswer(send)
             send = late.send
             work = self._direct.handle_request(scope, again(body, receive), answer)
@@ -207,20 +208,20 @@ class Sessions:
         scope = {**scope, "headers": list(scope["headers"]), "user": _user(caller)}
         if replica:
             MutableHeaders(scope=scope)[SESSION] = session
-        known = self._sessions.get(session)
-        if known is None or known.caller.name != caller.name:
+        entry = self._sessions.get(session)
+        if entry is None or entry.caller.name != caller.name:
             await self._streaming.handle_request(scope, again(body, receive), answer)
             return
-        known.requests += 1
+        entry.requests += 1
         try:
             await self._streaming.handle_request(scope, again(body, receive), answer)
         finally:
-            known.requests -= 1
+            entry.requests -= 1
             if self._sessions.pop(session, None) and scope["method"] != "DELETE":
-                self._sessions[session] = known
+                self._sessions[session] = entry
 
     async def _make_room(self) -> None:
-        """End idle sessions beyond the limit, by the request with which their clients would."""
+        """Evict idle sessions above the limit, by sending the DELETE request that their clients would send."""
 
         async def no_body() -> Message:
             return {"type": "http.request"}
@@ -229,11 +230,11 @@ class Sessions:
             pass
 
         while len(self._sessions) > SESSIONS_MAX:
-            idle = [(id, one.caller) for id, one in self._sessions.items() if not one.requests][:-1]
-            if not idle:  # But the newest one, whose client is about to use it.
+            idle = [(id, entry.caller) for id, entry in self._sessions.items() if not entry.requests][:-1]
+            if not idle:  # The newest session is spared, since its client is about to use it.
                 return
-            counts = Counter(one.caller.name for one in self._sessions.values())
-            id, caller = max(idle, key=lambda one: counts[one[1].name])
+            counts = Counter(entry.caller.name for entry in self._sessions.values())
+            id, caller = max(idle, key=lambda pair: counts[pair[1].name])
             del self._sessions[id]
             headers = [(SESSION.encode(), id.encode())]
             scope = {
@@ -265,13 +266,13 @@ class _Sent(msgspec.Struct):
 _sent = msgspec.json.Decoder(_Sent)
 
 
-def _wants_news(headers: Headers, body: bytes) -> bool:
-    """Whether a request may be answered with more than its result, or is not one that stands alone."""
+def _needs_stream(headers: Headers, body: bytes) -> bool:
+    """Return whether a request needs the streaming transport: it may get notifications, or it is not stateless."""
     from mcp_types.version import MODERN_PROTOCOL_VERSIONS
 
     if (
         headers.get("mcp-protocol-version") not in MODERN_PROTOCOL_VERSIONS
-        or "text/event-stream" not in headers.get("accept", "")  # The SDK refuses that.
+        or "text/event-stream" not in headers.get("accept", "")  # The SDK refuses such a request.
     ):
         return True
     try:
@@ -283,7 +284,7 @@ def _wants_news(headers: Headers, body: bytes) -> bool:
 
 
 def _user(caller: Caller) -> Any:
-    """The caller as the SDK knows one: it gives a session to nobody else."""
+    """Return the caller as an SDK user. The SDK lets only the same user continue a session."""
     from mcp.server.auth.middleware.bearer_auth import AuthenticatedUser
     from mcp.server.auth.provider import AccessToken
 
@@ -292,7 +293,7 @@ def _user(caller: Caller) -> Any:
 
 
 def _refusal(start: Message, body: bytes) -> Response:
-    """A refusal of the SDK's transport, with its status, as an error of JSON-RPC."""
+    """Convert a refusal from the SDK's transport to a JSON-RPC error with the same HTTP status."""
     text = body.decode() or HTTPStatus(start["status"]).phrase
     response = error_response(UsageError(text, hint=FORM_HINT))
     response.status_code = start["status"]

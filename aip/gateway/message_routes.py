@@ -1,4 +1,4 @@
-"""Messages over HTTP: send, follow and answer them, have URLs told of their changes, and use queues and topics."""
+"""HTTP routes to send, follow and answer messages, to register webhooks for their changes, and to use queues and topics."""
 
 from __future__ import annotations
 
@@ -47,11 +47,11 @@ class EventBody(RequestBody):
 
 
 class MessageRetry(RequestBody):
-    fresh: bool = False  # As new work, which repeats its effects.
+    fresh: bool = False  # Retry as new work, which repeats its effects.
 
 
 class FailedMessages(RequestBody):
-    """Without a field: all dead letters that the caller may retry."""
+    """A filter for dead letters. With no field set, it selects all that the caller may retry."""
 
     cause: Annotated[str, Field(max_length=300)] = ""
     agent: Annotated[str, Field(max_length=300)] = ""
@@ -72,7 +72,7 @@ class MessageAnswers(RequestBody):
 
 class WebhookBody(RequestBody):
     url: Annotated[str, Field(max_length=URL_CHARS_MAX)]
-    secret: Annotated[str, Field(max_length=KEY_CHARS_MAX)] = ""  # Its requests are signed with.
+    secret: Annotated[str, Field(max_length=KEY_CHARS_MAX)] = ""  # The key that signs webhook requests.
 
 
 def _messages(request: Request, role: Role = Role.OPERATOR) -> CallersMessages:
@@ -80,19 +80,21 @@ def _messages(request: Request, role: Role = Role.OPERATOR) -> CallersMessages:
 
 
 def _channels(request: Request) -> CallersMessages:
-    """Queues and topics need the same scope and role as under `/acp`, so that no key has more rights here."""
+    """Return the caller's messages for queue and topic routes, which need the same scope and role as under `/acp`."""
     return CallersMessages(service_of(request), caller_of(request, acp.SCOPE, Role.OPERATOR))
 
 
 async def send(request: Request) -> Response:
-    found, body = _messages(request), await read_body(request, MessageBody)
-    return await _accepted(found, Draft(body.target, body.message, body.capability, idempotency_key(request)))
+    broker, body = _messages(request), await read_body(request, MessageBody)
+    return await _accepted(
+        broker, Draft(body.target, body.message, body.capability, idempotency_key(request))
+    )
 
 
 async def send_event(request: Request) -> Response:
-    found, body = _messages(request), await read_body(request, EventBody)
+    broker, body = _messages(request), await read_body(request, EventBody)
     return await _accepted(
-        found, Draft(event_queue(body.name), {"data": body.data}, "", idempotency_key(request))
+        broker, Draft(event_queue(body.name), {"data": body.data}, "", idempotency_key(request))
     )
 
 
@@ -104,8 +106,8 @@ async def _accepted(found: CallersMessages, draft: Draft) -> Response:
 
 
 async def messages(request: Request) -> Response:
-    found, state = _messages(request, Role.VIEWER), request.query_params.get("state", "")
-    return json_response(await found.listed(state, int_parameter(request, "limit", LISTED_MAX)))
+    broker, state = _messages(request, Role.VIEWER), request.query_params.get("state", "")
+    return json_response(await broker.listed(state, int_parameter(request, "limit", LISTED_MAX)))
 
 
 async def message(request: Request) -> Response:
@@ -113,51 +115,51 @@ async def message(request: Request) -> Response:
 
 
 async def cancel(request: Request) -> Response:
-    found, _ = _messages(request), await read_body(request, NoDetails)
-    return json_response(await found.cancel(request.path_params["message"]))
+    broker, _ = _messages(request), await read_body(request, NoDetails)
+    return json_response(await broker.cancel(request.path_params["message"]))
 
 
 async def retry(request: Request) -> Response:
-    found, body = _messages(request), await read_body(request, MessageRetry)
-    return json_response(await found.retry(request.path_params["message"], body.fresh))
+    broker, body = _messages(request), await read_body(request, MessageRetry)
+    return json_response(await broker.retry(request.path_params["message"], body.fresh))
 
 
 async def failed(request: Request) -> Response:
-    found, given = _messages(request, Role.VIEWER), request.query_params
+    broker, query = _messages(request, Role.VIEWER), request.query_params
     since_s, until_s = (float_parameter(request, name) or 0.0 for name in ("since_s", "until_s"))
-    chosen = Selection(given.get("cause", ""), given.get("agent", ""), since_s, until_s)
-    return json_response((await found.failures(chosen))[:LISTED_MAX])
+    chosen = Selection(query.get("cause", ""), query.get("agent", ""), since_s, until_s)
+    return json_response((await broker.failures(chosen))[:LISTED_MAX])
 
 
 async def retry_failed(request: Request) -> Response:
-    found, body = _messages(request), await read_body(request, FailedMessages)
-    return json_response(await found.retry_failed(body.selection()))
+    broker, body = _messages(request), await read_body(request, FailedMessages)
+    return json_response(await broker.retry_failed(body.selection()))
 
 
 async def dismiss_failed(request: Request) -> Response:
-    found, body = _messages(request), await read_body(request, Dismissal)
-    return json_response({"dismissed": await found.dismiss_failed(body.selection(), body.message)})
+    broker, body = _messages(request), await read_body(request, Dismissal)
+    return json_response({"dismissed": await broker.dismiss_failed(body.selection(), body.message)})
 
 
 async def answer(request: Request) -> Response:
-    found, body = _messages(request), await read_body(request, MessageAnswers)
-    return json_response(await found.answer(request.path_params["message"], body.answers))
+    broker, body = _messages(request), await read_body(request, MessageAnswers)
+    return json_response(await broker.answer(request.path_params["message"], body.answers))
 
 
 async def webhooks(request: Request) -> Response:
-    found = await _messages(request, Role.VIEWER).webhooks(request.path_params["message"])
-    return json_response([{"webhook": one["webhook"], "url": one["url"]} for one in found])
+    hooks = await _messages(request, Role.VIEWER).webhooks(request.path_params["message"])
+    return json_response([{"webhook": hook["webhook"], "url": hook["url"]} for hook in hooks])
 
 
 async def add_webhook(request: Request) -> Response:
-    found, body = _messages(request), await read_body(request, WebhookBody)
+    broker, body = _messages(request), await read_body(request, WebhookBody)
     if body.secret:
-        signing_key(body.secret)  # Raises for one that could sign nothing.
+        signing_key(body.secret)  # This raises if the secret is not a usable signing key.
     config = {"secret": body.secret} if body.secret else {}
-    made = await found.add_webhook(
+    hook = await broker.add_webhook(
         request.path_params["message"], {"webhook": "", "url": body.url, "form": "messages", "config": config}
     )
-    return json_response({"webhook": made["webhook"], "url": made["url"]}, 201)
+    return json_response({"webhook": hook["webhook"], "url": hook["url"]}, 201)
 
 
 async def remove_webhook(request: Request) -> Response:
@@ -170,8 +172,8 @@ async def take(request: Request) -> Response:
 
 
 async def settle(request: Request) -> Response:
-    found, body = _channels(request), await read_body(request, SettleBody)
-    return json_response(await found.settle(request.path_params["message"], body))
+    broker, body = _channels(request), await read_body(request, SettleBody)
+    return json_response(await broker.settle(request.path_params["message"], body))
 
 
 async def subscriptions(request: Request) -> Response:
@@ -183,10 +185,10 @@ async def subscribe(request: Request) -> Response:
 
 
 async def unsubscribe(request: Request) -> Response:
-    found, query = _channels(request), request.query_params
+    broker, query = _channels(request), request.query_params
     if not (query.get("topic") and query.get("to")):
         raise UsageError("a subscription is named by its topic and its subscriber", hint="add ?topic=…&to=…")
-    await found.unsubscribe(query["topic"], query["to"])
+    await broker.unsubscribe(query["topic"], query["to"])
     return Response(status_code=204)
 
 

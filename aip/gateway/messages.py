@@ -35,7 +35,7 @@ from .service import Service, rights_of
 
 class CallersMessages:
     def __init__(self, service: Service, caller: Caller, *, only_own: bool = False) -> None:
-        """With `only_own`, an id is found only if the caller has sent its message."""
+        """Act for `caller`. With `only_own`, only messages that the caller sent can be found by id."""
         self._service = service
         self._broker = service.cell.broker
         self._caller = caller
@@ -43,7 +43,7 @@ class CallersMessages:
         self._sender = sender_of(caller.person) if only_own else ""
 
     async def send_all(self, drafts: Iterable[Draft | AIPError]) -> list[str | AIPError]:
-        """Send messages together: their ids, or the errors that refuse them. An error among them stays in its place."""
+        """Send a batch of messages, and return an id or an error for each. Errors in `drafts` are passed through in place."""
         await self._service.check_stored(self._caller)
         messages: list[NewMessage | AIPError] = []
         for draft in drafts:
@@ -73,28 +73,28 @@ class CallersMessages:
         return rights_of(self._caller)
 
     async def listed(self, state: str, limit: int) -> list[MessageRow]:
-        found = await self._broker.messages(self._tenant, state)
-        return [one for one in found if privacy.sees_message(self._caller, one)][:limit]
+        rows = await self._broker.messages(self._tenant, state)
+        return [row for row in rows if privacy.sees_message(self._caller, row)][:limit]
 
     async def conversation(self, name: str) -> list[MessageView]:
-        """The caller's own messages of a conversation, the oldest first."""
-        found = await self._broker.sent(sender_of(self._caller.person), self._tenant, conversation=name)
-        return sorted(found["messages"], key=lambda one: (one["accepted_at"], one["message"]))
+        """Return the caller's own messages in a conversation, oldest first."""
+        page = await self._broker.sent(sender_of(self._caller.person), self._tenant, conversation=name)
+        return sorted(page["messages"], key=lambda view: (view["accepted_at"], view["message"]))
 
     async def failures(self, chosen: Selection) -> list[FailureRow]:
         return await self._broker.failures(privacy.own_failures(self._caller, chosen), self._tenant)
 
     async def retry_failed(self, chosen: Selection) -> Retried:
         await self._service.check_stored(self._caller)
-        own = privacy.own_failures(self._caller, chosen)
+        allowed = privacy.own_failures(self._caller, chosen)
         return await self._broker.retry_failed(
-            own, self._caller.person, self._tenant, self._caller.project.payer
+            allowed, self._caller.person, self._tenant, self._caller.project.payer
         )
 
     async def dismiss_failed(self, chosen: Selection, id: str) -> int:
-        own = privacy.own_failures(self._caller, chosen)
+        allowed = privacy.own_failures(self._caller, chosen)
         return await self._broker.dismiss_failed(
-            own, self._caller.person, self._tenant, id and await self._readable(id)
+            allowed, self._caller.person, self._tenant, id and await self._readable(id)
         )
 
     # One message ----------------------------------------------------------------------------------------------------
@@ -110,7 +110,7 @@ class CallersMessages:
         raise _unknown(message["message"])
 
     async def _readable(self, id: str) -> str:
-        """The id of a message whose content the caller may read. Raises `NotFound`."""
+        """Return `id` if the caller may read the message's content. Raises `NotFound` otherwise."""
         if self._sender or privacy.reads_message(self._caller, await self._broker.message(id, self._tenant)):
             return id
         raise _unknown(id)
@@ -158,12 +158,12 @@ class CallersMessages:
         return await self._broker.take(body.queue, body.count, body.lease_s, body.wait_s, self._tenant)
 
     async def settle(self, id: str, body: SettleBody) -> MessageView:
-        """The lease proves that the caller has taken the message."""
+        """Settle a leased message. The lease itself proves that the caller took the message."""
         return await self._broker.settle(id, body.lease, body.error, self._tenant)
 
     async def subscriptions(self, topic: str) -> list[SubscriptionView]:
-        found = await self._broker.subscriptions(topic, self._tenant)
-        return [one for one in found if privacy.sees_agent(self._caller, one["to"])]
+        rows = await self._broker.subscriptions(topic, self._tenant)
+        return [row for row in rows if privacy.sees_agent(self._caller, row["to"])]
 
     async def subscribe(self, body: SubscribeBody) -> SubscriptionView:
         await self._service.check_stored(self._caller)

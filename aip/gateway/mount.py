@@ -1,18 +1,18 @@
 """Mounts: the protocols that the gateway serves beside `/v1`.
 
-A `Mount` declares a protocol: where it is served, which keys reach it, what its requests may be like. Its app sees requests only
-after all checks, and finds the caller in `request.state.caller`:
+A `Mount` declares a protocol: its path, the keys that may use it, and the limits on its requests. Its app sees a request only
+after all checks have passed, and finds the caller in `request.state.caller`:
 
     AuthMiddleware     the caller by key, token or certificate; rates; for `public` paths the rate of the address alone
     Mounted            the Host and Origin headers, the scope of the key, the size, time and nesting of the body
     the mount's app    roles and everything else, through `Service`
 
-Each refusal has the form that the protocol gives to errors (`Mount.problem`).
+Every refusal uses the protocol's own error format (`Mount.problem`).
 
-**Host and Origin.** A page of any site can make a browser send requests to a name that it lets point to the gateway's address
-(DNS rebinding). So a request over plain HTTP must name an IP address, this machine or the host of `url` in gateway.yaml. Over TLS
-the certificate has proven the name. An `Origin` must be on the same host, or local. A `cross_origin` mount also takes the
-`origins` of gateway.yaml (`cors.py`).
+**Host and Origin.** Any web page can point its own host name at the gateway's address, and make a browser send requests there
+(DNS rebinding). So the Host of a plain HTTP request must be an IP address, this machine, or the host of `url` in gateway.yaml.
+With TLS, the certificate has already proven the name. An `Origin` must be the same host, or local. A `cross_origin` mount also
+accepts the `origins` of gateway.yaml (`cors.py`).
 """
 
 from __future__ import annotations
@@ -44,37 +44,39 @@ if TYPE_CHECKING:
 
 TYPE = "{type}"
 LOCAL = frozenset({"localhost", "127.0.0.1", "::1"})
-OWN_NAMES = LOCAL | {socket.gethostname().lower()}  # Of this machine.
+OWN_NAMES = LOCAL | {socket.gethostname().lower()}  # The host names of this machine.
 
 Lifespan = Callable[["Service"], AbstractAsyncContextManager[ASGIApp]]
 
 
 @dataclass(frozen=True, slots=True)
 class Mount:
-    """`path` and all paths below it are served by the app that `lifespan` yields; the gateway enters it when it starts.
+    """A protocol served at `path` and below, by the app that `lifespan` yields. The gateway enters `lifespan` at startup.
 
     A mount with `imports` is entered at its first request, after a thread has imported these modules.
     """
 
     path: str
     lifespan: Lifespan
-    scopes: tuple[str, ...]  # A key that is limited to scopes needs one of them.
-    # Paths that need no key, such as `/.well-known/…`, with the requests a second of one address. `{type}` stands for each public
-    # type of gateway.yaml. Below `path` a request with a key has a caller nevertheless: his project may have such a type, too.
+    scopes: tuple[str, ...]  # A key that is limited to scopes needs one of these.
+    # Paths that need no key, such as `/.well-known/…`, with their rate limit per client address. `{type}` expands to each
+    # public type of gateway.yaml. Below `path`, a key is still checked if sent, since the caller's project may have a type of
+    # that name.
     public: Mapping[str, float] = field(default_factory=dict)
-    # As large and as deep as a message to an agent, which the body becomes.
+    # The body becomes a message to an agent, so it has the same size and nesting limits.
     size_bytes_max: int = DEFAULT_LIMITS.payload_bytes_max
     nesting_max: int = DEFAULT_LIMITS.payload_depth_max
     body_s_max: float = BODY_S
     problem: Callable[[BaseException], Response] = problem_response
-    cross_origin: bool = False  # Whether pages of the `origins` in gateway.yaml may call it.
-    imports: tuple[str, ...] = ()  # The SDK of a protocol takes up to a second and 30 MiB.
+    cross_origin: bool = False  # Whether pages from the `origins` in gateway.yaml may call this mount.
+    # Modules to import lazily: a protocol's SDK takes up to a second and 30 MiB.
+    imports: tuple[str, ...] = ()
 
     def covers(self, path: str) -> bool:
         return path == self.path or path.startswith(f"{self.path}/")
 
     def public_paths(self, types: Sequence[str]) -> dict[str, float]:
-        """The public paths, if these are the public types."""
+        """Return the public paths and their rate limits, with `{type}` expanded to each of `types`."""
         return {
             path.replace(TYPE, kind): per_s
             for path, per_s in self.public.items()
@@ -83,7 +85,7 @@ class Mount:
 
 
 class Mounted:
-    """The ASGI app of a mount: its checks, then the app of its protocol."""
+    """The ASGI app of a mount. It checks each request, then passes it to the protocol's app."""
 
     def __init__(self, mount: Mount, service: Service, url: str = "", origins: Collection[str] = ()) -> None:
         self.mount = mount
@@ -108,7 +110,7 @@ class Mounted:
 
     @asynccontextmanager
     async def _deferred(self, service: Service) -> AsyncIterator[ASGIApp]:
-        """The lifespan of a mount with `imports`. One task enters and leaves the real one, as its task groups demand."""
+        """Enter the mount's lifespan at the first request. A single task enters and exits it, as its task groups require."""
         is_wanted, is_tried, is_over = asyncio.Event(), asyncio.Event(), asyncio.Event()
         app: ASGIApp | None = None
 
@@ -168,22 +170,22 @@ class Mounted:
                 raise
         except Exception as error:
             if not is_answered:
-                known = shown_error(error)
-                if refusal := refusal_of(scope, known):
+                reported = shown_error(error)
+                if refusal := refusal_of(scope, reported):
                     self._service.refusals.add(refusal)
-                await self.mount.problem(known)(scope, receive, send)
+                await self.mount.problem(reported)(scope, receive, send)
             if is_answered or not isinstance(error, AIPError):
                 raise
 
     def _check_scope(self, scope: Scope) -> None:
-        caller: Caller | None = scope["state"].get("caller")  # None: a public path.
+        caller: Caller | None = scope["state"].get("caller")  # A public path has no caller.
         if caller and caller.scopes and not set(caller.scopes) & set(self.mount.scopes):
             covered = ", ".join(caller.scopes)
             raise NotAllowed(f"this key is limited to {covered}, and does not cover {self.mount.path}")
 
 
 def check_host(request: Request, own_host: str | None, origins: Collection[str] | None = None) -> None:
-    """Raises `ForeignHost`. `origins`: those of gateway.yaml, on a path where they count."""
+    """Raise `ForeignHost` for a foreign Host or Origin header. `origins` are the extra origins allowed on this path."""
     host = _host(f"//{request.headers.get('host', '')}")
     if request.scope["scheme"] != "https" and not (
         host in OWN_NAMES or host == own_host or _is_address(host)
@@ -222,7 +224,7 @@ def _is_address(host: str) -> bool:
 
 
 def again(body: bytes, receive: Receive) -> Receive:
-    """`receive` of an app that is to read a body that was read already."""
+    """Return an ASGI `receive` function that replays a body which has already been read."""
     is_given = False
 
     async def given() -> Message:

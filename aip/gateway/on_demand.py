@@ -1,8 +1,8 @@
-"""The gateway's app in a process that serves no platform in particular: `aip console`, where no gateway is open.
+"""The gateway's app for a process that is not tied to a platform, such as `aip console` when no gateway is open.
 
-The app joins the platform with the first request for it, and leaves when nobody has asked for `IDLE_S`: a page that is open but
-not looked at sends nothing, so it does not keep the platform up. If the platform ends, requests are refused until there is one
-again, which the app then joins. The static pages of the console are served all the time.
+The app connects to the platform at the first request, and disconnects after `IDLE_S` without one. A page that is open but not
+visible sends nothing, so it does not keep the platform running. If the platform stops, requests are refused until a new one
+runs, to which the app then connects. The console's static pages are always served.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ LOOK_EVERY_S = 1.0
 
 
 class Joined:
-    """The app while it is part of a platform. One task opens and closes it, as task groups within demand."""
+    """The gateway's app while it is connected to a platform. A single task opens and closes it, as its task groups require."""
 
     def __init__(self, home: Home, platform_id: str) -> None:
         self.platform_id = platform_id
@@ -86,7 +86,7 @@ class OnDemand:
             self._used_at = asyncio.get_running_loop().time()
 
     async def _join(self) -> Joined:
-        """Raises `PlatformUnavailable`."""
+        """Return the app for the running platform, connecting first if necessary. Raises `PlatformUnavailable`."""
         async with self._joining:
             record = find(self._home)
             if self._joined is not None and (
@@ -97,7 +97,7 @@ class OnDemand:
                 raise PlatformUnavailable(f"no platform runs in {self._home.root}", hint="start it: aip up")
             if self._joined is None:
                 with closing(Platform(self._home, record)) as platform:
-                    # `connect` would start missing actors, also those of a platform that is ending.
+                    # Avoid `connect`, which would start missing actors even on a platform that is shutting down.
                     if not await asyncio.to_thread(platform.answers):
                         raise PlatformUnavailable("the platform is starting, or ending")
                 joined = Joined(self._home, record.platform_id)
@@ -113,7 +113,7 @@ class OnDemand:
             self._joined = None
 
     async def _live(self, receive: Receive, send: Send) -> None:
-        """Watch for idleness until the server ends."""
+        """Handle the ASGI lifespan, and watch for idleness until the server stops."""
         await receive()
         watching = asyncio.ensure_future(self._watch())
         await send({"type": "lifespan.startup.complete"})

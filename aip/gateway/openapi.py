@@ -1,7 +1,7 @@
 """The OpenAPI document of `/v1` (OpenAPI 3.1), and a page that shows it.
 
-An `Operation` is a plain route with its entry in the document beside it, so a request costs no more than without one. The page is
-made from the document here, without scripts, and loads nothing.
+An `Operation` is a plain route that also carries its OpenAPI entry, so the documentation adds no cost to a request. The page is
+rendered here from the document. It has no scripts and loads nothing else.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from .problem import status_of
 
 Json = dict[str, Any]
 
-KEY_PROBLEMS = ("refused.key", "refused.role", "refused.rate")  # Of each request that needs a key.
+KEY_PROBLEMS = ("refused.key", "refused.role", "refused.rate")  # Errors of any request that needs a key.
 BODY_PROBLEMS = ("user.usage", "payload.malformed", "payload.too_large", "payload.media_type")
 ANY_OBJECT: Mapping[str, Any] = {"type": "object"}
 REFERENCE = "#/components/schemas/{model}"
@@ -59,7 +59,7 @@ class Parameter:
 
 
 class Operation(Route):
-    """A route of `/v1`, described for people and for generators of clients."""
+    """A `/v1` route together with its OpenAPI description."""
 
     def __init__(
         self,
@@ -75,9 +75,9 @@ class Operation(Route):
         media_type: str = "application/json",
         needs_key: bool = True,
     ) -> None:
-        """Without `methods` it is a POST if it has a `body`, else a GET."""
+        """Describe a route. `methods` defaults to POST if there is a `body`, and to GET otherwise."""
         super().__init__(path, endpoint, methods=methods or (None if body is None else ["POST"]))
-        self.path = self.path_format  # As clients see it, without convertors such as `:path`.
+        self.path = self.path_format  # The path as clients see it, without convertors such as `:path`.
         self.summary = summary
         self.body = body
         self.parameters = parameters
@@ -96,8 +96,8 @@ class Operation(Route):
         entry: Json = {
             "summary": self.summary,
             "parameters": [
-                *({**one.entry, "required": True} for one in path_parameters),
-                *(one.entry for one in self.parameters),
+                *({**param.entry, "required": True} for param in path_parameters),
+                *(param.entry for param in self.parameters),
             ],
             "responses": {str(self.status): _content("The answer", self.media_type, {}), **self._refusals()},
         }
@@ -124,9 +124,9 @@ class Operation(Route):
         schema = {"$ref": REFERENCE.format(model="Problem")}
         return {
             str(status): _content(
-                f"{HTTPStatus(status).phrase}: {', '.join(found)}", "application/problem+json", schema
+                f"{HTTPStatus(status).phrase}: {', '.join(names)}", "application/problem+json", schema
             )
-            for status, found in sorted(codes.items())
+            for status, names in sorted(codes.items())
         } | {"default": _content("Another error", "application/problem+json", schema)}
 
 
@@ -135,15 +135,15 @@ def _content(description: str, media_type: str, schema: Json) -> Json:
 
 
 def document(operations: Iterable[Operation], prefix: str) -> Json:
-    """The document of the operations below a prefix."""
+    """Return the OpenAPI document for the operations, with `prefix` prepended to their paths."""
     paths: Json = {}
     bodies: list[type[BaseModel]] = []
-    for one in operations:
+    for operation in operations:
         # Starlette adds HEAD to every GET.
-        (method,) = (one.methods or set()) - {"HEAD"}
-        paths.setdefault(prefix + one.path, {})[method.lower()] = one.entry()
-        if isinstance(one.body, type):
-            bodies.append(one.body)
+        (method,) = (operation.methods or set()) - {"HEAD"}
+        paths.setdefault(prefix + operation.path, {})[method.lower()] = operation.entry()
+        if isinstance(operation.body, type):
+            bodies.append(operation.body)
     _, schemas = models_json_schema(
         [(body, "validation") for body in dict.fromkeys(bodies)], ref_template=REFERENCE
     )
@@ -180,12 +180,12 @@ summary {{ cursor: pointer; padding: .25rem 0 }} details {{ border-bottom: 1px s
 {schemas}
 </html>
 """
-# No page that includes scripts or anything of another host works under this policy.
+# This policy blocks all scripts and all external resources.
 PAGE_HEADERS = {"Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'"}
 
 
 def page(found: Json) -> str:
-    """The document as HTML."""
+    """Render an OpenAPI document as HTML."""
     info = {name: escape(text) for name, text in found["info"].items()}
     operations = (
         _folded(f"{method.upper()} {path}", entry["summary"], _told(entry))
@@ -206,11 +206,11 @@ def _folded(name: str, summary: str, inside: str) -> str:
 
 def _told(entry: Json) -> str:
     lines = [
-        f"<li><code>{escape(one['name'])}</code> ({one['in']}) {escape(one['description'])}"
-        for one in entry["parameters"]
+        f"<li><code>{escape(param['name'])}</code> ({param['in']}) {escape(param['description'])}"
+        for param in entry["parameters"]
     ]
     if "requestBody" in entry:
-        lines += [f"<li>Body: {_code(one['schema'])}" for one in entry["requestBody"]["content"].values()]
+        lines += [f"<li>Body: {_code(body['schema'])}" for body in entry["requestBody"]["content"].values()]
     lines += [
         f"<li>{status}: {escape(answer['description'])}" for status, answer in entry["responses"].items()
     ]

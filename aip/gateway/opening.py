@@ -1,4 +1,4 @@
-"""Opens and closes the gateway for the command line, and opens it again when its platform returns.
+"""Opens and closes the gateway for the command line, and reopens it when the platform restarts.
 
 `state/gateway.json` has the options of the last `aip gateway up`, until `aip gateway down`. It is replicated and backed up with
 the rest of the state. A gateway that a program opens (`aip.network`) is not recorded: the program opens it each time it runs.
@@ -31,13 +31,13 @@ class Opening(msgspec.Struct, frozen=True):
 
 
 def open_gateway(home: Home, opening: Opening) -> None:
-    """Open the gateway or change it, for this platform and the later ones of this home."""
+    """Open or reconfigure the gateway, and record its options so that it reopens when the platform restarts."""
     _deploy(home, opening)
     write_private(_path(home), msgspec.json.encode(opening), replace=True)
 
 
 def close_gateway(home: Home) -> bool:
-    """Close the gateway for good, even while no platform runs. Returns whether it was open, or would have returned."""
+    """Close the gateway permanently, even if no platform is running. Return whether it was open or recorded for reopening."""
     was_recorded, was_open = _path(home).exists(), serving.read(home) is not None
     if was_recorded:
         _path(home).unlink(missing_ok=True)
@@ -47,9 +47,9 @@ def close_gateway(home: Home) -> bool:
 
 
 def reopen_gateway(home: Home) -> str:
-    """Open the recorded gateway on the running platform. Returns its URL; "" if none is recorded, or one is open."""
+    """Open the recorded gateway on the running platform. Return its URL, or "" if none is recorded or it is already open."""
     with (home.platform / "gateway.lock").open("ab") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # Several commands may have waited for one start.
+        fcntl.flock(lock, fcntl.LOCK_EX)  # Several commands may have waited for the same platform start.
         if serving.read(home) is not None or (opening := recorded(home)) is None:
             return ""
         _deploy(home, opening)
@@ -57,7 +57,7 @@ def reopen_gateway(home: Home) -> str:
 
 
 def recorded(home: Home) -> Opening | None:
-    """The gateway that returns with the platform. Raises `Corrupt`."""
+    """Return the recorded options with which the gateway reopens, or None. Raises `Corrupt`."""
     try:
         return msgspec.json.decode(_path(home).read_bytes(), type=Opening)
     except FileNotFoundError:
@@ -71,7 +71,7 @@ def _path(home: Home) -> Path:
 
 
 def _deploy(home: Home, opening: Opening) -> None:
-    """Invalid settings and certificates are reported here, not in a replica's log."""
+    """Deploy the gateway. Settings and certificates are checked first, so errors reach the user instead of a replica's log."""
     chosen, endpoint = load(home), opening.endpoint
     if endpoint.certificate:
         try:
@@ -81,7 +81,7 @@ def _deploy(home: Home, opening: Opening) -> None:
                 f"the certificate cannot be used: {error}", hint="PEM files: --cert, --cert-key, --client-ca"
             ) from None
     former = serving.read(home)
-    public = former.public if former else ()  # Programs have published them (`aip.network`).
+    public = former.public if former else ()  # Keep the types that programs have published (`aip.network`).
     url = chosen.url or endpoint.url
     serving.up(
         home, serving.Deployment(APP, (asdict(endpoint),), opening.replicas, opening.serve_port, url, public)

@@ -1,7 +1,7 @@
-"""The limits on the requests that one replica has in progress and begins at once, and the urgent requests that skip both.
+"""Limits how many requests a replica has in progress and how many it starts at once. Urgent requests skip both limits.
 
-An urgent request needs several rounds of the event loop, and a round runs all that is ready. So other requests begin in the order
-of their arrival, only `BEGUN_IN_ROUND` in a round, which keeps the rounds short when thousands arrive together.
+An urgent request needs several event loop iterations (rounds), and each round runs every ready task. So other requests start in
+arrival order, at most `BEGUN_IN_ROUND` per round, which keeps the rounds short when thousands arrive together.
 """
 
 from __future__ import annotations
@@ -22,14 +22,15 @@ from ..errors import AIPError, PlatformUnavailable
 from .problem import unhandled
 from .settings import Limits
 
-SPARE_CONNECTIONS = 1_000  # For urgent requests and refusals.
-OWN_FILES = 1_000  # Journals, the sockets of the platform's processes, and connections to vendors.
+SPARE_CONNECTIONS = 1_000  # Connections reserved for urgent requests and refusals.
+# File descriptors reserved for journals, the platform's sockets and connections to vendors.
+OWN_FILES = 1_000
 RETRY_AFTER_S = 1.0
-BEGUN_IN_ROUND = 32  # Each takes up to a millisecond.
-# A full collection of garbage stops the replica for half a second among 10,000 streams, whose objects are all in use.
+BEGUN_IN_ROUND = 32  # Starting a request takes up to a millisecond.
+# With 10,000 open streams, a full garbage collection pauses the replica for half a second, though their objects are all live.
 CROWD_REQUESTS, CROWD_COLLECTIONS_RARER = 1_000, 10
 
-IS_URGENT = ContextVar("is_urgent", default=False)  # Of the present request.
+IS_URGENT = ContextVar("is_urgent", default=False)  # Whether the current request is urgent.
 _URGENT = re.compile(
     r"/v1/(?:health|ready|(?:kill|approvals|inbox|effects)(?:/.*)?|chat/conversations/[^/]+/(?:resume|stop))/?"
 )
@@ -43,12 +44,12 @@ class GatewayFull(PlatformUnavailable):
 
 
 def is_urgent(scope: Scope) -> bool:
-    """Whether a request is for readiness, an approval or the kill switch, or stops a turn."""
+    """Return whether a request is a health check, concerns approvals, effects or the kill switch, or stops or resumes a turn."""
     return _URGENT.fullmatch(scope["path"]) is not None
 
 
 def capacity(limits: Limits) -> tuple[int, int]:
-    """The most requests in progress, and the most connections. The limit on open files is raised for them, and may lower them."""
+    """Return the limits on concurrent requests and connections. Raises the open file limit, and lowers them if it falls short."""
     wanted = limits.requests_at_once + SPARE_CONNECTIONS + OWN_FILES
     raise_open_files(wanted)
     files = min(wanted, open_files_max(os.getpid()) or wanted)
@@ -57,11 +58,11 @@ def capacity(limits: Limits) -> tuple[int, int]:
 
 
 class RoundLimit:
-    """Lets tasks pass in the order of their arrival. After each `BEGUN_IN_ROUND`, the next ones wait for a further round."""
+    """Admits tasks in arrival order, at most `BEGUN_IN_ROUND` per event loop iteration."""
 
     def __init__(self) -> None:
         self._passed = (
-            0  # Since the last call of `_next_round`, which is scheduled while this is at the limit.
+            0  # Tasks admitted since the last `_next_round`, which is scheduled when the limit is reached.
         )
         self._waiting: deque[asyncio.Future[None]] = deque()
 
@@ -86,7 +87,10 @@ class RoundLimit:
 
 
 class OverloadMiddleware:
-    """With `owns_process`, full collections of garbage are rarer while `CROWD_REQUESTS` are in progress."""
+    """Refuses requests above `requests_max`, and paces the others.
+
+    With `owns_process`, it also makes full garbage collections rarer while `CROWD_REQUESTS` requests are in progress.
+    """
 
     def __init__(
         self,
@@ -114,7 +118,7 @@ class OverloadMiddleware:
             self._count += 1
             if self._count == CROWD_REQUESTS:
                 self._collect_rarer(CROWD_COLLECTIONS_RARER)
-            IS_URGENT.set(False)  # A request may inherit the context of the one before it on its connection.
+            IS_URGENT.set(False)  # A request may inherit the context of the previous one on its connection.
             try:
                 await self._round_limit.wait()
                 await self._app(scope, receive, send)

@@ -1,7 +1,7 @@
 """Calls that anonymous clients pay for: `POST /v1/offers/PROJECT/NAME` without a key, by x402 (`aip.protocols.x402`).
 
-Here are the terms, and whether a payment fits them. `aip.actors.bank.paid_calls` has it verified and settled, and calls the
-agent.
+This module builds the payment terms and checks that a payment matches them. `aip.actors.bank.paid_calls` has the payment
+verified and settled, and calls the agent.
 """
 
 from __future__ import annotations
@@ -27,14 +27,15 @@ from .requests import int_parameter, json_response, read_arguments, service_of
 from .service import Service
 
 PATH = "/v1/offers/"
-SETTLE_S = 60.0  # A payment is signed for the time of the call, and so long for the facilitator.
+# A payment must be valid for the call's timeout plus this long, for the facilitator to settle it.
+SETTLE_S = 60.0
 
 PAYMENT = Parameter(SIGNATURE, "Without a key: a payment for the terms in PAYMENT-REQUIRED", place="header")
-PROBLEMS = [one.code for one in (PaymentNeeded, PaymentMalformed, FacilitatorFailed, SettlementInDoubt)]
+PROBLEMS = [error.code for error in (PaymentNeeded, PaymentMalformed, FacilitatorFailed, SettlementInDoubt)]
 
 
 def is_for_sale(service: Service, scope: Scope) -> bool:
-    """Whether anonymous clients can pay for this request."""
+    """Return whether anonymous clients can pay for this request."""
     path = scope["path"]
     if service.payments is None or scope["type"] != "http" or not path.startswith(PATH):
         return False
@@ -69,13 +70,13 @@ async def sell(request: Request, stranger: Stranger) -> Response:
 
 
 def _terms(service: Service, offer: str, timeout_s: float) -> Terms:
-    assert service.payments is not None  # See `is_for_sale`.
+    assert service.payments is not None  # `is_for_sale` has checked this.
     _, sold = service.projects.page().offer(offer, ANYONE)
     return service.payments.terms(sold.usd_micro, math.ceil(timeout_s + SETTLE_S))
 
 
 def _refusal(error: AIPError, terms: Terms, payment: Payment | None, url: str) -> Response:
-    """The error, with the terms by which the client can pay."""
+    """Return the error response, with the payment terms if a payment is needed."""
     refusal = problem_response(error)
     if isinstance(error, PaymentNeeded):
         refusal.headers[REQUIRED] = required(terms, url, f"A call of {url.partition(PATH)[2]}", error.message)

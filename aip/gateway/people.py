@@ -1,4 +1,4 @@
-"""Gives the gateway's callers their names (`aip/governance/projects/names.py`)."""
+"""Resolves the gateway's callers to their recorded names (`aip/governance/projects/names.py`)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ from .settings import Issuer
 if TYPE_CHECKING:
     from aip.actors.clients.broker import BrokerClient
 
-GRANTED, ISSUED, LOGGED_IN = KINDS = "role.granted", "credential.issued", "login.granted"  # Of audit entries.
+# Audit entry kinds.
+GRANTED, ISSUED, LOGGED_IN = KINDS = "role.granted", "credential.issued", "login.granted"
 
 
 class People:
@@ -41,24 +42,25 @@ class People:
             names.settle([*map(_trusted, issuers)], page, lambda: _evidence(home, page), time.time())
 
     async def spelled(self, person: str) -> str:
-        """The one spelling of a caller who has been admitted. Records that of a new address."""
+        """Return the canonical spelling of an admitted caller's name. The spelling of a new email address is recorded."""
 
         def record() -> None:
             with self._file.changed() as names:
                 names.record(person)
 
-        if not is_address(person) or issuer_of(person).startswith(f"{APP}/"):  # As `user_of` writes those.
+        # Match the spelling of `user_of`.
+        if not is_address(person) or issuer_of(person).startswith(f"{APP}/"):
             return folded(person)
         if (await self._names(True)).is_new(person):
             await asyncio.to_thread(record)
         return self._file.current().spelled(person)
 
     def name_of(self, url: str, account: Account) -> str:
-        """See `Bindings.name_of`."""
+        """Return the name that the account is bound to (see `Bindings.name_of`), or its own name if it has no id."""
         return self._file.current().bindings(url, account).name_of(account) if account.id else account.name
 
     def recorded(self, url: str, subject: str) -> str:
-        """The name of a person who has been admitted before."""
+        """Return the recorded name of a person who was admitted before."""
         return self._file.current().person(url, subject)
 
     async def bind(self, url: str, account: Account) -> bool:
@@ -74,7 +76,7 @@ class People:
         return bool(self.name_of(url, account))
 
     async def of_issuer(self, url: str, subject: str) -> str:
-        """See `Names.person`."""
+        """Return the person for an issuer's subject (see `Names.person`)."""
 
         def presume() -> None:
             with self._file.changed() as names:
@@ -99,33 +101,34 @@ class People:
         if needs_earlier and self._file.current().unlisted is not None:
             async with self._listing:
                 if (names := self._file.current()).unlisted is not None:
-                    found: list[tuple[str, str]] = []
+                    people: list[tuple[str, str]] = []
                     for tenant in tenants_with_messages(self._home):
-                        found += [
-                            (tenant, one) for one in await self._broker().chat_people(tenant, names.began_at)
+                        people += [
+                            (tenant, person)
+                            for person in await self._broker().chat_people(tenant, names.began_at)
                         ]
-                    await asyncio.to_thread(enter, found)
+                    await asyncio.to_thread(enter, people)
         return self._file.current()
 
 
-def _trusted(one: Issuer) -> Trusted:
-    usual = one.project or DEFAULT
-    grants = (grant.rpartition("/") for grant in (one.console.groups.values() if one.console else ()))
+def _trusted(issuer: Issuer) -> Trusted:
+    usual = issuer.project or DEFAULT
+    grants = (grant.rpartition("/") for grant in (issuer.console.groups.values() if issuer.console else ()))
     return Trusted(
-        one.issuer,
-        one.name,
-        one.has_staff,
-        admits_to=usual if one.role else "",
+        issuer.issuer,
+        issuer.name,
+        issuer.has_staff,
+        admits_to=usual if issuer.role else "",
         grants=frozenset((project or usual, Role.named(role)) for project, _, role in grants),
-        names_by_email=one.person == "email",
-        attributes=frozenset(one.attributes),
-        earlier_people=one.earlier_people,
+        names_by_email=issuer.person == "email",
+        attributes=frozenset(issuer.attributes),
+        earlier_people=issuer.earlier_people,
     )
 
 
 def _evidence(home: Home, page: Page) -> Evidence:
-    """The people of an earlier home. Memberships and keys that have ended are only in its audit log."""
-    members = {person for one in page.all() for person in one.members}
+    """Collect the people of a data directory from an earlier version. Past memberships and keys are only in its audit log."""
+    members = {person for project in page.all() for person in project.members}
     named = {f"user:{getpass.getuser()}", *(key.person for key in page.keys.values() if not key.code)}
     sessions = [
         Session(key.person, key.project, key.role, frozenset(key.attributes))
@@ -147,15 +150,16 @@ def _evidence(home: Home, page: Page) -> Evidence:
                 granted.add(person)
             elif kind_of(person) != "person":
                 named.add(person)
-            elif "role" in detail:  # If the key is the owner's, the person is `named`.
+            # If the key belongs to the platform's owner, the person is also in `named`.
+            elif "role" in detail:
                 sessions.append(Session(person, project, Role.named(detail["role"])))
-        # A log that was lost has begun anew, also at 0.
-        is_whole = (
+        # Index 0 alone proves nothing, because a log that was lost also restarts at 0.
+        is_complete = (
             path.exists() and members <= granted and json.loads(next(lines(path), b"{}")).get("index") == 0
         )
     except (AIPError, OSError, ValueError):
-        is_whole = False
+        is_complete = False
     with suppress(AIPError, OSError):  # `aip doctor` reports a damaged ledger.
         days = stored_ledger(home).spending.days.values()
         seen.update((tenant, person) for rows in days for tenant, person, _ in rows if person)
-    return Evidence(named | members | granted, sessions, sorted(seen), is_whole)
+    return Evidence(named | members | granted, sessions, sorted(seen), is_complete)

@@ -1,10 +1,10 @@
-"""The view that a caller has of other people's conversations (`aip/runtime/guard/conversations.py`).
+"""Decides what a caller may see of other people's conversations (`aip/runtime/guard/conversations.py`).
 
     the owner             sees the agent, the messages to and from it, and its log lines
-    an admin              sees that the agent and its messages exist, and can cancel these; never what was said
-    other members         see nothing: the answer is that for a name that does not exist
+    an admin              sees that the agent and its messages exist, and can cancel these; never their content
+    other members         see nothing: they get the same response as for an unknown name
 
-The guard refuses calls. `Service` and `CallersMessages` pass all that they read for a caller through these functions.
+The guard refuses calls; this module filters reads. `Service` and `CallersMessages` apply it to all that they read for a caller.
 """
 
 from __future__ import annotations
@@ -51,6 +51,6 @@ def without_content(message: MessageView) -> MessageView:
 
 
 def reads_line(caller: Caller, line: Mapping[str, Any]) -> bool:
-    """Whether the caller may read a line of a run's log. Agents that work for a conversation name its `owner` in theirs."""
+    """Return whether the caller may read a line of a run's log. Lines logged for a conversation name its `owner`."""
     owner = line.get("owner") or conversation_owner(line.get("agent", ""))
     return not owner or owner == owner_name(caller.person)

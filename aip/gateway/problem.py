@@ -1,6 +1,6 @@
 """Errors over HTTP: problem+json (RFC 9457) with AIP's own code, hint and details, so that a client can raise the same error.
 
-The status is that of the error's code, or of the nearest code above it: `refused.policy` has the status of `refused`.
+The status is looked up by the error's code, or else by its nearest parent code: `refused.policy` has the status of `refused`.
 """
 
 from __future__ import annotations
@@ -68,9 +68,9 @@ STATUS = {
     "state.corrupt": 500,
 }
 
-# Work that goes on as a message, which has the outcome.
+# These errors mean that the work continues as a durable message, which will hold the outcome.
 WAITS = (ApprovalNeeded.code, Sleeping.code, EffectInDoubt.code)
-DATE_S_MAX = 2**32  # An agent can raise any error, with any details.
+DATE_S_MAX = 2**32  # The cap on a Retry-After date, since an agent can raise an error with any details.
 
 _MESSAGE_ID = re.compile(r"m-[0-9a-z]+")
 _encode = msgspec.json.Encoder().encode
@@ -122,23 +122,23 @@ def status_of(code: str) -> int:
         if code in STATUS:
             return STATUS[code]
         code = code.rpartition(".")[0]
-    return STATUS["agent.failed"]  # An agent author's own code.
+    return STATUS["agent.failed"]  # An unknown code was defined by an agent's author.
 
 
 def shown_error(error: Exception) -> AIPError:
-    """The error that a client gets for an exception. The text of an unexpected one stays in the log."""
-    known = typed(error)
-    return known if isinstance(known, AIPError) else AIPError("internal error: see the gateway's log")
+    """Return the error to show to a client. The text of an unexpected exception appears only in the log."""
+    converted = typed(error)
+    return converted if isinstance(converted, AIPError) else AIPError("internal error: see the gateway's log")
 
 
 def unhandled(error: AIPError) -> AIPError:
-    """Mark the gateway's refusal of a request of which it has done nothing. It is no detail, since an agent can raise any."""
+    """Mark a refusal as raised before any work began. The mark is not in `details`, which an agent could forge."""
     vars(error)["is_unhandled"] = True
     return error
 
 
 def headers_of(problem: Response) -> dict[str, str]:
-    """The headers of a problem that also hold for the same error in another protocol's form."""
+    """Return the headers of a problem response that also apply to the same error in another protocol's format."""
     return {name: value for name, value in problem.headers.items() if not name.startswith("content-")}
 
 

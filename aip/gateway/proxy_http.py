@@ -1,7 +1,8 @@
 """The HTTP side of the model proxy, for `aip guard` and for the gateway's mount.
 
-The vendor's answers pass unchanged, its errors too. AIP's own errors take the vendor's form, so that its client raises them: as a
-status, or as the last event of a stream that has begun. An answer that is no stream is sent once it is complete.
+The vendor's responses, including errors, pass through unchanged. AIP's own errors use the vendor's format, so that its SDK
+raises them: as an HTTP status, or as the last event if a stream has begun. A non-streaming response is sent once it is
+complete.
 """
 
 from __future__ import annotations
@@ -28,9 +29,10 @@ if TYPE_CHECKING:
 
 Forward = Callable[["ProxyRequest", "HttpReply"], Awaitable[None]]
 
-SPENT = 402  # Frameworks retry a 429 whatever the header says, and a spent budget does not return.
+# Not 429, which frameworks retry regardless of headers, although a spent budget does not recover.
+SPENT = 402
 STATUS = {"model.unbounded": 400, "model.unpriced": 400, "payload.invalid": 400}
-# Anthropic's names. OpenAI's clients choose the exception by the status alone.
+# These are Anthropic's error types. OpenAI's clients choose the exception by the status alone.
 TYPES = {
     401: "authentication_error",
     402: "billing_error",
@@ -41,7 +43,7 @@ TYPES = {
     504: "timeout_error",
 }
 KEY_HEADERS = (b"authorization", b"x-api-key")
-# Headers of one connection (RFC 9110, 7.6.1), of one encoding of the body, and of one site.
+# These headers are not forwarded, because they are specific to one connection (RFC 9110, 7.6.1), body encoding or site.
 _OF_HOP = b"connection keep-alive te trailer transfer-encoding upgrade content-length content-encoding "
 NOT_SENT = frozenset(
     (
@@ -58,7 +60,7 @@ NOT_RETURNED = frozenset(
 
 
 class HttpReply:
-    """The response to one request."""
+    """Writes the HTTP response to one proxied request."""
 
     def __init__(self, send: Send) -> None:
         self.has_begun = False
@@ -86,8 +88,9 @@ class HttpReply:
 
 
 async def pass_on(forward: Forward, request: Request, path: str, body: bytes, send: Send) -> None:
-    """Answer a request for `/VENDOR/v1/…`. Raises errors before the response's start, and `ClientDisconnect`."""
-    from ..models.proxy.request import ROUTES, ProxyRequest  # Most gateways serve no models.
+    """Proxy a request for `/VENDOR/v1/…`. Raises `ClientDisconnect`, and any error that occurs before the response starts."""
+    # Imported late, since most gateways proxy no models.
+    from ..models.proxy.request import ROUTES, ProxyRequest
 
     vendor, _, rest = path[1:].partition("/")
     rest = re.sub(r"^(/|v1/)+", "", rest)  # Clients disagree on whether a base URL has the `/v1`.
@@ -101,50 +104,56 @@ async def pass_on(forward: Forward, request: Request, path: str, body: bytes, se
         (name.decode(), value.decode("latin-1")) for name, value in scope["headers"] if name not in NOT_SENT
     ]
     query = scope["query_string"].decode("latin-1")
-    asked = ProxyRequest.read(vendor, scope["method"], f"/{rest}", query, headers, body)
+    proxied = ProxyRequest.read(vendor, scope["method"], f"/{rest}", query, headers, body)
     try:
-        await while_connected(request, forward(asked, reply))
+        await while_connected(request, forward(proxied, reply))
     except AIPError as error:
         if not reply.has_begun:
             raise
-        said = _error_body(error)  # OpenAI's Responses has the error's fields at the top of the event.
-        await reply.write(b"event: error\ndata: %s\n\n" % msgspec.json.encode({**said["error"], **said}))
+        event = _error_body(error)  # OpenAI's Responses has the error's fields at the top of the event.
+        await reply.write(b"event: error\ndata: %s\n\n" % msgspec.json.encode({**event["error"], **event}))
     await reply.end()
 
 
 def keyed_app(forward: Forward, key: str, others: Mapping[str, Forward] | None = None) -> ASGIApp:
-    """Serves `/openai/v1` and `/anthropic/v1` to the holders of a key. `others`: further keys, each with its own way on."""
-    ways = [(one.encode(), way) for one, way in {key: forward, **(others or {})}.items()]
+    """Return an app that serves `/openai/v1` and `/anthropic/v1` to holders of `key`. `others` maps more keys to forwarders."""
+    handlers = [(secret.encode(), handler) for secret, handler in {key: forward, **(others or {})}.items()]
 
     async def app(scope: Scope, receive: Receive, send: Send) -> None:
         request = Request(scope, receive)
-        given = [value.removeprefix(b"Bearer ") for name, value in scope["headers"] if name in KEY_HEADERS]
+        sent = [value.removeprefix(b"Bearer ") for name, value in scope["headers"] if name in KEY_HEADERS]
         try:
-            found = next(
-                (way for one, way in ways for value in given if hmac.compare_digest(value, one)), None
+            matched = next(
+                (
+                    handler
+                    for secret, handler in handlers
+                    for value in sent
+                    if hmac.compare_digest(value, secret)
+                ),
+                None,
             )
-            if found is None:
+            if matched is None:
                 raise KeyRefused(
                     "the program has sent an API key that `aip guard` does not know",
                     hint="remove that key from its code, settings or .env file, so that it reads OPENAI_API_KEY or "
                     "ANTHROPIC_API_KEY; or export that same key before `aip guard`",
                 )
             body = await read_bytes(request, DEFAULT_LIMITS.payload_bytes_max)
-            await pass_on(found, request, scope["path"], body, send)
+            await pass_on(matched, request, scope["path"], body, send)
         except AIPError as error:
             await vendor_error(error)(scope, receive, send)
         except ClientDisconnect:
-            return  # The transcript has it.
+            return  # The transcript already records the disconnect.
 
     return app
 
 
 def vendor_error(error: BaseException) -> Response:
-    """An error of AIP in the vendors' form. Their clients obey `X-Should-Retry`."""
-    known = from_record(to_record(error))
-    status, headers = _status(known), headers_of(problem_response(error))
-    headers["X-Should-Retry"] = "true" if known.retryable and status != SPENT else "false"
-    return Response(msgspec.json.encode(_error_body(known)), status, headers, "application/json")
+    """Return an AIP error in the vendors' format. Their clients obey `X-Should-Retry`."""
+    typed = from_record(to_record(error))
+    status, headers = _status(typed), headers_of(problem_response(error))
+    headers["X-Should-Retry"] = "true" if typed.retryable and status != SPENT else "false"
+    return Response(msgspec.json.encode(_error_body(typed)), status, headers, "application/json")
 
 
 def _error_body(error: AIPError) -> dict[str, Any]:

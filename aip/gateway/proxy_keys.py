@@ -28,7 +28,7 @@ from .auth import Caller
 from .service import rights_of
 from .settings import Proxy, Vendor
 
-IDLE_S = 300.0  # A key's transcript ends after such a pause.
+IDLE_S = 300.0  # A key's transcript is closed after this long without a request.
 CLOSE_S = 2.0
 CURE = "ask the platform's owner for a new key"
 
@@ -39,7 +39,7 @@ class KeyProxies:
         self._settings = settings
         self._upstreams: dict[str, Upstream] = {}
         self._loading = asyncio.Lock()
-        self._proxies: dict[str, tuple[ModelProxy, float]] = {}  # By key, with the time of its last request.
+        self._proxies: dict[str, tuple[ModelProxy, float]] = {}  # By key id, with the last request's time.
         self._cell = GuardCell(home, KINDS, starts=False)
         self._cell.open()
         self._ending = asyncio.create_task(self._end_idle())
@@ -53,7 +53,7 @@ class KeyProxies:
         kept_until_s = key.expires_at and key.expires_at + DAYS_MAX * DAY_S
         account = Account(key.account, key.budget, rights["budget"], kept_until_s)
         proxy = self._proxies[key.id][0] if key.id in self._proxies else self._proxy(caller, address, account)
-        proxy.budget.terms = account  # The project may have got a quota.
+        proxy.budget.terms = account  # The project may have been given a quota meanwhile.
         self._proxies[key.id] = proxy, time.monotonic()
         origin = Origin(
             key.account, address, rights["person"], rights["may"], (("person", caller.person),), key.account
@@ -69,9 +69,9 @@ class KeyProxies:
         return ModelProxy(cell, budget, transcript, records_text=self._settings.record_text)
 
     def _upstream(self, vendor: str) -> Upstream:
-        given: Vendor = getattr(self._settings, vendor)
-        usual = PROVIDERS[vendor]
-        reference = secret.PREFIX + usual.key if given.api_key is None else given.api_key
+        configured: Vendor = getattr(self._settings, vendor)
+        provider = PROVIDERS[vendor]
+        reference = secret.PREFIX + provider.key if configured.api_key is None else configured.api_key
 
         def read() -> Token:
             try:
@@ -86,7 +86,7 @@ class KeyProxies:
             model: Prices.model_validate({name: round(usd * 10**6) for name, usd in price if usd is not None})
             for model, price in self._settings.prices.items()
         }
-        url = given.base_url or usual.base_url
+        url = configured.base_url or provider.base_url
         return Upstream(vendor, url, ApiKey(read, read()), prices, self._settings.max_output_tokens)
 
     async def _end_idle(self) -> None:
@@ -101,7 +101,7 @@ class KeyProxies:
 
     async def close(self) -> None:
         self._ending.cancel()
-        with suppress(TimeoutError):  # The platform has ended first.
+        with suppress(TimeoutError):  # The platform may have stopped first.
             await asyncio.wait_for(self._end(list(self._proxies)), CLOSE_S)
         await self._cell.leave(CLOSE_S)
         for upstream in self._upstreams.values():

@@ -1,16 +1,17 @@
-"""Limits on requests: of callers by their key or name, of unauthenticated clients by their address, and of all of those together.
+"""Rate limits: per caller by key or name, per unauthenticated client by address, and for all unauthenticated clients together.
 
-A request is unauthenticated only once its credential was found to be invalid, so its address pays then. While the address is in
-debt its requests are refused unread: no hash of a key and no signature of a token is computed for them. The holder of a good key
-behind the same address (a company's, a proxy's) does not pay for its neighbours:
+A request is charged to its address only after its credential has proved invalid. While an address is over its limit, its
+requests are refused without hashing a key or verifying a token. The holder of a valid key behind the same address (a company's
+or a proxy's) is not affected by the other clients there:
 
-    credential of the request                  pays when it is invalid
+    credential of the request                  what is charged if it is invalid
     the id of a key that exists                this id at this address
     a token that was accepted before           this token at this address
     anything else, or nothing                  the address, and the bucket of all unauthenticated clients
-    nothing, and a call that was paid for      nobody
+    nothing, and a call that was paid for      nothing
 
-Pure: time is an argument. At most `NAMES_MAX` names are kept; the bucket of all stops a client that uses more addresses.
+This module is pure: time is an argument. At most `NAMES_MAX` buckets are kept; the shared bucket stops a client that uses more
+addresses than that.
 """
 
 from __future__ import annotations
@@ -25,9 +26,9 @@ from ..runtime.token_bucket import TokenBucket, TokenBuckets
 from .problem import unhandled
 from .settings import Limits
 
-NAMES_MAX = 10_000  # Whose requests are counted at a time: some 2 MB.
-BURST_S = 30.0  # An unauthenticated client may send at once what it may send in this time.
-IPV6_NETWORK_BITS = 64  # One IPv6 client has 2**64 addresses for itself.
+NAMES_MAX = 10_000  # The most callers or addresses tracked at a time: about 2 MB.
+BURST_S = 30.0  # An unauthenticated client may send this many seconds' worth of requests in one burst.
+IPV6_NETWORK_BITS = 64  # A single IPv6 client usually controls a whole /64 network.
 
 
 class TooOften(Refused):
@@ -39,13 +40,13 @@ class TooOften(Refused):
 
 
 class CallerLimits:
-    """The limit of each authenticated caller."""
+    """The rate limit per authenticated caller."""
 
     def __init__(self, limits: Limits) -> None:
         self._buckets = TokenBuckets(limits.requests_per_s, limits.burst, NAMES_MAX)
 
     def count(self, caller: str, now: float) -> None:
-        """Raises `TooOften`."""
+        """Count a request of this caller. Raises `TooOften` above the limit."""
         if wait_s := self._buckets.try_acquire(caller, now):
             per_s = self._buckets.per_s
             raise unhandled(
@@ -54,13 +55,13 @@ class CallerLimits:
 
 
 class PublicLimits:
-    """The limit of each address on a path that needs no authentication."""
+    """The rate limit per client address on a path that needs no authentication."""
 
     def __init__(self, per_s: float) -> None:
         self._buckets = TokenBuckets(per_s, max(1.0, per_s * BURST_S), NAMES_MAX)
 
     def count(self, address: str, now: float) -> None:
-        """Raises `TooOften`."""
+        """Count a request from this address. Raises `TooOften` above the limit."""
         if wait_s := self._buckets.try_acquire(address, now):
             per_s = self._buckets.per_s
             raise TooOften(
@@ -71,7 +72,7 @@ class PublicLimits:
 
 
 class UnauthenticatedLimits:
-    """The limits of requests without a valid credential. They are the settings `strangers_per_s` and `all_strangers_per_s`."""
+    """The rate limits for requests without a valid credential: the settings `strangers_per_s` and `all_strangers_per_s`."""
 
     def __init__(self, limits: Limits) -> None:
         each_per_s, all_per_s = limits.strangers_per_s, limits.all_strangers_per_s
@@ -79,7 +80,7 @@ class UnauthenticatedLimits:
         self._all = TokenBucket(all_per_s, max(1.0, all_per_s * BURST_S), 0.0)
 
     def check(self, address: str, known: str, now: float) -> None:
-        """Raises `TooOften` for a request that must not be read. `known`: the known part of its credential, if any."""
+        """Raise `TooOften` if the request must be refused unchecked. `known` identifies its credential if that is a known one."""
         wait_s = self._each.wait_s(f"{address} {known}", now)
         if not known:
             wait_s = max(wait_s, self._all.wait_s(now))
@@ -97,13 +98,13 @@ class UnauthenticatedLimits:
             self._all.spend(now)
 
     def paid(self, address: str, now: float) -> None:
-        """Take back what `failed` has counted for a request without a credential."""
+        """Refund what `failed` charged for a request that had no credential but was then paid for."""
         self._each.give_back(f"{address} ", now)
         self._all.give_back(now)
 
 
 def client_address(scope: Scope) -> str:
-    """The address of a request's client; of IPv6 its network."""
+    """Return the client's address for rate limiting. For IPv6, this is its /64 network."""
     client = scope.get("client")
     return _counted_address(client[0]) if client else "unknown"
 
@@ -113,7 +114,7 @@ def _counted_address(host: str) -> str:
     try:
         address = ip_address(host)
     except ValueError:
-        return "unknown"  # A proxy's text: clients without an address count as one.
+        return "unknown"  # A proxy may report any text. All such clients share one limit.
     if address.version == 4:
         return str(address)
     if address.ipv4_mapped is not None:

@@ -1,10 +1,10 @@
-"""Requests that only one replica of the gateway can answer, passed on to it by the others.
+"""Forwards a request to the one gateway replica that can answer it.
 
-The kernel distributes connections over the replicas, while a session of an older protocol lives in the memory of one. So each
-replica has a name, which ids of sessions begin with, and serves the whole app at a Unix socket beside those of the platform's
-processes as well. A request that is passed on is authenticated there again. What its connection has proven, the client's address
-and certificate, travels in a header that counts on this socket only: the folder belongs to the platform's account (0700), whose
-processes can read the platform's key anyway.
+The kernel distributes connections over the replicas, but a session of an older protocol lives in one replica's memory. So each
+replica has a name, which prefixes its session ids, and also serves the full app on a Unix socket in the platform's socket
+folder. A forwarded request is authenticated again there. The client's address and certificate travel in a header that is
+trusted only on this socket: the folder belongs to the platform's account (0700), whose processes can read the platform's key
+anyway.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ from .http_server import CLIENT_CERTIFICATE
 from .listen import listening_locally
 
 NAME_BYTES = 6
-CONNECT_S = 5.0  # On one machine: a replica that takes longer is gone.
+CONNECT_S = 5.0  # The socket is local, so a replica that takes longer is dead.
 CONNECTION = b"aip-connection"
 _NAME = re.compile(rf"[0-9a-f]{{{NAME_BYTES * 2}}}\Z")
-# Headers that each connection has for itself.
+# These hop-by-hop headers are not forwarded.
 _OF_ONE_CONNECTION = frozenset({b"connection", b"date", b"keep-alive", b"transfer-encoding", CONNECTION})
 
 
 class ReplicaGone(NotFound):
-    """The replica that had the session has ended."""
+    """The replica that held the session has exited."""
 
 
 class Replicas:
-    """This replica, and the way to the others."""
+    """This replica's name and socket, and its connections to the other replicas."""
 
     def __init__(self) -> None:
         self.name = os.urandom(NAME_BYTES).hex()
@@ -49,21 +49,21 @@ class Replicas:
 
     @asynccontextmanager
     async def opened(self, app: ASGIApp, sockets: Path) -> AsyncIterator[None]:
-        """Serve requests that other replicas pass on."""
+        """Serve requests that other replicas forward, while the context is open."""
         self._sockets = sockets
         try:
-            async with listening_locally(_PassedOn(app), self._socket(self.name)):
+            async with listening_locally(_ForwardedApp(app), self._socket(self.name)):
                 yield
         finally:
             self._socket(self.name).unlink(missing_ok=True)
-            await asyncio.gather(*(one.aclose() for one in self._transports.values()))
+            await asyncio.gather(*(transport.aclose() for transport in self._transports.values()))
             self._transports.clear()
 
     def _socket(self, name: str) -> Path:
         return self._sockets / f"gateway-{name}.s"
 
     async def pass_on(self, name: str, scope: Scope, receive: Receive, send: Send) -> None:
-        """Let another replica answer a request. Raises `ReplicaGone`."""
+        """Forward a request to the named replica, and relay its response. Raises `ReplicaGone`."""
         if not _NAME.match(name) or not self._socket(name).exists():
             raise ReplicaGone("there is no such session", hint="begin a new one")
         request = Request(scope, receive)
@@ -86,7 +86,7 @@ class Replicas:
             content=body,
             extensions={"timeout": httpx2.Timeout(None, connect=CONNECT_S).as_dict()},
         )
-        # A transport, not a client: that would add headers, and keep one caller's cookies for the next.
+        # Use a bare transport: a client would add headers, and leak one caller's cookies to the next.
         transport = self._transports.get(name)
         if transport is None:
             transport = httpx2.AsyncHTTPTransport(uds=str(self._socket(name)), limits=httpx2.Limits())
@@ -98,16 +98,16 @@ class Replicas:
         except httpx2.TransportError as error:
             raise PlatformUnavailable("the replica of this session ended while it had the request") from error
         async with aclosing(answer):
-            kept = [(key.lower(), value) for key, value in answer.headers.raw]
-            kept = [(key, value) for key, value in kept if key not in _OF_ONE_CONNECTION]
-            await send({"type": "http.response.start", "status": answer.status_code, "headers": kept})
+            relayed = [(key.lower(), value) for key, value in answer.headers.raw]
+            relayed = [(key, value) for key, value in relayed if key not in _OF_ONE_CONNECTION]
+            await send({"type": "http.response.start", "status": answer.status_code, "headers": relayed})
             async for part in answer.aiter_raw():
                 await send({"type": "http.response.body", "body": part, "more_body": True})
             await send({"type": "http.response.body", "body": b""})
 
 
-class _PassedOn:
-    """The app, for requests whose client is connected to another replica."""
+class _ForwardedApp:
+    """Wraps the app for forwarded requests, and restores the original client's address, scheme and certificate."""
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app

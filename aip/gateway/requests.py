@@ -1,8 +1,8 @@
-"""Requests of `/v1` as their handlers read them: caller, body and parameters. Answers as JSON and as streams.
+"""Helpers for `/v1` handlers: they read the caller, body and parameters, and build JSON and streaming responses.
 
-A stream (`follow=true`, a run's `watch`, the parts of an agent's answer) has Server-Sent Events: one JSON value each, with an id
-where the stream can be resumed (`Last-Event-ID`), a comment while there is nothing to send, and `end` or `problem` as the last
-event. Clients may send and ask for MessagePack instead (`aip/client/http_values.py`).
+A stream (`follow=true`, a run's `watch`, the parts of an agent's answer) uses Server-Sent Events. Each event holds one JSON
+value, with an id if the stream can be resumed (`Last-Event-ID`). An idle stream sends comments, and the last event is `end` or
+`problem`. Clients may send and request MessagePack instead (`aip/client/http_values.py`).
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from .openapi import Parameter
 from .problem import Malformed, MediaType, problem_response
 from .service import Service
 
-BEAT_S = 15.0  # Less than any proxy waits for a silent answer.
+BEAT_S = 15.0  # The keep-alive interval, which is shorter than proxies' idle timeouts.
 EVENTS = "text/event-stream"
 BEAT, END = b": still here\n\n", b"event: end\ndata: {}\n\n"
 # JSON allows these characters in strings, but clients such as `httpx.iter_lines` end a line at them.
@@ -41,7 +41,7 @@ _LINE_SEPARATORS = tuple((chr(code).encode(), b"\\u%04x" % code) for code in (0x
 
 LISTED_MAX = 10_000
 
-KEY_CHARS_MAX = 1_000  # Stripe takes 255; a UUID has 36.
+KEY_CHARS_MAX = 1_000  # The longest idempotency key. Stripe allows 255 characters; a UUID has 36.
 
 M = TypeVar("M", bound=BaseModel)
 
@@ -51,7 +51,7 @@ _pack = msgspec.msgpack.Encoder(enc_hook=plain).encode
 
 
 class NoDetails(RequestBody):
-    """An empty object, or no body."""
+    """A request body that is an empty object, or absent."""
 
 
 def service_of(request: Request) -> Service:
@@ -60,14 +60,14 @@ def service_of(request: Request) -> Service:
 
 
 def caller_of(request: Request, scope: str, role: Role) -> Caller:
-    """The caller, who needs this scope and role. Raises `Denied`."""
+    """Return the request's caller. Raises `Denied` unless the caller has this scope and role."""
     caller: Caller = request.state.caller
     caller.may(scope, role)
     return caller
 
 
 async def read_body(request: Request, kind: type[M], most: int = 0) -> M:
-    """`most`: the limit in bytes, if it is not `limits.request_bytes`."""
+    """Read the body and validate it as `kind`. `most` overrides the size limit `limits.request_bytes`."""
     data = await read_bytes(request, most or service_of(request).limits.request_bytes) or b"{}"
     try:
         if _media_type(request) == MSGPACK:
@@ -76,15 +76,17 @@ async def read_body(request: Request, kind: type[M], most: int = 0) -> M:
     except ValidationError as error:
         if error.errors()[0]["type"] == "json_invalid":
             raise not_json(request, error.errors()[0]["msg"]) from None
-        problems = "; ".join(f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in error.errors())
+        problems = "; ".join(
+            f"{'.'.join(map(str, issue['loc']))}: {issue['msg']}" for issue in error.errors()
+        )
         raise UsageError(f"invalid request: {problems}", hint="see docs/operate/gateway.md") from None
 
 
 def not_json(request: Request, why: str) -> InvalidPayload:
-    """The error that names the format of the body. JSON under another type is accepted: `curl -d` calls every body a form."""
+    """Return the error for a body that is not JSON. The content type matters only now, as `curl -d` labels JSON as a form."""
     media_type = _media_type(request)
     if media_type in ("", "application/json") or media_type.endswith("+json"):
-        return Malformed(f"the body is no JSON: {why}")
+        return Malformed(f"the body is not JSON: {why}")
     return MediaType(
         f"the body is {media_type}, and this path takes JSON", hint="send Content-Type: application/json"
     )
@@ -100,14 +102,14 @@ def _encoded(value: Any, packs: bool) -> tuple[bytes, str]:
             return _pack(value), MSGPACK
     try:
         return _encode(value), JSON
-    except (TypeError, RecursionError):  # Keys such as None and tuples.
+    except (TypeError, RecursionError):  # The value has keys that JSON lacks, such as None or tuples.
         return _encode(_with_text_keys(value)), JSON
 
 
 def _with_text_keys(value: Any) -> Any:
     if isinstance(value, dict):
-        return {str(key): _with_text_keys(one) for key, one in value.items()}
-    return [_with_text_keys(one) for one in value] if isinstance(value, list) else value
+        return {str(key): _with_text_keys(item) for key, item in value.items()}
+    return [_with_text_keys(item) for item in value] if isinstance(value, list) else value
 
 
 def _event(value: Any, packs: bool) -> bytes:
@@ -130,14 +132,15 @@ class _ValueResponse(Response):
 
 
 def json_response(value: Any, status: int = 200) -> Response:
-    """A value as JSON, or as MessagePack for a client that asks for it."""
-    if status >= 300:  # Always JSON, and encoded at once: a stream that has begun sends only its body.
+    """Return a response with the value as JSON, or as MessagePack if the client accepts that."""
+    # Encode errors as JSON right away, because a stream that has begun sends only their body.
+    if status >= 300:
         return Response(_encoded(value, False)[0], status, media_type="application/json")
     return _ValueResponse(value, status)
 
 
 def idempotency_key(request: Request) -> str:
-    """The header as it was sent, with quotation marks; "" where there is none."""
+    """Return the Idempotency-Key header as sent, including any quotation marks, or "" if there is none."""
     key = request.headers.get("idempotency-key", "")
     if len(key) > KEY_CHARS_MAX:
         raise UsageError(
@@ -186,11 +189,11 @@ def event_stream(request: Request, found: Iterator[Mapping[str, Any] | None], ke
 
 
 def accepts(request: Request, media_type: str) -> bool:
-    """Whether `Accept` names this type, with no less weight than JSON (RFC 9110, 12.5.1)."""
+    """Return whether `Accept` lists this type with at least the weight of JSON (RFC 9110, 12.5.1)."""
     weights = {}
-    for one in ",".join(request.headers.getlist("accept")).lower().split(","):
-        weight = _WEIGHT.search(one)
-        weights[one.partition(";")[0].strip()] = float(weight[1]) if weight else 1.0
+    for entry in ",".join(request.headers.getlist("accept")).lower().split(","):
+        weight = _WEIGHT.search(entry)
+        weights[entry.partition(";")[0].strip()] = float(weight[1]) if weight else 1.0
     return 0 < weights.get(media_type, 0.0) >= weights.get("application/json", 0.0)
 
 
@@ -199,9 +202,9 @@ def _problem_event(error: AIPError) -> bytes:
 
 
 class PartStream(Response):
-    """The parts of an agent's answer, each as an event. A client that hangs up cancels the call.
+    """Streams the parts of an agent's answer as events. The call is cancelled if the client disconnects.
 
-    The response begins with the first part, or after `BEAT_S`, so that a refusal or a question has its own status.
+    The response starts only with the first part, or after `BEAT_S`, so that a refusal or a question can still set the status.
     """
 
     def __init__(
@@ -212,7 +215,10 @@ class PartStream(Response):
         id_key: str = "",
         on_hang_up: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """`end` and `problem` are the last event after the parts, and after an error. `id_key` names a part's `id`."""
+        """Stream `parts`.
+
+        The last event is `end`, or `problem(error)` on failure. `id_key` is the field with a part's event id.
+        """
         super().__init__()
         self._parts = parts
         self._id_key = id_key

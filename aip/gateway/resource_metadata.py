@@ -1,8 +1,8 @@
 """Protected-resource metadata (RFC 9728): tells a client that has no key where it gets a token for a mounted protocol.
 
-It is published if gateway.yaml names an issuer. A 401 then names the document, which names the issuers; the client logs in at one
-of them, and asks for a token for `resource`, which has to be an `audience` of the issuer in gateway.yaml. It asks for the `scope`
-of the 401 (RFC 6750, 3): those of the first issuer, which is the one that clients choose.
+It is published if gateway.yaml lists an issuer. A 401 then links to the document, which lists the issuers. The client logs in
+at one of them and requests a token for `resource`, which must be an `audience` of that issuer in gateway.yaml. It requests the
+`scope` given in the 401 (RFC 6750, 3). That holds the scopes of the first issuer, because clients choose the first.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ WELL_KNOWN = "/.well-known/oauth-protected-resource"
 
 class ResourceMetadata:
     def __init__(self, mounts: Sequence[Mount], chosen: GatewaySettings) -> None:
-        issuers = [one for one in chosen.issuers if one.audience]
-        self._issuers = [one.issuer for one in issuers]
-        self._scopes = list(dict.fromkeys(scope for one in issuers for scope in one.scopes))
+        issuers = [issuer for issuer in chosen.issuers if issuer.audience]
+        self._issuers = [issuer.issuer for issuer in issuers]
+        self._scopes = list(dict.fromkeys(scope for issuer in issuers for scope in issuer.scopes))
         self._asked = " ".join(issuers[0].scopes) if issuers else ""
         self._url = chosen.url
         self._mounts = mounts if self._issuers else ()
@@ -49,7 +49,7 @@ class ResourceMetadata:
         )
 
     def challenge(self, mount: Mount, request: Request) -> str:
-        """The value of `WWW-Authenticate` for a request without a valid key."""
+        """Return the `WWW-Authenticate` value for a request without a valid key."""
         if mount not in self._mounts:
             return "Bearer"
         scope = f', scope="{self._asked}"' if self._asked else ""

@@ -59,9 +59,9 @@ from .requests import (
 from .run_routes import RUN_ROUTES
 from .transcript_routes import TRANSCRIPT_ROUTES
 
-IDENTITY_PATHS = ("/v1/keys", LIST_PATH, DOCUMENT_PATH)  # They need no key.
+IDENTITY_PATHS = ("/v1/keys", LIST_PATH, DOCUMENT_PATH)  # These paths need no key.
 
-WORDS_CHARS_MAX = 1_000  # Of a search: a description of the work, not a document.
+WORDS_CHARS_MAX = 1_000  # The longest search query. It should describe the work briefly.
 
 
 class AnswersBody(RequestBody):
@@ -100,8 +100,8 @@ async def types(request: Request) -> Response:
 async def reputation(request: Request) -> Response:
     caller = caller_of(request, "agents", Role.VIEWER)
     service, agent = service_of(request), request.query_params.get("agent")
-    found = await (service.reputation(caller, agent) if agent else service.reputations(caller))
-    return json_response(found)
+    result = await (service.reputation(caller, agent) if agent else service.reputations(caller))
+    return json_response(result)
 
 
 async def buy(request: Request) -> Response:
@@ -111,20 +111,20 @@ async def buy(request: Request) -> Response:
     arguments = await read_arguments(request)
     timeout_s = min(int_parameter(request, "timeout_s", 60), service.limits.call_s)
     offer = "{project}/{offer}".format(**request.path_params)
-    found = service.buy(caller, offer, arguments, timeout_s, idempotency_key(request))
-    return json_response(await while_connected(request, found))
+    purchase = service.buy(caller, offer, arguments, timeout_s, idempotency_key(request))
+    return json_response(await while_connected(request, purchase))
 
 
 async def statement(request: Request) -> Response:
-    caller, asked = caller_of(request, "agents", Role.VIEWER), request.query_params
-    if asked.get("project", caller.project.name) != caller.project.name:
+    caller, query = caller_of(request, "agents", Role.VIEWER), request.query_params
+    if query.get("project", caller.project.name) != caller.project.name:
         raise NotFound("a key shows the statement of its own project only")
     since, until = float_parameter(request, "since") or 0.0, float_parameter(request, "until") or 0.0
-    found = await service_of(request).statement(caller, since, until)
-    if asked.get("format") != "csv":
-        return json_response(found)
+    report = await service_of(request).statement(caller, since, until)
+    if query.get("format") != "csv":
+        return json_response(report)
     columns: Final = ("day", "account", "purpose", "count", "usd_micro")
-    rows = [columns, *([line[name] for name in columns] for line in found["lines"])]
+    rows = [columns, *([line[name] for name in columns] for line in report["lines"])]
     return Response(
         b"".join(
             csv_row(formula_safe(cell) if isinstance(cell, str) else cell for cell in row) for row in rows
@@ -161,14 +161,14 @@ async def erase_conversations(request: Request) -> Response:
 
 async def find_agents(request: Request) -> Response:
     caller, wanted = caller_of(request, "agents", Role.VIEWER), request.query_params
-    found = await service_of(request).cell.registry.search(
+    matches = await service_of(request).cell.registry.search(
         words=wanted.get("words", "")[:WORDS_CHARS_MAX],
         capability=wanted.get("capability", ""),
         limit=int_parameter(request, "limit", 10),
         project=caller.project.tenant,
         person=caller.person,
     )
-    return json_response(found)
+    return json_response(matches)
 
 
 async def announce(request: Request) -> Response:
@@ -186,7 +186,7 @@ async def outside_card(request: Request) -> Response:
 
 
 def registry_handler(method: str) -> Callable[[Request], Awaitable[Response]]:
-    """The handler of a request about an announced agent."""
+    """Return the handler for a heartbeat or withdrawal of an announced agent."""
 
     async def handler(request: Request) -> Response:
         service, caller = service_of(request), caller_of(request, "agents", Role.OPERATOR)
@@ -233,8 +233,8 @@ async def _call(request: Request, arguments: dict[str, Any], answers: dict[str, 
     target, capability = f"{path['type']}/{path['key']}", path["capability"]
     if accepts(request, EVENTS) and await service.streams(caller, target, capability):
         return PartStream(service.parts(caller, target, capability, arguments, timeout_s, key, answers))
-    found = service.call(caller, target, capability, arguments, timeout_s, key, answers=answers)
-    return json_response(await while_connected(request, found))
+    work = service.call(caller, target, capability, arguments, timeout_s, key, answers=answers)
+    return json_response(await while_connected(request, work))
 
 
 CALL_PROBLEMS = [
@@ -251,8 +251,9 @@ CALL_TIMEOUT = Parameter("timeout_s", "Seconds until the call fails; 60 without 
 
 
 def identity_routes(home: Home, url: str = "") -> list[Route]:
-    """Serve the key set that verifies agents' tokens (`governance/effects/identity.py`), the document that names it, and the
-    platform's `did:web`."""
+    """Return the routes for the key set that verifies agents' tokens (`governance/effects/identity.py`), its discovery
+    document, and the platform's `did:web` document.
+    """
 
     def keys(request: Request) -> Response:
         return JSONResponse(key_set(identity_key(home)))
@@ -275,7 +276,7 @@ def identity_routes(home: Home, url: str = "") -> list[Route]:
 
 
 ROUTES = [
-    # The first, since most requests are for it, and routes are tried in their order.
+    # Routes are tried in order, and this one gets the most requests.
     Operation(
         "/agents/{type}/{key}/{capability}",
         call,

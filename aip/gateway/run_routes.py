@@ -48,13 +48,13 @@ T = TypeVar("T")
 class PlanBody(RequestBody):
     plan: str
     file: Annotated[str, Field(pattern=r"^[A-Za-z0-9][\w.-]{0,100}\.ya?ml$")] = "plan.yaml"
-    bundle: Base64Bytes = b""  # A zip file of what stands beside the plan.
+    bundle: Base64Bytes = b""  # A zip archive of the files next to the plan.
 
 
 class RunBody(PlanBody):
     inputs: dict[str, Any] = Field(default_factory=dict)
     rank_by: Literal["measured", "hops"] = "measured"
-    # A service of this plan that runs already gets the plan and the code, and keeps its state.
+    # Whether to update the plan's running service with this plan and code. The service keeps its state.
     update: bool = False
 
 
@@ -62,7 +62,7 @@ class RunAction(RequestBody):
     """The body of a request that changes a run."""
 
     def perform(self, platform: Platform, run: str, caller: Caller) -> dict[str, Any] | None:
-        """Returns the fields that the answer has beside those of the run."""
+        """Apply the action to the run. Return any extra fields for the response."""
         raise NotImplementedError
 
 
@@ -93,22 +93,22 @@ class Resume(RunAction):
 
 class Retry(RunAction):
     task: str
-    all: bool = False  # Of a `for_each`: finished items as well.
-    fresh: bool = False  # Repeat the effects, also of work whose steps have diverged.
-    keep: bool = False  # Go on from the task's records, and repeat no effect.
+    all: bool = False  # For a `for_each` task, also retry the finished items.
+    fresh: bool = False  # Repeat the effects, even for work whose steps have diverged.
+    keep: bool = False  # Resume from the task's recorded steps, and repeat no effect.
 
     def perform(self, platform: Platform, run: str, caller: Caller) -> dict[str, Any]:
-        made = platform.retry(
+        effects = platform.retry(
             run, self.task, by=caller.person, all=self.all, fresh=self.fresh, keep=self.keep
         )
-        return {"kept" if self.keep else "repeated": made}
+        return {"kept" if self.keep else "repeated": effects}
 
 
 class Approve(RunAction):
     task: str
     approve: bool = True
     comment: Annotated[str, Field(max_length=10_000)] = ""
-    answer: Any = None  # To a question of an agent.
+    answer: Any = None  # The answer to an agent's question.
 
     def perform(self, platform: Platform, run: str, caller: Caller) -> None:
         platform.decide(
@@ -123,13 +123,13 @@ class Approve(RunAction):
 
 
 async def _read(request: Request, read: Callable[[str], T]) -> T:
-    """Read of the run in the path, for a viewer."""
+    """Call `read` on the run that the path names. The caller needs the role viewer."""
     caller = caller_of(request, "runs", Role.VIEWER)
     return await service_of(request).with_run(caller, request.path_params["run"], read)
 
 
 async def check_plan(request: Request) -> Response:
-    # A check imports the plan's code, if only in a sandbox.
+    # Checking needs the role operator, because it imports the plan's code, even if only in a sandbox.
     caller = caller_of(request, "runs", Role.OPERATOR)
     body = await read_body(request, PlanBody, SUBMISSION_BYTES_MAX)
     spec = await service_of(request).prepared(caller, body.plan.encode(), body.file, None, body.bundle)
@@ -150,18 +150,18 @@ async def submit(request: Request) -> Response:
 
 
 async def runs(request: Request) -> Response:
-    """The newest runs that fit; `AIP-Total` counts all that fit."""
+    """List the newest matching runs. The header `AIP-Total` counts all matches."""
     caller = caller_of(request, "runs", Role.VIEWER)
-    given = request.query_params
+    query = request.query_params
     wanted = RunFilter(
-        states=frozenset(filter(None, given.get("state", "").split(","))),
-        search=given.get("search", ""),
-        by=given.get("by", ""),
+        states=frozenset(filter(None, query.get("state", "").split(","))),
+        search=query.get("search", ""),
+        by=query.get("by", ""),
         since_s=float_parameter(request, "since_s"),
         until_s=float_parameter(request, "until_s"),
         waits=bool_parameter(request, "waits"),
     )
-    limit, before = int_parameter(request, "limit", LISTED_MAX), given.get("before", "")
+    limit, before = int_parameter(request, "limit", LISTED_MAX), query.get("before", "")
     page, total = await service_of(request).page_of_runs(caller, wanted, limit, before)
     response = json_response(page)
     response.headers["AIP-Total"] = str(total)
@@ -181,7 +181,7 @@ async def watch(request: Request) -> Response:
 
 
 def patched(views: Iterator[RunView | None]) -> Iterator[Patch | None]:
-    """The first view, and then the changes."""
+    """Yield the first view of a run in full, and then only the changes."""
     patches = ViewPatches()
     return (None if view is None else patches.patch(view) for view in views)
 
@@ -204,7 +204,7 @@ async def retry_effects(request: Request) -> Response:
 
 
 def value_handler(name: Literal["input", "output"]) -> Callable[[Request], Awaitable[Response]]:
-    """The handler of a request for a whole input or output, which may have some megabytes: as a file."""
+    """Return the handler that serves a task's complete input or output as a download, since it may be megabytes long."""
 
     async def handler(request: Request) -> Response:
         caller, path = caller_of(request, "runs", Role.VIEWER), request.path_params
@@ -233,8 +233,8 @@ async def events(request: Request) -> Response:
     after = int(last) if last.isdecimal() else int_parameter(request, "after", 0)
     if bool_parameter(request, "follow"):
         return event_stream(request, service.platform.events(name, after, True), key="index")
-    found = service.platform.events(name, after, False)
-    return json_response(await service.all(found, int_parameter(request, "limit", LISTED_MAX)))
+    journal = service.platform.events(name, after, False)
+    return json_response(await service.all(journal, int_parameter(request, "limit", LISTED_MAX)))
 
 
 async def logs(request: Request) -> Response:
@@ -245,8 +245,8 @@ async def logs(request: Request) -> Response:
         return event_stream(request, service.lines(caller, name, task, True))
     if last := int_parameter(request, "last", 0):
         return json_response(await service.last_lines(caller, name, task, min(last, LISTED_MAX)))
-    found = service.lines(caller, name, task, False)
-    return json_response(await service.all(found, int_parameter(request, "limit", LISTED_MAX)))
+    lines = service.lines(caller, name, task, False)
+    return json_response(await service.all(lines, int_parameter(request, "limit", LISTED_MAX)))
 
 
 async def files(request: Request) -> Response:
@@ -254,7 +254,7 @@ async def files(request: Request) -> Response:
 
 
 def action_handler(kind: type[RunAction]) -> Callable[[Request], Awaitable[Response]]:
-    """The handler of a request that changes a run. It answers the run as it is afterwards."""
+    """Return the handler for an action on a run. It responds with the updated run."""
 
     async def handler(request: Request) -> Response:
         service = service_of(request)

@@ -50,19 +50,22 @@ async def set_secret(request: Request) -> Response:
 
 
 def _change(service: Service, caller: Caller, name: str, value: str) -> None:
-    """All projects share one set of names, so this takes only a new one, or one that is granted to this project alone."""
+    """Set a secret, or remove it if `value` is empty.
+
+    All projects share one namespace, so the name must be new, or granted to this project alone.
+    """
     use, project, exists = secret.PREFIX + name, caller.project.name, False
     with service.projects.changed(service.record) as page:
         with suppress(NotFound):
             exists = bool(secret.resolve(use, service.home))
-        holders = [one.name for one in page.all() if one.allows(use)]
-        # The platform's environment comes before a file, which would have no effect.
+        holders = [other.name for other in page.all() if other.allows(use)]
+        # A variable in the platform's environment would override the stored secret.
         if os.environ.get(name) or (holders != [project] and (holders or exists)):
             raise NotAllowed(f"the secret {name} is not this project's alone", hint="choose another name")
         if not (value or exists):
             raise NotFound(f"there is no secret {name}", hint="see `aip secret list`")
         if not holders:
-            page.put(msgspec.structs.replace(own := page.project(project), uses=(*own.uses, use)))
+            page.put(msgspec.structs.replace(current := page.project(project), uses=(*current.uses, use)))
     detail = {"project": project, "person": caller.person, "credential": caller.key}
     service.record([("secret.set" if value else "secret.removed", name, detail)])
     if value:

@@ -1,8 +1,8 @@
-"""The platform for the gateway's routes: one caller at a time, restricted to the caller's project.
+"""The platform's operations for the gateway's routes, each restricted to the caller's project.
 
-A call to an agent is sent from this process as a client cell, under the project's tenant. Everything else is
-`aip.client.Platform`, in threads. A run or an agent of another project gets the same answer as a name that does not exist, and
-so does the conversation of another person (`privacy.py`).
+This process sends calls to agents as a client cell, under the project's tenant. Everything else runs `aip.client.Platform` in
+threads. Another project's run or agent gets the same response as a name that does not exist, and so does another person's
+conversation (`privacy.py`).
 """
 
 from __future__ import annotations
@@ -84,17 +84,18 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 Json = dict[str, Any]
 
-THREADS = 16  # For requests that are answered at once; most of them wait for another process.
+THREADS = 16  # Threads for short, non-streaming requests. Most of them wait for another process.
 KNOWN_FOR_S = 1.0
-OWNERS_MAX = 100_000  # Runs whose project is kept: about 10 MB.
-OFFERED_MAX = 1_000  # Lists of types, by project and name; each is small beside the manifests.
+OWNERS_MAX = 100_000  # The most runs whose project is cached: about 10 MB.
+# The most cached lists of types, by project and name. Each is small compared with the manifests.
+OFFERED_MAX = 1_000
 PING_S = 2.0
 _END: Any = object()
 
 
 class Service:
     def __init__(self, home: Home, chosen: GatewaySettings, url: str) -> None:
-        """`url`: where clients reach the gateway."""
+        """Create the service. `url` is the address at which clients reach the gateway."""
         self.home = home
         self.url = url
         self.projects = ProjectStore(home)
@@ -112,11 +113,13 @@ class Service:
         self._owners: dict[str, str] = {}
         self._stored = StoredBytes(home)
         self._types: tuple[float, list[TypeRow]] = (0.0, [])
-        self._resolved: dict[tuple[str, str], str] = {}  # By project and name, as long as `_types` is fresh.
+        # Type names by project and short name, valid while `_types` is fresh.
+        self._resolved: dict[tuple[str, str], str] = {}
         self._ready = (float("-inf"), PlatformUnavailable.code)
         self._revision = (float("-inf"), 0)
-        self._records: dict[str, TypeRecord] = {}  # By whole type, the oldest first.
-        self._offered: dict[tuple[str, str], Mapping[str, TypeRecord]] = {}  # As of revision `_offered_at`.
+        self._records: dict[str, TypeRecord] = {}  # The deployed types by full name, oldest first.
+        # Valid for revision `_offered_at`.
+        self._offered: dict[tuple[str, str], Mapping[str, TypeRecord]] = {}
         self._offered_at = -1
         self.refusals = Refusals()
         self.replicas = Replicas()
@@ -148,9 +151,9 @@ class Service:
             threads.shutdown(wait=False, cancel_futures=True)
 
     async def unready(self) -> str:
-        """The code of the error that keeps the platform from journaling or auditing; "" if it is ready.
+        """Return the code of the error that keeps the platform from journaling or auditing, or "" if it is ready.
 
-        The orchestrator is asked once a second at most, since this needs no authentication.
+        The orchestrator is queried at most once a second, since the readiness check needs no authentication.
         """
         at, code = self._ready
         if time.monotonic() - at > KNOWN_FOR_S:
@@ -200,14 +203,14 @@ class Service:
         return ChatClient(self.cell, caller.person, str(caller.role), **rights_of(caller))
 
     async def streams(self, caller: Caller, target: str, capability: str) -> bool:
-        """Whether a capability of an agent answers in parts."""
+        """Return whether an agent's capability streams its answer."""
         kind = type_of(await self.resolved(caller.project.tenant, target))
         await self._read_records()
         if kind not in self._records:  # It may have been deployed within the last second.
             self.forget_revision()
             await self._read_records()
-        said = self._records[kind].manifest["capabilities"] if kind in self._records else {}
-        return bool(said.get(capability, {}).get("kind") == "stream")
+        capabilities = self._records[kind].manifest["capabilities"] if kind in self._records else {}
+        return bool(capabilities.get(capability, {}).get("kind") == "stream")
 
     async def parts(
         self,
@@ -219,7 +222,7 @@ class Service:
         key: str,
         answers: Mapping[str, Any],
     ) -> AsyncGenerator[Any, None]:
-        """The parts of an agent's answer as they come. Closing the generator cancels the call at the agent."""
+        """Yield the parts of an agent's answer as they arrive. Closing the generator cancels the call at the agent."""
         with self.stream():
             parts = self.cell.stream(
                 await self.resolved(caller.project.tenant, target),
@@ -236,13 +239,13 @@ class Service:
                     yield part
 
     async def buy(self, caller: Caller, offer: str, arguments: Json, timeout_s: float, key: str) -> Sold:
-        """Call what another project sells, at the expense of the caller's project. Cancelling this cancels the call."""
+        """Call another project's offer at the expense of the caller's project. Cancelling this cancels the call."""
         buyer, by, key = caller.project.name, caller.person, f"{caller.person} {key or uuid.uuid4()}"
         order = Order(offer=offer, buyer=buyer, key=key, arguments=arguments, timeout_s=timeout_s, by=by)
         return await self._bank.purchase(order)
 
     async def sell(self, offer: str, payment: Payment, arguments: Json, timeout_s: float) -> Sold:
-        """Call what a project sells to anyone, for a payment. Cancelling this cancels the call, unless it is being paid."""
+        """Call a public offer for a paying client. Cancelling this cancels the call, unless the payment is being settled."""
         assert self.payments is not None
         order = PaidOrder(
             offer=offer,
@@ -256,15 +259,15 @@ class Service:
         return await self._bank.purchase(order)
 
     async def sent(self, sale: str) -> None:
-        """Tell the bank that an anonymous client has received the answer that it paid for."""
-        with suppress(AIPError):  # Otherwise the client can fetch it once more.
+        """Notify the bank that an anonymous client has received the answer that it paid for."""
+        with suppress(AIPError):  # If this fails, the client can merely fetch the answer again.
             await self._bank.sent(sale)
 
     async def statement(self, caller: Caller, since: float, until: float) -> Statement:
         return await self._bank.statement(caller.project.name, since, until)
 
     async def address(self, caller: Caller, target: str) -> str:
-        """The whole address of an agent of the caller's project that the caller may see. Raises `NotFound`."""
+        """Return the full address of an agent in the caller's project. Raises `NotFound` if the caller may not see it."""
         address = await self.resolved(caller.project.tenant, target)
         if not privacy.sees_agent(caller, address):
             raise NotFound(f"there is no agent {target}", hint="see `aip agents list`")
@@ -284,13 +287,13 @@ class Service:
             types = await self._in_thread(self.platform.types)
             self._types = (time.monotonic() + KNOWN_FOR_S, types)
             self._resolved.clear()
-        known = self._resolved.get((tenant, name))
-        if known is None:
-            known = self._resolved[tenant, name] = resolve_type(name, types, tenant)
-        return known
+        full_name = self._resolved.get((tenant, name))
+        if full_name is None:
+            full_name = self._resolved[tenant, name] = resolve_type(name, types, tenant)
+        return full_name
 
     async def revision(self) -> int:
-        """A number that grows with each change of the deployed types. The registry is asked once a second at most."""
+        """Return a number that grows whenever the deployed types change. The registry is queried at most once a second."""
         at, revision = self._revision
         if time.monotonic() - at > KNOWN_FOR_S:
             self._revision = (time.monotonic(), revision)
@@ -303,44 +306,46 @@ class Service:
         self._revision = (float("-inf"), 0)
 
     async def updated(self, after: int) -> Updates:
-        """The present revision, and what agents have said to have changed after this update."""
-        found = await self.cell.registry.updates(after)
-        # Clients that are told of a change ask for the lists at once.
-        self._revision = (time.monotonic(), found.revision)
-        return found
+        """Return the current revision, and the changes that agents have reported since update number `after`."""
+        updates = await self.cell.registry.updates(after)
+        # Refresh the cache now, because notified clients request the lists immediately.
+        self._revision = (time.monotonic(), updates.revision)
+        return updates
 
     async def offered(self, caller: Caller, name: str = "") -> Mapping[str, TypeRecord]:
-        """The types of the caller's project by the names under which they are called; with a `name`, only that one.
+        """Return the types of the caller's project by the names that callers use, or only the type `name` if it is given.
 
         Raises `NotFound`.
         """
         return await self._offered_in(caller.project.tenant, name)
 
     async def offered_for(self, caller: Caller, capability: str) -> Mapping[str, TypeRecord]:
-        """The offered types with this capability, as far as the caller's key may call it."""
-        found = await self.offered(caller)
+        """Return the offered types that have this capability and on which the caller's key may call it."""
+        types = await self.offered(caller)
         return {
-            name: one for name, one in found.items() if capability in allowed(caller, one)["capabilities"]
+            name: record
+            for name, record in types.items()
+            if capability in allowed(caller, record)["capabilities"]
         }
 
     async def public_types(self) -> Mapping[str, TypeRecord]:
-        """The public types of gateway.yaml that are deployed, in its order: what strangers may know of."""
-        found: dict[str, TypeRecord] = {}
+        """Return the deployed types that gateway.yaml lists as public, in its order. Anonymous clients may see these."""
+        types: dict[str, TypeRecord] = {}
         for name in self._public:
             with suppress(NotFound):
-                found |= await self._offered_in("", name)
-        return found
+                types |= await self._offered_in("", name)
+        return types
 
     async def _read_records(self) -> None:
         revision = await self.revision()
         if self._offered_at != revision:
-            found = await self.cell.registry.manifests()
-            self._records = {one.name: one for one in found}
+            records = await self.cell.registry.manifests()
+            self._records = {record.name: record for record in records}
             self._offered.clear()
             self._offered_at = revision
 
     async def records(self) -> list[TypeRecord]:
-        """The deployed types of all projects."""
+        """Return the deployed types of all projects."""
         await self._read_records()
         return list(self._records.values())
 
@@ -355,27 +360,27 @@ class Service:
         return self._offered[tenant, name]
 
     async def types(self, caller: Caller, *, schemas: bool = False) -> list[TypeRow]:
-        found = await self.cell.registry.types(schemas)
-        return [one for one in found if project_of(one["type"]) == caller.project.tenant]
+        rows = await self.cell.registry.types(schemas)
+        return [row for row in rows if project_of(row["type"]) == caller.project.tenant]
 
     async def reputations(self, caller: Caller) -> list[ReputationRow]:
-        found = await self._in_thread(self.platform.reputations, caller.project.tenant, caller.person)
-        return [one for one in found if privacy.sees_agent(caller, one["agent"])]
+        rows = await self._in_thread(self.platform.reputations, caller.project.tenant, caller.person)
+        return [row for row in rows if privacy.sees_agent(caller, row["agent"])]
 
     async def reputation(self, caller: Caller, agent: str) -> ReputationView:
         tenant = caller.project.tenant
-        known = await (self.address(caller, agent) if "/" in agent else self._resolve(tenant, agent))
-        return await self._in_thread(self.platform.reputation, known, caller.person)
+        full_name = await (self.address(caller, agent) if "/" in agent else self._resolve(tenant, agent))
+        return await self._in_thread(self.platform.reputation, full_name, caller.person)
 
     async def agents(self, caller: Caller, run: str | None) -> list[AgentView]:
         if run:
             await self.owned(caller, run)
-        found = await self._in_thread(self.platform.agents, run)
-        of_project = [one for one in found if project_of(one["address"]) == caller.project.tenant]
-        return [one for one in of_project if privacy.sees_agent(caller, one["address"])]
+        views = await self._in_thread(self.platform.agents, run)
+        of_project = [view for view in views if project_of(view["address"]) == caller.project.tenant]
+        return [view for view in of_project if privacy.sees_agent(caller, view["address"])]
 
     async def with_agent(self, caller: Caller, target: str, work: Callable[[str], T]) -> T:
-        """Do blocking work on an agent that the caller may see. Raises `NotFound`."""
+        """Run `work` in a thread on the address of an agent that the caller may see. Raises `NotFound`."""
         return await self._in_thread(work, await self.address(caller, target))
 
     async def erase_conversations(self, caller: Caller, person: str) -> Mapping[str, Any]:
@@ -384,10 +389,10 @@ class Service:
         )
 
     async def change_registry(self, caller: Caller, method: str, agent: str) -> Announced | None:
-        """Keep an outside agent alive, or withdraw it. An agent that came in under its own DID acts for itself only."""
-        own = caller.person.removeprefix("user:")
-        if own.startswith("did:") and own != agent:
-            raise NotAllowed(f"{own[:200]} may not act for {agent[:200]}", hint="act for yourself")
+        """Send a heartbeat for an outside agent, or withdraw it. A caller authenticated by a DID may act only for itself."""
+        name = caller.person.removeprefix("user:")
+        if name.startswith("did:") and name != agent:
+            raise NotAllowed(f"{name[:200]} may not act for {agent[:200]}", hint="act for yourself")
         if method == "heartbeat":
             return await self.cell.registry.heartbeat(agent, caller.project.tenant)
         await self.cell.registry.withdraw(agent, caller.project.tenant, caller.person)
@@ -396,30 +401,30 @@ class Service:
     # Identity -------------------------------------------------------------------------------------------------------
 
     async def revoked(self) -> Json:
-        """The list of credentials that this platform has revoked."""
+        """Return the list of credentials that this platform has revoked."""
         return await self._in_thread(self.issuer.status_list)
 
     async def exchange(self, presentation: bytes) -> Json:
-        """A key for an agent of another platform. Raises `ProofRefused`."""
+        """Exchange the credential presentation of another platform's agent for a key. Raises `ProofRefused`."""
         return await self._in_thread(self._exchange.exchange, presentation, self.record)
 
     async def once(self, name: str, created_s: float) -> None:
-        """Note the signature of a request. Raises `ProofRefused` for one that came in before."""
+        """Record a request's signature. Raises `ProofRefused` if the signature was used before."""
         await self.cell.registry.once(name, created_s)
 
     async def give(self, key: AccessKey) -> None:
-        """Enter the key of an agent that signs its requests."""
+        """Store the key issued to an agent that signs its requests."""
         await self._in_thread(give_once, self.projects, key, self.record, time.time())
 
     def record(self, changes: Sequence[tuple[str, str, Json]]) -> None:
-        """Enter changes of permissions in the audit log. They are on the disk when this returns."""
+        """Write permission changes to the audit log. They are on disk when this returns."""
         batch = batch_by("aip:gateway", changes, time.time())
         self.platform.get(AuditClient(self.platform.peers).enter(batch))
 
     # Runs -----------------------------------------------------------------------------------------------------------
 
     async def owned(self, caller: Caller, run: str) -> str:
-        """The run, if it belongs to the caller's project. Raises `NotFound`."""
+        """Return `run` if it belongs to the caller's project. Raises `NotFound` otherwise."""
         if await self._in_thread(self._owner, run) != caller.project.tenant:
             raise NotFound(f"there is no run {run!r}", hint="see `aip run list`")
         return run
@@ -443,25 +448,25 @@ class Service:
         return await self._in_thread(run_list(self.platform).unfinished, caller.project.tenant)
 
     async def with_run(self, caller: Caller, run: str, work: Callable[[str, *Ts], T], *arguments: *Ts) -> T:
-        """Do blocking work on a run of the caller's project. Raises `NotFound`."""
+        """Run `work` in a thread on a run of the caller's project. Raises `NotFound`."""
         return await self._in_thread(work, await self.owned(caller, run), *arguments)
 
     async def act(
         self, run: str, action: Callable[[Platform], Mapping[str, Any] | None]
     ) -> Mapping[str, Any]:
-        """Perform an action on a run. Returns the run as it is afterwards, with the fields that the action has returned."""
+        """Perform an action on a run. Return the updated run, together with any fields that the action returned."""
         outcome = await self._in_thread(action, self.platform)
         return {**await self._in_thread(self.platform.run, run), **(outcome or {})}
 
     async def waits(self, caller: Caller, query: WaitQuery) -> WaitPage:
-        """A page of what waits in the caller's project, as far as the caller may decide or read it."""
+        """Return a page of the waiting items in the caller's project that the caller may decide or read."""
         sees: Any = {Role.USER: "conversations", Role.APPROVER: "none"}.get(caller.role, "shared")
         scopes, may_decide = tuple(caller.scopes or ("runs", "agents")), caller.role is not Role.VIEWER
         reader = Reader(caller.person, str(caller.role), caller.project.tenant, sees, may_decide, scopes)
         return await self._in_thread(approvals.waiting, self.platform, reader, query)
 
     async def approvals(self, caller: Caller, **wanted: Any) -> Sequence[ApprovalRow]:
-        """The rows for these arguments of `WaitQuery.of`, also those that wait for others."""
+        """Return the waiting items that match these arguments of `WaitQuery.of`, including those that wait for other people."""
         return (await self.waits(caller, WaitQuery.of(all=True, **wanted)))["rows"]
 
     async def decide(
@@ -476,7 +481,7 @@ class Service:
     ) -> Mapping[str, Any]:
         if not approvals.is_of_message(id):
             await self.owned(caller, id.partition("/")[0])
-        who = {"by": caller.person, "role": str(caller.role), "project": caller.project.tenant}
+        decider = {"by": caller.person, "role": str(caller.role), "project": caller.project.tenant}
         return await self._in_thread(
             partial(
                 approvals.decide,
@@ -487,7 +492,7 @@ class Service:
                 answer=answer,
                 arguments=arguments,
                 totals=totals,
-                **who,
+                **decider,
             )
         )
 
@@ -502,7 +507,7 @@ class Service:
         rank_by: str = "measured",
         is_confined: bool = False,
     ) -> RunSpec:
-        """Idempotency keys are separate for each project."""
+        """Check an uploaded plan and build its `RunSpec`. Idempotency keys are separate for each project."""
         project, loop = caller.project, asyncio.get_running_loop()
 
         def inspect(digest: str, entries: list[str], runtime_env: Json) -> Json:
@@ -515,7 +520,7 @@ class Service:
             with tempfile.TemporaryDirectory(prefix="aip-plan-") as place, contextlib.ExitStack() as stack:
                 folder = Path(place)
                 upload = Upload(plan, file, bundle, folder, self.home.code)
-                if caller.deploys:  # Before any of the code runs.
+                if caller.deploys:  # Audit the trusted code before any of it runs.
                     stack.enter_context(removed_if_refused(self.home, upload.bundle()[0]))
                     detail = {"person": caller.person, "credential": caller.key, "code": upload.bundle()[0]}
                     self.record([("code.trusted", project.name, detail)])
@@ -541,8 +546,8 @@ class Service:
         return await self._in_thread(work)
 
     async def submit(self, caller: Caller, spec: RunSpec, *, update: bool) -> str:
-        """The run's id. Raises `KeyReused`."""
-        if update and caller.deploys:  # Not through `platform`, whose requests end before an install does.
+        """Submit a run or update a service, and return the run's id. Raises `KeyReused`."""
+        if update and caller.deploys:  # Bypass `platform`, whose requests would time out during an install.
             await self.check_stored(caller)
             await self._in_thread(self.platform._check_update, spec)
             await self._in_thread(continue_own_agents, self.platform, spec)
@@ -550,7 +555,7 @@ class Service:
         return await self._in_thread(self._update if update else self._submit, caller, spec)
 
     def _update(self, caller: Caller, spec: RunSpec) -> str:
-        """New code reads the state of the old, so only an admin updates the service of another person."""
+        """Update a service. Only an admin may update another person's, because the new code can read the old state."""
         self._check_stored(caller)
         return self.platform.submit_spec(spec, update=True, of_others=caller.role >= Role.ADMIN)
 
@@ -565,7 +570,7 @@ class Service:
         return first_run(self.home, spec, self.platform.submit_spec(spec))
 
     async def check_stored(self, caller: Caller) -> None:
-        """Raises `QuotaExceeded` where the project stores more than it may."""
+        """Raise `QuotaExceeded` if the project exceeds its storage quota."""
         if caller.project.quota.stored_bytes is not None:
             await self._in_thread(self._check_stored, caller)
 
@@ -575,13 +580,13 @@ class Service:
             check_stored(caller.project.name, caller.project.quota, stored)
 
     def lines(self, caller: Caller, run: str, task: str | None, follow: bool) -> Iterator[LogLine]:
-        """The lines of a run's log that the caller may read."""
-        return (one for one in self.platform.logs(run, task, follow) if privacy.reads_line(caller, one))
+        """Yield the lines of a run's log that the caller may read."""
+        return (line for line in self.platform.logs(run, task, follow) if privacy.reads_line(caller, line))
 
     async def last_lines(self, caller: Caller, run: str, task: str | None, most: int) -> list[LogLine]:
-        """Of the last lines of a run's log, those that the caller may read."""
-        found = await self._in_thread(last_logs, self.home, run, task, most)
-        return [one for one in found if privacy.reads_line(caller, one)]
+        """Return those of the last `most` lines of a run's log that the caller may read."""
+        lines = await self._in_thread(last_logs, self.home, run, task, most)
+        return [line for line in lines if privacy.reads_line(caller, line)]
 
     # Streams ------------------------------------------------------------------------------------------------------
 
@@ -589,7 +594,10 @@ class Service:
         return await self._in_thread(lambda: list(itertools.islice(found, most)))
 
     async def follow(self, found: Iterator[T | None], beat_s: float) -> AsyncIterator[T | None]:
-        """Each item as it comes, and None after `beat_s` without one. `found` may yield None to let a reader leave."""
+        """Yield the items of a blocking iterator, and None after `beat_s` without one.
+
+        The iterator may itself yield None, so that its thread is released if the reader has disconnected.
+        """
         loop = asyncio.get_running_loop()
         sent_at = loop.time()
         with self.stream():
@@ -606,7 +614,7 @@ class Service:
 
     @contextmanager
     def stream(self) -> Iterator[None]:
-        """Count a stream while it lasts. Raises `BulkheadFull`."""
+        """Count a stream as open within the context. Raises `BulkheadFull` at the limit."""
         if self._following >= self.limits.streams:
             raise BulkheadFull(
                 f"the gateway has reached its limit of {self.limits.streams} streams",
@@ -621,7 +629,7 @@ class Service:
     # The platform ---------------------------------------------------------------------------------------------------
 
     def about(self, caller: Caller) -> Json:
-        """Versions and identity, which a client compares with its own when it logs in."""
+        """Return versions and the caller's identity. A client compares the versions with its own when it logs in."""
         return {
             "api": "v1",
             "aip": VERSION,
@@ -635,26 +643,26 @@ class Service:
         }
 
     async def status(self, caller: Caller) -> Json:
-        """The project's part. Only admins of the home's own project see all of it."""
-        found = await self._in_thread(self.platform.status)
+        """Return the platform's status, limited to the caller's project. Admins of the default project see all of it."""
+        full = await self._in_thread(self.platform.status)
         tenant = caller.project.tenant
         counts = await self._in_thread(run_list(self.platform).counts, tenant)
-        shown = {
-            "platform_id": found["platform_id"],
-            "since_s": found["since_s"],
-            "idle_stop_s": found["idle_stop_s"],
-            "checks": found["checks"],
+        visible = {
+            "platform_id": full["platform_id"],
+            "since_s": full["since_s"],
+            "idle_stop_s": full["idle_stop_s"],
+            "checks": full["checks"],
             "project": caller.project.name,
             "runs": counts,
             "agents": len(await self.agents(caller, None)),
-            "kill_orders": [one for one in found["kill_orders"] if concerns(one["target"], tenant)],
+            "kill_orders": [order for order in full["kill_orders"] if concerns(order["target"], tenant)],
         }
         if caller.project.name == DEFAULT and caller.role is Role.ADMIN:
-            return {**found, **shown, "agents": found["agents"], "kill_orders": found["kill_orders"]}
-        return shown
+            return {**full, **visible, "agents": full["agents"], "kill_orders": full["kill_orders"]}
+        return visible
 
     async def project(self, caller: Caller, *, with_stored: bool = True) -> Json:
-        """The caller's project with what it has in use."""
+        """Return the caller's project with its current resource use."""
         return await self._in_thread(self._shown, caller.project, with_stored)
 
     def _shown(self, project: Project, with_stored: bool) -> Json:
@@ -667,13 +675,13 @@ class Service:
 
 
 def unnamed_agent(caller: Caller, found: TypeRecord) -> str:
-    """The agent of a type for a client that names none: the caller's own if it keeps a conversation, else the shared one."""
+    """Return the agent for a client that names only a type: the caller's own if it keeps a conversation, else the shared one."""
     is_personal = found.manifest.get("keeps_conversation")
     return f"{found.name}/{conversation_key(caller.person, '') if is_personal else ANY}"
 
 
 def rights_of(caller: Caller) -> Rights:
-    """The fields of the caller's calls that name the person, their rights, and the account that pays."""
+    """Return the call fields that carry the caller's identity, rights and paying account."""
     tenant = caller.project.tenant
     return {
         "person": Claims(caller.person, caller.role.included, attributes_of(caller.attributes), tenant),
@@ -684,17 +692,17 @@ def rights_of(caller: Caller) -> Rights:
 
 
 def allowed(caller: Caller, found: TypeRecord) -> Mapping[str, Any]:
-    """The manifest of a type with the capabilities that the caller's key may call."""
+    """Return a type's manifest with only the capabilities that the caller's key may call."""
     if not caller.capabilities:
         return found.manifest
     key = Credential(Claims(caller.person), call=(frozenset(caller.capabilities),))
     names = names_of(f"{found.name}/any")
-    said = found.manifest["capabilities"]
-    kept = {name: one for name, one in said.items() if key.allows(names, name, by_agent=False)}
-    return {**found.manifest, "capabilities": kept}
+    declared = found.manifest["capabilities"]
+    permitted = {name: spec for name, spec in declared.items() if key.allows(names, name, by_agent=False)}
+    return {**found.manifest, "capabilities": permitted}
 
 
 def concerns(target: str, tenant: str) -> bool:
-    """Whether a project may know of an order on this target."""
-    own = f"tenant:{tenant or DEFAULT}"
-    return target in ("platform", own) or not (tenant or target.startswith("tenant:"))
+    """Return whether a project may see a kill order on this target."""
+    project = f"tenant:{tenant or DEFAULT}"
+    return target in ("platform", project) or not (tenant or target.startswith("tenant:"))

@@ -1,4 +1,4 @@
-"""The services of a project over HTTP: runs without tasks that have not ended, with the agents that they serve."""
+"""HTTP routes for a project's services, which are unfinished runs without tasks, and for the agents that they serve."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ from .requests import bool_parameter, caller_of, json_response, service_of
 
 Json = dict[str, Any]
 
-HEALTHS_MAX = 50  # Further services of a list have none: each costs up to 200 files.
+HEALTHS_MAX = 50  # Only this many services in a list get a health report, since each reads up to 200 files.
 
 
 async def services(request: Request) -> Response:
     service = service_of(request)
     runs = await service.unfinished_runs(caller_of(request, "runs", Role.VIEWER))
-    found = await asyncio.to_thread(lambda: list(_services(service.home, runs)))
-    for one in found[:HEALTHS_MAX] if bool_parameter(request, "health") else ():
-        one["health"] = await asyncio.to_thread(health, service.home, one["run"], time.time())
-    return json_response(found)
+    rows = await asyncio.to_thread(lambda: list(_services(service.home, runs)))
+    for row in rows[:HEALTHS_MAX] if bool_parameter(request, "health") else ():
+        row["health"] = await asyncio.to_thread(health, service.home, row["run"], time.time())
+    return json_response(rows)
 
 
 async def service_activity(request: Request) -> Response:
@@ -52,7 +52,7 @@ def _services(home: Home, runs: list[RunRow]) -> Iterator[Json]:
             continue
         try:
             spec = read_spec(home, row["run"])
-        except NotFound:  # It was removed meanwhile.
+        except NotFound:  # The run was removed meanwhile.
             continue
         if spec.serves:
             yield {**row, "agents": _agents(spec), "models": spec.models()}

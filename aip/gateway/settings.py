@@ -20,14 +20,15 @@ from ..storage.settings import Home
 from ..storage.settings.file import SettingsInvalid, read_whole
 
 FILE_NAME = "gateway.yaml"
-APP = "aip.gateway.app:replica"  # Each replica builds it.
+APP = "aip.gateway.app:replica"  # The factory of the app that each replica builds.
 FILE_BYTES_MAX = 2**20
-ATTRIBUTES_MAX = 32  # They travel with every message that a call causes.
+ATTRIBUTES_MAX = 32  # A person's attributes travel with every message that their call causes.
 EARLIER_MAX = 1_000
-LISTED_MAX = 32  # Audiences, and scopes, of one issuer. The scopes are sent in a header.
-PUBLIC_MAX = 1_000  # Types that strangers see. Each has paths of its own in every replica.
-ORIGINS_MAX = 100  # Each request of a page is compared with them.
-ADDRESS_CLAIMS = ("email", "preferred_username", "upn", "unique_name")  # Issuers put e-mail addresses there.
+LISTED_MAX = 32  # The most audiences, and the most scopes, per issuer. The scopes are sent in a header.
+PUBLIC_MAX = 1_000  # The most public types. Each adds its own paths in every replica.
+ORIGINS_MAX = 100  # Every cross-origin request is compared with all of them.
+# Claims that often hold email addresses.
+ADDRESS_CLAIMS = ("email", "preferred_username", "upn", "unique_name")
 
 SECURE_URL = r"^(https://[^/\s]|http://(127\.0\.0\.1|localhost|\[::1\])(:[0-9]+)?(/|$))"
 _ORIGIN = re.compile(r"([a-z][a-z0-9+.-]*)://([a-z0-9._-]+|\[[0-9a-f:]+\])(?::([1-9][0-9]{0,4}))?/?")
@@ -58,11 +59,11 @@ def _issuer_name(text: str) -> str:
 
 
 def _origin(text: str) -> str:
-    """An origin as browsers send it (RFC 6454, 6.2)."""
-    found = _ORIGIN.fullmatch(text.lower())
-    if found is None or int(found[3] or 0) > 65_535:
+    """Normalize an origin to the form that browsers send (RFC 6454, 6.2)."""
+    match = _ORIGIN.fullmatch(text.lower())
+    if match is None or int(match[3] or 0) > 65_535:
         raise ValueError("write scheme and host in ASCII, without a path or `*`: https://chat.example.com")
-    scheme, host, port = found.groups()
+    scheme, host, port = match.groups()
     return f"{scheme}://{host}" + ("" if port in (None, _DEFAULT_PORTS.get(scheme)) else f":{port}")
 
 
@@ -76,8 +77,9 @@ class ConsoleClient(_Section):
 
     client_id: Annotated[str, Field(min_length=1)]
     client_secret: Annotated[str, AfterValidator(_secret)] = ""
-    scopes: Scopes | None = None  # Beside openid. None: profile, email, and groups if the issuer has it.
-    # By group: ROLE in the issuer's project, or PROJECT/ROLE.
+    # Scopes besides openid. The default is profile, email and, if supported, groups.
+    scopes: Scopes | None = None
+    # Maps each group to ROLE, in the issuer's project, or to PROJECT/ROLE.
     groups: dict[
         str, Annotated[str, Field(pattern=r"^([a-z][a-z0-9-]*/)?(user|approver|viewer|operator|admin)$")]
     ] = {}
@@ -86,49 +88,50 @@ class ConsoleClient(_Section):
 
 
 class Issuer(_Section):
-    """A trusted issuer of tokens. Its keys are read from a file or a URL (RFC 7517), which discovery may name."""
+    """A trusted issuer of tokens. Its keys (RFC 7517) are read from a file, a URL, or the URL found by discovery."""
 
     issuer: Annotated[str, Field(min_length=1)]
-    # In the names of its people, `user:NAME/SUBJECT`; "" for `user:SUBJECT`. Issuers with one name have the same people.
+    # The issuer's people are named `user:NAME/SUBJECT`, or `user:SUBJECT` if this is "". Issuers with the same name share
+    # people.
     name: Annotated[str, Field(pattern=f"^{ISSUER}$"), AfterValidator(_issuer_name)] | None = None
-    # Subjects whose plain names from an earlier version are this issuer's; patterns, for those that are undecided.
+    # Subjects whose unprefixed names from an earlier version belong to this issuer. Patterns match only undecided names.
     earlier_people: Annotated[
         tuple[Annotated[str, Field(min_length=1)], ...], Field(max_length=EARLIER_MAX)
     ] = ()
-    # A token has to be for one of these. Clients that log in by themselves ask for the URL of their protocol.
+    # A token's audience must be one of these. Clients that log in on their own request the URL of their protocol.
     audience: Annotated[
         tuple[Annotated[str, Field(min_length=1)], ...],
         Field(min_length=1, max_length=LISTED_MAX),
-        BeforeValidator(lambda given: [given] if isinstance(given, str) else given),
+        BeforeValidator(lambda value: [value] if isinstance(value, str) else value),
     ] = ()
-    # Those that clients ask the issuer for (RFC 6749, 3.3). Rights come from the person's role, not from them.
+    # The scopes that clients should request (RFC 6749, 3.3). Rights come from the person's role, not from scopes.
     scopes: Scopes = ()
     person: Annotated[str, Field(min_length=1)] = "sub"  # The claim that names the person.
-    # Whether an address counts if its token does not say that it is verified. None: it does, and `aip doctor` asks.
+    # Whether to accept an email address that the token does not mark as verified. None accepts it, and `aip doctor` warns.
     trust_emails: bool | None = None
-    # The claim that identifies the account, to which the person is bound. None: see `claims.py`.
+    # The claim that identifies the account to which the person is bound. `claims.py` chooses the default.
     subject: Annotated[str, Field(min_length=1)] | None = None
     jwks_file: Path | None = None
-    # Only https: who can change the answer can sign as anybody.
+    # This must be https, because anyone who can alter the response can sign as any person.
     jwks_url: Annotated[str | None, Field(pattern=r"^https://")] = None
 
-    # Attributes of a token's person for policies (`input.principal.attributes`): the attribute's name, then the claim's.
+    # The person's attributes for policies (`input.principal.attributes`), as a map from attribute name to claim name.
     attributes: Annotated[dict[str, str], Field(max_length=ATTRIBUTES_MAX)] = {}
-    # With it, each of the issuer's people who is no member is an end user of `project`, or of `default`.
+    # If set, the issuer's people who are not members become end users of `project`, or of `default`.
     role: Literal["user"] | None = None
     project: Annotated[str, Field(min_length=1)] | None = None
     console: ConsoleClient | None = None
 
     @property
     def needs_trust_setting(self) -> bool:
-        """Whether addresses are likely to name its people, and `trust_emails` is not written."""
+        """Whether the issuer's people are probably named by email address, while `trust_emails` is not set."""
         return self.trust_emails is None and self.person.endswith(ADDRESS_CLAIMS)
 
     @property
     def has_staff(self) -> bool:
-        """False if it admits everybody as an end user, and no group of it has another role."""
+        """False if the issuer admits everyone as an end user and none of its groups grants another role."""
         grants = self.console.groups.values() if self.console else ()
-        return not self.role or any(one.rpartition("/")[2] != "user" for one in grants)
+        return not self.role or any(grant.rpartition("/")[2] != "user" for grant in grants)
 
     @model_validator(mode="after")
     def _project_with_role(self) -> Issuer:
@@ -152,27 +155,28 @@ class Issuer(_Section):
 
 
 class CredentialIssuer(_Section):
-    """An issuer of credentials whose agents may come in, and what they may do here (`credentials.py`)."""
+    """An issuer of credentials whose agents are admitted, with the rights that they get (`credentials.py`)."""
 
     issuer: Annotated[str, Field(pattern=r"^did:key:z6Mk[1-9A-HJ-NP-Za-km-z]{40,60}$")]
-    # Where it says what it has revoked: its gateway. Plain http only on this machine: an old list could be sent instead.
+    # The issuer's gateway, which serves its revocation list. Plain http is local only, as an attacker could replay an old list.
     url: Annotated[str, Field(pattern=r"^(https://|http://(127\.0\.0\.1|localhost|\[::1\])(:|$))[^/?#\s]*$")]
     project: Annotated[str, Field(min_length=1)]
     role: Literal["user", "viewer", "operator"] = "operator"
-    # Capabilities of agents, as for `aip project key --may`; none: all that the policy allows.
+    # The allowed capabilities, as for `aip project key --may`. If empty, only the policy limits them.
     may: tuple[str, ...] = ()
-    attributes: Annotated[dict[str, str], Field(max_length=ATTRIBUTES_MAX)] = {}  # As for issuers of tokens.
+    # The same as `Issuer.attributes`.
+    attributes: Annotated[dict[str, str], Field(max_length=ATTRIBUTES_MAX)] = {}
 
 
 class DidRule(_Section):
-    """Agents that sign their requests with the keys of their DIDs, and what they may do here (`signatures.py`)."""
+    """A rule that admits agents which sign requests with their DID keys, with the rights that they get (`signatures.py`)."""
 
-    # An agent, or a host: `did:wba:agents.partner.example` stands for all DIDs below it, too.
+    # The DID of an agent or of a host. `did:wba:agents.partner.example` also covers all DIDs below it.
     did: Annotated[str, Field(pattern=r"^did:(wba|web|key):[A-Za-z0-9._%:-]{1,300}$")]
     project: Annotated[str, Field(min_length=1)]
     role: Literal["user", "viewer", "operator"] = "operator"
-    may: tuple[str, ...] = ()  # As for issuers of credentials.
-    # Ranges beside public addresses where the host of the DID may be. Plain http only to this machine itself.
+    may: tuple[str, ...] = ()  # The same as `CredentialIssuer.may`.
+    # Private address ranges in which the DID's host may be. Plain http is used only for this machine.
     private: tuple[Annotated[str, AfterValidator(_network)], ...] = ()
 
     def covers(self, did: str) -> bool:
@@ -180,7 +184,7 @@ class DidRule(_Section):
 
 
 class Token(_Section):
-    """How a token's contract names itself, which payers sign (EIP-712)."""
+    """The name and version of a token's contract, which payers include in their signature (EIP-712)."""
 
     name: Annotated[str, Field(min_length=1, max_length=100)]
     version: Annotated[str, Field(min_length=1, max_length=100)]
@@ -196,14 +200,14 @@ TOKENS = {
 class Payments(_Section):
     """Payments of anonymous clients for offers (docs/advanced/economy.md). Receiving them needs no wallet key."""
 
-    # It verifies and settles payments. Plain http only on this machine: who can change the answers can call for nothing.
+    # The service that verifies and settles payments. Plain http is local only, as forged responses would allow free calls.
     facilitator: Annotated[
         str, Field(pattern=r"^(https://|http://(127\.0\.0\.1|localhost|\[::1\])(:|/|$))[^?#\s]*$")
     ]
     network: Annotated[str, Field(pattern=rf"^{NETWORK}$")]
-    asset: Annotated[str, Field(pattern=rf"^{ADDRESS}$")]  # The contract of a dollar with six decimals.
+    asset: Annotated[str, Field(pattern=rf"^{ADDRESS}$")]  # The contract of a dollar token with six decimals.
     pay_to: Annotated[str, Field(pattern=rf"^{ADDRESS}$")]
-    token: Token | None = None  # Known for USDC on Base.
+    token: Token | None = None  # Optional for USDC on Base, which is built in.
 
     @model_validator(mode="after")
     def _known_token(self) -> Payments:
@@ -214,7 +218,7 @@ class Payments(_Section):
         return self
 
     def terms(self, usd_micro: int, lasts_s: int) -> Terms:
-        """What a call costs, for a payment that is signed for so long."""
+        """Return the payment terms for a call that costs `usd_micro`. The payment must be valid for `lasts_s`."""
         token = self.token or TOKENS[self.network, self.asset.lower()]
         return Terms(self.network, self.asset, str(usd_micro), self.pay_to, lasts_s, token.model_dump())
 
@@ -223,7 +227,7 @@ class Vendor(_Section):
     """An endpoint behind the model proxy. `base_url` is written as in plans, with its `/v1`."""
 
     base_url: Annotated[str, Field(pattern=r"^https?://[^/?#@\s]+(/[^?#\s]*)?$")] | None = None
-    api_key: Annotated[str, AfterValidator(_secret)] | None = None  # "" for a server that asks for none.
+    api_key: Annotated[str, AfterValidator(_secret)] | None = None  # Use "" for a server that needs no key.
 
 
 Dollars = Annotated[float, Field(ge=0, le=10_000)]
@@ -244,37 +248,41 @@ class Proxy(_Section):
 
     openai: Vendor = Vendor()
     anthropic: Vendor = Vendor()
-    prices: dict[str, Price] = {}  # By model, before those of the catalogue.
+    prices: dict[str, Price] = {}  # Prices by model, which override the catalogue.
     max_output_tokens: Annotated[int, Field(ge=1, le=100_000_000)] | None = None
     record_text: bool = True
 
 
 class Limits(_Section):
-    """Of one replica. `requests_per_s` counts by key or person; `strangers_per_s` by address, without a valid key or token."""
+    """The limits of one replica.
 
-    # Enough for a busy program; it stops a runaway loop.
+    `requests_per_s` applies per key or person. `strangers_per_s` applies per address, to requests without a valid key or token.
+    """
+
+    # The default is enough for a busy program, but stops a runaway loop.
     requests_per_s: Annotated[float, Field(gt=0)] = 500.0
     burst: Annotated[int, Field(ge=1)] = 25_000  # A front end may have one key for 10,000 people.
     # Requests without a valid key: enough for a person who mistypes, too few for a program that guesses.
     strangers_per_s: Annotated[float, Field(gt=0)] = 1.0
     all_strangers_per_s: Annotated[float, Field(gt=0)] = 50.0
-    streams: Annotated[int, Field(ge=1, le=500)] = 100  # Each that is followed holds a thread.
-    requests_at_once: Annotated[int, Field(ge=1, le=1_000_000)] = 15_000  # With the streams (`overload.py`).
+    streams: Annotated[int, Field(ge=1, le=500)] = 100  # Each open stream occupies a thread.
+    # This includes open streams (`overload.py`).
+    requests_at_once: Annotated[int, Field(ge=1, le=1_000_000)] = 15_000
     chat_streams: Annotated[int, Field(ge=1)] = 12_000
     chat_streams_per_person: Annotated[int, Field(ge=1)] | None = (
-        None  # None: as `chat_load.py` has it for their role.
+        None  # The default depends on the person's role (`chat_load.py`).
     )
-    request_bytes: Annotated[int, Field(ge=1_024)] = 8 * 2**20  # As large as a message may be.
+    request_bytes: Annotated[int, Field(ge=1_024)] = 8 * 2**20  # The default is the size limit of a message.
     call_s: Annotated[float, Field(gt=0)] = 300.0  # Longer work belongs in a run.
 
 
 class GatewaySettings(_Section):
-    # Where clients reach the gateway, if by another name than its address: `https://agents.example.com`.
+    # The gateway's public URL, if it differs from its listening address: `https://agents.example.com`.
     url: Annotated[str, Field(pattern=r"^(https?://[^/?#\s\"]+)?$")] = ""
     issuers: tuple[Issuer, ...] = ()
     credentials: tuple[CredentialIssuer, ...] = ()
     dids: tuple[DidRule, ...] = ()
-    # Types of agents of the project `default` whose descriptions need no key. Calls need one.
+    # Agent types of the project `default` whose descriptions can be read without a key. Calls still need a key.
     public: Annotated[
         tuple[Annotated[str, Field(pattern=r"^[a-z][a-z0-9_.-]{0,62}$")], ...], Field(max_length=PUBLIC_MAX)
     ] = ()
@@ -282,7 +290,7 @@ class GatewaySettings(_Section):
     origins: Annotated[
         tuple[Annotated[str, AfterValidator(_origin)], ...], Field(max_length=ORIGINS_MAX)
     ] = ()
-    payments: Payments | None = None  # Without it nobody buys without a key.
+    payments: Payments | None = None  # Without this section, offers cannot be bought without a key.
     proxy: Proxy = Proxy()
     limits: Limits = Limits()
 
@@ -291,10 +299,10 @@ class GatewaySettings(_Section):
 
 
 def load(home: Home) -> GatewaySettings:
-    """Raises `SettingsInvalid` with the line of each problem."""
+    """Load gateway.yaml. Raises `SettingsInvalid` with the line of each problem."""
     try:
         return read_whole(home.root / FILE_NAME, GatewaySettings, FILE_BYTES_MAX)
     except SettingsInvalid as error:
-        if error.hint == error.default_hint:  # That is about aip.yaml.
+        if error.hint == error.default_hint:  # The default hint refers to aip.yaml.
             error.hint = "docs/operate/gateway.md shows every setting"
         raise

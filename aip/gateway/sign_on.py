@@ -4,8 +4,8 @@
     POST /v1/console/sign-on        the address of the issuer's page, and a verifier, which the browser's tab keeps
     POST /v1/console/sign-on/keys   a console key, for the issuer's code and that verifier
 
-State and nonce are hashes of the verifier. So only the tab that began a sign-on can finish it, at any replica and after a
-restart, and the gateway stores nothing in between. The issuer's tokens are dropped once the key is made.
+The state and the nonce are hashes of the verifier. So only the tab that began a sign-on can finish it, at any replica and even
+after a restart, and the gateway stores nothing in between. The issuer's tokens are discarded once the key is issued.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ from .requests import RequestBody, json_response, read_body, service_of
 from .settings import ConsoleClient, Issuer
 
 PATH = "/console/sign-on"
-PUBLIC = dict.fromkeys((f"/v1{PATH}", f"/v1{PATH}/keys"), 5.0)  # A second: an office has one address.
+# Requests per second; an office may share one address.
+PUBLIC = dict.fromkeys((f"/v1{PATH}", f"/v1{PATH}/keys"), 5.0)
 AGAIN = "sign in again"
 PRECEDENCE = (
     Role.USER,
@@ -48,12 +49,12 @@ PRECEDENCE = (
     Role.APPROVER,
     Role.OPERATOR,
     Role.ADMIN,
-)  # Of several roles, the last counts.
+)  # If a person has several roles, the last one listed here wins.
 
 
 class SignOnStart(RequestBody):
     issuer: str
-    afresh: bool = False  # The issuer asks who it is, though it may have a session.
+    afresh: bool = False  # Make the person log in again, even if they have a session at the issuer.
 
 
 class SignOnEnd(Callback):
@@ -70,12 +71,12 @@ async def begin(request: Request) -> Response:
     body = await read_body(request, SignOnStart, CALLBACK_BYTES_MAX)
     (keys, client), verifier = _client(request, body.issuer), secrets.token_urlsafe(32)
     provider = await keys.provider()
-    usual = ["profile", "email", *{"groups"}.intersection(provider.scopes_supported)]
+    defaults = ["profile", "email", *{"groups"}.intersection(provider.scopes_supported)]
     query = {
         "response_type": "code",
         "client_id": client.client_id,
         "redirect_uri": callback_url(request),
-        "scope": " ".join(dict.fromkeys(["openid", *(usual if client.scopes is None else client.scopes)])),
+        "scope": " ".join(dict.fromkeys(["openid", *(defaults if client.scopes is None else client.scopes)])),
         "state": _hash(f"state {verifier}"),
         "nonce": _hash(f"nonce {verifier}"),
         "code_challenge": _hash(verifier),
@@ -120,7 +121,7 @@ def _hash(text: str) -> str:
 
 
 async def _claims(request: Request, keys: KeySet, client: ConsoleClient, body: SignOnEnd) -> dict[str, Any]:
-    """Redeem the code, and return the verified claims about its person."""
+    """Redeem the authorization code, and return the person's verified claims."""
     issuer, provider = keys.issuer, await keys.provider()
     if body.state != _hash(f"state {body.verifier}"):
         raise KeyRefused("this sign-on did not begin in this tab")
@@ -132,7 +133,7 @@ async def _claims(request: Request, keys: KeySet, client: ConsoleClient, body: S
     if client.client_secret:
         try:
             password = await asyncio.to_thread(resolve, client.client_secret, service_of(request).home)
-        except NotFound as error:  # Its text has paths, and the caller is anonymous.
+        except NotFound as error:  # Hide its text, which contains paths, from the anonymous caller.
             raise PlatformUnavailable(f"the gateway lacks {client.client_secret}", hint=error.hint) from None
         if "client_secret_basic" in provider.token_endpoint_auth_methods_supported:
             basic = quote(form.pop("client_id"), safe=""), quote(password, safe="")
@@ -147,19 +148,19 @@ async def _claims(request: Request, keys: KeySet, client: ConsoleClient, body: S
     claims = await keys.verified(tokens["id_token"], (client.client_id,))
     party = claims.get("azp", client.client_id)
     if claims.get("nonce") != _hash(f"nonce {body.verifier}") or party != client.client_id:
-        raise KeyRefused("the ID token is that of another sign-on")
+        raise KeyRefused("the ID token belongs to another sign-on")
     wanted = {issuer.person, issuer.subject or "sub", *issuer.attributes.values()}
     wanted.update([client.groups_claim] if client.groups else [])
     lacks_claims = any(claim_in(claims, name) is None for name in wanted)
     lacks_proof = issuer.person == "email" and is_verified(claims, "email") is None
     if (
         lacks_claims or lacks_proof
-    ) and provider.userinfo_endpoint:  # The code flow may leave them there (5.4).
+    ) and provider.userinfo_endpoint:  # In the code flow, claims may be only at the UserInfo endpoint (5.4).
         bearer = {"Authorization": f"Bearer {tokens.get('access_token')}"}
         try:
             more = await fetch_json("GET", provider.userinfo_endpoint, headers=bearer)
         except PlatformUnavailable as error:
-            # AD FS refuses a token that is not for this endpoint, and has no claims there. An outage proves nothing.
+            # AD FS refuses tokens not meant for this endpoint, and has no claims there. Other failures may hide claims.
             if error.details.get("status") != 401 or claim_in(claims, issuer.person) is None:
                 raise
             return claims
@@ -168,7 +169,7 @@ async def _claims(request: Request, keys: KeySet, client: ConsoleClient, body: S
         if "email" in more and "email" in claims and not is_same(str(more["email"]), str(claims["email"])):
             more = {
                 name: value for name, value in more.items() if name not in OF_EMAIL
-            }  # They speak of another address.
+            }  # These flags are about a different address.
         claims = more | claims
     return claims
 
@@ -176,16 +177,16 @@ async def _claims(request: Request, keys: KeySet, client: ConsoleClient, body: S
 def role_of(
     person: str, claims: Mapping[str, Any], issuer: Issuer, page: Page, wanted: str
 ) -> tuple[str, Role]:
-    """The project, `wanted` if possible, and the person's highest role by groups and membership. Raises `NotAllowed`."""
+    """Return a project, preferably `wanted`, and the person's highest role by groups and membership. Raises `NotAllowed`."""
     client, usual = issuer.console, issuer.project or DEFAULT
     assert client is not None
-    roles = [(one.name, held) for one in page.all() if (held := one.role_of(person)) is not None]
+    roles = [(project.name, held) for project in page.all() if (held := project.role_of(person)) is not None]
     groups = claim_in(claims, client.groups_claim)
     for group, grant in client.groups.items():
         if group in (groups if isinstance(groups, list) else [groups]):
             project, _, role = grant.rpartition("/")
             roles.append((project or usual, Role.named(role)))
-    cure = f"ask the platform's owner for a group under `console.groups`, or `aip project grant {usual} {person} ROLE`"
+    hint = f"ask the platform's owner for a group under `console.groups`, or `aip project grant {usual} {person} ROLE`"
     is_omitted = client.groups_claim in (claims.get("_claim_names") or ()) or claims.get("hasgroups")
     if not roles and client.groups and groups is None and is_omitted:
         raise NotAllowed(
@@ -198,8 +199,8 @@ def role_of(
         why = (
             f": the issuer sent no claim `{client.groups_claim}`" if client.groups and groups is None else ""
         )
-        raise NotAllowed(f"{person} is in no group that has a role here{why}", hint=cure)
-    return max(roles, key=lambda one: (one[0] == wanted, PRECEDENCE.index(one[1]), one[0] == usual))
+        raise NotAllowed(f"{person} is in no group that has a role here{why}", hint=hint)
+    return max(roles, key=lambda pair: (pair[0] == wanted, PRECEDENCE.index(pair[1]), pair[0] == usual))
 
 
 SIGN_ON_ROUTES = [

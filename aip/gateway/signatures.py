@@ -1,18 +1,18 @@
-"""Requests that agents of other platforms sign with the key of their DID (ANP-02): a signature is good for a short-lived key.
+"""Authenticates requests that other platforms' agents sign with their DID key (ANP-02), and issues them a short-lived key.
 
     Signature-Input, Signature, Content-Digest       → the DID is named in gateway.yaml, its key signed this request
-    Authentication-Info: access_token="aip_…"        ← an ordinary key for `KEY_S`, with which the request itself goes on, too
+    Authentication-Info: access_token="aip_…"        ← an ordinary key for `KEY_S`, which also authenticates this request
 
-A signature counts once, at any replica: the registry remembers it (`aip.actors.registry.seen_signatures`). Some clients sign
-every request, so a replica gives the same key to a DID as long as it is good. Public paths are answered whatever the signature
-is.
+A signature can be used only once across all replicas, because the registry remembers it
+(`aip.actors.registry.seen_signatures`). Some clients sign every request, so a replica reuses a DID's key while it is valid.
+Public paths are served regardless of the signature.
 
-**Whose keys.** The DID is looked up in gateway.yaml first, so that no stranger makes the gateway read anything. The keys of a
-`did:key` are in its name. The document of a `did:wba` or `did:web` is read from its host, at a public address or one in the
-ranges of its rule; redirects are not followed.
+**Finding the keys.** The DID is first looked up in gateway.yaml, so that an unknown client cannot make the gateway fetch
+anything. A `did:key` contains its key. The document of a `did:wba` or `did:web` is fetched from its host, which must have a
+public address or one in the ranges of its rule. Redirects are not followed.
 
-**Relayed requests.** A signature names the URL that was called. It counts if that is an address of this gateway, because another
-server could pass on what it was sent.
+**Relayed requests.** A signature covers the requested URL. It is accepted only if that URL belongs to this gateway, because
+another server could relay a request that it received.
 """
 
 from __future__ import annotations
@@ -51,11 +51,11 @@ if TYPE_CHECKING:
     from ..governance.effects.http import WebClient
 
 FETCH_S = 5.0
-RENEWED_S = 60.0  # Before a key ends, the next one is given: a client has time to use it.
-KEYS_MAX = 10_000  # DIDs whose keys a replica remembers.
-FRESH_S = 300.0  # A key that was taken out of its document is believed so long at most.
-DOCUMENTS_MAX = 1_000  # Documents that are kept, some kilobytes each.
-# The errors of ANP-02, 3.2.4.1, by the reasons of `ProofRefused`.
+RENEWED_S = 60.0  # A new key is issued this long before the old one expires, so a client has time to use it.
+KEYS_MAX = 10_000  # The most DIDs whose issued keys a replica remembers.
+FRESH_S = 300.0  # The longest time for which a key is trusted after its removal from the DID document.
+DOCUMENTS_MAX = 1_000  # The most cached DID documents. Each is a few kilobytes.
+# Maps the reasons of `ProofRefused` to the error names of ANP-02, 3.2.4.1.
 ERRORS = {
     "expired": "invalid_timestamp",
     "early": "invalid_timestamp",
@@ -67,14 +67,15 @@ ERRORS = {
 }
 ACCEPTED = 'sig1=("@method" "@target-uri" "@authority" "content-digest");created;expires;nonce;keyid'
 
-Fetch = Callable[[str, Sequence[str]], Awaitable[Json]]  # A document, also from these private ranges.
-# Raises `ProofRefused` for a signature that is known, by its name and time.
+# Fetches a document, and allows the given private ranges.
+Fetch = Callable[[str, Sequence[str]], Awaitable[Json]]
+# Records a signature by its name and time, and raises `ProofRefused` if it was used before.
 Once = Callable[[str, float], Awaitable[None]]
-Give = Callable[[AccessKey], Awaitable[None]]  # Enters a key.
+Give = Callable[[AccessKey], Awaitable[None]]  # Stores an issued key.
 
 
 class DidDocuments:
-    """The keys of DIDs, as their documents were last read."""
+    """A cache of the public keys from DID documents."""
 
     def __init__(self, fetch: Fetch, clock: Callable[[], float]) -> None:
         self._fetch = fetch
@@ -82,20 +83,20 @@ class DidDocuments:
         self._known: dict[str, tuple[float, Keys]] = {}
 
     async def keys(self, did: str, rule: DidRule) -> Keys:
-        """Raises `ProofRefused`."""
+        """Return a DID's authentication keys, fetching its document if necessary. Raises `ProofRefused`."""
         if did.startswith(DID_KEY):
             return keys_of(did)
         now = self._clock()
         if did not in self._known or self._known[did][0] < now - FRESH_S:
-            found = authentication_keys(await self._fetch(document_url(did), rule.private), did, now)
+            keys = authentication_keys(await self._fetch(document_url(did), rule.private), did, now)
             if len(self._known) >= DOCUMENTS_MAX:
                 del self._known[next(iter(self._known))]
-            self._known[did] = now, found
+            self._known[did] = now, keys
         return self._known[did][1]
 
 
 async def fetch_document(url: str, private: Sequence[str], home: Home | None = None) -> Json:
-    """A document from a public address, or from one in these ranges, through the proxy of `home`. Raises `ProofRefused`."""
+    """Fetch a document from a public address or the `private` ranges, through the proxy of `home`. Raises `ProofRefused`."""
     from ..governance.effects.destination import Url
 
     if urlsplit(url).hostname in LOCAL:
@@ -123,7 +124,7 @@ def _client(private: Sequence[str], home: Home | None) -> WebClient:
 
 
 class SignatureMiddleware:
-    """Gives a signed request a key, before `AuthMiddleware` sees it."""
+    """Verifies a signed request and adds an access key to it, before `AuthMiddleware` sees it."""
 
     def __init__(
         self,
@@ -140,7 +141,7 @@ class SignatureMiddleware:
         fetch: Fetch = fetch_document,
         clock: Callable[[], float] = time.time,
     ) -> None:
-        """`url`: the gateway's address in gateway.yaml. `scopes`: those of the keys that are given."""
+        """Wrap `app`. `url` is the gateway's URL from gateway.yaml, and `scopes` are the scopes of the issued keys."""
         self._app = app
         self._rules = rules
         self._own = urlsplit(url)
@@ -148,7 +149,7 @@ class SignatureMiddleware:
         self._scopes = scopes
         self._once = once
         self._give = give
-        self._keys: dict[str, tuple[float, str]] = {}  # By DID: the end of a key, and its text.
+        self._keys: dict[str, tuple[float, str]] = {}  # Each DID's issued key: its expiry time and its text.
         self._refusals = refusals
         self._public = public
         self._respond = respond
@@ -167,11 +168,11 @@ class SignatureMiddleware:
         except AIPError as error:
             await self._refuse(scope, receive, send, error)
             return
-        given = f'access_token="{key}", token_type="Bearer", expires_in={ends_in_s:.0f}'
+        info = f'access_token="{key}", token_type="Bearer", expires_in={ends_in_s:.0f}'
 
         async def answer(message: Message) -> None:
             if message["type"] == "http.response.start":
-                MutableHeaders(scope=message)["Authentication-Info"] = given
+                MutableHeaders(scope=message)["Authentication-Info"] = info
             await send(message)
 
         others = [(name, value) for name, value in scope["headers"] if name != b"authorization"]
@@ -179,7 +180,7 @@ class SignatureMiddleware:
         await self._app(scope, again(body, receive), answer)
 
     async def _admit(self, scope: Scope, receive: Receive) -> tuple[str, float, bytes]:
-        """A key for the signer, the seconds until it ends, and the body. Raises `ProofRefused`, `NotAllowed`, `TooOften`."""
+        """Return a key for the signer, its remaining seconds, and the body. Raises `ProofRefused`, `NotAllowed` or `TooOften`."""
         address, request = client_address(scope), Request(scope, receive)
         self._limits.check(address, "", time.monotonic())
         try:
@@ -208,7 +209,7 @@ class SignatureMiddleware:
             lasts_s=KEY_S,
             scopes=self._scopes,
             may=rule.may,
-            # As that of a credential: the key is removed when it has ended.
+            # A key with a presentation is removed after it expires, like the keys issued for credentials.
             presentation=secrets.token_hex(16),
         )
         await self._give(key)
@@ -227,7 +228,7 @@ class SignatureMiddleware:
         )
 
     def _url_of(self, scope: Scope, request: Request) -> str:
-        """The URL that the client called. Raises `ProofRefused` where it may have called another server."""
+        """Return the URL that the client requested. Raises `ProofRefused` if that may be the URL of another server."""
         try:
             host = urlsplit(f"//{request.headers.get('host', '')}")
             port = host.port or _PORTS[scope["scheme"]]
@@ -252,9 +253,9 @@ class SignatureMiddleware:
         if response.status_code in (401, 403):
             name = ERRORS.get(str(error.details.get("reason")), "invalid_request")
             name = name if isinstance(error, ProofRefused) else "forbidden_did"
-            told = "".join(letter for letter in error.message if letter.isascii() and letter.isprintable())
-            told = told.replace("\\", "").replace('"', "'")
-            response.headers["WWW-Authenticate"] = f'DIDWba error="{name}", error_description="{told}"'
+            reason = "".join(letter for letter in error.message if letter.isascii() and letter.isprintable())
+            reason = reason.replace("\\", "").replace('"', "'")
+            response.headers["WWW-Authenticate"] = f'DIDWba error="{name}", error_description="{reason}"'
             response.headers["Accept-Signature"] = ACCEPTED
             response.headers["Cache-Control"] = "no-store"
         await response(scope, receive, send)

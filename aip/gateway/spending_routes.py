@@ -1,4 +1,4 @@
-"""Spending and budgets, over HTTP (`aip/runtime/spending.py`). Admins see their project's, other members their own."""
+"""HTTP routes for spending and budgets (`aip/runtime/spending.py`). Admins see the whole project, members only themselves."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ async def spending(request: Request) -> Response:
         person = caller.person
     tenant, now = caller.project.tenant, time.time()
     ledger = await asyncio.to_thread(stored_ledger, service_of(request).home)
-    found = await asyncio.to_thread(ledger.spending.report, tenant, now, days, person, model)
+    report = await asyncio.to_thread(ledger.spending.report, tenant, now, days, person, model)
     budgets = [*ledger.budgets(now, tenant)] if caller.role is Role.ADMIN else []
-    return json_response({"person": person, "model": model, **found, "budgets": budgets})
+    return json_response({"person": person, "model": model, **report, "budgets": budgets})
 
 
 SPENDING_ROUTES = [

@@ -1,4 +1,4 @@
-"""Transcripts over HTTP, as far as the caller may read them (`Viewer`)."""
+"""HTTP routes for transcripts and rehearsals, limited to what the caller may read (`Viewer`)."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def _viewer(request: Request) -> Viewer:
 
 
 def _counts(caller: Caller, plan: str) -> bool:
-    """Whether the caller may rehearse turns that they cannot read. Their code sees those, so it must be trusted."""
+    """Return whether the caller may rehearse turns that they cannot read. Their code sees those turns, so it must be trusted."""
     return caller.deploys and caller.project.allows(f"rehearse:{plan}")
 
 
@@ -108,13 +108,15 @@ async def rehearsal_report(request: Request) -> Response:
     kind, page = request.query_params.get("kind", ""), int_parameter(request, "page", 1)
     if kind not in ("", *KINDS) or not page:
         raise UsageError("unknown kind of change, or page 0", hint=f"the kinds are {', '.join(KINDS)}")
-    cases = {one["transcript"]: one for one in await cases_for(request)}
-    found = await asyncio.to_thread(report, list(cases.values()))
-    changed = [id for one in ([kind] if kind else KINDS) for id in found["changes"][one]["transcripts"]]
+    cases = {case["transcript"]: case for case in await cases_for(request)}
+    summary = await asyncio.to_thread(report, list(cases.values()))
+    changed = [
+        id for change in ([kind] if kind else KINDS) for id in summary["changes"][change]["transcripts"]
+    ]
     ids = changed if kind else list(dict.fromkeys([*changed, *cases]))
-    shown = [cases[id] for id in ids[(page - 1) * CASES_PER_PAGE : page * CASES_PER_PAGE]]
+    listed = [cases[id] for id in ids[(page - 1) * CASES_PER_PAGE : page * CASES_PER_PAGE]]
     pages = -(-len(ids) // CASES_PER_PAGE)
-    return json_response({"report": found, "cases": shown, "kind": kind, "page": page, "pages": pages})
+    return json_response({"report": summary, "cases": listed, "kind": kind, "page": page, "pages": pages})
 
 
 TRANSCRIPT_ROUTES = [

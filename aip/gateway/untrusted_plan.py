@@ -1,4 +1,4 @@
-"""The rules for plans that came over HTTP: their authors have no account on this machine, and must not get one by a plan.
+"""The rules for plans submitted over HTTP. Their authors have no account on this machine, and a plan must not give them access.
 
     a plan may have                           because
     agents with `isolation: container`        their code runs in a sandbox, from its first import on
@@ -43,27 +43,30 @@ _SECRET = re.compile(r"secret:([A-Za-z_][A-Za-z0-9_]*)")
 
 
 def violations(plan: Plan, project: Project, *, has_code: bool) -> list[Problem]:
-    """Everything in this plan that its project may not use."""
-    found = []
+    """Return a problem for each thing in the plan that its project may not use."""
+    problems = []
     for agent in plan.agents.values():
         place = agent.position
         for message, hint in _refused(agent, project, has_code):
-            found.append(Problem("plan.guest", place.file, place.line, place.column, message, hint))
-    if what := ("schedules" if plan.schedules else plan.triggers and "triggers"):  # A service has an agent.
-        found.append(Problem("plan.guest", place.file, 1, 1, f"{what} need a deploy key", "leave them out"))
+            problems.append(Problem("plan.guest", place.file, place.line, place.column, message, hint))
+    # A service has an agent, so `place` is set.
+    if feature := ("schedules" if plan.schedules else plan.triggers and "triggers"):
+        problems.append(
+            Problem("plan.guest", place.file, 1, 1, f"{feature} need a deploy key", "leave them out")
+        )
     if plan.environment is not None:
         place, message = (
             plan.environment.position,
             "env, env_file, workdir and scratch_files are for trusted code",
         )
         hint = "pass settings as `config`, or ask the platform's owner for a deploy key"
-        found.append(Problem("plan.guest", place.file, place.line, place.column, message, hint))
-    return found
+        problems.append(Problem("plan.guest", place.file, place.line, place.column, message, hint))
+    return problems
 
 
 def missing_secrets(plan: Plan, home: Home) -> Iterator[Problem]:
-    """The only rule for a deploy key: a version whose models or tools lack their keys would not answer."""
-    for agent in (one for one in plan.agents.values() if one.use in OWN_AGENTS):
+    """Yield a problem for each secret that the plan's models or tools lack. This is the only check for a deploy key."""
+    for agent in (spec for spec in plan.agents.values() if spec.use in OWN_AGENTS):
         at, used = agent.position, [agent.config.get(key) for key in ("api_key", "headers", "env")]
         for name in sorted({name for text in _texts(used) for name in _SECRET.findall(text)}):
             try:
@@ -133,7 +136,7 @@ def _grant(project: Project, use: str) -> str:
 
 
 def _texts(value: Any) -> Iterator[str]:
-    """Every text in a configuration, with its keys."""
+    """Yield every string in a configuration, including dictionary keys."""
     if isinstance(value, str):
         yield value
     elif isinstance(value, dict):

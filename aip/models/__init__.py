@@ -1,13 +1,13 @@
-"""Models as agents, and agents that think with them. Begin with `llm_agent.py`, the loop of a model and its tools.
+"""Models as agents, and agents that use models. Begin with `llm_agent.py`, the loop of a model and its tools.
 
-    agent.py     `ModelAgent`, which speaks the vendors' APIs and meters each call
+    agent.py     `ModelAgent`, which calls the vendors' APIs and meters each call
     proxy        the same path for programs that call a vendor's API themselves
     routing      which model answers a call, and when: fallbacks and rate limits
     input        what a model is shown: history, tools, the context window
     profiles     what is known of a model by its name: provider, prices, window, settings
 
-Plans, chats and adapters use the last three without the agents, which are therefore imported on first use. The errors are
-imported at once, because an error from another process gets its class only if that class has been defined.
+Plans, chats and adapters use the last three without the agents, so the agents are imported on first use. The errors are
+imported eagerly, because an error from another process can be restored to its class only if that class is defined.
 """
 
 from importlib import import_module
@@ -86,6 +86,6 @@ def __getattr__(name: str) -> Any:
         return getattr(import_module(f".{_MODULES[name]}", __name__), name)
     if name.isidentifier() and find_spec(
         f".{name}", __name__
-    ):  # Programs may name a module after `import aip.models` alone.
+    ):  # Allow access to a submodule after only `import aip.models`.
         return import_module(f".{name}", __name__)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

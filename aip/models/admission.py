@@ -1,18 +1,19 @@
-"""A model call at its vendor's gate (`model_routing/vendor_gate.py`): what each outcome says of the vendor's capacity.
+"""Adapts a vendor's gate (`model_routing/vendor_gate.py`), which limits concurrency and rate, to the outcome of each model
+call.
 
 outcome                                   the gate                      the call
-an answer in good time                    widens its window
+a prompt answer                           widens its window
 a late one, from a server that queues     narrows it
 a time-out, 503 or 529                    halves it                     uses one of its `retries`
 429                                       pauses, and finds the rate    waits in its place, or goes to its fallback
 429 among many answers, or the fourth     goes on                       waits by itself
 429 for this call alone                   goes on                       waits by itself
-429 beyond the patience of a chat         goes on                       fails, and its turn with it
+429 longer than a chat may wait           goes on                       fails, and its turn with it
 429 that asks for more than `WAIT_S_MAX`  goes on                       fails: a quota is spent
 only 429s for `WAIT_S_MAX`                ends its waiting calls        fails
 
-A vendor may refuse one request for its size, in the words of a rate limit. So a long or repeated pause stops the gate only if
-another call was refused too, or waits for the rate. One call stops it for at most one long pause.
+A vendor may refuse a single request for its size, but report that as a rate limit. So a long or repeated pause stops the gate
+only if another call was also refused, or is waiting for the rate limit. One call causes at most one long pause of the gate.
 """
 
 from __future__ import annotations
@@ -38,26 +39,32 @@ WAIT_S_MAX = 900.0
 UNUSED_S_MAX = 2.0
 ASKED_S_MIN = 0.1
 FALLBACK_AFTER_S = 1.0
-CHAT_LOOK_S = 5.0  # Between the looks of a waiting chat at the pause of its gate.
-PAUSES_MAX = 3  # Of the gate for one call: a request that never fits must not stop the others.
-REFUSALS_MAX = 30  # Of one call, which takes about twenty minutes.
-# Refusals that do not pause the gate: for each request, in a row, and the longest pause that they may ask for.
+CHAT_LOOK_S = 5.0  # How often a waiting chat checks whether its gate is paused for too long.
+PAUSES_MAX = 3  # The most gate pauses per call, so that an oversized request cannot block the others.
+REFUSALS_MAX = 30  # The most 429s for one call. Reaching it takes about twenty minutes.
+# Some 429s do not pause the gate: the allowance earned per request, the most in a row, and the longest pause they may request.
 TOLERATED, TOLERANCE_MAX, TOLERATED_S_MAX = 0.1, 3.0, 2.0
-EARLY, LATE = 1 / 16, 1 / 4  # Parts of the time limit.
+# Fractions of the timeout below which an answer is early, and above which it is late.
+EARLY, LATE = 1 / 16, 1 / 4
 BACKOFF = Backoff(initial_s=0.25, max_s=60.0)
 
 
 def lane_of(config: ModelConfig) -> Lane:
-    """The lane of a model. Its account is known by the names of its secrets."""
+    """Return a model's lane. The vendor account is identified by the names of its secrets."""
     headers: Mapping[str, str] = {name.lower(): value for name, value in config.headers.items()}
-    account = sorted(one for one in headers.items() if one[0] in ACCOUNT_HEADERS or reference_in(one[1]))
+    account = sorted(
+        header for header in headers.items() if header[0] in ACCOUNT_HEADERS or reference_in(header[1])
+    )
     gate = hashlib.sha256(repr((config.base_url, config.model, config.api_key, account)).encode()).hexdigest()
     window = WINDOW_OWN if config.provider in OWN_SERVERS else WINDOW_HOSTED
     return Lane(gate[:32], config.concurrency or window, config.concurrency is not None)
 
 
 class Admission:
-    """`async with` it around each attempt. A call that `falls_back` does not wait for a rate limit beyond its `retries`."""
+    """Admits one model call to its vendor's gate. Use `async with` around each attempt.
+
+    A call that `falls_back` does not wait for a rate limit beyond its `retries`.
+    """
 
     def __init__(self, call: VendorCall, config: ModelConfig, headers: RateHeaders, falls_back: bool) -> None:
         self._call, self._queue = call, call.queue
@@ -68,9 +75,10 @@ class Admission:
         self._sent_at = self._alone_s = 0.0
         self._strain: float | None = None
         self._refusals = 0
-        self._mark = object()  # Stands for this call in the queue, which must not keep its turn alive.
+        # The queue stores this token instead of the call, to avoid keeping the turn alive.
+        self._mark = object()
         self._has_paused_long = False
-        self._patient_until = math.inf  # Of a chat, from its first pause on.
+        self._patient_until = math.inf  # A chat's deadline for waiting, set at its first pause.
 
     async def __aenter__(self) -> None:
         await self._enter()
@@ -78,7 +86,7 @@ class Admission:
         self._unused = asyncio.get_running_loop().call_later(UNUSED_S_MAX, self._give_back)
 
     def _give_back(self) -> None:
-        """Leave the slot to other runs while this call waits for its budget."""
+        """Release the slot to other runs while this call waits for its budget."""
         self._has_slot = False
         self._call.give_back()
 
@@ -134,7 +142,8 @@ class Admission:
     def streaming(self) -> None:
         if self._strain is None:
             self._strain = (self._now() - self._sent_at) / self._config.idle_timeout_s
-            self._queue.news.widen += self._strain < EARLY  # A long stream shows early that there is room.
+            # A quick first chunk already shows spare capacity.
+            self._queue.news.widen += self._strain < EARLY
 
     def answered(self, usage: Usage) -> None:
         queue, took_s = self._queue, self._now() - self._sent_at
@@ -142,14 +151,14 @@ class Admission:
         queue.quickest, queue.refusing_since = min(queue.quickest, strain), math.inf
         if queue.last_refusal is not None and queue.last_refusal[0] <= self._sent_at:
             queue.last_refusal = None
-        queue.news.told_per_s = told = self._headers.allowed_per_s(usage, took_s)
-        if strain < EARLY or told is not None or self._config.provider not in OWN_SERVERS:
+        queue.news.told_per_s = advertised = self._headers.allowed_per_s(usage, took_s)
+        if strain < EARLY or advertised is not None or self._config.provider not in OWN_SERVERS:
             queue.news.widen += 3
         else:
             queue.news.widen += -1 if strain > max(LATE, 1.5 * queue.quickest) else 1
 
     def failed(self, error: ModelFailed) -> bool:
-        """Learn from an attempt's error. True if the call is to wait, which uses none of its `retries`."""
+        """Update the gate after a failed attempt. Return True if the call should wait, which uses none of its `retries`."""
         queue = self._queue
         if isinstance(error, RateLimited):
             return self._refused(error)
@@ -192,14 +201,14 @@ class Admission:
             self._has_paused_long |= is_long
             queue.pause(pause_s)
         queue.last_refusal = now, self._mark
-        # Nothing shows that waiting helps: no pause is asked for, and no other call has met this endpoint.
+        # There is no sign that waiting helps: the vendor requested no pause, and no other call has used this endpoint.
         is_blind = (error.after_s or 0.0) < ASKED_S_MIN and queue.calls == 1 and queue.quickest == math.inf
         uses_retries = self._falls_back or (is_blind and "retries" in self._config.model_fields_set)
         refusals_max = self._config.retries if uses_retries else REFUSALS_MAX
         return self._refusals <= refusals_max and pause_s < call.remaining_s()
 
     def _is_alone(self) -> bool:
-        """Whether nothing shows that the vendor's refusal concerns other calls too."""
+        """Return whether the vendor's refusal appears to affect only this call."""
         queue = self._queue
         if queue.last_refusal is not None and queue.last_refusal[1] is not self._mark:
             return False

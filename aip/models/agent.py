@@ -3,9 +3,9 @@
     answer = await ctx.model("writer").chat(messages=[{"role": "user", "content": "One word for the sea."}])
     answer["text"], answer["usage"]["usd_micro"]
 
-It is an agent like any other: the guard decides about its callers, a kill stops it, its calls are in the audit log. In addition
-each call is paid for: its upper bound is reserved in the caller's budget before a byte is sent, and its real cost is settled
-after (`meter.py`, `exchange.py`). The key lives in this agent's process only, which runs no code of a plan's author.
+It is an agent like any other: the guard checks its callers, a kill order stops it, and its calls are audited. Each call is also
+metered: its maximum cost is reserved in the caller's budget before anything is sent, and the actual cost is settled afterwards
+(`meter.py`, `exchange.py`). The API key exists only in this agent's process, which runs no code from a plan's author.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from .exchange import Exchange, SharedModel
 from .routing.fallback import model_name
 from .routing.vendor_call import vendor_call
 
-WAITING_MAX = 50_000  # Calls of one run to one model on one node. Each keeps its prompt in memory.
+WAITING_MAX = 50_000  # The most waiting calls per run, model and node. Each keeps its prompt in memory.
 LIMIT_UNITS = ("tokens", "usd_micro")
 
 
@@ -51,12 +51,15 @@ class ChatAnswer(TypedDict):
     usage: dict[str, Any]
     message: dict[str, Any]
     citations: NotRequired[list[dict[str, Any]]]  # Each with `url`, `title`, `start_index` and `end_index`.
-    sources: NotRequired[list[str]]  # The URLs that its searches have found or that it cites.
-    model: NotRequired[str]  # The name in the plan of the model that has answered.
-    window: NotRequired[dict[str, int]]  # Its `tokens` and `output_tokens_max`, if it is known.
+    sources: NotRequired[list[str]]  # The URLs that the model's searches found or that it cites.
+    model: NotRequired[str]  # The plan's name for the model that answered.
+    # The model's context window (`tokens`, `output_tokens_max`), if known.
+    window: NotRequired[dict[str, int]]
     files: NotRequired[int]  # The number of files that the messages link to.
-    left_out: NotRequired[list[str]]  # What the model has not got of them, as sentences for a person.
-    instead_of: NotRequired[list[dict[str, str]]]  # The `model` and `code` of each that failed before it.
+    # Sentences for the user on which file content the model did not receive.
+    left_out: NotRequired[list[str]]
+    # The `model` and error `code` of each model that failed first.
+    instead_of: NotRequired[list[dict[str, str]]]
 
 
 class EmbedAnswer(TypedDict):
@@ -74,7 +77,7 @@ class ModelAgent(Agent):
     config: ModelConfig
 
     async def on_start(self, ctx: Context) -> None:
-        # Both in threads: a keyring may wait for another process, and the import takes about a second.
+        # Use threads, because a keyring may wait for another process, and the import takes about a second.
         key = await asyncio.to_thread(cloud.key_of, self.config)
         self._endpoint = Endpoint(self.config, key)
         await asyncio.to_thread(self._endpoint.load)
@@ -115,10 +118,10 @@ class ModelAgent(Agent):
         check_search_allowed(self.config.web_search or request.web_search is None, model_name(ctx.agent))
         with self._exchange(ctx, limit, wait) as exchange:
             if attachments.has_files(request):
-                whole = attachments.answer_with_files(ctx, request, self.config, exchange.chat)
+                pending = attachments.answer_with_files(ctx, request, self.config, exchange.chat)
             else:
-                whole = exchange.chat(request)
-            answer: ChatAnswer = await fallback.answered(ctx, self.config, whole)
+                pending = exchange.chat(request)
+            answer: ChatAnswer = await fallback.answered(ctx, self.config, pending)
             return answer
 
     @capability
@@ -144,10 +147,10 @@ class ModelAgent(Agent):
         check_search_allowed(self.config.web_search or request.web_search is None, model_name(ctx.agent))
         with self._exchange(ctx, limit, wait) as exchange:
             if attachments.has_files(request):
-                own = attachments.with_files(ctx, request, self.config, exchange.stream)
+                stream = attachments.with_files(ctx, request, self.config, exchange.stream)
             else:
-                own = exchange.stream(request)
-            async with aclosing(fallback.streamed(ctx, self.config, own)) as parts:
+                stream = exchange.stream(request)
+            async with aclosing(fallback.streamed(ctx, self.config, stream)) as parts:
                 async for part in parts:
                     yield part
 
@@ -174,7 +177,7 @@ class ModelAgent(Agent):
 
     @contextmanager
     def _exchange(self, ctx: Context, limit: dict[str, int] | None, wait: bool) -> Iterator[Exchange]:
-        """Count a call among those that wait, for as long as it takes."""
+        """Check a call's limits and yield its `Exchange`. The call counts towards `WAITING_MAX` within the context."""
         wrong = [unit for unit, amount in (limit or {}).items() if unit not in LIMIT_UNITS or amount < 0]
         if wrong:
             raise InvalidPayload(f"limit.{wrong[0]}: limits are whole numbers of {' and '.join(LIMIT_UNITS)}")
@@ -187,18 +190,19 @@ class ModelAgent(Agent):
             with vendor_call(cell_turn(ctx), self._lane) as call:
                 falls_back = bool(self.config.fallback) and not wait
                 gate = Admission(call, self.config, self._endpoint.rate_headers, falls_back)
-                paying = _Paying(cell_turn(ctx), self.config.model)
-                paying.exchange = Exchange(self._model, gate, paying.reserve, call.remaining_s, limit or {})
+                billing = _CallBilling(cell_turn(ctx), self.config.model)
+                billing.exchange = Exchange(self._model, gate, billing.reserve, call.remaining_s, limit or {})
                 try:
-                    yield paying.exchange
+                    yield billing.exchange
                 finally:
-                    del paying.exchange  # A cycle would keep the prompt until the next collection.
+                    # A reference cycle would keep the prompt until the next garbage collection.
+                    del billing.exchange
         finally:
             self._calls -= 1
 
 
-class _Paying:
-    """The reservations of one call, whose costs enter the spending report under the model's name."""
+class _CallBilling:
+    """Makes the budget reservations of one call, and reports their costs under the model's name."""
 
     exchange: Exchange
 

@@ -1,12 +1,12 @@
 """`ApiKey`: the key of one model, which may change while the model runs.
 
-    a key is read                             and calls
+    the key is fetched                        meanwhile, calls
     for the first request, and when expired   wait for it
-    `AHEAD_S` before it expires               go on with the old one, also if the reading fails
+    `AHEAD_S` before it expires               use the old key, even if the fetch fails
     after the endpoint has refused it         are sent once more if it has changed; a refusal costs nothing
 
-One reading runs at a time, in a thread, and all calls share its outcome. A call that is cancelled does not end it. The key comes
-from a secret (`aip/secret.py`) or from the machine's cloud credentials (`cloud.py`).
+Only one fetch runs at a time, in a thread, and all calls share its outcome. Cancelling a call does not cancel the fetch. The
+key comes from a secret (`aip/secret.py`) or from the machine's cloud credentials (`cloud.py`).
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from .. import secret
 from ..errors import AIPError
 from .errors import ModelFailed, Rejected, Unreachable
 
-AHEAD_S = 300.0  # As Azure's and Google's own clients renew.
-EXPIRED_S = 30.0  # A key with less time left might expire on its way, or by the endpoint's clock.
-# Between readings at a login service that calls could do without: an endpoint that refuses every key must not flood it.
+AHEAD_S = 300.0  # Renew a key this long before it expires, as Azure's and Google's own clients do.
+EXPIRED_S = 30.0  # A key with less time left might expire in transit, or by the endpoint's clock.
+# The pause between optional fetches, so that an endpoint that refuses every key cannot flood the login service.
 PAUSE_S = 10.0
-WAIT_S_MAX = 30.0  # Of a call for a reading. A login service that takes longer is down.
-HIDDEN_MAX = 16  # Earlier keys that are still removed from errors. A request outlives a few at most.
+WAIT_S_MAX = 30.0  # The longest that a call waits for a key. A slower login service is considered down.
+HIDDEN_MAX = 16  # The most recent keys to redact from errors. A request outlives only a few keys.
 REFUSED = (401, 403)  # AWS answers 403 to credentials that have expired.
 
 _log = logging.getLogger("aip.models")
@@ -36,14 +36,14 @@ _log = logging.getLogger("aip.models")
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """A key, and its end in seconds since the epoch."""
+    """A key with its expiry time, in seconds since the epoch."""
 
     value: str = field(repr=False)
     expires_at_s: float = math.inf
 
 
 class ApiKey:
-    """The current key from `read`, which may block and raises errors of AIP without a key in them."""
+    """Caches and renews the key that `read` returns. `read` may block, and must raise only AIP errors that contain no key."""
 
     def __init__(
         self,
@@ -63,22 +63,22 @@ class ApiKey:
 
     @classmethod
     def fixed(cls, value: str) -> ApiKey:
-        """A key that never changes; "" for an endpoint that asks for none."""
+        """Return a key that never changes. Use "" for an endpoint that needs none."""
         return cls(lambda: Token(value), Token(value))
 
     @classmethod
     def of_secret(cls, reference: str) -> ApiKey:
-        """The key in `secret:NAME`, which is read now. Blocks, and raises as `secret.resolve` does."""
+        """Return the key stored in `secret:NAME`. This reads it at once, so it blocks, and raises as `secret.resolve` does."""
 
         def read() -> Token:
             value = secret.resolve(reference)
-            # A key in `.env` is read for each request, so that an edit counts at once.
+            # A key in `.env` is read for each request, so that an edit takes effect immediately.
             return Token(value, 0.0 if secret.in_env_files(reference) else math.inf)
 
         return cls(read, read())
 
     async def current(self, wait_s: float) -> str:
-        """The key for a request. Raises `Rejected` or `Unreachable` if there is none within `wait_s`."""
+        """Return the key for a request. Raises `Rejected` or `Unreachable` if none is available within `wait_s`."""
         left_s = self._token.expires_at_s - self._clock() if self._token else 0.0
         if left_s <= EXPIRED_S:
             await self._wait(self._begin(), wait_s)
@@ -88,7 +88,7 @@ class ApiKey:
         return self._token.value
 
     async def renewed(self, refused: str, wait_s: float) -> bool:
-        """Whether there is another key than the one that the endpoint has refused. Raises as `current` does."""
+        """Try to renew a key that the endpoint refused, and return whether the key has changed. Raises as `current` does."""
         assert self._token is not None
         if refused and self._token.value == refused and (reading := self._begin_unless_paused()):
             await self._wait(reading, wait_s)
@@ -96,7 +96,7 @@ class ApiKey:
 
     def hide(self, text: str, chars_min: int = 1) -> str:
         """Remove this key and its predecessors from a text."""
-        for value in sorted((one for one in self._hidden if len(one) >= chars_min), key=len, reverse=True):
+        for value in sorted((key for key in self._hidden if len(key) >= chars_min), key=len, reverse=True):
             # An endpoint may quote the token of `Bearer TOKEN` alone.
             text = text.replace(value.rpartition(" ")[2] or value, "[secret]")
         return text
@@ -113,7 +113,7 @@ class ApiKey:
         return self._reading
 
     async def _renew(self) -> AIPError | None:
-        """Read the key. The error is returned, because there may be no call that waits for it."""
+        """Fetch the key. An error is returned instead of raised, because no call may be waiting for it."""
         try:
             self._token = await asyncio.to_thread(self._read)
         except AIPError as error:
@@ -135,6 +135,6 @@ class ApiKey:
                 hint="can this machine reach the login service, or the keyring?",
             )
         if (error := reading.result()) is not None:
-            # An error of its own for each call, and of a class that costs nothing.
+            # Each call gets its own error object, of a class for which nothing is charged.
             kind: type[ModelFailed] = Unreachable if isinstance(error, Unreachable) else Rejected
             raise kind(error.message, hint=error.hint, is_of_key=True)

@@ -1,6 +1,6 @@
-"""The limits of one ask of an `LLMAgent`: its steps, loops and slips. Pure.
+"""The limits on one `LLMAgent.ask` call: its steps, repeated tool calls and invalid arguments. This module does no I/O.
 
-A model is not trusted: it makes names up, repeats itself and writes invalid JSON. It is told before it is stopped.
+A model may invent tool names, repeat itself and write invalid JSON. It gets a warning before it is stopped.
 
     tool call                                  the model reads           the ask ends
     a name that was not offered                `refused: …`
@@ -10,8 +10,8 @@ A model is not trusted: it makes names up, repeats itself and writes invalid JSO
     an effect that has raised, under `aip/v2`  its error, and a note     likewise
     the same effect a third time, likewise     `refused: …`              likewise
 
-Progress is a call that this ask has not made before, or a result that this call has not had before. So polling a job that moves,
-or running the tests after each edit, is no loop. Time plays no part: a replay must come to the same verdict.
+Progress means a call that is new in this ask, or a new result for an earlier call. So polling a job that advances, or running
+the tests after each edit, is not a loop. Time is ignored, because a replay must reach the same verdict.
 """
 
 from __future__ import annotations
@@ -28,18 +28,19 @@ from .errors import BadArguments, Looped, StepsExhausted
 from .input.model_tools import NOT_REPEATED, Tool, digest, error_text
 from .input.tool_list import ends_the_ask
 
-STEPS_MAX = 2_000  # Whatever is configured.
+STEPS_MAX = 2_000  # The hard limit, regardless of configuration.
 REPEATS = 6  # The default of `repeats_max`.
-REPEATS_NOTED = 3  # From this one on, the model is told.
-SAME_EFFECT_MAX = 2  # Without progress. A further one is more likely a second refund than a poll.
-SLIPS_MAX = 2  # Steps in a row in which one tool gets only arguments that do not fit.
-CALLS_AT_ONCE_MAX = 16  # Tool calls of one answer, which run at the same time.
+REPEATS_NOTED = 3  # The model is warned from this repetition on.
+# The most identical effects without progress. A third is more likely a duplicate refund than a poll.
+SAME_EFFECT_MAX = 2
+SLIPS_MAX = 2  # The most consecutive steps in which one tool gets only invalid arguments.
+CALLS_AT_ONCE_MAX = 16  # The most tool calls per answer. They run concurrently.
 EFFECT_REFUSED = "refused: this was done twice already with these arguments, and is not done again"
 
 
 @dataclass(frozen=True, slots=True)
 class CheckedCall:
-    """A tool call after its check: `tool` is to be called with `arguments`, or the model gets `reply` instead."""
+    """A checked tool call: either `tool` is called with `arguments`, or the model gets `reply` instead."""
 
     request: ToolCall
     tool: Tool | None = None
@@ -55,14 +56,15 @@ class AskLimits:
     tools: Mapping[str, Tool]
     steps_max: int
     repeats_max: int = REPEATS
-    own_effects: Container[str] = ()  # Capabilities of the agent itself.
+    own_effects: Container[str] = ()  # The agent's own capabilities that count as effects.
     steps: int = 0
     refused: int = 0
-    _seen: set[tuple[str, int]] = field(default_factory=set)  # Calls, with the hashes of their results.
+    _seen: set[tuple[str, int]] = field(default_factory=set)  # The key and result hash of each call so far.
     _repeats: Counter[str] = field(default_factory=Counter)  # Steps with each call since the last progress.
-    _done: Counter[str] = field(default_factory=Counter)  # Calls that have succeeded since then.
-    _raised: dict[str, str] = field(default_factory=dict)  # The errors of calls that may have acted.
-    _slips: dict[str, int] = field(default_factory=dict)  # By tool.
+    _done: Counter[str] = field(default_factory=Counter)  # Successful calls since the last progress.
+    # The errors of failed calls that may have had an effect.
+    _raised: dict[str, str] = field(default_factory=dict)
+    _slips: dict[str, int] = field(default_factory=dict)  # Consecutive steps with invalid arguments, by tool.
     _unfit: dict[str, str] = field(
         default_factory=dict
     )  # Calls of this step, with what was wrong with their arguments.
@@ -117,7 +119,7 @@ class AskLimits:
         return CheckedCall(call, tool, arguments, key)
 
     def failed(self, call: CheckedCall, error: AIPError) -> str:
-        """The text that the model reads for a failed call. Raises the error if it ends the ask."""
+        """Return the text that the model gets for a failed call. Raises the error if it must end the ask."""
         assert call.tool is not None
         error = call.tool.outcome_of(error)
         if ends_the_ask(call.tool.agent, error):
@@ -133,15 +135,15 @@ class AskLimits:
 
     def end_step(self, calls: Sequence[CheckedCall], results: Sequence[str]) -> list[str]:
         """Count the results of one answer's calls, and return them with any warnings. Raises `BadArguments`."""
-        made = list(zip(calls, results, strict=True))
-        outcomes = {(call.key, hash(result)) for call, result in made if call.tool is not None}
+        pairs = list(zip(calls, results, strict=True))
+        outcomes = {(call.key, hash(result)) for call, result in pairs if call.tool is not None}
         if not outcomes <= self._seen:
             self._seen |= outcomes
             self._repeats.clear()
             self._done &= Counter(key for key, _ in outcomes)
         self._repeats.update({call.key for call in calls if call.key})
         self._count_slips(calls)
-        return [result + self._warning(call) for call, result in made]
+        return [result + self._warning(call) for call, result in pairs]
 
     def _count_slips(self, calls: Sequence[CheckedCall]) -> None:
         unfit, self._unfit = self._unfit, {}

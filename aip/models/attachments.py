@@ -1,6 +1,7 @@
-"""Gives a model the files that its users' messages link to, and the scanned pages that it has opened (`reading_tools.py`).
+"""Adds to a model request the files that user messages link to, and the scanned pages that the model opened
+(`reading_tools.py`).
 
-A request is tried in these forms, each after a refusal of the one before, so that no file breaks a conversation:
+A refused request is retried in the next of these forms, so that no file can break a conversation:
 
 1. all texts and pictures, and small PDFs as they are where the vendor reads them and its window bounds their cost;
 2. other pictures scaled (`large_pictures.py`), and then texts in place of the PDFs;
@@ -8,11 +9,11 @@ A request is tried in these forms, each after a refusal of the one before, so th
 4. no tools for reading, if the caller has no others: the model may take none;
 5. a quarter of the texts, and then a sixteenth.
 
-Each text gets a share of the room, and the newest message's the rest. The model is told what it lacks of each file, and the
-answer's `left_out` says the same for the person.
+Each text gets a minimum share of the space, and the rest goes to the newest message's files first. The model is told what is
+missing from each file, and the answer's `left_out` reports the same to the user.
 
-A model with a workspace computes with data, and need not read it. It gets the head and the size of a large table, and the place
-of a file that has no text.
+A model with a workspace can process data with commands, so it need not read the data. It gets only the head and size of a large
+table, and the location of a file that has no text.
 """
 
 from __future__ import annotations
@@ -39,13 +40,14 @@ from .input.reading_tools import is_reading_tool, linked, opened_pictures, viewe
 from .large_pictures import data_url, has_large_pictures, with_scaled_pictures
 from .meter import PdfPart
 
-SHOWN_MAX = 40  # Files of one request, and pictures.
-SCANS_MAX = 8  # Pages of one file that are shown unasked.
-SUSPECTS_MAX = 6  # Pictures that are left out one at a time.
-RAW_BYTES_MAX = 15 * 2**20  # In base64 they stay within a request of 20 MiB.
-PDF_CHARS_MAX, PDF_PAGES_MAX = 40_000, 100  # Some fifteen pages of text. Vendors bill a picture of each.
-TEXT_CHARS = 400_000  # Where the window is not known.
-CHARS_PER_TOKEN = 2  # About half of the window.
+SHOWN_MAX = 40  # The most files, and the most pictures, in one request.
+SCANS_MAX = 8  # The most scanned pages per file that are shown without being requested.
+SUSPECTS_MAX = 6  # The most pictures that are omitted one at a time to find a refused one.
+RAW_BYTES_MAX = 15 * 2**20  # Encoded in base64, this many bytes fit a request of 20 MiB.
+# About fifteen pages of text. Vendors bill each page as a picture.
+PDF_CHARS_MAX, PDF_PAGES_MAX = 40_000, 100
+TEXT_CHARS = 400_000  # The space for file texts if the context window is unknown.
+CHARS_PER_TOKEN = 2  # With this ratio, file texts fill about half of the context window.
 SHARE_CHARS_MIN = 100
 NOTE_CHARS_MAX = 1_000
 TABLE_CHARS_MAX, HEAD_CHARS_MAX = 16_000, 2_000
@@ -55,17 +57,18 @@ TABLES = (*PLAIN_TABLES, ".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
 OF_WORKSPACE = "user's attachments are in /attachments"
 READ_PDF = ("openai", "anthropic")
 NOT_TAKEN = "The model, its window or the budget does not take it as a picture."
-_OF_PICTURES = re.compile("image|vision|multimodal", re.IGNORECASE)  # Local servers say so with status 500.
+# Local servers report these with status 500.
+_OF_PICTURES = re.compile("image|vision|multimodal", re.IGNORECASE)
 
 
 @dataclass(slots=True, eq=False)
 class _File:
-    place: int  # Of its message.
+    place: int  # The index of the message that links to the file.
     name: str
     view: View
-    text: str = ""  # Without what is left out.
+    text: str = ""  # The extracted text, without notes on omitted content.
     pdf: bytes = b""
-    note: str = ""  # It stands for the content, which the model finds elsewhere.
+    note: str = ""  # Shown instead of the content, which the model can find elsewhere.
     pictures: list[_Picture] = field(default_factory=list)
 
 
@@ -84,7 +87,9 @@ class _Form(NamedTuple):
 
 
 def has_files(request: Request) -> bool:
-    is_linked = any(linked(one) for one in request.messages) or any(map(is_reading_tool, request.tools))
+    is_linked = any(linked(message) for message in request.messages) or any(
+        map(is_reading_tool, request.tools)
+    )
     return is_linked or has_large_pictures(request)
 
 
@@ -94,38 +99,42 @@ async def with_files(
     config: ModelConfig | None,
     answer: Callable[[Request], AsyncGenerator[dict[str, Any], None]],
 ) -> AsyncGenerator[dict[str, Any], None]:
-    """The parts of the answer to the first form that is accepted. The last has the number of `files`, and `left_out`."""
+    """Yield the answer to the first form of the request that the model accepts. The last part adds `files` and `left_out`."""
     window = config.context_tokens or 0 if config else 0
     pdf_tokens = window if config and config.provider in READ_PDF and not config.is_context_approximate else 0
     files = await _read(ctx, request, bool(pdf_tokens))
-    room = min(window * CHARS_PER_TOKEN or TEXT_CHARS, sum(len(one.text) for one in files))
-    form = _Form(room, [one for file in files for one in file.pictures], pdf_tokens)
+    room = min(window * CHARS_PER_TOKEN or TEXT_CHARS, sum(len(file.text) for file in files))
+    form = _Form(room, [picture for file in files for picture in file.pictures], pdf_tokens)
     cuts_left, fewer, is_large = 2 if room > 1_000 else 0, None, has_large_pictures(request)
     while True:
         sent, left_out, pictures = _shown(request, files, form)
-        told = {"files": len(files), "left_out": left_out}
+        report = {"files": len(files), "left_out": left_out}
         has_begun = False
         try:
             async with aclosing(answer(sent)) as parts:
                 async for part in parts:
                     has_begun = True
-                    yield part if "delta" in part else part | {key: one for key, one in told.items() if one}
+                    yield (
+                        part
+                        if "delta" in part
+                        else part | {key: value for key, value in report.items() if value}
+                    )
             return
         except AIPError as error:
-            if has_begun or not _may_be_of_files(error):
+            if has_begun or not _may_be_caused_by_files(error):
                 raise
             is_full = isinstance(error, BudgetExceeded) or error.code in NO_ROOM
             if is_large:
                 request, is_large = await with_scaled_pictures(request), False
-            elif form.pdf_tokens and any(one.pdf for one in files):
+            elif form.pdf_tokens and any(file.pdf for file in files):
                 form = form._replace(pdf_tokens=0)
             elif pictures:
                 is_blind = error.code == "model.unable" or error.details.get("status") == 500
-                fewer = fewer or _fewer(pictures, is_full)
+                fewer = fewer or _picture_subsets(pictures, is_full)
                 form = form._replace(pictures=() if is_blind else next(fewer))
             elif not is_full and form.has_tools and sent.tools and all(map(is_reading_tool, sent.tools)):
                 form = form._replace(
-                    has_tools=False, pictures=[one for file in files for one in file.pictures]
+                    has_tools=False, pictures=[picture for file in files for picture in file.pictures]
                 )
                 fewer = None
             elif cuts_left and error.code in NO_ROOM:
@@ -134,7 +143,7 @@ async def with_files(
                 raise
 
 
-def _may_be_of_files(error: AIPError) -> bool:
+def _may_be_caused_by_files(error: AIPError) -> bool:
     if isinstance(error, BudgetExceeded) or error.code in (*NO_ROOM, "model.filtered", "model.unable"):
         return True
     status = error.details.get("status")
@@ -142,15 +151,15 @@ def _may_be_of_files(error: AIPError) -> bool:
     return is_named or (error.code == "model.rejected" and status not in (401, 403))
 
 
-def _fewer(pictures: list[_Picture], is_full: bool) -> Iterator[list[_Picture]]:
-    """Choices among the pictures, of which the newest is the first. A refusal costs nothing, and names no picture."""
-    by_size = sorted(pictures, key=lambda one: -len(one.data))
+def _picture_subsets(pictures: list[_Picture], is_full: bool) -> Iterator[list[_Picture]]:
+    """Yield subsets of the pictures (newest first) to try in turn. A refusal costs nothing, but does not name the bad picture."""
+    by_size = sorted(pictures, key=lambda picture: -len(picture.data))
     halves = [count for shift in range(1, 8) if (count := len(pictures) >> shift)]
     choices = [
-        [one for one in pictures if one is not suspect]
+        [picture for picture in pictures if picture is not suspect]
         for suspect in by_size[: 0 if is_full else SUSPECTS_MAX]
     ]
-    choices.append([one for one in pictures if one.place == pictures[0].place])
+    choices.append([picture for picture in pictures if picture.place == pictures[0].place])
     for count in halves:
         choices += [pictures[:count]] if is_full else [pictures[:count], by_size[-count:]]
     tried = {frozenset(pictures), frozenset[_Picture]()}
@@ -162,7 +171,7 @@ def _fewer(pictures: list[_Picture], is_full: bool) -> Iterator[list[_Picture]]:
 
 
 async def _read(ctx: Context, request: Request, takes_pdf: bool) -> list[_File]:
-    """The newest first. A file that is linked twice stays at its first place, so that caches keep the prompt."""
+    """Load the request's files, newest first. A file linked twice keeps its first position, to preserve prompt caches."""
     attached: dict[str, tuple[int, File]] = {}
     copies: dict[File, _File] = {}
     has_workspace = any(
@@ -188,40 +197,38 @@ async def _read(ctx: Context, request: Request, takes_pdf: bool) -> list[_File]:
             file.pictures.append(_Picture(file.place, page, data))
 
     for (_, page), (place, link) in [*reversed(opened.items())][:SCANS_MAX]:
-        found = await viewed(ctx, link, page)
+        view = await viewed(ctx, link, page)
         files.append(_File(place, link.name, View(Document("", (), (LeftOut(SCAN, page),)))))
-        add(files[-1], page, found.picture)
+        add(files[-1], page, view.picture)
     for number, (place, link) in enumerate(reversed(attached.values())):
         unread = View(Document("", ()), problem=f"only the last {SHOWN_MAX} files are")
-        found = await viewed(ctx, link) if number < SHOWN_MAX else unread
-        document = found.document
-        files.append(
-            file := _File(place, link.name, found, found.text and replace(document, left_out=()).text)
-        )
+        view = await viewed(ctx, link) if number < SHOWN_MAX else unread
+        document = view.document
+        files.append(file := _File(place, link.name, view, view.text and replace(document, left_out=()).text))
         if has_workspace and document.mime and (note := await _data_note(ctx, link, file)):
             file.text, file.note = "", note
             continue
         is_small = len(file.text) <= PDF_CHARS_MAX and len(document.pages) <= PDF_PAGES_MAX
-        if takes_pdf and document.mime == PDF and file.text and is_small and len(found.scans) <= SCANS_MAX:
+        if takes_pdf and document.mime == PDF and file.text and is_small and len(view.scans) <= SCANS_MAX:
             with suppress(NotFound):
                 data = (await turn_of(ctx).read_file(link.link, True))[0]
                 file.pdf = data if len(data) <= room else b""
                 room -= len(file.pdf)
-        for page in found.scans[: min(SCANS_MAX, SHOWN_MAX - count)]:
+        for page in view.scans[: min(SCANS_MAX, SHOWN_MAX - count)]:
             add(
                 file,
                 page,
-                found.picture if found.picture and page == 1 else (await viewed(ctx, link, page)).picture,
+                view.picture if view.picture and page == 1 else (await viewed(ctx, link, page)).picture,
             )
     return [*reversed(copies.values()), *files]
 
 
 async def _data_note(ctx: Context, link: File, file: _File) -> str:
-    """Describe a file that is for the workspace. Return "" for one that the model reads."""
+    """Describe a file that the model should process in its workspace. Return "" if the model should read the file directly."""
     name, text, problem = file.name, file.text, file.view.problem
     where = "The whole file is in /attachments: work on it with commands."
     if problem and name.lower().endswith(PLAIN_TABLES) and file.view.document.mime.startswith("text/"):
-        with suppress(NotFound):  # It is too long for a view, or its encoding is unknown.
+        with suppress(NotFound):  # The file is too long for a view, or its encoding is unknown.
             text = (await turn_of(ctx).read_file(link.link, True))[0].decode(errors="replace")
     if len(text) <= TABLE_CHARS_MAX or not name.lower().endswith(TABLES):
         return problem and f"[{name} is not shown ({problem.partition('; ')[0]}). {where}]"
@@ -232,12 +239,12 @@ async def _data_note(ctx: Context, link: File, file: _File) -> str:
 
 
 def _shares(files: list[_File], room: int) -> dict[_File, int]:
-    """The characters that each file gets. Half of the room is shared by all, and the rest by messages, the newest first."""
+    """Return how many characters of each file to show. Half the space is split evenly; the rest goes to the newest messages."""
     least = max(SHARE_CHARS_MIN, room // (2 * len(files) or 1))
     shares = {file: min(len(file.text), least) for file in files}
     room -= sum(shares.values())
-    for _, group in groupby(files, lambda one: one.place):
-        same = sorted(group, key=lambda one: len(one.text))
+    for _, group in groupby(files, lambda file: file.place):
+        same = sorted(group, key=lambda file: len(file.text))
         for place, file in enumerate(same):
             more = min(len(file.text) - shares[file], max(0, room) // (len(same) - place))
             shares[file], room = shares[file] + more, room - more
@@ -245,14 +252,16 @@ def _shares(files: list[_File], room: int) -> dict[_File, int]:
 
 
 def _shown(request: Request, files: list[_File], form: _Form) -> tuple[Request, list[str], list[_Picture]]:
-    """The request in a form, what it leaves out, and its pictures."""
-    shares = _shares([one for one in files if one.text and not (one.pdf and form.pdf_tokens)], form.room)
+    """Build the request in the given form. Return it with notes on what it omits, and the pictures that it includes."""
+    shares = _shares([file for file in files if file.text and not (file.pdf and form.pdf_tokens)], form.room)
     names = [tool["function"]["name"] for tool in request.tools if form.has_tools and "function" in tool]
     opener = next((name for name in reversed(names) if name.endswith(OPEN)), "")
-    asked = max((at for at, one in enumerate(request.messages) if one["role"] == "user"), default=0)
+    last_user = max(
+        (at for at, message in enumerate(request.messages) if message["role"] == "user"), default=0
+    )
     added: dict[int, list[Any]] = {}
     left_out, shown = list[str](), list[_Picture]()
-    needs_tools = any(linked(one) for one in request.messages if one["role"] == "tool")
+    needs_tools = any(linked(message) for message in request.messages if message["role"] == "tool")
     for file in files:
         name, parts, lacks = file.name, list[Any](), ""
         if file.note:
@@ -264,11 +273,11 @@ def _shown(request: Request, files: list[_File], form: _Form) -> tuple[Request, 
         elif file.pdf and form.pdf_tokens:
             parts.append(PdfPart(name, data_url(file.pdf), form.pdf_tokens))
         else:
-            pictures = [one for one in file.pictures if one in form.pictures]
+            pictures = [picture for picture in file.pictures if picture in form.pictures]
             parts, lacks, is_cut = _parts(file, shares.get(file, 0), pictures, opener)
             shown += pictures
             needs_tools |= is_cut
-            if lacks and (is_cut or file.place >= asked or len(pictures) < len(file.pictures)):
+            if lacks and (is_cut or file.place >= last_user or len(pictures) < len(file.pictures)):
                 left_out.append(f"{name}: {lacks}")
         added.setdefault(file.place, [])[:0] = parts
     sent = replace(request, messages=_with_parts(request, added))
@@ -276,12 +285,12 @@ def _shown(request: Request, files: list[_File], form: _Form) -> tuple[Request, 
 
 
 def _parts(file: _File, share: int, pictures: list[_Picture], opener: str) -> tuple[list[Any], str, bool]:
-    """The parts that show a file, what they lack, and whether reading on would help."""
-    name, document, seen = file.name, file.view.document, {one.page for one in pictures}
+    """Return the content parts for a file, a note on what they omit, and whether the model could read more with its tools."""
+    name, document, seen = file.name, file.view.document, {picture.page for picture in pictures}
     is_picture = document.mime.startswith("image/") and len(document.pages) == 1
     unseen = [page for page in file.view.scans if page not in seen]
-    refused = {one.page for one in file.pictures} - seen or (set() if pictures else set(unseen))
-    gaps = [one for one in document.left_out if one.what != SCAN]
+    refused = {picture.page for picture in file.pictures} - seen or (set() if pictures else set(unseen))
+    gaps = [gap for gap in document.left_out if gap.what != SCAN]
     later = f"It is a scan, and only the first {len(pictures)} are shown at once."
     gaps += [
         LeftOut(NOT_TAKEN if page in refused or not pictures else later, 0 if is_picture else page)
@@ -291,7 +300,7 @@ def _parts(file: _File, share: int, pictures: list[_Picture], opener: str) -> tu
     if file.text:
         text = file.text[:share]
         if more := len(file.text) - share:
-            page = max((int(one) for one in re.findall(r"(?m)^\[page (\d{1,6})\]$", text)), default=1)
+            page = max((int(number) for number in re.findall(r"(?m)^\[page (\d{1,6})\]$", text)), default=1)
             where = f", on page {page} of {len(document.pages)}" if len(document.pages) > 1 else ""
             text += f"\n[cut{where}: {more} more characters]"
             rest = "The model can search and open the rest." if opener else "The rest does not fit."
@@ -316,13 +325,13 @@ def _parts(file: _File, share: int, pictures: list[_Picture], opener: str) -> tu
 
 
 def _with_parts(request: Request, added: dict[int, list[Any]]) -> tuple[Any, ...]:
-    """The pictures for the results of tools follow these as a message of the user: no other may come between them."""
+    """Append the added parts to their messages. Pictures for tool results go in a user message after the last result."""
     messages, waiting = list[Any](), list[Any]()
 
     def content(parts: list[Any]) -> Any:
-        if all(isinstance(one, str) for one in parts):  # Some servers take no lists.
+        if all(isinstance(part, str) for part in parts):  # Some servers accept only string content.
             return "\n\n".join(parts)
-        return [{"type": "text", "text": one} if isinstance(one, str) else one for one in parts]
+        return [{"type": "text", "text": part} if isinstance(part, str) else part for part in parts]
 
     for place, message in enumerate(request.messages):
         if waiting and message["role"] != "tool":
@@ -331,22 +340,25 @@ def _with_parts(request: Request, added: dict[int, list[Any]]) -> tuple[Any, ...
         if (parts := added.get(place)) and message["role"] == "tool" and not isinstance(content(parts), str):
             waiting += parts
         elif parts:
-            own = message["content"]
-            message = {**message, "content": content([*(own if isinstance(own, list) else [own]), *parts])}
+            before = message["content"]
+            message = {
+                **message,
+                "content": content([*(before if isinstance(before, list) else [before]), *parts]),
+            }
         messages.append(message)
     return (*messages, {"role": "user", "content": content(waiting)}) if waiting else tuple(messages)
 
 
 def _with_tools(request: Request, is_needed: bool) -> Request:
-    """Callers offer the tools for reading beside any file. They are sent only where there is more to read."""
-    own = {tool["function"]["name"] for tool in request.tools if is_reading_tool(tool)}
-    if not own:
+    """Drop the file-reading tools, which callers offer with every file, unless there is more to read or they were used."""
+    readers = {tool["function"]["name"] for tool in request.tools if is_reading_tool(tool)}
+    if not readers:
         return request
-    calls = (call for one in request.messages for call in one.get("tool_calls") or ())
+    calls = (call for message in request.messages for call in message.get("tool_calls") or ())
     if (is_needed and request.tool_choice != "none") or any(
-        one.get("function", {}).get("name") in own for one in calls
+        call.get("function", {}).get("name") in readers for call in calls
     ):
-        # Few endpoints decode under a schema and call tools in the same answer.
+        # Few endpoints support a response schema and tool calls in the same answer.
         return replace(request, schema=None)
     tools = tuple(tool for tool in request.tools if not is_reading_tool(tool))
     return replace(request, tools=tools, tool_choice=request.tool_choice if tools else None)
@@ -355,10 +367,10 @@ def _with_tools(request: Request, is_needed: bool) -> Request:
 async def answer_with_files(
     ctx: Context, request: Request, config: ModelConfig | None, answer: Callable[[Request], Any]
 ) -> dict[str, Any]:
-    """As `with_files`, for a whole answer."""
+    """Like `with_files`, but return one complete answer instead of a stream."""
 
     async def parts(sent: Request) -> AsyncGenerator[dict[str, Any], None]:
         yield await answer(sent)
 
-    (whole,) = [part async for part in with_files(ctx, request, config, parts)]
-    return whole
+    (result,) = [part async for part in with_files(ctx, request, config, parts)]
+    return result

@@ -1,4 +1,6 @@
-"""The `settings` and the `web_search` of one call. Each is obeyed or refused by name; a plan's own value goes first. Pure.
+"""Checks the `settings` and `web_search` of one call.
+
+Each setting is applied or refused by name; the plan's value takes precedence.
 
     setting                                chat   responses   messages
     top_p, reasoning_effort                yes    yes         yes
@@ -6,9 +8,9 @@
     verbosity                              yes    yes
     seed, presence_, frequency_penalty     yes
 
-A search has the form of `web_search_options` in chat completions, with the `filters` of Responses, the `max_uses` of Messages,
-and `sources`, which asks for the pages that were found and not cited. Sources: the types of the
-`openai` and `anthropic` packages.
+`web_search` has the format of `web_search_options` in chat completions, plus `filters` from Responses, `max_uses` from
+Messages, and `sources`, which requests the pages that were found but not cited. The formats follow the types of the `openai`
+and `anthropic` packages.
 """
 
 from __future__ import annotations
@@ -40,18 +42,19 @@ SEARCH_LACKING = {
     "responses": ("filters.blocked_domains", "max_uses"),
     "messages": ("search_context_size",),
 }
-KEYS = {"reasoning_effort": "reasoning", "seed": "seed", "top_p": "top_p"}  # Of a model in a plan.
-# The fields of `extra_body` that set the same, beside that of the setting's own name.
+# Each setting's key in a plan's model.
+KEYS = {"reasoning_effort": "reasoning", "seed": "seed", "top_p": "top_p"}
+# Other `extra_body` fields that control a setting, besides the field with the setting's own name.
 FIELDS = {"reasoning_effort": FILLED["reasoning"], "verbosity": ("text.verbosity",)}
 
 
 class _Fields(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
-    """None stands for a field that is left out."""
+    """The base class for option structs, in which None means that a field is omitted."""
 
 
 class _Settings(_Fields):
     parallel_tool_calls: bool | None = None
-    reasoning_effort: Word | Annotated[int, Meta(gt=0)] | None = None  # Or a number of tokens.
+    reasoning_effort: Word | Annotated[int, Meta(gt=0)] | None = None  # An effort, or a number of tokens.
     verbosity: Word | None = None
     top_p: Annotated[float, Meta(ge=0, le=1)] | None = None
     seed: int | None = None
@@ -85,12 +88,12 @@ class _Search(_Fields):
 
 
 def checked_settings(given: Mapping[str, Any] | None) -> dict[str, Any]:
-    """Raises `InvalidPayload` that names the wrong one."""
+    """Validate a call's settings. Raises `InvalidPayload`, which names the invalid one."""
     return _checked("settings", given, _Settings) if given else {}
 
 
 def checked_search(given: Mapping[str, Any] | None) -> dict[str, Any] | None:
-    """The options that have a value. Raises `InvalidPayload`."""
+    """Validate the search options, and return those that are set. Raises `InvalidPayload`."""
     if given is None:
         return None
     return {name: value for name, value in _checked("web_search", given, _Search).items() if value}
@@ -104,18 +107,20 @@ def _checked(what: str, given: Mapping[str, Any], kind: type[_Fields]) -> dict[s
 
 
 def in_force(given: Mapping[str, Any], config: ModelConfig) -> dict[str, Any]:
-    """The settings to send: the plan's, and the call's where the plan has none. Raises `Rejected` for one that the API lacks."""
-    own = {name: value for name, key in KEYS.items() if (value := getattr(config, key)) is not None}
+    """Return the plan's settings, plus the call's where the plan has none. Raises `Rejected` for a setting that the API lacks."""
+    planned = {name: value for name, key in KEYS.items() if (value := getattr(config, key)) is not None}
     if not given:
-        return own
-    fixed = {*own, *paths_in(config.extra_body)}
-    asked = {name: one for name, one in given.items() if fixed.isdisjoint((name, *FIELDS.get(name, ())))}
-    for name in asked.keys() & LACKING[config.api]:
+        return planned
+    fixed = {*planned, *paths_in(config.extra_body)}
+    requested = {
+        name: value for name, value in given.items() if fixed.isdisjoint((name, *FIELDS.get(name, ())))
+    }
+    for name in requested.keys() & LACKING[config.api]:
         raise Rejected(
             f"{name}: {config.model} cannot obey it, because `api: {config.api}` has no such setting",
             hint="leave it out in the code, or let a model with `api: chat` answer",
         )
-    effort = asked.get("reasoning_effort", "none")
+    effort = requested.get("reasoning_effort", "none")
     if isinstance(effort, int) and config.api != "messages":
         raise Rejected(
             f"thinking of {effort} tokens: {config.model} takes an effort, and no number of tokens",
@@ -127,7 +132,7 @@ def in_force(given: Mapping[str, Any], config: ModelConfig) -> dict[str, Any]:
             f"reasoning_effort: {config.model} takes a number of tokens, and no effort",
             hint="write `reasoning: 4096` or `reasoning: none` for this model in the plan, which goes before the code's",
         )
-    return own | asked
+    return planned | requested
 
 
 def check_search_allowed(is_allowed: bool, model: str) -> None:
@@ -139,20 +144,20 @@ def check_search_allowed(is_allowed: bool, model: str) -> None:
 
 
 def location_in(search: Mapping[str, Any]) -> dict[str, Any] | None:
-    """`user_location` as Responses and Messages have it."""
+    """Return `user_location` in the format of the Responses and Messages APIs."""
     place = search.get("user_location", {}).get("approximate")
     return {"type": "approximate", **place} if place else None
 
 
 def search_in(search: Mapping[str, Any] | None, api: str) -> dict[str, Any] | None:
-    """The options of a search that go into its request. Raises `Rejected` for one that the API lacks."""
+    """Return the search options to send to this API. Raises `Rejected` for an option that the API lacks."""
     if search is None:
         return None
-    options = {name: one for name, one in search.items() if name != "sources"}
+    options = {name: value for name, value in search.items() if name != "sources"}
     if api == "messages" and options.get("search_context_size") == "medium":
         del options["search_context_size"]
-    given = {*options, *(f"filters.{name}" for name in options.get("filters", ()))}
-    for option in given.intersection(SEARCH_LACKING[api]):
+    names = {*options, *(f"filters.{name}" for name in options.get("filters", ()))}
+    for option in names.intersection(SEARCH_LACKING[api]):
         other = "responses" if api == "messages" else "messages"
         raise Rejected(
             f"web_search.{option}: the search of `api: {api}` has no such option",

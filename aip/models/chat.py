@@ -1,15 +1,15 @@
 """OpenAI's chat completions as values: requests, answers, and streamed answers. No I/O.
 
-The format is that of OpenAI's API reference, "Chat Completions", as its many imitators speak it. Their answers are not trusted:
-bytes that do not have the shape of an answer raise `Garbage` here, never a `KeyError` somewhere else. docs/guides/models.md
-("Endpoints that were tried") and `tests/models/vendors.py` list the differences between vendors. Callers use this form with every
-API: `responses.py` and `messages.py` translate from a `Request` and to an `Answer`.
+The format follows OpenAI's API reference, "Chat Completions", as its many compatible servers implement it. Their answers are
+not trusted: a malformed answer raises `Garbage` here, never a `KeyError` elsewhere. docs/guides/models.md ("Endpoints that were
+tried") and `tests/models/vendors.py` list the differences between vendors. Callers use this format with every API:
+`responses.py` and `messages.py` translate from a `Request` and to an `Answer`.
 
-**Streams.** A streamed answer is a sequence of server-sent events (WHATWG HTML, 9.2) whose data are JSON chunks, ended by
-`[DONE]`. `StreamedAnswer` takes the bytes as they come, gives the deltas, and at the end the whole. A stream that ends before a
-choice has a `finish_reason`, and without `[DONE]`, was cut off. A piece of a tool call belongs to the call with its `id`, then
-to that with its `index`: another id is another call, whatever the index says. A piece with neither continues the call before
-it, unless that one is whole and this one names a function.
+**Streams.** A streamed answer is a sequence of server-sent events (WHATWG HTML, 9.2) with JSON chunks as data, ended by
+`[DONE]`. `StreamedAnswer` consumes the bytes as they arrive, yields the text deltas, and finally returns the complete answer. A
+stream that ends with neither a `finish_reason` nor `[DONE]` was cut off. A fragment of a tool call is matched to its call by
+`id`, or else by `index`: a different id means a different call, whatever the index. A fragment with neither continues the
+previous call, unless that call is complete and the fragment names a function.
 
 **Extra fields.** An endpoint may put fields into an assistant message that OpenAI's format does not have, and refuse the next
 request (400) when they are missing beside the tool calls:
@@ -20,9 +20,10 @@ request (400) when they are missing beside the tool calls:
     Mistral      thinking, as a part of `content` (docs.mistral.ai, "Reasoning")
     LiteLLM      the signature behind `__thought__` in a tool call's id (litellm_core_utils/prompt_templates/factory.py)
 
-So this module knows none of their names: every field beyond the format is kept, up to `EXTRA_BYTES_MAX` an answer, and sent back
-as it came, to that endpoint alone (`history.py`), unless it refuses the field (`dialect.py`). In a stream such a field comes in
-pieces: texts are joined, and so are the texts in neighbouring parts of one type; of anything else the last piece counts.
+So this module does not rely on their names. Every non-standard field is kept, up to `EXTRA_BYTES_MAX` per answer, and sent back
+unchanged to that endpoint only (`history.py`), unless it refuses the field (`dialect.py`). In a stream, such a field arrives in
+fragments. Strings are concatenated, including those in adjacent parts of the same type; for other values the last fragment
+wins.
 """
 
 from __future__ import annotations
@@ -54,18 +55,18 @@ from .errors import (
 if TYPE_CHECKING:
     from .config import ModelConfig
 
-ANSWER_BYTES_MAX = 16 * 2**20  # An answer of any model is far below it; more is a server that does not stop.
-LINE_BYTES_MAX = 4 * 2**20  # One event of a stream.
-TOOL_CALLS_MAX = 128  # In one answer.
-PARTS_MAX = 4_096  # Blocks or items in one answer. A text with citations has one for each.
-# The most checks for complete arguments in a stream: each reads all arguments of a call.
+ANSWER_BYTES_MAX = 16 * 2**20  # Any real answer is far smaller. This limit stops a runaway server.
+LINE_BYTES_MAX = 4 * 2**20  # The longest event in a stream.
+TOOL_CALLS_MAX = 128  # The most tool calls in one answer.
+PARTS_MAX = 4_096  # The most blocks or items in one answer. A text with citations has a block per citation.
+# The most checks for complete arguments per stream. Each check parses all of a call's arguments.
 CHECKS_MAX = 4 * TOOL_CALLS_MAX
-NAME_CHARS_MAX = 200  # The longest name of a tool; endpoints take 64.
+NAME_CHARS_MAX = 200  # The longest tool name. Endpoints accept 64 characters.
 MESSAGES_MAX = 10_000
-TOOLS_MAX = 512  # Endpoints take 128 or fewer; this only bounds what is measured.
-# The most extra fields of one answer: 500,000 tokens of thinking, which each later step sends again.
+TOOLS_MAX = 512  # Endpoints accept at most 128 tools; this only bounds the work of measuring a request.
+# The size limit for one answer's extra fields: about 500,000 tokens of thinking, which every later step resends.
 EXTRA_BYTES_MAX = 2 * 2**20
-PARTS = "aip_parts"  # The extra field for the parts of an answer of another API (`history.py`).
+PARTS = "aip_parts"  # The extra field that holds the parts of a Responses or Messages answer (`history.py`).
 ROLES = ("system", "developer", "user", "assistant", "tool")
 TOOL_CHOICES = ("auto", "none", "required")
 ToolChoice = str | dict[str, Any]  # One of TOOL_CHOICES, or {"type": "function", "function": {"name": …}}.
@@ -89,7 +90,7 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class ToolCall:
-    """A call that the model asks for. `arguments` is the model's own text, which should be JSON."""
+    """A tool call that the model requests. `arguments` is the model's raw text, which should be JSON."""
 
     id: str
     name: str
@@ -105,8 +106,8 @@ class ToolCall:
         return {"id": self.id, "name": self.name, "arguments": self.arguments}
 
     def as_message(self) -> dict[str, Any]:
-        """The call as the next request repeats it."""
-        # vLLM and Ollama parse the arguments of earlier calls, and refuse a request where they are no JSON object.
+        """Return the call in the format in which the next request repeats it."""
+        # vLLM and Ollama parse the arguments of earlier calls, and refuse the request if they are not a JSON object.
         arguments = self.arguments if self.is_whole else "{}"
         function = {"name": self.name, "arguments": arguments, **self.extra.get("function", {})}
         return {**self.extra, "id": self.id, "type": "function", "function": function}
@@ -116,20 +117,20 @@ class ToolCall:
 class Answer:
     text: str
     tool_calls: tuple[ToolCall, ...]
-    finish: str  # stop | length | tool_calls | content_filter, or what the endpoint says.
-    usage: Mapping[str, Any] | None  # As the endpoint reports it.
+    finish: str  # stop, length, tool_calls, content_filter, or the endpoint's own value.
+    usage: Mapping[str, Any] | None  # The token usage as the endpoint reported it.
     refusal: str = ""
-    # See "Extra fields" above; and `content`, if it was a list.
+    # The extra fields (see the module docstring), plus `content` if that was a list.
     extra: Mapping[str, Any] = field(default_factory=dict)
     citations: tuple[Citation, ...] = ()
-    sources: tuple[str, ...] = ()  # The URLs that its searches have found, as far as the endpoint says.
+    sources: tuple[str, ...] = ()  # The URLs that the model's searches found, if the endpoint reports them.
 
     @property
     def thought(self) -> bool:
         return has_thinking(self.extra, self.extra.get(PARTS) or self.extra.get("content"))
 
     def as_message(self) -> dict[str, Any]:
-        """The answer as the next request repeats it, with its extra fields."""
+        """Return the answer as an assistant message for the next request, including its extra fields."""
         message = {"role": "assistant", "content": self.text or None, **self.extra}
         if self.tool_calls:
             message["tool_calls"] = [call.as_message() for call in self.tool_calls]
@@ -150,7 +151,7 @@ def checked_request(
     settings: dict[str, Any] | None = None,
     web_search: dict[str, Any] | None = None,
 ) -> Request:
-    """A request from a caller's values. Raises `InvalidPayload` that names the wrong one."""
+    """Validate a caller's arguments and build a `Request`. Raises `InvalidPayload`, which names the invalid argument."""
     if not messages or len(messages) > MESSAGES_MAX:
         raise InvalidPayload(f"messages: invalid number ({len(messages)}); give 1 to {MESSAGES_MAX}")
     for index, message in enumerate(messages):
@@ -180,7 +181,7 @@ def checked_request(
 
 
 def _check_tool_choice(choice: ToolChoice, tools: list[dict[str, Any]]) -> None:
-    """Refuse a choice that no tool can meet: it would be paid for, and its answer left to the endpoint."""
+    """Refuse a `tool_choice` that no tool satisfies. Such a request would cost money, and its outcome would be undefined."""
     if isinstance(choice, str):
         if choice not in TOOL_CHOICES:
             raise InvalidPayload(
@@ -199,10 +200,10 @@ def _check_tool_choice(choice: ToolChoice, tools: list[dict[str, Any]]) -> None:
 
 
 def request_body(request: Request, config: ModelConfig, limit: int) -> dict[str, Any]:
-    """The fields of a request whose answer has at most `limit` tokens."""
+    """Return the body of a chat completions request, with the answer limited to `limit` tokens."""
     body: dict[str, Any] = {"model": config.model, "messages": list(request.messages), "max_tokens": limit}
     settings = in_force(request.settings, config)
-    parallel = settings.pop("parallel_tool_calls", None)  # Refused without tools.
+    parallel = settings.pop("parallel_tool_calls", None)  # Endpoints refuse this setting without tools.
     if request.tools:
         body |= present(
             tools=list(request.tools), tool_choice=request.tool_choice, parallel_tool_calls=parallel
@@ -218,7 +219,7 @@ def request_body(request: Request, config: ModelConfig, limit: int) -> dict[str,
 
 
 def present(**fields: Any) -> dict[str, Any]:
-    """The fields that have a value."""
+    """Return the fields that are not None."""
     return {name: value for name, value in fields.items() if value is not None}
 
 
@@ -226,16 +227,16 @@ def present(**fields: Any) -> dict[str, Any]:
 
 
 def read_answer(body: bytes) -> Answer:
-    """The answer in the body of a reply that was not streamed. Raises `Garbage`, or the endpoint's own error."""
+    """Parse the body of a non-streaming response. Raises `Garbage`, or the endpoint's own error."""
     document = decoded(body)
     if "choices" not in document or document.get("error"):
         _raise_error_in(document)
     choice = _first_choice(document)
-    if choice.get("error"):  # OpenRouter: the vendor behind it broke off.
+    if choice.get("error"):  # OpenRouter reports here that its upstream vendor failed.
         raise endpoint_error(choice["error"])
     message = choice.get("message")
     if message is None and finish_of(choice.get("finish_reason")) in ("content_filter", "length"):
-        message = {}  # Azure's filter takes the whole message away, and Gemini leaves out one without a word.
+        message = {}  # Azure's filter removes the entire message, and Gemini omits an empty one.
     if not isinstance(message, Mapping):
         raise Garbage("the endpoint's answer has no choices[0].message")
     content = message.get("content")
@@ -263,7 +264,7 @@ def checked_answer(
     check_extra_size(extra, *(call.extra for call in calls), *(call.id for call in calls))
     word, usage = finish_of(finish), as_mapping(document.get("usage"))
     if word in BROKEN and usage is None:
-        # Endpoints charge for what was written, and say how much that was.
+        # No usage was reported, but endpoints charge for any output that was written.
         raise broken_off(word, cost_unknown=bool(text or calls))
     return Answer(
         text=text,
@@ -302,18 +303,18 @@ def _first_choice(document: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def _tool_call(call: Any, index: int) -> ToolCall:
-    given = as_mapping(call) or {}
-    function = as_mapping(given.get("function")) or {}
+    fields = as_mapping(call) or {}
+    function = as_mapping(fields.get("function")) or {}
     return ToolCall(
-        str(given.get("id") or f"call_{index}"),
+        str(fields.get("id") or f"call_{index}"),
         str(function.get("name") or "")[:NAME_CHARS_MAX],
         arguments_text(function.get("arguments")),
-        extra_call_fields(given),
+        extra_call_fields(fields),
     )
 
 
 def arguments_text(arguments: Any) -> str:
-    """The arguments as text. Some servers send the object itself."""
+    """Return a tool call's arguments as JSON text. Some servers send an object instead of a string."""
     if isinstance(arguments, str):
         return arguments
     return msgspec.json.encode(arguments if arguments is not None else {}).decode()
@@ -328,12 +329,12 @@ def object_in(text: str) -> dict[str, Any] | None:
 
 
 def bounded_calls(calls: Any) -> list[Any]:
-    found = calls if isinstance(calls, list) else []
-    if len(found) > TOOL_CALLS_MAX:
+    items = calls if isinstance(calls, list) else []
+    if len(items) > TOOL_CALLS_MAX:
         raise Garbage(
-            f"the endpoint's answer has {len(found)} tool calls; at most {TOOL_CALLS_MAX} are taken"
+            f"the endpoint's answer has {len(items)} tool calls; at most {TOOL_CALLS_MAX} are taken"
         )
-    return found
+    return items
 
 
 def as_mapping(value: Any) -> Mapping[str, Any] | None:
@@ -345,7 +346,7 @@ def as_text(value: Any) -> str:
 
 
 def typed_parts(parts: Any) -> list[Mapping[str, Any]]:
-    """The blocks or items of an answer. Raises `Garbage` unless each is an object with a type."""
+    """Return an answer's blocks or items. Raises `Garbage` unless each is an object with a type."""
     if not isinstance(parts, list) or not all(
         isinstance(part, Mapping) and isinstance(part.get("type"), str) for part in parts
     ):
@@ -356,7 +357,7 @@ def typed_parts(parts: Any) -> list[Mapping[str, Any]]:
 
 
 def stated_cost(usage: Mapping[str, Any]) -> dict[str, Any]:
-    """The fields in which a usage of any API states its cost (`meter.py`)."""
+    """Return the fields of a usage object, from any API, that state the cost (`meter.py`)."""
     return {
         name: usage[name]
         for name in ("cost_in_usd_ticks", "cost", "cost_details", "is_byok")
@@ -365,7 +366,7 @@ def stated_cost(usage: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def are_counts(*values: Any) -> bool:
-    """Whether all values can be numbers of tokens."""
+    """Return whether all values are valid token counts."""
     return all(type(value) is int and value >= 0 for value in values)
 
 
@@ -392,19 +393,19 @@ _SECOND_HALF = re.compile(rb'"(?=\\u[dD][c-fC-F])')
 
 
 class EventStream(ABC):
-    """A streamed answer of any API: `feed` its bytes, read the deltas, and take the `whole` at the end."""
+    """The base parser for streamed answers: `feed` takes bytes and yields text deltas, and `whole` returns the final answer."""
 
     def __init__(self) -> None:
         self._rest = bytearray()
         self._bytes = 0
-        # The body of an endpoint that does not stream: one JSON document.
+        # Collects the body if the endpoint sends one JSON document instead of a stream.
         self._plain: bytearray | None = None
         self._begun = False
-        self._first_half = b""  # The escape of half a surrogate pair, which waits for the next event.
-        self.done = False  # After the last event nothing is read.
+        self._first_half = b""  # The escaped first half of a surrogate pair, held for the next event.
+        self.done = False  # Set by the last event, after which nothing more is read.
 
     def feed(self, data: bytes) -> Iterator[str]:
-        """The texts that these bytes complete. Raises `Garbage`, or the endpoint's own error."""
+        """Parse more bytes, and yield the text deltas that they complete. Raises `Garbage`, or the endpoint's own error."""
         if not self._begun and (first := data.lstrip()[:1]):
             self._begun = True
             self._plain = bytearray() if first in (b"{", b"[") else None
@@ -436,7 +437,7 @@ class EventStream(ABC):
         return data
 
     def _read_last_line(self) -> None:
-        """Read an event that lacks only the end of its line."""
+        """Process a final event that lacks only its line ending."""
         if not self.done and self._rest.startswith(b"data:"):
             data = bytes(self._rest[5:])
             if object_in(data.decode(errors="replace")) is not None:
@@ -444,11 +445,11 @@ class EventStream(ABC):
 
     @abstractmethod
     def _event(self, data: bytes) -> Iterator[str]:
-        """The texts in the data of one event."""
+        """Process one event's data, and yield its text deltas."""
 
     @abstractmethod
     def whole(self) -> Answer:
-        """The answer, now that the bytes have ended. Raises `CutOff` where they ended too early."""
+        """Return the complete answer after the stream has ended. Raises `CutOff` if it ended too early."""
 
 
 class _TextDelta(msgspec.Struct, forbid_unknown_fields=True, gc=False):
@@ -463,7 +464,7 @@ class _TextChoice(msgspec.Struct, gc=False):
 
 
 class _TextChunk(msgspec.Struct, gc=False):
-    """A chunk with nothing but text, as nearly all are. It is read without a dictionary."""
+    """A chunk that holds only text, as nearly all do. This fast path decodes it without building dictionaries."""
 
     choices: tuple[_TextChoice]
     usage: None = None
@@ -484,7 +485,7 @@ class StreamedAnswer(EventStream):
         self._extra = StreamedFields()
         self._parts: list[Any] = []  # The parts of `content`, if it is a list.
         self._texts_in_parts = 0
-        self._calls: list[_PartialCall] = []  # In order of their beginning.
+        self._calls: list[_PartialCall] = []  # The tool calls in the order in which they began.
         self._finish = ""
         self._usage: Mapping[str, Any] | None = None
         self._checks = 0
@@ -503,7 +504,7 @@ class StreamedAnswer(EventStream):
         if data == b"[DONE]":
             self.done = True
             return
-        if not data:  # A server that keeps the connection alive.
+        if not data:  # An empty event is a keep-alive.
             return
         document = decoded(data)
         self._usage = as_mapping(document.get("usage")) or self._usage
@@ -512,7 +513,7 @@ class StreamedAnswer(EventStream):
         if not document.get("choices"):
             if error_in(document) or document.get("type") == "error":
                 raise self._broken(document)
-            return  # The chunk that carries the usage has none, nor has Azure's first one.
+            return  # The usage chunk has no choices, and neither has Azure's first chunk.
         choice = _first_choice(document)
         if choice.get("error"):
             raise self._broken(choice["error"])
@@ -533,14 +534,17 @@ class StreamedAnswer(EventStream):
             yield text
 
     def _add_parts(self, parts: list[Any]) -> None:
-        """Add parts behind the plain texts that came since the last ones. Mistral thinks in parts, and answers in texts."""
+        """Append parts after the plain text received since the previous parts.
+
+        Mistral sends thinking as parts, answers as text.
+        """
         if text := "".join(self._text[self._texts_in_parts :]):
             self._parts.append({"type": "text", "text": text})
         self._parts += parts
         self._texts_in_parts = len(self._text)
 
     def _broken(self, error: Any) -> Exception:
-        """An error within the stream. Endpoints that name a status before they wrote anything charge nothing."""
+        """Build the error for a failure within the stream. Nothing is charged if it has a status and precedes all output."""
         failure = endpoint_error(error)
         begun = self._text or self._calls or self._usage
         failure.cost_unknown = bool(begun) or "status" not in failure.details
@@ -566,18 +570,18 @@ class StreamedAnswer(EventStream):
             call.arguments.append(arguments_text(function["arguments"]))
 
     def _call_of(self, index: int | None, identity: str, name: str) -> _PartialCall | None:
-        """The call that a piece goes on with; None where it begins one."""
-        there = [call for call in self._calls if index is None or call.index == index]
+        """Return the tool call that a fragment continues, or None if the fragment begins a new call."""
+        calls = [call for call in self._calls if index is None or call.index == index]
         if identity:
-            same = next((call for call in there if call.id == identity), None)
-            if same is not None or not there or there[-1].id:
+            same = next((call for call in calls if call.id == identity), None)
+            if same is not None or not calls or calls[-1].id:
                 return same
-        if not there or (name and there[-1].name and self._is_over(there[-1], name)):
+        if not calls or (name and calls[-1].name and self._is_over(calls[-1], name)):
             return None
-        return there[-1]
+        return calls[-1]
 
     def _is_over(self, call: _PartialCall, name: str) -> bool:
-        """Whether a piece that names a function, and has no id of its own, begins another call than `call`."""
+        """Return whether a fragment that names a function but has no id begins a new call after `call`."""
         self._checks += 1
         return name != call.name or (self._checks <= CHECKS_MAX and call.is_whole)
 
@@ -603,7 +607,7 @@ class StreamedAnswer(EventStream):
 # Why an answer ended ----------------------------------------------------------------------------------------------------
 
 
-# Vendors' words for OpenAI's four. Any other word stays as it is.
+# Maps vendors' finish reasons to OpenAI's four. Any other reason is kept unchanged.
 FINISHES = {
     "eos": "stop",
     "end_turn": "stop",
@@ -629,19 +633,19 @@ FINISHES = {
 }
 KNOWN_FINISHES = frozenset({"stop", "length", "tool_calls", "content_filter"})
 FINISH_CHARS_MAX = 80
-# OpenRouter, GLM, DeepSeek, vLLM.
+# The finish reasons with which OpenRouter, GLM, DeepSeek and vLLM report a failure.
 BROKEN = frozenset({"error", "network_error", "insufficient_system_resource", "abort"})
 
 
 def finish_of(word: Any) -> str:
-    """A `finish_reason` in OpenAI's words, where it means one of them. Gemini writes `content_filter: RECITATION`."""
+    """Normalize a `finish_reason` to OpenAI's value, if it has one. Gemini adds a suffix: `content_filter: RECITATION`."""
     text = str(word or "")[:FINISH_CHARS_MAX]
     plain = text.lower().partition(":")[0]
     return FINISHES.get(plain, plain if plain in KNOWN_FINISHES else text)
 
 
 def answer_error(answer: Answer, request: Request, limit: int) -> ModelFailed | None:
-    """The error of a reply without a usable answer; None where it has one. `limit` is its limit of output tokens."""
+    """Return the error for an unusable answer, or None if it is usable. `limit` is the request's output token limit."""
     if answer.finish in BROKEN:
         return broken_off(answer.finish)
     if answer.finish == "content_filter":
@@ -659,7 +663,8 @@ def answer_error(answer: Answer, request: Request, limit: int) -> ModelFailed | 
             f"the limit of {limit} output tokens ended the answer before its first word"
         )
     if not answer.thought and (request.stop or request.messages[-1].get("role") == "tool"):
-        return None  # It began with a stop text, or the model has nothing to add to the results of its tools.
+        # The answer began with a stop sequence, or the model has nothing to add to its tool results.
+        return None
     thought = " after its thinking" if answer.thought else ""
     return EmptyAnswer(f"the model wrote no answer{thought} (finish_reason {answer.finish})")
 
@@ -686,16 +691,17 @@ THINKING = (
     "thinking_blocks",
     "redacted_thinking",
 )
-_LABELS = frozenset({"type", "index", "id", "format"})  # Fields that are the same in each piece of a part.
+# These fields are the same in every fragment of a part.
+_LABELS = frozenset({"type", "index", "id", "format"})
 
 
 def extra_fields(message: Mapping[str, Any]) -> dict[str, Any]:
-    """The fields of an assistant message, or of a delta, that OpenAI's format does not have."""
+    """Return the fields of an assistant message or delta that are not in OpenAI's format."""
     return {key: value for key, value in message.items() if key not in MESSAGE_FIELDS and value is not None}
 
 
 def extra_call_fields(call: Mapping[str, Any]) -> dict[str, Any]:
-    """The extra fields of a tool call; `function` has those within it."""
+    """Return a tool call's non-standard fields. Those inside its `function` object are under the key `function`."""
     extra = {key: value for key, value in call.items() if key not in CALL_FIELDS and value is not None}
     function = call.get("function")
     if isinstance(function, Mapping):
@@ -713,7 +719,7 @@ def has_thinking(extra: Mapping[str, Any], content: Any) -> bool:
 
 
 def text_of(content: Any) -> str:
-    """The text of a message's `content`: the text itself, or that of its parts without the thinking."""
+    """Return the text of a message's `content`, which is a string or a list of parts. Thinking is excluded."""
     if isinstance(content, str):
         return content
     parts = content if isinstance(content, list) else ()
@@ -728,7 +734,7 @@ def _part_text(part: Any) -> Any:
 
 def check_extra_size(*fields: Any) -> None:
     """Raise `Garbage` for extra fields that are too large to be sent back with each step."""
-    size = sum(len(msgspec.json.encode(one)) for one in fields)
+    size = sum(len(msgspec.json.encode(value)) for value in fields)
     if size > EXTRA_BYTES_MAX:
         raise Garbage(
             f"the endpoint's answer has {size} bytes of extra fields; at most {EXTRA_BYTES_MAX} are carried back"
@@ -736,7 +742,7 @@ def check_extra_size(*fields: Any) -> None:
 
 
 class StreamedFields:
-    """The extra fields of a streamed message, joined from their pieces."""
+    """Reassembles the extra fields of a streamed message from their fragments."""
 
     def __init__(self) -> None:
         self._found: dict[str, list[Any]] = {}
@@ -763,26 +769,26 @@ def _joined(pieces: list[Any]) -> Any:
 
 
 def joined_parts(parts: Iterable[Any]) -> list[Any]:
-    """The parts of a list, with neighbours of one type, index and id joined."""
-    found: list[Any] = []
+    """Merge adjacent parts that have the same type, index and id."""
+    merged: list[Any] = []
     for label, group in groupby(parts, _label):
         same = list(group)
         if label is None or len(same) == 1:
-            found += same
+            merged += same
             continue
         pieces = StreamedFields()
         for part in same:
             pieces.add(
                 {key: value for key, value in part.items() if key not in _LABELS and value is not None}
             )
-        found.append({**{key: same[0][key] for key in same[0] if key in _LABELS}, **pieces.whole()})
-    return found
+        merged.append({**{key: same[0][key] for key in same[0] if key in _LABELS}, **pieces.whole()})
+    return merged
 
 
 def _label(part: Any) -> tuple[str, ...] | None:
-    """The key that pieces of one part have in common; None for a part that is never split.
+    """Return the key that the fragments of one part share, or None for a part that is never split.
 
-    That is one without a type, or of encrypted data.
+    Parts without a type and parts with encrypted data are never split.
     """
     if not isinstance(part, Mapping) or "type" not in part or "data" in part:
         return None
@@ -790,7 +796,7 @@ def _label(part: Any) -> tuple[str, ...] | None:
 
 
 def response_format(schema: Mapping[str, Any]) -> dict[str, Any]:
-    """The field of a request for structured output, for endpoints that know it."""
+    """Return the `response_format` field that requests structured output, for endpoints that support it."""
     return {
         "type": "json_schema",
         "json_schema": {"name": "answer", "schema": schema, "strict": _is_strict(schema)},
@@ -798,7 +804,7 @@ def response_format(schema: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _is_strict(schema: Any) -> bool:
-    """Whether OpenAI's strict mode takes the schema: every object closed, every property required."""
+    """Return whether OpenAI's strict mode accepts the schema: no additional properties, and every property required."""
     if isinstance(schema, list):
         return all(map(_is_strict, schema))
     if not isinstance(schema, Mapping):

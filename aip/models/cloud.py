@@ -1,14 +1,15 @@
-"""Models at Azure, Vertex and Bedrock: keys from the machine's credentials (`api_key: cloud:NAME`), and these clouds' requests.
+"""Access to models at Azure, Vertex and Bedrock: keys from the machine's credentials (`api_key: cloud:NAME`), and request
+formats.
 
-Each key comes from its vendor's package, which is an extra of the same name, and from wherever that package finds credentials.
+Each key comes from the vendor's SDK, which finds the credentials in its usual places. The extra of the same name installs it.
 
-**Where a key may go.** A plan chooses `base_url`, and such a key opens more than one model: Google's opens all that the machine's
-account may use. So it is sent only over HTTPS to the vendor's own hosts for models, and to origins in the platform's environment
-variable `AIP_CLOUD_ORIGINS`. Hosts where a vendor's customers read requests (API Management, S3, API Gateway, Cloud Run) are not
-among the vendor's own.
+**Where a key may be sent.** A plan chooses `base_url`, and a cloud key grants more than one model: Google's grants everything
+that the machine's account may use. So the key is sent only over HTTPS to the vendor's own model hosts, or to the origins in the
+platform's environment variable `AIP_CLOUD_ORIGINS`. Hosts where the vendor's customers can read requests (API Management, S3,
+API Gateway, Cloud Run) do not count as the vendor's own.
 
-**Errors and logs** of the packages may quote credentials: botocore logs what it signs, google-auth quotes a login service's
-reply. So their loggers are silenced, and of an error only its class and its code are shown.
+**Errors and logs** of the SDKs may quote credentials: botocore logs what it signs, and google-auth quotes the login service's
+reply. So their loggers are silenced, and only the class and code of an error are shown.
 
 Sources of hosts, paths and headers: `openai/lib/azure.py`, `openai/providers` and `anthropic/_cloud_clients`.
 """
@@ -35,11 +36,11 @@ ORIGINS_VARIABLE = "AIP_CLOUD_ORIGINS"
 AZURE_SCOPE = "https://cognitiveservices.azure.com/.default"
 GOOGLE_SCOPE = "https://www.googleapis.com/auth/cloud-platform"
 VERTEX_VERSION = (
-    "vertex-2023-10-16"  # In place of `messages.VERSION` (docs.anthropic.com, "Claude on Vertex AI").
+    "vertex-2023-10-16"  # Replaces `messages.VERSION` (docs.anthropic.com, "Claude on Vertex AI").
 )
-# A key of Bedrock ends with the credentials that signed it, and botocore renews those 15 minutes before their end.
+# A Bedrock key expires with the credentials that signed it, and botocore renews those 15 minutes before they expire.
 BEDROCK_KEY_S = 900
-CAUSES_MAX = 16  # Of an error, which may form a ring.
+CAUSES_MAX = 16  # The most causes of an error to follow, since they may form a cycle.
 # The codes of Entra, OAuth (RFC 6749, 5.2) and AWS for credentials that were refused.
 _CODES = re.compile(
     r"\b(AADSTS\d{4,9}|invalid_(?:client|grant|request|scope)|unauthorized_client|access_denied"
@@ -51,7 +52,7 @@ _OUTAGE = re.compile(r"Connection|Timeout|TransportError|ServiceRe(quest|sponse)
 def _azure_token(host: str) -> Token:
     from azure.identity import DefaultAzureCredential
 
-    # A new one each time: its cache would return a token that was just refused.
+    # Create a new credential each time, because its cache would return the token that was just refused.
     with DefaultAzureCredential() as credential:
         token = credential.get_token(AZURE_SCOPE)
     return Token(token.token, token.expires_on)
@@ -74,8 +75,8 @@ def _vertex_token(host: str) -> Token:
 def _bedrock_token(host: str) -> Token:
     from aws_bedrock_token_generator import provide_token  # type: ignore[import-untyped]
 
-    found = CLOUDS["bedrock"].hosts.fullmatch(host)
-    region = found["region"] if found else os.environ.get("AWS_REGION")
+    match = CLOUDS["bedrock"].hosts.fullmatch(host)
+    region = match["region"] if match else os.environ.get("AWS_REGION")
     if not region:
         raise Rejected(
             f"the host {host} does not name a region of Bedrock",
@@ -87,7 +88,7 @@ def _bedrock_token(host: str) -> Token:
 
 @dataclass(frozen=True, slots=True)
 class Cloud:
-    """One vendor. `token` gets the host of `base_url`."""
+    """A cloud vendor's hosts, SDK and login. `token` is called with the host of `base_url`."""
 
     hosts: re.Pattern[str]
     example: str
@@ -119,7 +120,7 @@ CLOUDS = {
         "with GOOGLE_APPLICATION_CREDENTIALS",
     ),
     "bedrock": Cloud(
-        # No digit in the first part of a region: `bedrock-runtime.s3-us-west-2.amazonaws.com` is a bucket.
+        # A region's first part must have no digit, because `bedrock-runtime.s3-us-west-2.amazonaws.com` is an S3 bucket.
         re.compile(
             r"bedrock-(mantle|runtime|runtime-fips)\.(?P<region>[a-z]{2}(-[a-z]+)+-\d+)\.(api\.aws|amazonaws\.com)"
         ),
@@ -137,7 +138,7 @@ CLOUDS = {
 
 
 def key_of(config: ModelConfig) -> ApiKey:
-    """The key that `api_key` names. Blocks for a secret; a cloud is asked at the first request."""
+    """Return the key that `api_key` refers to. A secret is read now, which blocks; a cloud key is fetched on first use."""
     if not config.api_key:
         return ApiKey.fixed("")
     if not config.api_key.startswith(CLOUD_PREFIX):
@@ -150,7 +151,7 @@ def key_of(config: ModelConfig) -> ApiKey:
 
 
 def check_usable(name: str, base_url: str) -> None:
-    """Raise if this process may not send the cloud's key to `base_url`, or lacks the package that gets it."""
+    """Raise if this process may not send the cloud's key to `base_url`, or if the cloud's SDK is not installed."""
     check_destination(name, base_url, os.environ.get(ORIGINS_VARIABLE, ""))
     if not all(map(_is_installed, CLOUDS[name].modules)):
         raise NotFound(
@@ -160,12 +161,12 @@ def check_usable(name: str, base_url: str) -> None:
 
 
 def check_destination(name: str, base_url: str, origins: str) -> None:
-    """Raise `Denied` unless the key of this cloud may go to `base_url`. `origins` are the owner's, with commas."""
+    """Raise `Denied` unless this cloud's key may be sent to `base_url`. `origins` lists extra origins, separated by commas."""
     parts = urlsplit(base_url.lower())
     if parts.scheme == "https" and CLOUDS[name].hosts.fullmatch(parts.netloc.removesuffix(":443")):
         return
     origin = f"{parts.scheme}://{parts.netloc}"
-    if origin not in (one.strip().rstrip("/") for one in origins.lower().split(",")):
+    if origin not in (entry.strip().rstrip("/") for entry in origins.lower().split(",")):
         raise Denied(
             f"the machine's credentials for {name} are not sent to {origin}, which is not that cloud's",
             hint=f"write a base_url such as {CLOUDS[name].example}; for a proxy of your own, start the platform "
@@ -174,7 +175,7 @@ def check_destination(name: str, base_url: str, origins: str) -> None:
 
 
 def refusal_hint(config: ModelConfig) -> str:
-    """The hint for a cloud's key that its endpoint refuses; "" for other keys."""
+    """Return the hint to show when an endpoint refuses a cloud key, or "" for other keys."""
     if not config.api_key.startswith(CLOUD_PREFIX):
         return ""
     name = config.api_key.removeprefix(CLOUD_PREFIX)
@@ -184,13 +185,13 @@ def refusal_hint(config: ModelConfig) -> str:
 def _is_installed(module: str) -> bool:
     try:
         return importlib.util.find_spec(module) is not None
-    except ModuleNotFoundError:  # Its parent is missing.
+    except ModuleNotFoundError:  # The parent package is missing.
         return False
 
 
 @dataclass(slots=True)
 class _Login:
-    """Gets the tokens of one model, and turns a package's errors into ours."""
+    """Fetches the tokens for one model, and converts the SDK's errors to AIP errors."""
 
     name: str
     host: str
@@ -206,13 +207,13 @@ class _Login:
         else:
             self.has_worked = True
             return token
-        raise failed  # Outside of `except`, so that the package's error is not its context.
+        raise failed  # Raise outside `except`, so that the SDK's error is not attached as context.
 
     def _failure(self, error: Exception) -> ModelFailed:
         kind, login = type(error).__name__, CLOUDS[self.name].login
         if code := _CODES.search(str(error)):
             return Rejected(f"{self.name} refuses this machine's credentials: {code[0]}", hint=login)
-        # Azure's chain reports an outage as it reports missing credentials. These were there a while ago.
+        # Azure's credential chain reports an outage like missing credentials. If they worked before, assume an outage.
         if self.has_worked or any(map(_is_outage, _causes(error))):
             return Unreachable(
                 f"the login service of {self.name} gave no key ({kind})", hint=f"if it is up, {login}"
@@ -236,7 +237,7 @@ def _is_outage(error: BaseException) -> bool:
 
 
 def key_headers(config: ModelConfig, key: str) -> dict[str, str]:
-    """The header in which this endpoint takes its key."""
+    """Return the header that carries the API key for this endpoint."""
     if not key:
         return {}
     if not (config.api_key.startswith(CLOUD_PREFIX) or _is_at("vertex", config) or _is_at("bedrock", config)):
@@ -248,7 +249,7 @@ def key_headers(config: ModelConfig, key: str) -> dict[str, str]:
 
 
 def routed(config: ModelConfig, path: str, body: Mapping[str, Any]) -> tuple[str, Mapping[str, Any]]:
-    """The path below `base_url`, with its query, and the body, as this endpoint takes a request of its API."""
+    """Adapt a request to this endpoint. Return the path below `base_url`, with its query, and the body."""
     if path == "/messages" and _is_at("vertex", config):
         verb = "streamRawPredict" if body.get("stream") else "rawPredict"
         path = f"/publishers/anthropic/models/{quote(config.model, safe='@')}:{verb}"

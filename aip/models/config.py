@@ -8,8 +8,8 @@
         api_key: secret:EXAMPLE_KEY
         prices: {input: 0.15, output: 0.60}            # USD per million tokens
 
-The parser makes a `ModelConfig` of it, in whole numbers of usd_micro. A key is named here, never written: a plan's
-text also appears in journals, audit entries and `aip run show`.
+The parser converts this to a `ModelConfig`, with prices as integers in usd_micro. A plan refers to a key by name and never
+contains it, because a plan's text also appears in journals, audit entries and `aip run show`.
 """
 
 from __future__ import annotations
@@ -28,13 +28,15 @@ from .prices import Prices as Prices
 from .profiles.catalogue import with_listed
 from .profiles.names import with_defaults
 
-CONCURRENCY_MAX = 1_000  # Connections of one process to one endpoint. With more, file descriptors run out.
+# The most connections from one process to one endpoint. More would exhaust file descriptors.
+CONCURRENCY_MAX = 1_000
 RETRIES_MAX = 10
-TOKENS_MAX = 100_000_000  # No context window comes near it: a larger number is a typing error.
-SEED_MAX = 2**53 - 1  # The largest integer that every reader of JSON keeps.
+TOKENS_MAX = 100_000_000  # No context window is nearly this large, so a larger number is a typo.
+SEED_MAX = 2**53 - 1  # The largest integer that every JSON parser represents exactly.
 FALLBACKS_MAX = 8
 CLOUD_PREFIX = "cloud:"
-CLOUD_KEYS = ("cloud:azure", "cloud:vertex", "cloud:bedrock")  # From the machine's credentials (`cloud.py`).
+# Keys from the machine's credentials (`cloud.py`).
+CLOUD_KEYS = ("cloud:azure", "cloud:vertex", "cloud:bedrock")
 
 
 class ModelConfig(BaseModel):
@@ -45,48 +47,51 @@ class ModelConfig(BaseModel):
 
     base_url: str
     model: str = Field(min_length=1, max_length=200)
-    provider: str = ""  # Written, or from `model: PROVIDER:NAME`.
+    provider: str = ""  # Set explicitly, or taken from `model: PROVIDER:NAME`.
     api: Literal["chat", "responses", "messages"] = "chat"
-    api_key: str = ""  # `secret:NAME` or one of `CLOUD_KEYS`; empty for a server that asks for none.
+    api_key: str = ""  # `secret:NAME` or one of `CLOUD_KEYS`; empty if the server needs no key.
     api_version: str = Field(default="", pattern=r"^[A-Za-z0-9.-]{0,40}$")  # Azure's `?api-version=`.
-    prices: Prices | None = None  # None: not known, so the model is refused where money is limited.
-    max_output_tokens: int = Field(default=4_096, ge=1, le=TOKENS_MAX)  # Unless a request has a lower limit.
-    # The endpoint's own window, prompt and answer together. It makes reservations smaller, and the limit of an answer leaves the
-    # prompt its room in it; one that is smaller than the endpoint's would make reservations wrong.
+    prices: Prices | None = None  # Without prices, the model is refused under a budget that limits money.
+    max_output_tokens: int = Field(default=4_096, ge=1, le=TOKENS_MAX)  # A request may set a lower limit.
+    # The endpoint's context window, for prompt and answer together. It reduces reservations, and caps the answer so that the
+    # prompt fits. A value below the endpoint's real window would make reservations too small.
     context_tokens: int | None = Field(default=None, ge=16, le=TOKENS_MAX)
-    # True for the catalogue's windows, which are rounded or count the prompt only: reservations do not rely on them.
+    # True for windows from the catalogue, which are rounded or cover only the prompt. Reservations do not rely on them.
     is_context_approximate: bool = False
-    # The field in which this endpoint takes the limit of its answer. One that refuses it is sent the other from then on.
+    # The request field for the output limit. If the endpoint refuses it, the other field is used from then on.
     output_limit_field: Literal["max_tokens", "max_completion_tokens"] = "max_tokens"
-    # `validate`: for endpoints that do not know `response_format`; the schema goes into the prompt. So does, by itself, each
-    # schema that an endpoint refuses.
+    # `validate` puts the schema in the prompt, for endpoints without `response_format`. This also happens automatically for any
+    # schema that the endpoint refuses.
     structured_output: Literal["json_schema", "validate"] = "json_schema"
-    timeout_s: float = Field(default=120.0, gt=0, le=3_600)  # For one attempt, until the end of its answer.
-    idle_timeout_s: float = Field(default=30.0, gt=0, le=3_600)  # Between two parts of a streamed answer.
+    timeout_s: float = Field(default=120.0, gt=0, le=3_600)  # The time limit for one complete attempt.
+    # The longest silence within a streamed answer.
+    idle_timeout_s: float = Field(default=30.0, gt=0, le=3_600)
     retries: int = Field(default=3, ge=0, le=RETRIES_MAX)
-    # Requests at the same time, in all runs. None: as many as the vendor takes (`admission.py`).
+    # The most concurrent requests across all runs. None adapts to the vendor's capacity (`admission.py`).
     concurrency: int | None = Field(default=None, ge=1, le=CONCURRENCY_MAX)
-    calls_from: Literal["caller", "control"] | None = None  # The node; None: the caller's, where that works.
+    # The node that sends requests; by default the caller's, if possible.
+    calls_from: Literal["caller", "control"] | None = None
     # How much the model thinks: an effort in the vendor's words (`none`, `low`, `high`), or a number of tokens.
     reasoning: str | int | None = None
     seed: int | None = Field(default=None, ge=0, le=SEED_MAX)
     top_p: float | None = Field(default=None, ge=0, le=1)
-    headers: dict[str, str] = Field(default_factory=dict)  # Of each request. A value may be `secret:NAME`.
-    extra_body: dict[str, Any] = Field(default_factory=dict)  # Further fields of each request.
+    # Sent with each request. A value may be `secret:NAME`.
+    headers: dict[str, str] = Field(default_factory=dict)
+    extra_body: dict[str, Any] = Field(default_factory=dict)  # Extra fields for each request body.
     fallback: tuple[str, ...] = Field(default=(), max_length=FALLBACKS_MAX)  # Other models of the plan.
-    serves: tuple[str, ...] = ()  # Patterns of the model names in code that it answers for.
-    web_search: bool = False  # Calls may use the vendor's search, whose cost has no bound.
+    serves: tuple[str, ...] = ()  # Patterns for the model names in code that this model serves.
+    web_search: bool = False  # Whether calls may use the vendor's web search, whose cost is unbounded.
 
     @model_validator(mode="before")
     @classmethod
     def _falls_back_at_once(cls, given: Any) -> Any:
-        """Without `retries` of its own, a model with a fallback leaves the caller's time to that."""
+        """Default `retries` to 0 for a model with a fallback, so that the caller's time goes to the fallback."""
         return {"retries": 0, **given} if isinstance(given, dict) and given.get("fallback") else given
 
     @model_validator(mode="before")
     @classmethod
     def _with_provider(cls, given: Any) -> Any:
-        """Complete `ModelConfig(model="PROVIDER:NAME")`. Settings with an address stay as they are: stored runs have such."""
+        """Fill in the defaults for `model="PROVIDER:NAME"`. Settings with a `base_url`, as in stored runs, stay unchanged."""
         if not isinstance(given, Mapping) or "base_url" in given:
             return given
         try:

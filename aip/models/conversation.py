@@ -1,4 +1,4 @@
-"""The conversation that an `LLMAgent` keeps in its checkpoint, for asks that are no turns of a chat and so have no log."""
+"""The history that an `LLMAgent` keeps in its checkpoint, for asks outside a chat, which have no chat log."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ from .input.chat_history import Details, Exchange, model_messages
 from .input.model_tools import cut
 from .input.window import size_bytes
 
-EXTRA_BYTES_MAX = 1 * 2**20  # The extra fields (`chat.py`) and the tool calls of all turns together.
-WORK_BYTES_MAX = 16 * 2**10  # Of the last tool calls of one turn.
+# The size limit for the extra fields (`chat.py`) and tool calls of all turns together.
+EXTRA_BYTES_MAX = 1 * 2**20
+WORK_BYTES_MAX = 16 * 2**10  # The size limit for one turn's tool calls. The latest ones are kept.
 RESULT_CHARS_MAX = 2_000
 STATE_VERSION = 3  # Version 2 had no extra fields. Details, and all keys but `turns`, are optional.
 
@@ -22,22 +23,22 @@ STATE_VERSION = 3  # Version 2 had no extra fields. Details, and all keys but `t
 class Conversation:
     """The last turns of a conversation, oldest first, bounded by their number and by bytes.
 
-    A turn is a question and its answer. Its tool calls and its answer's extra
-    fields are kept under a bound of their own, since thinking is often longer than the answer: DeepSeek refuses a request with
-    tools (400) where one answer in it has lost its `reasoning_content`.
+    A turn is a question and its answer. Its tool calls and the answer's extra fields have a separate size limit, since thinking
+    is often longer than the answer. They must be kept: DeepSeek refuses a request with tools (400) if any answer in it lacks
+    its `reasoning_content`.
 
-    The checkpoint holds the whole memory, and a shard journals only the one place that differs from the checkpoint before
-    (`runtime/state/checkpoint.py`). So turns are encoded one by one, the newest first, and forgotten turns stay in the state
-    until they outnumber the others. A turn is thus written at most twice, however long the conversation is.
+    The checkpoint holds the entire history, and a shard journals only the one byte range that differs from the previous
+    checkpoint (`runtime/state/checkpoint.py`). So turns are encoded separately, newest first, and forgotten turns stay in the
+    state until they outnumber the others. A turn is thus written at most twice, however long the conversation is.
     """
 
     def __init__(self, turns_max: int, bytes_max: int) -> None:
-        self.summary = ""  # Of the turns that have left, if the agent asks for one.
-        self.room_bytes = 0  # The most that fit into the model's window (`window.py`); 0: not known.
-        self.cleared_at_s = 0.0  # Earlier turns of a chat are not shown either.
-        self.has_gap = False  # Turns have left without a summary.
+        self.summary = ""  # A summary of the dropped turns, if the agent requests one.
+        self.room_bytes = 0  # The most history that fits the model's window (`window.py`), or 0 if unknown.
+        self.cleared_at_s = 0.0  # When the history was cleared. Chat turns before then are hidden too.
+        self.has_gap = False  # Whether turns were dropped without a summary.
         self._turns: deque[Exchange] = deque()
-        self._frames: deque[bytes] = deque()  # The encoded turns, after `_forgotten` older ones.
+        self._frames: deque[bytes] = deque()  # The encoded turns, preceded by `_forgotten` dropped ones.
         self._forgotten = 0
         self._bytes = 0
         self._extra_bytes = 0
@@ -51,7 +52,7 @@ class Conversation:
         return iter(self._turns)
 
     def forget(self, turns: Sequence[Exchange]) -> None:
-        """Forget these oldest turns, as far as they are still there."""
+        """Drop these turns from the start of the history, if they are still there."""
         for turn in turns:
             if self._turns and self._turns[0] is turn:
                 self._forget_oldest()
@@ -63,16 +64,16 @@ class Conversation:
     def add(
         self, asked: str, answered: str, own: dict[str, Any] | None = None, details: Details | None = None
     ) -> None:
-        """Remember a turn. One that would displace most others is cut."""
+        """Remember a turn. It is truncated if it would displace most of the others."""
         if len(f"{asked}{answered}".encode()) > self._bytes_max * 3 // 4:
             asked, answered = (
                 cut(text, len(text.encode()[: self._bytes_max // 4].decode(errors="ignore")))
                 for text in (asked, answered)
             )
-        kept = _bounded(details or Details())
-        if details and len(kept.work) < len(details.work):
+        bounded = _bounded(details or Details())
+        if details and len(bounded.work) < len(details.work):
             answered += "\n\n[Earlier tool calls of this turn are not shown.]"
-        turn = Exchange(asked, answered, own or {}, kept)
+        turn = Exchange(asked, answered, own or {}, bounded)
         self._append(turn, zlib.compress(msgspec.msgpack.encode(turn if own or details else turn[:2])))
 
     def _append(self, turn: Exchange, frame: bytes) -> None:
@@ -95,7 +96,7 @@ class Conversation:
         return iter(model_messages(self._turns))
 
     def to_state(self) -> dict[str, Any]:
-        # The parts that change with each turn stand together.
+        # The fields that change with each turn are adjacent, which keeps the checkpoint diff small.
         return {
             "version": STATE_VERSION,
             "cleared_at_s": self.cleared_at_s,
@@ -107,7 +108,7 @@ class Conversation:
         }
 
     def restore(self, state: Any) -> None:
-        """Restore the result of `to_state`, within today's bounds."""
+        """Restore the result of `to_state`, applying the current limits."""
         if isinstance(state, dict) and state.get("version") in (2, STATE_VERSION):
             self.summary, self.room_bytes = state.get("summary", ""), state.get("room_bytes", 0)
             self.cleared_at_s = state.get("cleared_at_s", 0.0)
@@ -119,15 +120,17 @@ class Conversation:
                 self._forget_oldest()
 
     def _count(self, turn: Exchange, sign: int) -> None:
-        asked, answered, own, details = turn
-        self._bytes += sign * (len(asked.encode()) + len(answered.encode()))
-        self._extra_bytes += sign * size_bytes(own, details.work)
+        question, answered, extra, details = turn
+        self._bytes += sign * (len(question.encode()) + len(answered.encode()))
+        self._extra_bytes += sign * size_bytes(extra, details.work)
 
 
 def _bounded(details: Details) -> Details:
     work = [
-        {**one, "content": cut(one["content"] or "", RESULT_CHARS_MAX)} if one["role"] == "tool" else one
-        for one in details.work
+        {**message, "content": cut(message["content"] or "", RESULT_CHARS_MAX)}
+        if message["role"] == "tool"
+        else message
+        for message in details.work
     ]
     first, held_bytes = len(work), 0
     for place in reversed(range(len(work))):

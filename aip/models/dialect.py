@@ -1,7 +1,7 @@
-"""A request in the form that one endpoint takes: its API, its settings, and the changes that its refusals ask for. Pure.
+"""Adapts a request to one endpoint: to its API, its settings, and the fields that it has refused. No I/O.
 
-Which fields an endpoint takes cannot be asked, and a refusal costs nothing. So a request is sent as configured, and a refusal
-that names one of these fields changes it, from then on and for all callers of this model:
+There is no way to query which fields an endpoint accepts, and a refused request costs nothing. So a request is first sent as
+configured. A refusal that names one of these fields changes all later requests to this model:
 
     refused                                                     sent instead
     max_tokens (OpenAI's reasoning models)                      max_completion_tokens
@@ -16,7 +16,7 @@ These change one request only:
     reasoning that belongs to another history or key            none of earlier turns; then none at all
     answers of another model, which lack this one's reasoning   the vendor's placeholder for it
 
-No field that a caller set is left out: a refused `temperature` is an error.
+A field that the caller set is never dropped: a refused `temperature` is an error.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ from .config import ModelConfig
 from .errors import ModelFailed, PromptTooLong, Rejected
 
 OTHER_LIMIT_FIELD = {"max_tokens": "max_completion_tokens", "max_completion_tokens": "max_tokens"}
-# Endpoints' words for a field that they do not know, rather than one with a wrong value: OpenAI and Azure, pydantic (Mistral,
-# vLLM), Go, Groq and Cerebras, Gemini.
+# Phrases with which endpoints report an unknown field, as opposed to a wrong value: OpenAI and Azure, pydantic (Mistral, vLLM),
+# Go, Groq and Cerebras, Gemini.
 UNKNOWN_FIELD = (
     "unsupported parameter",
     "unsupported_parameter",
@@ -49,10 +49,10 @@ UNKNOWN_FIELD = (
     "is unsupported",
     "unknown name",
 )
-# Fields of a stream that say where a piece belongs: Groq's `channel`, Mistral's `index`. No request has them.
+# Stream fields that only locate a fragment (Groq's `channel`, Mistral's `index`). They are never sent back in a request.
 OF_PIECES = frozenset({"channel", "index"})
-# Words of a refusal of reasoning that was sent back. Anthropic binds a thinking block to all that came before it, so a
-# conversation that has lost a turn or a tool is refused; OpenAI binds encrypted reasoning to the organisation.
+# Phrases with which endpoints refuse earlier reasoning. Anthropic binds a thinking block to everything before it, so it refuses
+# a conversation that has lost a turn or a tool. OpenAI binds encrypted reasoning to the organisation.
 STALE_REASONING = (
     "`thinking` block",
     "`redacted_thinking` block",
@@ -63,7 +63,7 @@ STALE_REASONING = (
 
 @dataclass(frozen=True, slots=True)
 class Codec:
-    """One API."""
+    """The path, field names, encoder and parsers of one vendor API."""
 
     path: str
     limit_field: str
@@ -102,7 +102,7 @@ CODECS = {
 
 
 class Dialect:
-    """The fields that one endpoint takes: those of its API, except those that it has refused."""
+    """Builds the requests for one endpoint, and remembers the fields that the endpoint has refused."""
 
     def __init__(self, config: ModelConfig) -> None:
         self.config = config
@@ -113,12 +113,12 @@ class Dialect:
         self._unreturned = set(OF_PIECES)
 
     def headers(self) -> dict[str, str]:
-        """The headers of a request but that of the key, by lower-case names. References to secrets stay as they are."""
-        own = {"anthropic-version": messages.VERSION} if self.config.api == "messages" else {}
-        return own | {name.lower(): value for name, value in self.config.headers.items()}
+        """Return the request headers except the key's, with lower-case names. References to secrets are not resolved."""
+        version = {"anthropic-version": messages.VERSION} if self.config.api == "messages" else {}
+        return version | {name.lower(): value for name, value in self.config.headers.items()}
 
     def body(self, request: Request, *, streamed: bool) -> dict[str, Any]:
-        """The fields of the request, as this endpoint takes them. Raises `Rejected` for what its API cannot say."""
+        """Return the request body for this endpoint. Raises `Rejected` if its API cannot express the request."""
         body = self._encoded(request, meter.output_limit(request, self.config))
         body[self._limit_field] = body.pop(self.codec.limit_field)
         if streamed:
@@ -127,23 +127,25 @@ class Dialect:
                 body["stream_options"] = {"include_usage": True}
         extra = dict(self.config.extra_body)
         if self.config.api == "messages":
-            extra.pop("cache_control", None)  # The codec has put it on blocks.
+            extra.pop("cache_control", None)  # The codec has already set it on individual blocks.
         return _merged(extra, {name: value for name, value in body.items() if name not in self._refused})
 
     def marked(self, answer: Answer) -> Answer:
-        """The answer with the mark by which its extra fields find back to this endpoint."""
+        """Tag the answer with this endpoint's origin, so that its extra fields are sent back only to this endpoint."""
         return history.marked(answer, self._origin)
 
     def _encoded(self, request: Request, limit: int) -> dict[str, Any]:
         taken = [
-            history.without_fields(one, self._unreturned) if one.get(history.ORIGIN) == self._origin else one
-            for one in request.messages
+            history.without_fields(message, self._unreturned)
+            if message.get(history.ORIGIN) == self._origin
+            else message
+            for message in request.messages
         ]
-        shown = history.for_endpoint(taken, self._origin, as_written=self.config.api == "chat")
-        return self.codec.body(replace(request, messages=shown), self.config, limit)
+        history_sent = history.for_endpoint(taken, self._origin, as_written=self.config.api == "chat")
+        return self.codec.body(replace(request, messages=history_sent), self.config, limit)
 
     def other(self, body: dict[str, Any], error: ModelFailed, request: Request) -> dict[str, Any] | None:
-        """The body to send after `body` was refused with `error`; None where nothing can be changed."""
+        """Return the body to send after `body` was refused with `error`, or None if no change would help."""
         field = next(name for name in (self.codec.limit_field, *OTHER_LIMIT_FIELD) if name in body)
         if isinstance(error, PromptTooLong):
             sure = meter.sure_output_limit(request, self.config)
@@ -162,7 +164,7 @@ class Dialect:
             return self._with_less_reasoning(body, request, body[field]) if stale else None
         if not unknown:
             filled = history.with_placeholders(body["messages"], words)
-            # An endpoint that both demands and refuses a field would be asked without end.
+            # Without this check, an endpoint that both requires and refuses a field would be retried forever.
             is_new = filled != body["messages"] and self._unreturned.isdisjoint(
                 ("reasoning_content", "extra_content")
             )
@@ -180,12 +182,14 @@ class Dialect:
     def _without_refused_fields(
         self, body: dict[str, Any], request: Request, words: str
     ) -> dict[str, Any] | None:
-        own = (one for one in request.messages if one.get(history.ORIGIN) == self._origin)
+        answers = (message for message in request.messages if message.get(history.ORIGIN) == self._origin)
         named = set(re.findall(r"\w+", words))
-        refused = {name for one in own for name in history.returned_fields(one) if name.lower() in named}
+        refused = {
+            name for message in answers for name in history.returned_fields(message) if name.lower() in named
+        }
         self._unreturned |= refused
         sent = (
-            [history.without_fields(one, refused) for one in body["messages"]]
+            [history.without_fields(message, refused) for message in body["messages"]]
             if refused
             else body["messages"]
         )
@@ -210,11 +214,11 @@ class Dialect:
 
 
 def _merged(extra: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
-    """`extra_body` beside the request's own fields. Objects and lists that both have are joined."""
+    """Merge `extra_body` into the request's own fields. Objects present in both are merged, and so are `include` lists."""
     merged = {**extra, **own}
     for name in extra.keys() & own.keys():
         if isinstance(extra[name], Mapping) and isinstance(own[name], Mapping):
             merged[name] = {**extra[name], **own[name]}
         elif name == "include" and isinstance(extra[name], list):
-            merged[name] = own[name] + [one for one in extra[name] if one not in own[name]]
+            merged[name] = own[name] + [item for item in extra[name] if item not in own[name]]
     return merged

@@ -1,4 +1,4 @@
-"""Embeddings as OpenAI's `POST /embeddings` has them: the request, its bound, and its answer. Pure code.
+"""Embeddings in the format of OpenAI's `POST /embeddings`: the request, its maximum cost, and the answer. No I/O.
 
     answer = await ctx.model("search").embed(["a lamp", "a chair"])
     answer["vectors"], answer["usage"]["usd_micro"]
@@ -6,8 +6,8 @@
 One call is one request, under guarantees L1 to L5 (docs/guides/models.md). Only the texts are paid for, at the model's input
 price.
 
-Google's models make other vectors for a query than for a document. A request with such a `task`, or with a `title`, goes to
-Gemini's own `batchEmbedContents`, as `google.genai` writes it.
+Google's models produce different vectors for queries and for documents. A request with such a `task`, or with a `title`, goes
+to Gemini's own `batchEmbedContents`, in the format that `google.genai` uses.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ from .errors import Garbage, ModelFailed, WrongDimensions, endpoint_error, error
 from .meter import Bound
 
 PATH = "/embeddings"
-TEXTS_MAX = (
-    256  # With 3,072 dimensions, the most of OpenAI's and Gemini's models, the answer fits one message.
-)
+TEXTS_MAX = 256  # This many vectors fit one message at 3,072 dimensions, OpenAI's and Gemini's maximum.
 GEMINI_TEXTS_MAX = 100
 GEMINI_VERB = ":batchEmbedContents"
-NUMBERS_MAX = TEXTS_MAX * 3_072  # Of all vectors: 9 bytes each, in a message of 8 MiB.
-TEXTS_BYTES_MAX = 2 * 2**20  # Of all texts. OpenAI takes 300,000 tokens in a request, which is less.
+# The most numbers in all vectors. At 9 bytes each, they fit a message of 8 MiB.
+NUMBERS_MAX = TEXTS_MAX * 3_072
+# The limit for all texts together. OpenAI's own limit of 300,000 tokens is lower.
+TEXTS_BYTES_MAX = 2 * 2**20
 ANSWER_BYTES_MAX = 40 * NUMBERS_MAX  # OpenAI writes each number on an indented line of its own.
 TEXT_TOKENS = (
-    32  # Added to each text by an endpoint: marks of its beginning and end, an instruction before it.
+    32  # The tokens that an endpoint may add to each text: start and end markers, and an instruction.
 )
 
 
@@ -55,7 +55,7 @@ class EmbedRequest:
 
 @dataclass(frozen=True, slots=True)
 class Embeddings:
-    """Vectors in the order of the texts. `usage` is the endpoint's unchecked report, in the words of chat completions."""
+    """Vectors in the order of the texts. `usage` is the endpoint's unchecked report, in the format of chat completions."""
 
     vectors: list[list[float]]
     usage: Mapping[str, Any]
@@ -63,11 +63,11 @@ class Embeddings:
 
 class _Item(msgspec.Struct):
     embedding: list[float]
-    index: int | None = None  # Gemini leaves out a zero.
+    index: int | None = None  # Gemini omits an index of zero.
 
 
 def has_tasks(provider: str, model: str) -> bool:
-    """Whether a model is Google's, whose vectors depend on a task."""
+    """Return whether a model is one of Google's, whose vectors depend on a task."""
     return provider in ("gemini", "vertex") or "gemini" in model
 
 
@@ -89,7 +89,7 @@ def batches(texts: Sequence[str], dimensions: int | None, provider: str) -> Iter
 def checked_request(
     texts: Sequence[str], dimensions: int | None, task: str = "", title: str = ""
 ) -> EmbedRequest:
-    """Raises `InvalidPayload` for a request that no endpoint takes, or whose answer would not fit into a message."""
+    """Build an `EmbedRequest`. Raises `InvalidPayload` if no endpoint would accept it, or its answer would not fit a message."""
     in_parts = "embed them in several calls"
     if not 1 <= len(texts) <= TEXTS_MAX:
         raise InvalidPayload(
@@ -107,7 +107,7 @@ def checked_request(
 
 
 def path(request: EmbedRequest, config: ModelConfig) -> str:
-    """The path below `base_url`. Gemini's own API lies one level above its `/openai`."""
+    """Return the path relative to `base_url`. Gemini's own API is one level above its `/openai`."""
     return f"/../{quote(_gemini_name(config))}{GEMINI_VERB}" if request.needs_gemini else PATH
 
 
@@ -116,17 +116,21 @@ def _gemini_name(config: ModelConfig) -> str:
 
 
 def body(request: EmbedRequest, config: ModelConfig) -> dict[str, Any]:
-    """The fields of the request. Numbers are every endpoint's default, while some refuse an `encoding_format`."""
+    """Return the request body. It omits `encoding_format`, which some endpoints refuse; all of them default to floats."""
     if request.needs_gemini:
-        given = {"taskType": request.task, "title": request.title, "outputDimensionality": request.dimensions}
-        shared = {"model": _gemini_name(config), **{name: value for name, value in given.items() if value}}
+        options = {
+            "taskType": request.task,
+            "title": request.title,
+            "outputDimensionality": request.dimensions,
+        }
+        shared = {"model": _gemini_name(config), **{name: value for name, value in options.items() if value}}
         return {"requests": [{**shared, "content": {"parts": [{"text": text}]}} for text in request.texts]}
     fields: dict[str, Any] = {**config.extra_body, "model": config.model, "input": list(request.texts)}
     return fields if request.dimensions is None else {**fields, "dimensions": request.dimensions}
 
 
 def bound(request: EmbedRequest, config: ModelConfig) -> Bound:
-    """The most that `request` can use. Tokenizers of such models normalise a text first, which may make it longer.
+    """Return the most tokens and money that `request` can use. Tokenizers normalise a text first, which may lengthen it.
 
     Raises `InvalidPayload` for a setting that the endpoint does not have.
     """
@@ -143,7 +147,7 @@ def bound(request: EmbedRequest, config: ModelConfig) -> Bound:
 
 
 def read_answer(data: bytes, request: EmbedRequest) -> Embeddings:
-    """The answer in an endpoint's body. Raises the errors of `errors.py`."""
+    """Parse an endpoint's response body. Raises the errors of `errors.py`."""
     try:
         document = msgspec.json.decode(data)
     except (msgspec.DecodeError, UnicodeError, RecursionError):
@@ -184,7 +188,7 @@ def check_vectors(vectors: Sequence[Sequence[float]], request: EmbedRequest) -> 
 
 
 def answer_error(vectors: Sequence[Sequence[float]], request: EmbedRequest) -> ModelFailed | None:
-    """The error of vectors that were paid for and cannot be returned. Another attempt would end alike."""
+    """Return the error for vectors that were paid for but are unusable, or None. A retry would fail in the same way."""
     length = len(vectors[0])
     if request.dimensions not in (None, length):
         return WrongDimensions(

@@ -1,15 +1,15 @@
 """HTTP to one model's endpoint: the only module here that opens a connection.
 
     send     one answer, within `timeout_s`
-    stream   its first text at once, later ones joined, then the whole; ends when nothing comes for `idle_timeout_s`
+    stream   the first deltas at once, later ones batched, then the answer; fails after a silence of `idle_timeout_s`
     embed    the vectors of some texts, within `timeout_s`
 
-`dialect.py` makes the request and names the codec that reads the answer. Nothing is retried here, because each attempt is paid
-for by itself (`exchange.py`). Cancelling a `send` or a `stream` closes its connection, at which most endpoints stop generating.
-A request whose key is refused costs nothing, and is sent once more if the key has changed (`api_key.py`).
+`dialect.py` builds the request and selects the codec that parses the answer. Nothing is retried here, because each attempt is
+paid for separately (`exchange.py`). Cancelling a `send` or a `stream` closes its connection, which makes most endpoints stop
+generating. A request whose key is refused costs nothing, and is sent once more if the key has changed (`api_key.py`).
 
-Errors are made anew from the parts that are safe to show, and raised outside of the `except` they were caught in, so that no
-request with its headers stays on as their context.
+Errors are rebuilt from the parts that are safe to show, and raised outside the `except` block, so that the request and its
+headers are not attached as their context.
 """
 
 from __future__ import annotations
@@ -56,20 +56,21 @@ if TYPE_CHECKING:
 
     from aiohttp import ClientResponse, ClientSession
 
-END_S_MAX = 0.05  # From a stream's last event to the end of its body, which mostly come together.
-CONNECT_S_MAX = 10.0  # A host that does not answer within it is down or not there.
-ERROR_BYTES_MAX = 2**20  # The most that is read of the body of an error status.
-SINGLE_MAX = 8  # The first texts of a stream are not joined, so that a short answer keeps its parts.
-# Later texts leave at multiples of this time, those of all streams together: a frame wakes every process on its way.
+# How long to wait for the body's end after a stream's last event. They usually arrive together.
+END_S_MAX = 0.05
+CONNECT_S_MAX = 10.0  # A host that takes longer to connect is considered down.
+ERROR_BYTES_MAX = 2**20  # The most bytes to read from an error response.
+SINGLE_MAX = 8  # This many first deltas are not batched, so that a short answer still streams.
+# Later deltas of all streams are sent together at multiples of this interval, since each frame wakes every process on its path.
 JOIN_S = 0.1
-# Many open streams skip such ticks, to stay at about this many texts a second. None waits longer than `JOIN_S_MAX`.
+# With many open streams, ticks are skipped to stay near this many deltas a second. No delta waits longer than `JOIN_S_MAX`.
 TEXTS_PER_S, JOIN_S_MAX = 500, 1.0
-# Below the five seconds of common servers: a request on a connection that is being closed is charged in full.
+# Stay below the five seconds of common servers, because a request on a closing connection is charged in full.
 KEEP_ALIVE_S = 4.0
 
 
 def proxy_for(base_url: str) -> str | None:
-    """The proxy that the environment names for this address. May block."""
+    """Return the proxy that the environment configures for this URL, or None. May block."""
     import urllib.request
 
     url, proxies = urlsplit(base_url), urllib.request.getproxies()
@@ -81,14 +82,14 @@ def proxy_for(base_url: str) -> str | None:
 
 @cache
 def _tls(*trusted: str | None) -> SSLContext:
-    """One context for each setting of the trusted certificates."""
+    """Return a TLS context, cached per setting of the trusted certificates."""
     import httpx2
 
     return httpx2.create_ssl_context()
 
 
 class _Pace:
-    """Lets the bytes of a stream gather until `due_at`, or until they end."""
+    """Delays reading a stream until `due_at` or the stream's end, so that its bytes accumulate."""
 
     def __init__(self) -> None:
         self.due_at = 0.0
@@ -110,7 +111,7 @@ class Endpoint:
         self._config = config
         self._key = ApiKey.fixed(key) if isinstance(key, str) else key
         self._client: ClientSession | None = None
-        self._streams = 0  # That are open.
+        self._streams = 0  # The number of open streams.
         self.rate_headers = RateHeaders()
         self._secret_headers: dict[str, ApiKey] = {}
         self._dialect = Dialect(config)
@@ -130,7 +131,7 @@ class Endpoint:
         proxy = proxy_for(self._config.base_url)
         is_plain = self._config.base_url.startswith("http:")
         tls = is_plain or _tls(os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR"))
-        # Its pool finds a connection in constant time. The vendor's gate limits their number.
+        # aiohttp's pool finds a connection in constant time. The vendor's gate limits the number of connections.
         self._new_client: Callable[[], ClientSession] = lambda: aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=KEEP_ALIVE_S, ssl=tls),
             headers={"user-agent": "aip", "accept": "application/json", "content-type": "application/json"},
@@ -143,13 +144,13 @@ class Endpoint:
             await self._client.close()
 
     async def send(self, request: Request, timeout_s: float) -> Answer:
-        """One answer. Raises the errors of `errors.py`."""
+        """Send a request and return the complete answer. Raises the errors of `errors.py`."""
         body = await _whole(self._bytes(request, timeout_s, timeout_s), ANSWER_BYTES_MAX)
         with self._redacted():
             return self._dialect.marked(self._dialect.codec.read_answer(body))
 
     async def embed(self, request: EmbedRequest, timeout_s: float) -> Embeddings:
-        """The vectors of some texts. Raises the errors of `errors.py`."""
+        """Return the embeddings of the request's texts. Raises the errors of `errors.py`."""
         ends = asyncio.get_running_loop().time() + timeout_s
         parts = self._keyed(
             embeddings.path(request, self._config),
@@ -163,7 +164,7 @@ class Endpoint:
             return embeddings.read_answer(body, request)
 
     async def stream(self, request: Request, timeout_s: float) -> AsyncGenerator[str | Answer, None]:
-        """The answer's texts as they come, and at last the answer. Raises the errors of `errors.py`."""
+        """Yield the text deltas as they arrive, and finally the complete `Answer`. Raises the errors of `errors.py`."""
         answer_stream, single = self._dialect.codec.stream(), SINGLE_MAX if self._join_ticks() == 1 else 0
         idle_s, chars, pace = self._config.idle_timeout_s, 0, _Pace()
         async with self._counted(self._bytes(request, timeout_s, idle_s, pace)) as parts:
@@ -173,7 +174,7 @@ class Endpoint:
                     with self._redacted():
                         texts.extend(answer_stream.feed(part))
                 except ModelFailed:
-                    for text in texts:  # They came before the error.
+                    for text in texts:  # Deliver the deltas that arrived before the error.
                         yield text
                     raise
                 for text in filter(None, [*texts[:single], "".join(texts[single:])]):
@@ -186,7 +187,7 @@ class Endpoint:
                     break
         with self._redacted():
             answer = answer_stream.whole()
-        if rest := answer.text[chars:]:  # Text that came in no delta.
+        if rest := answer.text[chars:]:  # Deliver any text that was not part of a delta.
             yield rest
         yield self._dialect.marked(answer)
 
@@ -207,7 +208,7 @@ class Endpoint:
     async def _bytes(
         self, request: Request, timeout_s: float, idle_s: float, pace: _Pace | None = None
     ) -> AsyncGenerator[bytes, None]:
-        """The body of the reply, part by part. Failures of the transport are raised as errors of `errors.py`."""
+        """Yield the response body in chunks. Transport failures are raised as errors of `errors.py`."""
         # Deadlines are checked between parts: a timeout scope may not stay open across a yield.
         ends = asyncio.get_running_loop().time() + timeout_s
         path = self._dialect.codec.path
@@ -231,12 +232,12 @@ class Endpoint:
         idle_s: float,
         pace: _Pace | None = None,
     ) -> AsyncGenerator[bytes, None]:
-        """The body of the reply to a request with the current keys, or with renewed ones if those are refused."""
+        """Send a request and yield the response body. If the API keys are refused, renew them and retry once."""
         now = asyncio.get_running_loop().time
         for is_last in (False, True):
             sent = {key: await key.current(ends - now()) for key in self._keys()}
             headers = {**cloud.key_headers(self._config, sent[self._key]), **self._dialect.headers()}
-            if path.endswith(embeddings.GEMINI_VERB):  # That API takes a bearer for a token of OAuth.
+            if path.endswith(embeddings.GEMINI_VERB):  # This API would treat a bearer key as an OAuth token.
                 headers = {"x-goog-api-key": sent[self._key], **self._dialect.headers()}
             for name, key in self._secret_headers.items():
                 headers[name] = headers[name].rpartition(secret.PREFIX)[0] + sent[key]
@@ -267,7 +268,7 @@ class Endpoint:
         idle_s: float,
         pace: _Pace | None,
     ) -> AsyncGenerator[bytes, None]:
-        """The body of the reply to one request."""
+        """Send one request and yield the response body in chunks."""
         failed: ModelFailed
         response: ClientResponse | None = None
         try:
@@ -285,7 +286,8 @@ class Endpoint:
                     if pace is not None and not content.is_eof():
                         await pace.wait()
                     if asyncio.get_running_loop().time() >= ends and not content.is_eof():
-                        raise TimeoutError  # Bytes that have gathered are read without a wait.
+                        # Buffered bytes are read without waiting, so no timeout would fire.
+                        raise TimeoutError
                 return
             async with _until(ends, idle_s):
                 failed = await self._status_failure(response)
@@ -294,7 +296,7 @@ class Endpoint:
             failed = CutOff(late) if type(error) is TimeoutError else self._failure(error)
         finally:
             if response is not None:
-                response.close()  # The connection of a whole answer is back in the pool already.
+                response.close()  # After a complete answer, the connection is already back in the pool.
         raise failed
 
     async def _post(self, path: str, body: Mapping[str, Any], headers: dict[str, str]) -> ClientResponse:
@@ -323,22 +325,22 @@ class Endpoint:
 
         if isinstance(error, ModelFailed):
             return error
-        # The whole text of an error with a status has the address of a proxy, with its password.
-        said = self._without_key(
+        # The full text of a response error includes the proxy's URL, with its password.
+        reason = self._without_key(
             error.message if isinstance(error, aiohttp.ClientResponseError) else str(error)
         )
         kind = type(error).__name__
         if isinstance(
             error,
             aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError | aiohttp.ClientHttpProxyError,
-        ):  # The request was surely not sent.
+        ):  # The request was certainly not sent.
             hint = Unreachable.default_hint
             if self._config.provider == "ollama":
                 hint = f"{how_to_serve(self._config.model)}; or name a provider's model in the plan, and set its key"
-            return Unreachable(f"no connection to {self._config.base_url}: {said or kind}", hint=hint)
+            return Unreachable(f"no connection to {self._config.base_url}: {reason or kind}", hint=hint)
         if isinstance(error, OSError | aiohttp.ClientError | aiohttp.http.HttpProcessingError):
-            return CutOff(f"the connection to {self._config.base_url} broke off: {said or kind}")
-        return Rejected(f"the request could not be made: {kind}: {said}")
+            return CutOff(f"the connection to {self._config.base_url} broke off: {reason or kind}")
+        return Rejected(f"the request could not be made: {kind}: {reason}")
 
     async def _status_failure(self, response: ClientResponse) -> ModelFailed:
         body = bytearray()
@@ -350,11 +352,11 @@ class Endpoint:
             document = msgspec.json.decode(body)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             document = body.decode(errors="replace").strip()
-        said = error_in(document) or document or response.reason
+        reported = error_in(document) or document or response.reason
         after_s = pause_in_headers(response.headers, time.time())
         is_final = response.headers.get("x-should-retry") == "false"
         return self._safe(
-            endpoint_error(said, self._config.base_url, response.status, after_s, is_final=is_final)
+            endpoint_error(reported, self._config.base_url, response.status, after_s, is_final=is_final)
         )
 
     @contextmanager
@@ -374,7 +376,7 @@ class Endpoint:
         return error
 
     def _without_key(self, text: str) -> str:
-        """Replace the keys, then shorten the text: in the other order half of a key could stay."""
+        """Redact the keys, then truncate the text. In the opposite order, part of a key could remain."""
         for key in self._keys():
             text = key.hide(text)
         return text[:QUOTE_CHARS_MAX]
@@ -391,8 +393,8 @@ async def _whole(parts: AsyncGenerator[bytes, None], size_bytes_max: int) -> byt
 
 
 async def _read_to_its_end(parts: AsyncGenerator[bytes, None]) -> None:
-    """Keep the connection of a stream for the next request: one with an unread end is closed."""
-    with suppress(TimeoutError, ModelFailed):  # The answer is whole.
+    """Drain a stream so that its connection can be reused. A connection with unread data would be closed."""
+    with suppress(TimeoutError, ModelFailed):  # The answer is already complete.
         async with asyncio.timeout(END_S_MAX):
             async for _ in parts:
                 pass
@@ -406,9 +408,9 @@ def _until(ends: float, idle_s: float) -> asyncio.Timeout:
 
 
 def pause_in_headers(headers: Mapping[str, str], now_s: float) -> float | None:
-    """The pause that a reply's headers ask for, or None.
+    """Return the retry delay in seconds that a response's headers request, or None.
 
-    `retry-after-ms` (OpenAI, Azure) is finer than `Retry-After`, so it goes first. Both come with status 429 and with 503.
+    `retry-after-ms` (OpenAI, Azure) is more precise than `Retry-After`, so it takes precedence. Both occur with 429 and 503.
     """
     try:
         milliseconds = float(headers.get("retry-after-ms") or "nan")

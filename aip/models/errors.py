@@ -2,10 +2,10 @@
 
     class               code                 retried here        the endpoint may charge for it
     RateLimited         model.rate_limited   it waits            no
-    Unreachable         model.unreachable    yes                 no (a 5xx, a connection that never was), unless it had begun
-    Unable              model.unable         no                  no: a 5xx that would come again
+    Unreachable         model.unreachable    yes                 no (a 5xx, or no connection at all), unless it had begun
+    Unable              model.unable         no                  no: a 5xx that would recur
     CutOff              model.cut_off        yes                 yes: it stalled, or broke off in the middle
-    Garbage             model.garbage        yes                 yes: its reply is no answer
+    Garbage             model.garbage        yes                 yes: its reply is malformed
     Rejected            model.rejected       no                  no: the request is wrong, or its key
     QuotaExhausted      model.quota          no                  no: the account behind the key has no credit
     PromptTooLong       model.too_long       no                  no: the prompt does not fit into the model's window
@@ -17,12 +17,13 @@
     Unpriced            model.unpriced       no                  nothing was sent
     Unbounded           model.unbounded      no                  nothing was sent
 
-An endpoint may say how long to wait. The exchange waits that long, or, for a longer pause, the retry of the plan, which reads
-`details["retry_after_s"]`. No error holds a request, a response or a header: endpoints are quoted in part, without the key.
+An endpoint may request a retry delay. The exchange waits that long; a longer delay is left to the plan's retry, which reads
+`details["retry_after_s"]`. No error contains a request, a response or a header. Endpoints are quoted only in part, without the
+key.
 
-**From an endpoint's error to a class** (`endpoint_error`). Endpoints put an error in the body of an error status, in the body
-of a 200 (OpenRouter), in an event of a stream or in a choice, and name it by `code`, by `type`, or in prose only. The same
-fault has the same class however it came. Sources, where a form is not OpenAI's own:
+**From an endpoint's error to a class** (`endpoint_error`). An error may be in the body of an error response, in the body of a
+200 (OpenRouter), in a stream event or in a choice. It may be identified by `code`, by `type`, or only by its text. The same
+fault gets the same class in every case. Sources for the formats that are not OpenAI's own:
 
 - OpenRouter, "Errors and Debugging": `error.code` is the HTTP status, also where the reply itself has status 200.
 - Azure OpenAI: status 400 with code `content_filter` for a prompt (docs.litellm.ai, "Azure Content Filter Error"), and
@@ -48,8 +49,9 @@ QUOTE_CHARS_MAX = 500
 
 
 class ModelFailed(AgentFailed):
-    """A model's endpoint failed: the base of the `model.*` errors. `cost_unknown`: tokens may have been spent, and were not
-    reported.
+    """The base of the `model.*` errors: a model's endpoint failed.
+
+    `cost_unknown` means that unreported tokens may have been spent.
     """
 
     code = "model.failed"
@@ -68,7 +70,7 @@ class ModelFailed(AgentFailed):
             details["retry_after_s"] = round(after_s, 3)
         super().__init__(message, hint=hint, **details)
         self.cost_unknown = cost_unknown
-        self.after_s = after_s  # The pause that the endpoint asks for.
+        self.after_s = after_s  # The retry delay that the endpoint requested.
 
 
 class RateLimited(ModelFailed):
@@ -153,7 +155,7 @@ class PromptTooLong(ModelFailed):
 
 
 class Filtered(ModelFailed):
-    """A content filter refused the prompt, or took the answer away. `details["text"]` is the part that came before."""
+    """A content filter refused the prompt or blocked the answer. `details["text"]` is the text written until then."""
 
     code = "model.filtered"
     retryable = False
@@ -161,7 +163,7 @@ class Filtered(ModelFailed):
 
 
 class Declined(ModelFailed):
-    """The model refused to answer. `details["refusal"]` has its words."""
+    """The model refused to answer. `details["refusal"]` holds its explanation."""
 
     code = "model.declined"
     retryable = False
@@ -193,7 +195,7 @@ class Unstructured(ModelFailed):
 
 
 class Unbounded(Refused):
-    """A request through the model proxy has no known highest cost, and its budget is limited. It was not sent."""
+    """A request through the model proxy has no known maximum cost, but its budget is limited. It was not sent."""
 
     code = "model.unbounded"
 
@@ -227,7 +229,7 @@ class AskFailed(AgentFailed):
 
 
 class Looped(AskFailed):
-    """The model kept making the same tool call without any new result, though it was told."""
+    """The model kept making the same tool call without any new result, despite a warning."""
 
     code = "llm.looped"
     default_hint = (
@@ -272,7 +274,7 @@ QUOTA_WORDS = re.compile(
     r"|credits are depleted|insufficient balance"  # Gemini; Z.ai, Kimi
     r"|key limit exceeded|free-models-per-day"  # OpenRouter
 )
-# llama.cpp has status 500 for requests that it cannot serve.
+# llama.cpp responds with status 500 to requests that it cannot serve.
 UNABLE_WORDS = ("input is not supported", "requires --jinja", "cannot use both json_schema")
 FILTER_CODES = frozenset(
     {"content_filter", "content_policy_violation", "image_content_policy_violation"}
@@ -317,14 +319,14 @@ LENGTH_WORDS = (
 
 
 def error_in(document: Any) -> Any:
-    """The error in an endpoint's document: a mapping, a text, or None where it holds none."""
-    if isinstance(document, list):  # Gemini.
-        return next((found for one in document[:1] if (found := error_in(one))), None)
+    """Return the error in an endpoint's JSON document, as a mapping or a string, or None if there is none."""
+    if isinstance(document, list):  # Gemini wraps its error in a list.
+        return next((error for item in document[:1] if (error := error_in(item))), None)
     if not isinstance(document, Mapping):
         return None
     if document.get("error"):
         return document["error"]
-    # Mistral, and vLLM of old, have no `error` around it.
+    # Mistral and older vLLM do not wrap the error in an `error` field.
     return document if str(document.get("object")).lower() == "error" or "detail" in document else None
 
 
@@ -336,27 +338,27 @@ def endpoint_error(
     *,
     is_final: bool = False,
 ) -> ModelFailed:
-    """The error class for an endpoint's `error`. `status` is that of the reply, if it is an error status.
+    """Convert an endpoint's `error` to the matching exception. `status` is the HTTP status, if that was an error status.
 
-    `is_final`: the reply has the header `X-Should-Retry: false`.
+    `is_final` means that the response has the header `X-Should-Retry: false`.
     """
-    said: Mapping[str, Any] = error if isinstance(error, Mapping) else {"message": error}
-    text = _text(said)
-    codes = {str(said.get(key)).lower() for key in ("code", "type", "status")}
-    if isinstance(more := said.get("details"), Mapping):  # Anthropic.
+    fields: Mapping[str, Any] = error if isinstance(error, Mapping) else {"message": error}
+    text = _text(fields)
+    codes = {str(fields.get(key)).lower() for key in ("code", "type", "status")}
+    if isinstance(more := fields.get("details"), Mapping):  # Anthropic nests an error code here.
         codes.add(str(more.get("error_code")))
-    status = status or _status(said.get("code"))
-    after_s = _delay_s(said) if after_s is None else after_s
+    status = status or _status(fields.get("code"))
+    after_s = _delay_s(fields) if after_s is None else after_s
     message = f"{where} answered {status}: {text}" if status else f"{where} reports an error: {text}"
     words = text.lower()
     details: dict[str, Any] = {"status": status} if status else {}
-    # Gemini's quota of a day. The pause beside it is only that until the next minute.
+    # Detect Gemini's daily quota. Its retry delay only reaches the next minute, so it would not help.
     is_daily = re.search(r"'quotaId': '\w{0,100}PerDay", str(more))
     if status == 402 or codes & QUOTA_CODES or QUOTA_WORDS.search(words) or is_daily:
         return QuotaExhausted(message, **details)
-    if codes & FILTER_CODES or any(word in words for word in FILTER_WORDS) or _moderated(said, status):
+    if codes & FILTER_CODES or any(word in words for word in FILTER_WORDS) or _moderated(fields, status):
         return Filtered(message, **details)
-    # "Request too large" (OpenAI, Groq): more tokens than the account may send in a minute, so that no pause helps.
+    # "Request too large" (OpenAI, Groq) means more tokens than the account may send per minute, so waiting cannot help.
     if (
         status == 413
         or codes & LENGTH_CODES
@@ -376,11 +378,11 @@ def endpoint_error(
         if is_final or status == 501 or any(word in words for word in UNABLE_WORDS):
             return Unable(message, **details)
         return Unreachable(message, after_s=after_s, **details)
-    return Rejected(message, status=status, hint=_hint(status, said, words))
+    return Rejected(message, status=status, hint=_hint(status, fields, words))
 
 
 def _text(said: Mapping[str, Any]) -> str:
-    """The text for a person. OpenRouter has that of the vendor behind it in `metadata.raw`."""
+    """Return the error's human-readable text. OpenRouter puts its upstream vendor's text in `metadata.raw`."""
     message = said.get("message") or said.get("detail") or said.get("code") or "no reason given"
     metadata = said.get("metadata")
     raw = metadata.get("raw") if isinstance(metadata, Mapping) else None
@@ -388,31 +390,31 @@ def _text(said: Mapping[str, Any]) -> str:
 
 
 def _status(code: Any) -> int | None:
-    """The HTTP status in an error's `code`, if it is one: a number, or its text (LiteLLM)."""
+    """Return an error's `code` as an HTTP status if it is one, given as a number or a string (LiteLLM)."""
     text = str(code)
     return int(text) if re.fullmatch(r"[45]\d\d", text) else None
 
 
 def status_of(error: Any) -> int | None:
-    """The status that an error of Responses or Messages would have had, where it comes in a stream or a 200."""
-    said = error if isinstance(error, Mapping) else {}
-    codes = {str(said.get(key)).lower() for key in ("code", "type")}
+    """Infer the HTTP status of a Responses or Messages error that arrived in a stream or in a 200 response."""
+    fields = error if isinstance(error, Mapping) else {}
+    codes = {str(fields.get(key)).lower() for key in ("code", "type")}
     named = next((status for code, status in STATUS_OF_CODE.items() if code in codes), None)
     return named or (400 if any("image" in code for code in codes) else None)
 
 
 def _delay_s(said: Mapping[str, Any]) -> float | None:
-    """The pause in a google.rpc.RetryInfo, such as "34.07s"."""
+    """Return the retry delay in a google.rpc.RetryInfo, such as "34.07s", in seconds."""
     details = said.get("details")
-    for one in details if isinstance(details, list) else ():
-        delay = one.get("retryDelay") if isinstance(one, Mapping) else None
+    for detail in details if isinstance(details, list) else ():
+        delay = detail.get("retryDelay") if isinstance(detail, Mapping) else None
         if isinstance(delay, str) and re.fullmatch(r"\d{1,9}(\.\d{1,9})?s", delay):
             return float(delay[:-1])
     return None
 
 
 def _moderated(said: Mapping[str, Any], status: int | None) -> bool:
-    """OpenRouter's moderation: status 403 with the reasons and the input that was flagged."""
+    """Return whether OpenRouter's moderation refused the request: status 403 with the flagged input."""
     metadata = said.get("metadata")
     return status == 403 and isinstance(metadata, Mapping) and "flagged_input" in metadata
 

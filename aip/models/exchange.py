@@ -1,4 +1,4 @@
-"""One call of a model from its request to its answer: attempts, pauses and a repair round, each of them paid for.
+"""Runs one model call from request to answer, with retries, backoff and one repair round. Every attempt is metered.
 
     gate ─► reserve the bound ─► send ─┬─ answer ───────────► settle its usage ─► fits the schema? ─┬─ yes: done
       ▲      BudgetExceeded: nothing   │                       └─ holds none (filtered, declined,   └─ no: one repair
@@ -7,12 +7,12 @@
       │                                └─ failed, cost unknown ► all of it ─────┤
       └── pause, if retries and the deadline leave room ◄───────────────────────┘
 
-Each attempt has a reservation of its own, because the endpoint may charge for each: retries never overspend an account. A call
-waits at the gate before it reserves, so that waiting calls hold no money. A model without a price is refused under a budget that
-limits money (`amounts.money_limit`), before anything is sent.
+Each attempt has its own reservation, because the endpoint may charge for each, so retries never overspend an account. A call
+waits at the vendor's gate before it reserves, so that waiting calls hold no money. Under a budget that limits money
+(`amounts.money_limit`), a model without a price is refused before anything is sent.
 
-The pause between attempts is the one that the endpoint asks for, else exponential with full jitter, a uniform draw from nothing
-to the pause: callers that were refused together spread over the whole interval. A 429 is no attempt (`admission.py`).
+The pause between attempts is the delay that the endpoint requests, or else exponential backoff with full jitter, which spreads
+out callers that were refused together. A 429 does not count as an attempt (`admission.py`).
 """
 
 from __future__ import annotations
@@ -40,22 +40,24 @@ from .meter import Bound, Usage
 from .paused import Continuation
 from .profiles.traits import traits_of
 
-SCHEMA_UNKNOWN = (400, 404, 415, 422, 501)  # Statuses for a field that the endpoint does not know.
-SCHEMAS_MAX = 1_000  # Refused schemas that are remembered. A program has a few, and a forgotten one is refused again for free.
-ATTEMPT_S_MIN = 0.1  # With less time left, an attempt would cost something and not end in time.
-PAUSE_S_MAX = 60.0  # For a longer pause that an endpoint asks for, the retry of the plan waits (`orchestration/retry.py`).
+SCHEMA_UNKNOWN = (400, 404, 415, 422, 501)  # Statuses that may indicate an unsupported field.
+# The most refused schemas to remember. Forgetting one only causes another refusal, which is free.
+SCHEMAS_MAX = 1_000
+ATTEMPT_S_MIN = 0.1  # With less time left, an attempt would cost money and not finish in time.
+# If an endpoint requests a longer delay, the plan's retry handles it (`orchestration/retry.py`).
+PAUSE_S_MAX = 60.0
 BACKOFF = Backoff(initial_s=0.5, max_s=PAUSE_S_MAX)
 
 Paid = TypeVar("Paid", Answer, Embeddings)
 
 
 def pause_s(failures: int, after_s: float | None, rng: random.Random) -> float:
-    """Seconds until the next attempt after `failures` failed ones. `after_s` is the pause that the endpoint asked for."""
+    """Return the seconds to wait after `failures` failed attempts. `after_s` is the delay that the endpoint requested."""
     return BACKOFF.plain_s(failures) * rng.random() if after_s is None else asked_pause_s(after_s, rng)
 
 
 class Sender(Protocol):
-    """`Endpoint`, or a test's stand-in."""
+    """The interface of `Endpoint`, which tests replace with a fake."""
 
     async def send(self, request: Request, timeout_s: float) -> Answer: ...
     def stream(self, request: Request, timeout_s: float) -> AsyncGenerator[str | Answer, None]: ...
@@ -63,7 +65,7 @@ class Sender(Protocol):
 
 
 class Gate(Protocol):
-    """`Admission`, or a test's stand-in."""
+    """The interface of `Admission`, which tests replace with a fake."""
 
     async def __aenter__(self) -> None: ...
     async def __aexit__(self, *raised: object) -> None: ...
@@ -75,24 +77,24 @@ class Gate(Protocol):
 
 @dataclass(slots=True)
 class SharedModel:
-    """One model as its exchanges share it: its endpoint, and the schemas that the endpoint has refused."""
+    """The state that all calls to one model share: its endpoint, and the schemas that the endpoint has refused."""
 
     sender: Sender
     config: ModelConfig
     rng: random.Random
-    refused_schemas: dict[bytes, None] = field(default_factory=dict)  # By digest, the oldest first.
+    refused_schemas: dict[bytes, None] = field(default_factory=dict)  # Their digests, oldest first.
     sleep: Callable[[float], Awaitable[None]] = asyncio.sleep
     refuses_forced_tool: bool = False
 
     @property
     def takes_forced_tool(self) -> bool:
         when, reasoning = traits_of(self.config.model).forced_tool, self.config.reasoning
-        # Claude takes none beside a number of tokens for thinking.
+        # Claude refuses a forced tool together with a thinking budget in tokens.
         is_refused = self.refuses_forced_tool or when == "never" or isinstance(reasoning, int)
         return not is_refused and (when == "always" or reasoning == "none")
 
     def is_sent_in_field(self, schema: Mapping[str, Any]) -> bool:
-        """Whether requests have `schema` in their field for it, rather than in words."""
+        """Return whether `schema` is sent in the request's schema field, rather than in the prompt."""
         return self.config.structured_output == "json_schema" and _digest(schema) not in self.refused_schemas
 
     def remember_refused(self, schema: Mapping[str, Any]) -> None:
@@ -105,13 +107,13 @@ def _digest(schema: Mapping[str, Any]) -> bytes:
     return hashlib.sha256(msgspec.json.encode(schema, order="deterministic")).digest()
 
 
-class _Sendable:
-    """Sends a schema and a forced tool in the request's fields for them, or in words where the endpoint refuses those.
+class _AdaptiveRequest:
+    """Sends a schema and a forced tool in their request fields, or in the prompt if the endpoint refuses those fields.
 
-    The reason of a refusal is not always known. So a request that was refused with the field is sent again with the schema in
-    words; if that is accepted, the schema was the reason, and this endpoint is not sent that one in the field again. Endpoints
-    refuse single schemas for a keyword or for their depth, so others are still sent. A prompt that was too long is not sent again
-    with more words.
+    The reason for a refusal is not always known. So a refused request is resent with the schema in the prompt. If that
+    succeeds, the schema was the reason, and it is never sent to this endpoint in the field again. Other schemas still are,
+    because endpoints refuse individual schemas for a keyword or for their depth. A prompt that was too long is not resent with
+    more text.
     """
 
     def __init__(self, model: SharedModel, request: Request) -> None:
@@ -125,7 +127,7 @@ class _Sendable:
         self.request = structured_output.spelled_out(request) if in_words else request
 
     def again(self, error: ModelFailed) -> bool:
-        """Whether to send `request` again: it has its forced tool or its schema in words now."""
+        """Adapt `request` after a refusal, and return whether it changed and should be sent again."""
         if not isinstance(error, Rejected) or error.status not in SCHEMA_UNKNOWN:
             return False
         if "description" in error.message and (shorter := tool_forms.with_short_docs(self.request)):
@@ -147,7 +149,7 @@ class _Sendable:
 
 @dataclass(slots=True)
 class Exchange:
-    """One call of a caller. `used` is what all its attempts have cost so far."""
+    """One call to a model, with all its attempts. `used` is their total usage so far."""
 
     model: SharedModel
     gate: Gate
@@ -155,10 +157,10 @@ class Exchange:
     remaining_s: Callable[[], float]
     limit: Mapping[str, int] = field(default_factory=dict)
     used: Usage = field(default_factory=Usage)
-    reported_requests: int = 0  # The cost of all others is an estimate.
+    reported_requests: int = 0  # Requests with reported usage. The cost of the others is estimated.
 
     async def chat(self, request: Request) -> dict[str, Any]:
-        """The whole answer. Raises a refusal, or an error of `errors.py`."""
+        """Return the complete answer. Raises a refusal, or an error of `errors.py`."""
         await self._check(request)
         answer = await self._answer(request)
         is_unheeded = tool_forms.forces_tool(request) and not answer.tool_calls and answer.finish == "stop"
@@ -175,12 +177,12 @@ class Exchange:
         return self._result(answer, value)
 
     async def stream(self, request: Request) -> AsyncGenerator[dict[str, Any], None]:
-        """`{"delta": text}` as they come, then the whole.
+        """Yield `{"delta": text}` parts as they arrive, then the complete answer.
 
         After the first text nothing is retried or repaired: the caller has read it already.
         """
         await self._check(request)
-        sent, failures, answer = _Sendable(self.model, request), 0, None
+        sent, failures, answer = _AdaptiveRequest(self.model, request), 0, None
         pieces = Continuation()
         while answer is None:
             begun = False
@@ -209,7 +211,7 @@ class Exchange:
         yield self._result(answer, value)
 
     async def embed(self, request: EmbedRequest) -> dict[str, Any]:
-        """The vectors of some texts. Raises a refusal, or an error of `errors.py`."""
+        """Return the embeddings of the request's texts. Raises a refusal, or an error of `errors.py`."""
         config, failures = self.model.config, 0
         if config.api == "messages":
             raise Rejected(
@@ -232,13 +234,13 @@ class Exchange:
     # Attempts -------------------------------------------------------------------------------------------------------
 
     async def _answer(self, request: Request) -> Answer:
-        """The first good answer within the allowed retries."""
-        sent, failures, pieces = _Sendable(self.model, request), 0, Continuation()
+        """Return the first usable answer within the allowed retries."""
+        sent, failures, pieces = _AdaptiveRequest(self.model, request), 0, Continuation()
         while True:
             try:
-                asked = pieces.request(sent.request)
-                bound = meter.bound(asked, self.model.config)
-                piece = await self._paid(bound, partial(self.model.sender.send, asked))
+                current = pieces.request(sent.request)
+                bound = meter.bound(current, self.model.config)
+                piece = await self._paid(bound, partial(self.model.sender.send, current))
                 answer = self._whole(pieces, piece, sent.request)
             except ModelFailed as error:
                 if not sent.again(error):
@@ -250,7 +252,7 @@ class Exchange:
                     return answer
 
     def _parsed(self, answer: Answer, schema: Mapping[str, Any]) -> tuple[Any, list[str]]:
-        """The value in an answer, and its problems. After an answer in prose the schema is sent in words."""
+        """Parse an answer and return its value and problems. If it is not JSON, later requests put the schema in the prompt."""
         value, problems = structured_output.parsed(answer.text, schema)
         if answer.finish != "length" and problems and problems[0].startswith(structured_output.NOT_JSON):
             # The endpoint ignores the field, so each call would be paid twice.
@@ -258,7 +260,10 @@ class Exchange:
         return value, problems or structured_output.cut_problems(answer.text, answer.finish)
 
     def _whole(self, pieces: Continuation, piece: Answer, request: Request) -> Answer | None:
-        """Return the answer unless it is paused. An unusable one raises its error: it was paid for, and is not retried."""
+        """Return the complete answer, or None if the vendor paused it.
+
+        An unusable answer raises, and is paid for but not retried.
+        """
         if (answer := pieces.add(piece)) is None:
             return None
         limit = meter.output_limit(request, self.model.config)
@@ -269,7 +274,7 @@ class Exchange:
     async def _pause(self, error: ModelFailed, failures: int) -> None:
         """Wait for the next attempt, or raise `error` if this was the last."""
         self._count_on(error, failures)
-        # The gate has decided on a rate limit, unless that came within an answer which may cost something.
+        # The gate has already handled rate limits, except those that arrived within a possibly billed answer.
         is_retried = error.cost_unknown if isinstance(error, RateLimited) else error.retried
         if not is_retried or failures > self.model.config.retries:
             raise error
@@ -284,7 +289,7 @@ class Exchange:
             error.details["usage"] = self.used.as_json()
 
     async def _paid(self, bound: Bound, send: Callable[[float], Awaitable[Paid]]) -> Paid:
-        """One attempt under its own reservation. `send` gets its time-out."""
+        """Make one attempt under its own budget reservation. `send` is called with the attempt's timeout."""
         self._check_limit(bound)
         while True:
             async with self.gate, self.reserve(**self._amounts(bound)) as held:
@@ -303,7 +308,7 @@ class Exchange:
         while not has_begun:
             self._check_limit(bound)
             async with self.gate, self.reserve(**self._amounts(bound)) as held:
-                written: meter.StreamMeter | None = None  # It is set while the endpoint writes.
+                written: meter.StreamMeter | None = None  # Set only while the endpoint is generating.
                 try:
                     timeout_s = await self._begin(held, bound)
                     written = meter.StreamMeter()
@@ -328,7 +333,10 @@ class Exchange:
                         raise
 
     async def _begin(self, held: HeldBudget, bound: Bound) -> float:
-        """The time-out of an attempt that has waited for gate and budget. One that may not begin any more costs nothing."""
+        """Return the timeout for an attempt that has passed the gate and reserved its budget.
+
+        If it cannot start, charge nothing.
+        """
         try:
             await self.gate.sending()
             return self._timeout_s()
@@ -345,7 +353,7 @@ class Exchange:
     # Money ----------------------------------------------------------------------------------------------------------
 
     async def _check(self, request: Request) -> None:
-        """Refuse what can be refused before anything is reserved."""
+        """Run the checks that need no budget reservation."""
         if request.schema is not None:
             structured_output.check_schema(request.schema)
         await self._check_priced()
@@ -365,7 +373,7 @@ class Exchange:
         )
 
     def _check_limit(self, bound: Bound) -> None:
-        """Raise where the caller's own limit has no room for an attempt."""
+        """Raise `CallLimitReached` if another attempt could exceed the caller's own limit."""
         for unit, spent, most in (
             ("tokens", self.used.tokens, bound.tokens),
             ("usd_micro", self.used.usd_micro, bound.usd_micro or 0),
@@ -384,7 +392,7 @@ class Exchange:
 
     @staticmethod
     def _amounts(bound: Bound, used: Usage | None = None) -> dict[str, int]:
-        """The amounts to reserve, or with `used` to settle. Money is among them if it has a bound, or was spent."""
+        """Return the amounts to reserve, or to settle if `used` is given. Money is included if it is bounded or was spent."""
         tokens, usd_micro = (used or bound).tokens, (used or bound).usd_micro or 0
         has_money = usd_micro or bound.usd_micro is not None
         return {"tokens": tokens, "usd_micro": usd_micro} if has_money else {"tokens": tokens}

@@ -1,8 +1,10 @@
-"""Checks of a model's `reasoning`, `seed`, `headers` and `extra_body`: each is obeyed or refused when the plan is read.
+"""Checks a model's `reasoning`, `seed`, `headers` and `extra_body`.
 
-`extra_body` is for fields that AIP does not know, so it is checked against a list of those that it must not have: fields of the
-request itself, and fields that let a call cost more than its reservation (L1). The list has those of OpenAI, Anthropic, Gemini,
-OpenRouter, xAI, LiteLLM, vLLM, llama.cpp and Ollama.
+A value that cannot be applied is refused when the plan is read.
+
+`extra_body` is for fields that AIP does not know, so it is checked against a deny list: fields that AIP sets itself, and fields
+that let a call cost more than its reservation (L1). The list covers OpenAI, Anthropic, Gemini, OpenRouter, xAI, LiteLLM, vLLM,
+llama.cpp and Ollama.
 """
 
 from __future__ import annotations
@@ -15,12 +17,12 @@ from typing import Any, Protocol
 from .. import secret
 from .prices import Prices
 
-THINKING_TOKENS_MIN = 1_024  # Anthropic's smallest budget.
+THINKING_TOKENS_MIN = 1_024  # Anthropic's smallest thinking budget.
 HEADERS_MAX = 32
-HEADER_CHARS_MAX = 4_096  # Servers take about 8 kB for all together.
+HEADER_CHARS_MAX = 4_096  # Servers accept about 8 kB for all headers together.
 EXTRA_BODY_BYTES_MAX = 16_384
 
-# Fields of the request itself, and the setting or argument for each.
+# Fields that AIP sets itself, each with the setting or argument to use instead.
 OWN_FIELDS = {
     "model": "`model`",
     **dict.fromkeys(("messages", "input", "instructions", "system", "prompt"), "the call's messages"),
@@ -29,7 +31,7 @@ OWN_FIELDS = {
     **dict.fromkeys(("response_format", "output_format", "text.format", "output_config.format"), "the call's `schema`"),
     **dict.fromkeys(("max_tokens", "max_completion_tokens"), "`max_output_tokens`"),
 }  # fmt: skip
-# Fields that lift the bound, at any depth, by the reason.
+# Fields, at any depth, that would let a call exceed its maximum cost, grouped by reason.
 UNBOUNDED = {
     "asks for several answers": "n best_of n_cmpl num_return_sequences candidate_count",
     "overrides the limit of the answer": "max_output_tokens max_new_tokens n_predict num_predict prediction",
@@ -51,8 +53,8 @@ HARMLESS: dict[str, tuple[Any, ...]] = {
     "speed": ("standard",),
     "inference_geo": ("global",),
 }
-NOTES = ("metadata", "logit_bias")  # Their keys are the user's own words.
-# Settings, and the fields that they fill.
+NOTES = ("metadata", "logit_bias")  # The keys inside these fields are user-defined, so they are not checked.
+# The request fields that each setting controls.
 FILLED = {
     "seed": ("seed",),
     "top_p": ("top_p",),
@@ -67,7 +69,8 @@ TRANSPORT_HEADERS = frozenset(
 KEY_HEADERS = frozenset({"authorization", "api-key", "x-api-key"})
 SECRET_NAME = re.compile(r"(key|token|secret|auth|authorization|cookie|password|signature)$")
 SECRET_VALUE = re.compile(r"(bearer|basic) |sk-", re.IGNORECASE)
-TIER_HEADER = re.compile(r"service-tier|shared-request-type")  # Bedrock, Vertex.
+# Bedrock and Vertex select a price tier by these.
+TIER_HEADER = re.compile(r"service-tier|shared-request-type")
 
 
 class Settings(Protocol):
@@ -86,7 +89,7 @@ class Settings(Protocol):
 
 
 def problems(config: Settings) -> Iterator[tuple[str, str]]:
-    """Each wrong setting's name, and its fault with the remedy. No value is quoted: it may be a secret."""
+    """Yield the name of each invalid setting, with its fault and remedy. Values are never quoted, since they may be secrets."""
     if fault := _reasoning_fault(config):
         yield "reasoning", fault
     if config.seed is not None and config.api != "chat":
@@ -96,20 +99,20 @@ def problems(config: Settings) -> Iterator[tuple[str, str]]:
 
 
 def _reasoning_fault(config: Settings) -> str:
-    given = config.reasoning
-    if given is None or (isinstance(given, str) and re.fullmatch(r"[a-z][a-z_-]{0,31}", given)):
+    reasoning = config.reasoning
+    if reasoning is None or (isinstance(reasoning, str) and re.fullmatch(r"[a-z][a-z_-]{0,31}", reasoning)):
         return ""
-    if isinstance(given, str) or config.api != "messages":
+    if isinstance(reasoning, str) or config.api != "messages":
         return (
             "write an effort such as none, low, medium or high; only `api: messages` takes a number of tokens"
         )
-    if not THINKING_TOKENS_MIN <= given < config.max_output_tokens:
+    if not THINKING_TOKENS_MIN <= reasoning < config.max_output_tokens:
         return f"give at least {THINKING_TOKENS_MIN} tokens, and fewer than max_output_tokens ({config.max_output_tokens})"
     return ""
 
 
 def reference_in(header: str) -> str | None:
-    """The `secret:NAME` at the end of a header's value. One word may stand before it, such as `Bearer`."""
+    """Return the `secret:NAME` at the end of a header value, or None. One word, such as `Bearer`, may precede it."""
     word, _, last = header.rpartition(" ")
     return last if secret.is_reference(last) and " " not in word else None
 
@@ -119,22 +122,22 @@ def _header_faults(config: Settings) -> Iterator[str]:
         yield f"too many: {len(config.headers)}, limit {HEADERS_MAX}"
     if len({name.lower() for name in config.headers}) < len(config.headers):
         yield "two names differ only in their case; keep one"
-    for given, value in config.headers.items():
-        name = given.lower()
+    for header, value in config.headers.items():
+        name = header.lower()
         if not HEADER_NAME.fullmatch(name):
             yield "a name has characters that HTTP does not allow; write NAME: VALUE"
         elif name in TRANSPORT_HEADERS:
-            yield f"{given} is set by the connection; leave it out"
+            yield f"{header} is set by the connection; leave it out"
         elif name in KEY_HEADERS and config.api_key:
-            yield f"{given} carries the key, and so does api_key; keep one of them"
+            yield f"{header} carries the key, and so does api_key; keep one of them"
         elif TIER_HEADER.search(name):
-            yield f"{given} changes the price of a token, so a call could cost more than is reserved; leave it out"
+            yield f"{header} changes the price of a token, so a call could cost more than is reserved; leave it out"
         elif len(value) > HEADER_CHARS_MAX or not HEADER_VALUE.fullmatch(value):
-            yield f"{given} must be one line of 1 to {HEADER_CHARS_MAX} ASCII characters, without spaces around it"
+            yield f"{header} must be one line of 1 to {HEADER_CHARS_MAX} ASCII characters, without spaces around it"
         elif reference_in(value) is None and (
             SECRET_NAME.search(name) or SECRET_VALUE.match(value) or secret.PREFIX in value
         ):
-            yield f"{given} holds a secret: write secret:NAME or Bearer secret:NAME, and keep it with `aip secret set NAME`"
+            yield f"{header} holds a secret: write secret:NAME or Bearer secret:NAME, and keep it with `aip secret set NAME`"
 
 
 def _body_faults(config: Settings) -> Iterator[str]:
@@ -163,12 +166,12 @@ def _body_faults(config: Settings) -> Iterator[str]:
 
 
 def paths_in(body: Mapping[str, Any]) -> set[str]:
-    """The path of each field at any depth, such as `text.verbosity`."""
+    """Return the path of each field at any depth, such as `text.verbosity`."""
     return {path for path, _, _ in _fields(body)}
 
 
 def _fields(body: Mapping[Any, Any]) -> Iterator[tuple[str, str, Any]]:
-    """Path, name in snake case, and value of each field at any depth."""
+    """Yield the path, snake-case name and value of each field at any depth."""
     waiting = [("", body)]
     while waiting:
         above, fields = waiting.pop()
@@ -186,7 +189,8 @@ def _why_unbounded(path: str, name: str, value: Any) -> str:
         return "lets the model work beyond the limit of the answer"
     if path == "prompt_cache_options.ttl" and value != "30m":
         return "changes the price of a cache write"
-    if path.endswith(("max_price.image", "max_price.audio")):  # OpenRouter: these only lower it.
+    # OpenRouter's price caps can only lower the cost.
+    if path.endswith(("max_price.image", "max_price.audio")):
         return ""
     return next((why for why, names in UNBOUNDED.items() if name in names.split()), "")
 

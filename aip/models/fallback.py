@@ -1,7 +1,7 @@
-"""A model's own part in a fallback (`model_routing/fallback.py`): its answers name it, and its outages name the models after it.
+"""The model's side of a fallback (`model_routing/fallback.py`): answers name the model, and outage errors list its fallbacks.
 
-The turn of a calling agent goes on to these. A task or a client has no turn, so the model calls them itself, with the caller's
-credential, labels and budget.
+A calling agent's turn tries the listed fallbacks. A task or a client has no turn, so the model calls them itself, with the
+caller's credential, labels and budget.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from .routing.fallback import NEXT, OUTAGES, Fallback, model_name
 
 
 async def answered(ctx: Context, config: ModelConfig, answer: Awaitable[Mapping[str, Any]]) -> Any:
-    """The answer of `chat`, or that of a fallback."""
+    """Await the answer of `chat`. After an outage, return a fallback's answer instead."""
     try:
         return _named(ctx, config, await answer)
     except AIPError as error:
@@ -30,7 +30,7 @@ async def answered(ctx: Context, config: ModelConfig, answer: Awaitable[Mapping[
 async def streamed(
     ctx: Context, config: ModelConfig, parts: AsyncGenerator[dict[str, Any], None]
 ) -> AsyncGenerator[dict[str, Any], None]:
-    """The parts of `chat_stream`, or those of a fallback."""
+    """Yield the parts of `chat_stream`. After an outage before the first part, yield a fallback's parts instead."""
     has_begun = False
     try:
         async with aclosing(parts):
@@ -53,13 +53,13 @@ def _named(ctx: Context, config: ModelConfig, answer: Mapping[str, Any]) -> dict
 
 
 def _for_caller(ctx: Context, config: ModelConfig, error: AIPError) -> Fallback:
-    """The fallback for a caller without a turn. Raises `error` for all others, and where it is no outage."""
+    """Return the fallback for a caller without a turn. Raises `error` for other callers, or if it is not an outage."""
     if not config.fallback or error.code not in OUTAGES:
         raise error
     error.details[NEXT] = list(config.fallback)
     turn = cell_turn(ctx)
-    asked = turn.envelope
-    if asked.chain:
+    envelope = turn.envelope
+    if envelope.chain:
         raise error
-    timeout_s = WAITED_S_MAX + turn.remaining_s() if asked.deadline else None
-    return Fallback(turn, ctx.agent, asked.capability, codec.decode(asked.payload), timeout_s, "")
+    timeout_s = WAITED_S_MAX + turn.remaining_s() if envelope.deadline else None
+    return Fallback(turn, ctx.agent, envelope.capability, codec.decode(envelope.payload), timeout_s, "")
