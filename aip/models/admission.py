@@ -1,4 +1,4 @@
-"""Adapts a vendor's gate (`model_routing/vendor_gate.py`), which limits concurrency and rate, to the outcome of each model
+"""Adapts a vendor's gate (`routing/vendor_gate.py`), which limits concurrency and rate, to the outcome of each model
 call.
 
 outcome                                   the gate                      the call

@@ -1,4 +1,4 @@
-"""The model's side of a fallback (`model_routing/fallback.py`): answers name the model, and outage errors list its fallbacks.
+"""The model's side of a fallback (`routing/fallback.py`): answers name the model, and outage errors list its fallbacks.
 
 A calling agent's turn tries the listed fallbacks. A task or a client has no turn, so the model calls them itself, with the
 caller's credential, labels and budget.

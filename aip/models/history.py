@@ -1,7 +1,7 @@
-"""The messages of a conversation as one endpoint may see them. Pure.
+"""Filters a conversation's messages for one endpoint, so that vendor-specific fields go back only to their origin. No I/O.
 
-Callers keep every conversation in the form of chat completions, and may send it to several models in turn. An answer's message
-has two fields of ours where the endpoint wants something back:
+Callers keep every conversation in the chat completions format, and may send it to several models in turn. If an endpoint needs
+data sent back, AIP adds two fields to the answer's message:
 
     aip_origin   a digest of API, address and model. The message's extra fields go to this endpoint only; every other one gets
                  the text and the tool calls. The field itself is never sent.
@@ -9,7 +9,7 @@ has two fields of ours where the endpoint wants something back:
                  as they came. A text is there only as its length (`chars`), and a tool call without id, name and arguments:
                  those stay in `content` and `tool_calls`, so that a caller's changes to them are sent.
 
-A message without an origin was written by a caller, or needs nothing back. Chat completions get it as it is.
+A message without an origin was written by a caller, or has nothing to send back. Chat completions receive it unchanged.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ Message = Mapping[str, Any]
 
 ORIGIN = "aip_origin"
 MEDIA = ("image_url", "input_audio", "file")
-# The ids of tool calls that all vendors take. A longer one may hold a signature (LiteLLM).
+# The tool call ids that all vendors accept. A longer id may contain a signature (LiteLLM).
 PORTABLE_ID = re.compile(r"[A-Za-z0-9_-]{1,40}")
-# Gemini's value for a call that it did not make itself (ai.google.dev, "Thought signatures", FAQ).
+# Gemini's placeholder signature for a tool call that another model made (ai.google.dev, "Thought signatures", FAQ).
 NO_SIGNATURE = {"google": {"thought_signature": "skip_thought_signature_validator"}}
 
 
@@ -51,41 +51,41 @@ def origin_of(config: ModelConfig) -> str:
 
 
 def marked(answer: Answer, origin: str) -> Answer:
-    """The answer with its origin, if it has anything that another endpoint must not get."""
+    """Tag an answer with its origin if it contains anything that other endpoints must not receive."""
     opaque = any(call.extra or not PORTABLE_ID.fullmatch(call.id) for call in answer.tool_calls)
     return replace(answer, extra={**answer.extra, ORIGIN: origin}) if answer.extra or opaque else answer
 
 
 def for_endpoint(messages: Sequence[Message], origin: str, *, as_written: bool) -> tuple[Message, ...]:
-    """The messages without the extra fields of other endpoints. `as_written`: those without an origin stay as they are."""
-    shown: list[Message] = []
+    """Strip other endpoints' extra fields from the messages. With `as_written`, messages without an origin stay unchanged."""
+    result: list[Message] = []
     taken: set[str] = set()
     renamed: dict[str, str] = {}
-    # Adapters find the fields of an answer by its text, so equal answers have the reasoning of the last of them.
-    last = {repr(one[PARTS]): index for index, one in enumerate(messages) if PARTS in one}
+    # Adapters look up an answer's fields by its text, so identical answers all carry the reasoning of the last one.
+    last = {repr(message[PARTS]): index for index, message in enumerate(messages) if PARTS in message}
     for index, message in enumerate(messages):
         if message["role"] == "assistant":
-            own = message.get(ORIGIN) == origin
-            if as_written and (own or ORIGIN not in message):
+            is_own = message.get(ORIGIN) == origin
+            if as_written and (is_own or ORIGIN not in message):
                 renamed = {}
-                shown.append({name: value for name, value in message.items() if name not in (ORIGIN, PARTS)})
+                result.append({name: value for name, value in message.items() if name not in (ORIGIN, PARTS)})
                 continue
             calls = calls_of(message)
-            renamed = {call.id: _free_id(call.id, taken, own=own) for call in calls}
+            renamed = {call.id: _free_id(call.id, taken, own=is_own) for call in calls}
             calls = [replace(call, id=renamed[call.id]) for call in calls]
             plain = Answer(_said(message), tuple(calls), "", None).as_message()
-            if own and PARTS in message and last[repr(message[PARTS])] == index:
+            if is_own and PARTS in message and last[repr(message[PARTS])] == index:
                 plain[PARTS] = message[PARTS]
-            shown.append(plain if calls else {**plain, "content": plain["content"] or ""})
+            result.append(plain if calls else {**plain, "content": plain["content"] or ""})
         elif (answered := as_text(message.get("tool_call_id"))) in renamed:
-            shown.append({**message, "tool_call_id": renamed[answered]})
+            result.append({**message, "tool_call_id": renamed[answered]})
         else:
-            shown.append(message)
-    return tuple(shown)
+            result.append(message)
+    return tuple(result)
 
 
 def _said(message: Message) -> str:
-    """Return an assistant's message as text. A refusal is kept, and a picture, sound or file leaves a mark."""
+    """Return an assistant message as text. A refusal is kept, and a picture, sound or file becomes a placeholder."""
     content = message.get("content")
     parts = [part for part in content if isinstance(part, Mapping)] if isinstance(content, list) else []
     refusals = (as_text(holder.get("refusal")) for holder in (message, *parts))
@@ -96,20 +96,20 @@ def _said(message: Message) -> str:
 
 
 def returned_fields(message: Message) -> set[str]:
-    """The names of the extra fields of an answer and of its tool calls."""
+    """Return the names of the extra fields of an answer and of its tool calls."""
     names = set(extra_fields(message)).union(*map(extra_call_fields, message.get("tool_calls") or ()))
     return names - {"function", ORIGIN, PARTS}
 
 
 def without_fields(message: Message, names: Container[str]) -> Message:
-    kept = {name: value for name, value in message.items() if name not in names}
-    if calls := kept.get("tool_calls"):
-        kept["tool_calls"] = [without_fields(call, names) for call in calls]
-    return kept
+    fields = {name: value for name, value in message.items() if name not in names}
+    if calls := fields.get("tool_calls"):
+        fields["tool_calls"] = [without_fields(call, names) for call in calls]
+    return fields
 
 
 def _free_id(given: str, taken: set[str], *, own: bool) -> str:
-    """An id that the endpoint takes and no earlier call has: some endpoints count from nought in every answer."""
+    """Return a unique tool call id that the endpoint accepts. Some endpoints restart their numbering in every answer."""
     if given in taken or not (own or PORTABLE_ID.fullmatch(given)):
         given = "call_" + hashlib.sha256(f"{len(taken)} {given}".encode()).hexdigest()[:24]
     taken.add(given)
@@ -117,15 +117,17 @@ def _free_id(given: str, taken: set[str], *, own: bool) -> str:
 
 
 def with_less_reasoning(messages: Sequence[Message]) -> Iterator[tuple[Message, ...]]:
-    """The messages without the reasoning before the user's last message, then without any."""
-    asked = max((index for index, one in enumerate(messages) if one["role"] == "user"), default=0)
-    for end in (asked, len(messages)):
-        bare = ({name: value for name, value in one.items() if name != PARTS} for one in messages[:end])
+    """Yield the messages without the reasoning before the last user message, and then without any reasoning."""
+    last_user = max((index for index, message in enumerate(messages) if message["role"] == "user"), default=0)
+    for end in (last_user, len(messages)):
+        bare = (
+            {name: value for name, value in message.items() if name != PARTS} for message in messages[:end]
+        )
         yield (*bare, *messages[end:])
 
 
 def with_placeholders(messages: Sequence[Message], refusal: str) -> list[Message]:
-    """The messages with a placeholder for the reasoning that `refusal` misses in answers of other models."""
+    """Add placeholders to other models' answers for the reasoning fields that `refusal` reports as missing."""
 
     def filled(message: Message) -> Message:
         if "reasoning_content" in refusal:  # DeepSeek, Kimi.
@@ -135,7 +137,7 @@ def with_placeholders(messages: Sequence[Message], refusal: str) -> list[Message
             return {**message, "tool_calls": [{"extra_content": NO_SIGNATURE, **calls[0]}, *calls[1:]]}
         return message
 
-    return [filled(one) if one["role"] == "assistant" else one for one in messages]
+    return [filled(message) if message["role"] == "assistant" else message for message in messages]
 
 
 # Reading a caller's messages, for the codecs that translate them --------------------------------------------------------
@@ -146,21 +148,21 @@ def unsendable(what: str, hint: str = "write it as for OpenAI's chat completions
 
 
 def calls_of(message: Message) -> list[ToolCall]:
-    """The tool calls of an assistant's message, without their extra fields."""
+    """Return the tool calls of an assistant message, without their extra fields."""
     calls = message.get("tool_calls") or []
     if not isinstance(calls, list | tuple):
         raise unsendable("tool_calls of a message is not a list")
-    found = []
+    parsed = []
     for call in calls:
         function = function_of(call, "a tool call")
-        found.append(
+        parsed.append(
             ToolCall(str(call.get("id") or ""), function["name"], arguments_text(function.get("arguments")))
         )
-    return found
+    return parsed
 
 
 def function_of(given: Any, what: str = "a tool") -> Message:
-    """The function of a tool or of a call. Tools that the vendor runs are refused: their cost has no bound."""
+    """Return the function of a tool or tool call. Tools that run at the vendor are refused, since their cost is unbounded."""
     function = as_mapping((as_mapping(given) or {}).get("function"))
     if function is None or given.get("type", "function") != "function" or not as_text(function.get("name")):
         raise unsendable(
@@ -174,16 +176,16 @@ def parameters_of(function: Message) -> dict[str, Any]:
 
 
 def content_of(message: Message) -> Iterator[str | Message]:
-    """The texts of a message that is not the assistant's, and its pictures as `{"url", "detail"}`."""
+    """Yield the texts of a non-assistant message, and its pictures as `{"url", "detail"}`."""
     content = message.get("content")
     for part in content if isinstance(content, list) else [{"type": "text", "text": content or ""}]:
-        given = as_mapping(part) or {}
-        picture = as_mapping(given.get("image_url")) or {"url": given.get("image_url")}
-        if given.get("type") == "text" and isinstance(given.get("text"), str):
-            yield given["text"]
-        elif given.get("type") == "image_url" and isinstance(picture.get("url"), str):
+        fields = as_mapping(part) or {}
+        picture = as_mapping(fields.get("image_url")) or {"url": fields.get("image_url")}
+        if fields.get("type") == "text" and isinstance(fields.get("text"), str):
+            yield fields["text"]
+        elif fields.get("type") == "image_url" and isinstance(picture.get("url"), str):
             yield picture
-        elif given.get("type") == "file" and "file_data" in (file := as_mapping(given.get("file")) or {}):
+        elif fields.get("type") == "file" and "file_data" in (file := as_mapping(fields.get("file")) or {}):
             yield {"url": file["file_data"], "filename": file.get("filename")}
         else:
             raise unsendable(
@@ -194,10 +196,10 @@ def content_of(message: Message) -> Iterator[str | Message]:
 def laid_out(
     message: Message, text_type: str, call_type: str
 ) -> Iterator[tuple[Message, str | ToolCall | None]]:
-    """The parts of an assistant's message in the order of the answer, each with its text, its tool call, or None."""
+    """Yield an assistant message's parts in their original order, each paired with its text, its tool call, or None."""
     text, calls = text_of(message.get("content")), calls_of(message)
-    kept = message.get(PARTS)
-    parts = [part for part in kept if isinstance(part, Mapping)] if isinstance(kept, list) else []
+    stored = message.get(PARTS)
+    parts = [part for part in stored if isinstance(part, Mapping)] if isinstance(stored, list) else []
     if not any(part.get("type") == text_type for part in parts):
         first_call = next((at for at, part in enumerate(parts) if part.get("type") == call_type), len(parts))
         parts.insert(first_call, {"type": text_type})

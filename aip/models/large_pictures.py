@@ -1,6 +1,6 @@
-"""Scales the pictures that a request has in itself, such as a tool's screenshots, where vendors would refuse them.
+"""Scales down pictures embedded in a request, such as a tool's screenshots, if vendors would refuse their size.
 
-Smaller ones stay as they are: a model may answer with their coordinates.
+Smaller pictures are not changed, because a model may answer with coordinates in them.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from ..documents import mime_of
 from ..documents.view import view_of
 from .chat import Request
 
-URL_CHARS_MAX = 5_000_000  # Anthropic and Bedrock take 5 MB of base64,
-SIDE_PIXELS_MAX = 8_000  # and so many pixels.
-PAGES_MAX = 8  # Of a tall picture.
+URL_CHARS_MAX = 5_000_000  # Anthropic and Bedrock accept 5 MB of base64 per picture.
+SIDE_PIXELS_MAX = 8_000  # Anthropic and Bedrock accept this many pixels per side.
+PAGES_MAX = 8  # The most parts of a tall picture that are shown.
 _PNG = "data:image/png;base64,"
 
 
@@ -28,7 +28,8 @@ def data_url(data: bytes) -> str:
 def _is_large(part: Any) -> bool:
     match part:
         case {"type": "image_url", "image_url": {"url": str(url)}} if url.startswith("data:image/"):
-            with suppress(ValueError):  # A screenshot of a whole page is tall, and has few bytes.
+            # Check the dimensions too: a full-page screenshot is tall, but has few bytes.
+            with suppress(ValueError):
                 sides = (
                     base64.b64decode(url[len(_PNG) : len(_PNG) + 32])[16:] if url.startswith(_PNG) else b""
                 )
@@ -41,8 +42,8 @@ def _is_large(part: Any) -> bool:
 
 def has_large_pictures(request: Request) -> bool:
     return any(
-        isinstance(parts := one.get("content"), list) and any(map(_is_large, parts))
-        for one in request.messages
+        isinstance(parts := message.get("content"), list) and any(map(_is_large, parts))
+        for message in request.messages
     )
 
 
@@ -53,7 +54,7 @@ async def with_scaled_pictures(request: Request) -> Request:
         return {
             **message,
             "content": [
-                new for one in message["content"] for new in (_scaled(one) if _is_large(one) else [one])
+                new for part in message["content"] for new in (_scaled(part) if _is_large(part) else [part])
             ],
         }
 
@@ -68,9 +69,9 @@ def _scaled(part: dict[str, Any]) -> list[dict[str, Any]]:
     first = view_of(data, "the picture", 1)
     views = [first, *(view_of(data, "the picture", page) for page in first.scans[1:PAGES_MAX])]
     parts = [
-        {**part, "image_url": {**part["image_url"], "url": data_url(one.picture)}}
-        for one in views
-        if one.picture
+        {**part, "image_url": {**part["image_url"], "url": data_url(view.picture)}}
+        for view in views
+        if view.picture
     ]
     if len(parts) < len(first.scans) or not parts:
         why = first.problem or f"only its first {len(parts)} of {len(first.scans)} parts are shown"

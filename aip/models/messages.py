@@ -1,15 +1,17 @@
-"""Anthropic's Messages as a codec: a `Request` to its body, and its answers, whole or streamed, to an `Answer`. No I/O.
+"""The codec for Anthropic's Messages API: it encodes a `Request`, and parses plain or streamed responses to an `Answer`.
+
+No I/O.
 
 Source: the `anthropic` package (`types`, `lib/streaming`).
 
-System messages are joined into `system`. Results of tools are blocks of a user's message, and neighbours of one role are one
-message. Thinking blocks go back unchanged and in their places (`history.py`).
+System messages are joined into `system`. Tool results become blocks of a user message, and adjacent messages of the same role
+are merged. Thinking blocks are sent back unchanged and in their original positions (`history.py`).
 
-**The prompt cache** works only up to a marked block, and a request may have four marks. They are on the last tool and on the
-system text, which other conversations share; on the last block, for the next request to read; and on the block that was the last
-one in the request before, because the endpoint looks back only 20 blocks from a mark.
+**The prompt cache** covers only the prefix up to a marked block, and a request may have four marks. Two are on the last tool
+and the system text, which other conversations share. One is on the last block, for the next request to read. One is on the last
+block of the previous request, because the endpoint looks back only 20 blocks from a mark.
 
-A stream without `message_stop` was cut off. Unknown events are skipped, as the API's rules for versions ask.
+A stream without `message_stop` was cut off. Unknown events are skipped, as the API's versioning rules require.
 """
 
 from __future__ import annotations
@@ -51,11 +53,11 @@ if TYPE_CHECKING:
     from .config import ModelConfig
 
 VERSION = "2023-06-01"  # The header `anthropic-version`.
-CACHE_MARK = {"type": "ephemeral"}  # Five minutes.
-SEARCH = "web_search_20250305"  # Later versions run code, which not every model can.
+CACHE_MARK = {"type": "ephemeral"}  # The cache lasts five minutes.
+SEARCH = "web_search_20250305"  # Later versions of the search tool run code, which not every model supports.
 SYSTEM_ROLES = ("system", "developer")
 CHOICES = {"auto": "auto", "none": "none", "required": "any"}
-# The field of a delta that has its piece of a block.
+# The field that holds the fragment, for each type of delta.
 PIECES = {
     "text_delta": "text",
     "thinking_delta": "thinking",
@@ -68,8 +70,10 @@ PIECES = {
 
 
 def request_body(request: Request, config: ModelConfig, limit: int) -> dict[str, Any]:
-    """The fields of a request whose answer has at most `limit` tokens. Raises `Rejected` for what the API cannot say."""
-    system = [block for one in request.messages if one["role"] in SYSTEM_ROLES for block in _blocks(one)]
+    """Return the request body, with the answer limited to `limit` tokens. Raises `Rejected` if the API cannot express it."""
+    system = [
+        block for message in request.messages if message["role"] in SYSTEM_ROLES for block in _blocks(message)
+    ]
     turns = _turns(request)
     tools, choice = _tools(request, turns)
     settings = in_force(request.settings, config)
@@ -78,8 +82,8 @@ def request_body(request: Request, config: ModelConfig, limit: int) -> dict[str,
     if (search := search_in(request.web_search, "messages")) is not None:
         tools, choice = [_search(search), *tools], choice if request.tools else None
     if mark := config.extra_body.get("cache_control", CACHE_MARK):
-        asked = [turn["content"] for turn in turns if turn["role"] == "user"]
-        for blocks in (tools, system, *asked[-2:]):
+        user_turns = [turn["content"] for turn in turns if turn["role"] == "user"]
+        for blocks in (tools, system, *user_turns[-2:]):
             if blocks:
                 blocks[-1] = {**blocks[-1], "cache_control": mark}
     thinking, effort = _thinking(config.model, settings.get("reasoning_effort"), limit)
@@ -110,18 +114,18 @@ def _turns(request: Request) -> list[dict[str, Any]]:
         elif blocks or role == "user":
             turns.append({"role": role, "content": blocks})
     for turn in turns:
-        if turn["role"] == "user":  # Results must come first.
+        if turn["role"] == "user":  # Tool results must come first.
             turn["content"].sort(key=lambda block: block["type"] != "tool_result")
     return turns
 
 
 def _blocks(message: Message) -> list[Message]:
-    """The blocks of a message. The API refuses a text that is blank."""
+    """Convert a message to content blocks. Blank texts are dropped, because the API refuses them."""
     if message["role"] == "assistant":
         parts = list(laid_out(message, "text", "tool_use"))
-        said = [(part, value) for part, value in parts if not isinstance(value, str) or value.strip()]
-        has_answer = any(value is not None or part.get("type") == "server_tool_use" for part, value in said)
-        return [_own_block(part, value) for part, value in said] if has_answer else []
+        filled = [(part, value) for part, value in parts if not isinstance(value, str) or value.strip()]
+        has_answer = any(value is not None or part.get("type") == "server_tool_use" for part, value in filled)
+        return [_own_block(part, value) for part, value in filled] if has_answer else []
     blocks: list[Message] = [
         {"type": "text", "text": part} if isinstance(part, str) else _picture(part["url"])
         for part in content_of(message)
@@ -149,7 +153,7 @@ def _picture(url: str) -> dict[str, Any]:
 
 
 def _tools(request: Request, turns: list[dict[str, Any]]) -> tuple[list[Message], dict[str, Any] | None]:
-    """The tools of a request, and the choice between them."""
+    """Return a request's `tools` and `tool_choice` in this API's format."""
     if not request.tools:
         # Some endpoints refuse earlier calls in a request that does not declare their tools.
         blocks = (block for turn in turns for block in turn["content"])
@@ -162,7 +166,7 @@ def _tools(request: Request, turns: list[dict[str, Any]]) -> tuple[list[Message]
 
 
 def _tool(function: Message) -> Message:
-    # Not `strict`: frameworks set it by OpenAI's rules, and this API refuses many schemas that those allow.
+    # Omit `strict`: frameworks set it by OpenAI's rules, which allow many schemas that this API refuses.
     description = function.get("description") or None
     return present(name=function["name"], description=description, input_schema=parameters_of(function))
 
@@ -175,7 +179,7 @@ def _search(options: Mapping[str, Any]) -> Message:
 def _thinking(
     model: str, reasoning: str | int | None, limit: int
 ) -> tuple[dict[str, Any] | None, str | None]:
-    """The fields `thinking` and `output_config.effort`."""
+    """Return the values of the fields `thinking` and `output_config.effort`."""
     if reasoning is None:
         return None, None
     if reasoning == "none":
@@ -191,7 +195,7 @@ def _thinking(
 
 
 def _closed(schema: Any) -> Any:
-    """The schema with its objects closed, as the API demands. Every value that fits it also fits `schema`."""
+    """Forbid additional properties in the schema's objects, as the API requires. Any value valid for the result fits `schema`."""
     if not isinstance(schema, Mapping):
         return schema
     closed = dict(schema)
@@ -199,7 +203,7 @@ def _closed(schema: Any) -> Any:
         if isinstance(schema.get(name), Mapping):
             closed[name] = {key: _closed(value) for key, value in schema[name].items()}
     if isinstance(schema.get("anyOf"), list):
-        closed["anyOf"] = [_closed(one) for one in schema["anyOf"]]
+        closed["anyOf"] = [_closed(option) for option in schema["anyOf"]]
     if "items" in schema:
         closed["items"] = _closed(schema["items"])
     if schema.get("properties") and not schema.keys() & {"patternProperties", "allOf", "anyOf", "$ref"}:
@@ -211,7 +215,7 @@ def _closed(schema: Any) -> Any:
 
 
 def read_answer(body: bytes) -> Answer:
-    """The answer in the body of a reply that was not streamed. Raises `Garbage`, or the endpoint's own error."""
+    """Parse the body of a non-streaming response. Raises `Garbage`, or the endpoint's own error."""
     message = decoded(body)
     if (error := error_in(message)) is not None:
         raise endpoint_error(error, status=status_of(error))
@@ -221,7 +225,7 @@ def read_answer(body: bytes) -> Answer:
 def _answer(message: Mapping[str, Any]) -> Answer:
     blocks = typed_parts(message.get("content"))
     finish = finish_of(message.get("stop_reason"))
-    # A call that the limit has cut off comes with an input that looks whole.
+    # A tool call that the token limit cut off arrives with an input that looks complete.
     cut = blocks[-1] if blocks and finish == "length" else None
     calls = tuple(
         ToolCall(
@@ -229,7 +233,9 @@ def _answer(message: Mapping[str, Any]) -> Answer:
             as_text(block.get("name"))[:NAME_CHARS_MAX],
             "" if block is cut else arguments_text(block.get("input")),
         )
-        for index, block in enumerate(bounded_calls([one for one in blocks if one["type"] == "tool_use"]))
+        for index, block in enumerate(
+            bounded_calls([block for block in blocks if block["type"] == "tool_use"])
+        )
     )
     text = "".join(as_text(block.get("text")) for block in blocks if block["type"] == "text")
     plain = all(block["type"] in ("text", "tool_use") for block in blocks)
@@ -238,8 +244,8 @@ def _answer(message: Mapping[str, Any]) -> Answer:
     usage = _usage(message.get("usage"), wrote=bool(text or calls))
     cited = citations_in((text_of([block]), block.get("citations")) for block in blocks)
     results = (block.get("content") for block in blocks if block["type"] == "web_search_tool_result")
-    found = (page for result in results for page in pages_in(result))
-    return checked_answer(text, calls, finish, {"usage": usage}, refusal, extra, cited, found)
+    pages = (page for result in results for page in pages_in(result))
+    return checked_answer(text, calls, finish, {"usage": usage}, refusal, extra, cited, pages)
 
 
 def _kept(block: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -249,9 +255,9 @@ def _kept(block: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def _usage(reported: Any, *, wrote: bool) -> dict[str, Any] | None:
-    """The usage in the form of chat completions; None where it is missing or cannot be true.
+    """Convert the usage to the chat completions format. Return None if it is missing or implausible.
 
-    This API counts the tokens of the cache beside `input_tokens`, not within them.
+    This API counts cached tokens separately from `input_tokens`, not as part of them.
     """
     usage = as_mapping(reported) or {}
     fresh, output = usage.get("input_tokens", -1), usage.get("output_tokens", -1)
@@ -289,7 +295,7 @@ class _PartialBlock:
             if name != "partial_json":
                 block[name] = as_text(block.get(name)) + text
             elif text:
-                # The arguments of a tool call stay the model's own text.
+                # Keep a tool call's arguments as the model's raw text.
                 block["input"] = text if block.get("type") == "tool_use" else object_in(text) or {}
         return block
 
@@ -327,21 +333,21 @@ class StreamedMessage(EventStream):
             yield text
 
     def _count(self, usage: Any) -> None:
-        """Take newer counts. They are totals; some servers write 0 or null for one that they gave before."""
+        """Update the token counts, which are running totals. Ignore a 0 or null for a count that was already reported."""
         for name, value in (as_mapping(usage) or {}).items():
             if value or name not in self._usage:
                 self._usage[name] = value
 
     def _add(self, event: Mapping[str, Any]) -> str:
-        """Add the start or a piece of a block. Returns its part of the answer's text."""
+        """Add a block's start or one of its fragments, and return any answer text in it."""
         index = event.get("index")
         starts = event["type"] == "content_block_start"
         if not isinstance(index, int) or not 0 <= index < PARTS_MAX or starts == (index in self._blocks):
             raise Garbage(f"the endpoint's stream has a block out of order, at index {str(index)[:40]!r}")
         if starts:
-            (given,) = typed_parts([event.get("content_block")])
-            self._blocks[index] = _PartialBlock(given)
-            return as_text(given.get("text")) if given["type"] == "text" else ""
+            (start,) = typed_parts([event.get("content_block")])
+            self._blocks[index] = _PartialBlock(start)
+            return as_text(start.get("text")) if start["type"] == "text" else ""
         block, delta = self._blocks[index], as_mapping(event.get("delta")) or {}
         if delta.get("type") == "citations_delta":
             block.citations.append(delta.get("citation"))

@@ -1,20 +1,19 @@
 """The cost of a request: its upper bound before it is sent, and its usage after. Pure arithmetic on integers.
 
-**Before.** A byte-level BPE never makes more tokens of a text than it has UTF-8 bytes: every byte is a token of its vocabulary
-and merges only join them. So the bytes of the messages, of the tools and of the schema bound the tokens of the prompt from above,
-given room for what the endpoint's chat template adds around them (role marks, a default system text, words about tools). The
-answer is bounded by the limit that the request carries. Where the window of the model is known, both together fit into it.
-Money is bounded at the dearest rates that can apply: the whole prompt as written to a cache, in each tier that its bound reaches,
-in each period of the prices.
+**Before.** A byte-level BPE never produces more tokens than a text has UTF-8 bytes, because every byte is a token and merges
+only join tokens. So the bytes of the messages, tools and schema bound the prompt's tokens, plus an allowance for what the chat
+template adds (role marks, a default system text, tool instructions). The request's output limit bounds the answer. If the
+model's window is known, it bounds the sum of both. The cost is bounded at the highest rates that can apply: the entire prompt
+as a cache write, in every tier that the prompt may reach, in every price period.
 
-**After.** The usage is the endpoint's, where it reports a plausible one; else the bound, or less for a stream that was
-stopped (`StreamMeter`). A cost that it states goes before the prices: a vendor may serve a name with another model, or through
-another host.
+**After.** The endpoint's reported usage counts if it is plausible. Otherwise the bound counts, or less for a stream that was
+stopped (`StreamMeter`). A cost that the endpoint states takes precedence over the prices, because a vendor may serve a model
+name with another model or through another host.
 
-Prices are usd_micro per million tokens. An amount is rounded up once, at its end: a fraction of a micro-dollar is a micro-dollar.
+Prices are in usd_micro per million tokens. An amount is rounded up to a whole micro-dollar once, at the end.
 
-A picture has no more tokens than `PICTURE_TOKENS`, however large it is: endpoints shrink it first. Not covered: other parts that
-are not text (sound, files other than a `PdfPart`). Their tokens have no known bound, so such a request is refused.
+A picture of any size has at most `PICTURE_TOKENS` tokens, because endpoints scale it down first. Other non-text parts (sound,
+files other than a `PdfPart`) have no known bound, so a request with them is refused.
 """
 
 from __future__ import annotations
@@ -40,35 +39,33 @@ from .profiles.traits import traits_of
 REQUEST_TOKENS = 512
 MESSAGE_TOKENS = 16
 TOOL_TOKENS = 64
-# OpenAI's gpt-4o-mini counts most: 2,833, and 5,667 for each of at most 8 tiles (its guide "Images and vision", as
-# agentscope's token/_openai_token_counter.py follows it).
+# The most tokens per picture. OpenAI's gpt-4o-mini counts the most: 2,833, plus 5,667 for each of up to 8 tiles (its guide
+# "Images and vision", as implemented in agentscope's token/_openai_token_counter.py).
 PICTURE_TOKENS = 49_152
-REASONING_TOKENS = (
-    16_384  # An allowance, and no bound, for reasoning that the limit of the output does not cover.
-)
+REASONING_TOKENS = 16_384  # An estimate, not a bound, for reasoning that the output limit does not cover.
 BYTES_PER_TOKEN = 3  # English has about 4, source code and CJK about 3.
-# A 16th of the window is always asked for, and these tokens where they are at most half of it: a prompt that leaves less is
-# refused, not answered with a word.
+# The output limit is at least a 16th of the window, and at least `ROOM_TOKENS_MIN` (up to half of the window). A prompt that
+# leaves less room is refused rather than answered with a single word.
 ROOM_PART_MIN = 16
 ROOM_TOKENS_MIN = 512
-UNSEEN_TOKENS_PER_S = 1_000  # This is an allowance for thinking and tool calls, and no bound.
-SILENCE_S_MIN = 2.0  # A shorter pause between two texts is that of the network.
-STOP_S = 1.0  # An endpoint may write for so long until it notices the closed connection.
-TICKS_PER_USD = 10**10  # xAI's unit.
-STATED_USD_MAX = 10_000  # Of one request: a larger figure is in another unit.
+UNSEEN_TOKENS_PER_S = 1_000  # An estimate, not a bound, of how fast a model thinks or writes tool calls.
+SILENCE_S_MIN = 2.0  # A shorter pause between two deltas is attributed to the network.
+STOP_S = 1.0  # An endpoint may keep generating this long before it notices the closed connection.
+TICKS_PER_USD = 10**10  # xAI states costs in these ticks.
+STATED_USD_MAX = 10_000  # The highest plausible cost of one request. A larger figure must be in another unit.
 
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """Tokens of one request. `reported` is false where the endpoint did not say and the bound stands in."""
+    """The token usage and cost of requests. `reported` is false if the endpoint reported none and the bound was used."""
 
     input_tokens: int = 0
     output_tokens: int = 0
-    cached_tokens: int = 0  # A part of `input_tokens`.
+    cached_tokens: int = 0  # Included in `input_tokens`.
     usd_micro: int = 0
     requests: int = 0
     reported: bool = True
-    cache_write_tokens: int = 0  # Another part of `input_tokens`.
+    cache_write_tokens: int = 0  # Also included in `input_tokens`.
 
     @property
     def tokens(self) -> int:
@@ -108,7 +105,7 @@ class Bound:
     usd_micro: int | None
 
     def as_usage(self) -> Usage:
-        """The bound as usage: all of it counts as used."""
+        """Return the usage that results if the entire bound counts as used."""
         output = min(self.output_tokens, self.tokens)
         return Usage(self.tokens - output, output, 0, self.usd_micro or 0, 1, reported=False)
 
@@ -116,7 +113,7 @@ class Bound:
 class StreamMeter:
     """Estimates the most that a stream has used when its reader stops it. Endpoints report usage only at the end.
 
-    Each byte of text counts as a token. While no text comes, the model may think or write a tool call.
+    Each byte of text counts as a token. While no text arrives, the model is assumed to be thinking or writing a tool call.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
@@ -139,7 +136,7 @@ class StreamMeter:
 
 
 class PdfPart(dict[str, Any]):
-    """A PDF as a part of a message. The model's window bounds its `tokens`. No caller's message has this type."""
+    """A PDF in a message. Its `tokens` are bounded by the model's window. Callers' messages never contain this type."""
 
     def __init__(self, name: str, url: str, tokens: int) -> None:
         super().__init__(type="file", file={"filename": name, "file_data": url})
@@ -147,17 +144,18 @@ class PdfPart(dict[str, Any]):
 
 
 def prompt_bytes(request: Request) -> int:
-    """UTF-8 bytes of everything that a template can turn into prompt. Raises `InvalidPayload` for what has no bound."""
-    # Their JSON is longer than the texts in it, and contains the names of roles and arguments.
+    """Return the UTF-8 size of everything that a chat template can turn into prompt text."""
+    # The messages' JSON is longer than their texts, and includes the names of roles and arguments.
     texts = sum(len(msgspec.json.encode(_without_pictures(message))) for message in request.messages)
-    # Some templates render values that are JSON with indents of 4 and with escapes: the longest form is an upper bound.
+    # Some templates render JSON values indented by 4 and escaped, so measure that longest form.
     calls = [call for message in request.messages for call in message.get("tool_calls") or ()]
     return texts + sum(_widest(part) for part in (*request.tools, request.schema, *calls) if part is not None)
 
 
 def _widest(value: Any) -> int:
     try:
-        return len(msgspec.json.format(json.dumps(value), indent=4))  # With an indent, `json` has no C code.
+        # With an indent, `json` would not use its C encoder.
+        return len(msgspec.json.format(json.dumps(value), indent=4))
     except msgspec.DecodeError:  # NaN, or half of a surrogate pair.
         return len(json.dumps(value, indent=4))
 
@@ -173,14 +171,14 @@ def _without_pictures(message: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def _is_picture(part: Any) -> bool:
-    """Whether a part is a picture that the endpoint reads: sent along, or at an address."""
-    given = part.get("image_url") if isinstance(part, Mapping) and part.get("type") == "image_url" else None
-    url = given.get("url") if isinstance(given, Mapping) else given
+    """Return whether a part is a picture that the endpoint reads, either inline or from a URL."""
+    image = part.get("image_url") if isinstance(part, Mapping) and part.get("type") == "image_url" else None
+    url = image.get("url") if isinstance(image, Mapping) else image
     return isinstance(url, str) and url.startswith(("data:image/", "https://", "http://"))
 
 
 def _file_tokens(request: Request) -> int:
-    """The most tokens of a request's pictures and PDFs. Raises `InvalidPayload` for parts that have no bound."""
+    """Return the most tokens that a request's pictures and PDFs can use. Raises `InvalidPayload` for unbounded parts."""
     count = window = 0
     for index, message in enumerate(request.messages):
         content = message.get("content")
@@ -192,7 +190,7 @@ def _file_tokens(request: Request) -> int:
             elif message.get("role") != "assistant" and (
                 not isinstance(part, Mapping) or part.get("type") != "text"
             ):
-                # An assistant's own parts came as text, including its thinking: their bytes are a bound.
+                # An assistant's own parts, including thinking, arrived as text, so their bytes bound them.
                 raise InvalidPayload(
                     f"messages[{index}].content has a part that is not text, whose cost cannot be bounded before it is sent",
                     hint="send text, or pictures as image_url with a data: or https: address",
@@ -201,7 +199,7 @@ def _file_tokens(request: Request) -> int:
 
 
 def prompt_tokens_max(request: Request) -> int:
-    """The most tokens that the prompt of `request` can have."""
+    """Return an upper bound on the prompt tokens of `request`."""
     return _file_tokens(request) + prompt_bytes(request) + _template_tokens(request)
 
 
@@ -210,7 +208,7 @@ def _template_tokens(request: Request) -> int:
 
 
 def bound(request: Request, config: ModelConfig) -> Bound:
-    """The most that `request` can use at this model."""
+    """Return the most tokens and money that `request` can use with this model."""
     prompt = prompt_tokens_max(request)
     output = output_limit(request, config) + reasoning_allowance(config.model, config.reasoning)
     total = prompt + output
@@ -220,12 +218,12 @@ def bound(request: Request, config: ModelConfig) -> Bound:
 
 
 def reasoning_allowance(model: str, effort: object) -> int:
-    """The tokens that are reserved beside the limit of the output."""
+    """Return the tokens to reserve for reasoning in addition to the output limit."""
     return REASONING_TOKENS if traits_of(model).thinks_beyond_limit and effort != "none" else 0
 
 
 def most_usd_micro(prices: Prices | None, prompt: int, output: int, total: int | None = None) -> int | None:
-    """The most that a request costs whose prompt, output and sum of both have at most so many tokens."""
+    """Return the highest cost of a request with at most these prompt, output and total tokens, or None without prices."""
     if prices is None:
         return None
     return max(
@@ -236,7 +234,7 @@ def most_usd_micro(prices: Prices | None, prompt: int, output: int, total: int |
 
 
 def _most_at(rates: Rates, prompt: int, output: int, total: int) -> int:
-    # Both are not full at once where the window is. The dearest way to fill it has as much as it can of what costs more.
+    # The window may not hold both maximums. The costliest split gives as much as possible to the more expensive kind.
     if rates.dearest_output >= rates.dearest_input:
         prompt = min(prompt, total - output)
     else:
@@ -245,10 +243,11 @@ def _most_at(rates: Rates, prompt: int, output: int, total: int) -> int:
 
 
 def output_limit(request: Request, config: ModelConfig) -> int:
-    """The limit of the answer that the request carries to the endpoint.
+    """Return the output token limit to send with the request.
 
-    Where the window is known, the prompt has its room in it: vLLM and others refuse a request whose prompt and limit together are
-    larger. How many tokens the prompt has is guessed from its bytes; `sure_output_limit` is for requests whose guess was too low.
+    If the window is known, the limit leaves room for the prompt, because vLLM and others refuse a request whose prompt and
+    limit together exceed the window. The prompt's tokens are estimated from its bytes; if that was too low, use
+    `sure_output_limit`.
     """
     limit, window = _asked_limit(request, config), config.context_tokens
     if window is None:
@@ -259,7 +258,7 @@ def output_limit(request: Request, config: ModelConfig) -> int:
 
 
 def sure_output_limit(request: Request, config: ModelConfig) -> int:
-    """The limit that fits beside the prompt whatever its tokens are; below 1 where there is none worth asking for."""
+    """Return an output limit that fits the window even for the prompt's upper bound, or less than 1 if too little is left."""
     if config.context_tokens is None:
         return 0
     limit, room = _asked_limit(request, config), config.context_tokens - prompt_tokens_max(request)
@@ -276,14 +275,14 @@ def _asked_limit(request: Request, config: ModelConfig) -> int:
 
 
 class _Counts(NamedTuple):
-    """The tokens of an answered request."""
+    """The token counts of an answered request."""
 
     prompt: int
     output: int
-    cached: int  # A part of `prompt`.
-    written: int  # Another part of `prompt`.
-    written_1h: int  # A part of `written`.
-    reasoning: int  # A part of `output`.
+    cached: int  # Included in `prompt`.
+    written: int  # Cache writes, also included in `prompt`.
+    written_1h: int  # Included in `written`.
+    reasoning: int  # Included in `output`.
 
     def usd_micro(self, rates: Rates) -> int:
         write = _either(rates.cache_write, rates.input)
@@ -308,30 +307,30 @@ def measured(
     config: ModelConfig,
     clock: Callable[[], float] = time.time,
 ) -> Usage:
-    """The usage of an answered request: the endpoint's figures, or the bound where those are missing or implausible."""
+    """Return an answered request's usage: the endpoint's figures, or the bound if they are missing or implausible."""
     counts, prices = _counts(reported), config.prices
     if counts is None:
         used = held.as_usage()
     else:
         cost = 0 if prices is None else counts.usd_micro(prices.at(clock()).for_prompt(counts.prompt))
         used = Usage(counts.prompt, counts.output, counts.cached, cost, 1, cache_write_tokens=counts.written)
-    stated, is_whole = _stated(as_mapping(reported) or {}, config.provider)
-    if stated is None or (stated < used.usd_micro and not (is_whole and used.reported)):
+    stated, is_complete = _stated(as_mapping(reported) or {}, config.provider)
+    if stated is None or (stated < used.usd_micro and not (is_complete and used.reported)):
         return used
     return replace(used, usd_micro=stated)
 
 
 def _stated(usage: Mapping[str, Any], provider: str) -> tuple[int | None, bool]:
-    """The usd_micro that a usage states, and whether that is surely the whole bill. Some gateways write 0 for unknown."""
+    """Return the cost in usd_micro that a usage states, and whether it is surely the full bill. A 0 may mean unknown."""
     if (ticks := _usd_micro(usage.get("cost_in_usd_ticks"), TICKS_PER_USD)) is not None:
         return ticks, ticks > 0
-    given = usage.get("cost")
+    stated = usage.get("cost")
     cost = _usd_micro(
-        given.get("total_cost") if isinstance(given, Mapping) else given
-    )  # The former: Perplexity.
+        stated.get("total_cost") if isinstance(stated, Mapping) else stated
+    )  # Perplexity nests it in `total_cost`.
     if cost is not None and usage.get(
         "is_byok"
-    ):  # OpenRouter's fee. The vendor behind it bills the user's own key.
+    ):  # `cost` is only OpenRouter's fee; the upstream vendor bills the user's own key.
         behind = _usd_micro((as_mapping(usage.get("cost_details")) or {}).get("upstream_inference_cost"))
         return cost + (behind or 0), bool(behind)
     return cost, provider == "openrouter" or "is_byok" in usage
@@ -340,11 +339,11 @@ def _stated(usage: Mapping[str, Any], provider: str) -> tuple[int | None, bool]:
 def _usd_micro(amount: Any, per_usd: int = 1) -> int | None:
     if type(amount) not in (int, float) or not 0 <= amount <= STATED_USD_MAX * per_usd:
         return None
-    return math.ceil(round(float(amount) * 10**6 / per_usd, 6))  # Without the noise of binary fractions.
+    return math.ceil(round(float(amount) * 10**6 / per_usd, 6))  # Round off floating-point noise first.
 
 
 def _counts(reported: Mapping[str, Any] | None) -> _Counts | None:
-    """Read a usage in the form of chat completions. A part that is reported as larger than its whole is the whole.
+    """Parse a usage in the chat completions format. A count that exceeds the total it belongs to is capped at that total.
 
     Thinking is part of the output. Where an endpoint leaves it out of `completion_tokens` (Gemini, xAI), it is in `total_tokens`.
     """
@@ -356,7 +355,8 @@ def _counts(reported: Mapping[str, Any] | None) -> _Counts | None:
         # No request has an empty prompt: the template alone makes tokens. Zero means "not counted".
         return None
     output = max(completion or 0, (total or 0) - prompt)
-    cached = _detail(reported, "prompt", "cached_tokens", "prompt_cache_hit_tokens")  # The latter: DeepSeek.
+    # DeepSeek uses the latter.
+    cached = _detail(reported, "prompt", "cached_tokens", "prompt_cache_hit_tokens")
     written = _detail(reported, "prompt", "cache_write_tokens", "cache_creation_input_tokens")  # LiteLLM.
     written_1h = min(_detail(reported, "prompt", "cache_write_1h_tokens"), prompt)
     written = min(max(written, written_1h), prompt)
@@ -365,10 +365,10 @@ def _counts(reported: Mapping[str, Any] | None) -> _Counts | None:
 
 
 def _detail(reported: Mapping[str, Any], of: str, name: str, at_top: str = "") -> int:
-    """A count among the details of the prompt or the completion; else the one that is named `at_top` beside them."""
+    """Return a count from the prompt or completion details, or else from the top-level field `at_top`."""
     details = reported.get(f"{of}_tokens_details")
-    found = _count(details.get(name)) if isinstance(details, Mapping) else None
-    return _either(found, _count(reported.get(at_top)) or 0)
+    count = _count(details.get(name)) if isinstance(details, Mapping) else None
+    return _either(count, _count(reported.get(at_top)) or 0)
 
 
 def _count(value: Any) -> int | None:

@@ -1,6 +1,6 @@
 """Continues an answer that the vendor has paused. Pure.
 
-Anthropic ends a long search with `pause_turn`, and goes on when it gets that answer back (the `anthropic` package,
+Anthropic ends a long search with `pause_turn`, and continues when that answer is sent back (the `anthropic` package,
 `Message.stop_reason`). Each continuation is a request with its own reservation. The caller gets all pieces as one answer.
 """
 
@@ -13,7 +13,7 @@ from .chat import PARTS, Answer, Request, check_extra_size
 from .errors import OutputLimitReached
 
 PAUSED = "pause_turn"
-CONTINUATIONS_MAX = 10  # Each sends all earlier results of the search again.
+CONTINUATIONS_MAX = 10  # Each continuation resends all earlier search results.
 
 
 class Continuation:
@@ -34,7 +34,7 @@ class Continuation:
         answer = piece if self._paused is None else _joined(self._paused, piece)
         if answer.finish != PAUSED:
             return answer
-        if answer.tool_calls:  # No endpoint takes calls back without their results.
+        if answer.tool_calls:  # No endpoint accepts tool calls without their results.
             return replace(answer, finish="tool_calls")
         if self._count >= CONTINUATIONS_MAX:
             raise OutputLimitReached(

@@ -7,11 +7,11 @@
       cache_write: 2.5
       tiers: [{above: 272000, input: 4, output: 15, cached_input: 0.4, cache_write: 5}]
 
-A tier is a cliff, as vendors bill it: a prompt of more than `above` tokens makes all tokens of the request cost the tier's rates.
+Tiers are not marginal: as vendors bill it, a prompt of more than `above` tokens makes the entire request cost the tier's rates.
 
-Periods come from the catalogue (`aip/models/profiles/catalogue.py`): the hours of a day with other rates, and changes that are
-announced for a date. They are part of the prices that a run keeps, so a run that lives through a change is charged as its bill
-is.
+Periods come from the catalogue (`aip/models/profiles/catalogue.py`). They cover hours of the day with different rates, and
+price changes announced for a date. A run stores them with its prices, so a run that spans a change is charged as the vendor
+bills it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from typing import Annotated, Self
 
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 
-PRICE_MAX = 10_000_000_000  # 10,000 dollars for a million tokens: a larger number is a typing error.
+PRICE_MAX = 10_000_000_000  # This is 10,000 dollars per million tokens. A larger number is a typo.
 TIERS_MAX = 8
 PERIODS_MAX = 32
 
@@ -38,10 +38,10 @@ class Rates(BaseModel):
 
     input: Price  # usd_micro per million tokens, like the other rates.
     output: Price
-    cached_input: Price | None = None  # None: as `input`.
-    cache_write: Price | None = None  # None: as `input`.
-    cache_write_1h: Price | None = None  # Into a cache that lasts an hour. None: as `cache_write`.
-    reasoning: Price | None = None  # None: as `output`.
+    cached_input: Price | None = None  # Defaults to the `input` rate.
+    cache_write: Price | None = None  # Defaults to the `input` rate.
+    cache_write_1h: Price | None = None  # For writes to a one-hour cache. Defaults to `cache_write`.
+    reasoning: Price | None = None  # Defaults to the `output` rate.
     request: Price | None = None  # usd_micro for each answered request.
 
     @property
@@ -76,11 +76,11 @@ class TieredRates(Rates):
         return self
 
     def for_prompt(self, tokens: int) -> Rates:
-        """The rates of a prompt of this length."""
+        """Return the rates for a prompt of this length."""
         return next((tier for tier in reversed(self.tiers) if tokens > tier.above), self)
 
     def up_to(self, tokens: int) -> Iterator[tuple[Rates, int]]:
-        """The rates that a prompt of at most `tokens` can have, each with the longest such prompt that has them."""
+        """Yield each tier's rates that a prompt of up to `tokens` can reach, with the longest such prompt in that tier."""
         rates: Rates = self
         for tier in self.tiers:
             if tokens > tier.above:
@@ -96,7 +96,7 @@ class Period(TieredRates):
     daily: tuple[TimeOfDay, TimeOfDay] | None = None
 
     def includes(self, at_s: float) -> bool:
-        # ISO dates and times are ordered as their texts are.
+        # ISO dates and times sort correctly as strings.
         day, time = datetime.fromtimestamp(at_s, UTC).strftime("%Y-%m-%d %H:%M:%S").split()
         if self.since is not None and day < self.since:
             return False
@@ -112,5 +112,5 @@ class Prices(TieredRates):
     periods: tuple[Period, ...] = Field(default=(), max_length=PERIODS_MAX)
 
     def at(self, at_s: float) -> TieredRates:
-        """The rates at a time, in seconds since the Unix epoch."""
+        """Return the rates in force at a time, given in seconds since the Unix epoch."""
         return next((period for period in reversed(self.periods) if period.includes(at_s)), self)

@@ -3,8 +3,8 @@
     OpenAI, Azure, Groq   x-ratelimit-{limit,remaining,reset}-{requests,tokens}   reset: `2m59.56s`, or seconds
     Anthropic             anthropic-ratelimit-{requests,[input-,output-]tokens}-{limit,remaining,reset}   reset: RFC 3339
 
-`reset` is when the allowance is full again, so the rate follows from the three values. No period is assumed: Groq counts requests
-by the day. Azure may send -1. Sources: the pages on rate limits of Anthropic and Groq, and openai-dotnet's issue 838.
+`reset` is when the allowance is full again, so the rate can be derived from the three values. No period is assumed, since Groq
+counts requests per day. Azure may send -1. Sources: the rate limit pages of Anthropic and Groq, and openai-dotnet's issue 838.
 """
 
 from __future__ import annotations
@@ -18,10 +18,11 @@ from datetime import datetime
 from ..runtime.backoff import retry_after_s
 from .meter import Usage
 
-LOW = 0.5  # With more of an allowance left, calls are not paced.
-KEPT = 0.03  # Of an allowance: left unused, so that the large prompt of a chat fits at once.
-AHEAD_S_MIN = 2.0  # The rest is spread over this long, or over two answers, since their headers are that old.
-_NAMES = {  # And whether requests, input tokens and output tokens count.
+LOW = 0.5  # Calls are paced only when less than this fraction of an allowance is left.
+KEPT = 0.03  # This fraction of an allowance stays unused, so that a chat's large prompt fits at once.
+# Spread the remaining allowance over this long, or two answer times, the age of the headers.
+AHEAD_S_MIN = 2.0
+_NAMES = {  # Each header pattern, with whether it counts requests, input tokens and output tokens.
     "x-ratelimit-{}-requests": (1, 0, 0),
     "x-ratelimit-{}-tokens": (0, 1, 1),
     "anthropic-ratelimit-requests-{}": (1, 0, 0),
@@ -35,16 +36,16 @@ _DURATION = re.compile(rf"(?:{_NUMBER}h)?(?:{_NUMBER}m)?(?:{_NUMBER}(?:s|$))?(?:
 
 
 class RateHeaders:
-    """The `newest` headers of one endpoint, and the mean size of its calls."""
+    """Derives an allowed call rate from an endpoint's `newest` headers and the mean size of its calls."""
 
     def __init__(self) -> None:
         self.newest: Mapping[str, str] = {}
         self._calls = self._input = self._output = 0.0
 
     def allowed_per_s(self, usage: Usage, took_s: float) -> float | None:
-        """The calls a second that the limits allow after this answer; None if no limit is announced."""
+        """Return the calls per second that the limits allow after this answer, or None if no limit is announced."""
         if usage.reported:
-            # Cached tokens count at some vendors only. Too high a rate is corrected by 429s.
+            # Only some vendors count cached tokens. If the rate is too high, 429s correct it.
             self._calls = 0.9 * self._calls + 1
             self._input = 0.9 * self._input + usage.input_tokens - usage.cached_tokens
             self._output = 0.9 * self._output + usage.output_tokens
@@ -65,13 +66,13 @@ class RateHeaders:
         return max(refill / 2, refill + (int(left) - KEPT * limit) / max(AHEAD_S_MIN, 2 * took_s))
 
     def _reset_s(self, text: str) -> float:
-        if found := _DURATION.fullmatch(text):
+        if match := _DURATION.fullmatch(text):
             return sum(
-                float(one or 0) * unit
-                for one, unit in zip(found.groups(), (3_600, 60, 1, 0.001), strict=True)
+                float(value or 0) * unit
+                for value, unit in zip(match.groups(), (3_600, 60, 1, 0.001), strict=True)
             )
         try:
-            # By the vendor's own clock, where it says.
+            # Use the vendor's own clock if the response has a Date header.
             return datetime.fromisoformat(text).timestamp() - (
                 retry_after_s(self.newest.get("date"), 0) or time.time()
             )

@@ -1,13 +1,13 @@
-"""OpenAI's Responses as a codec: a `Request` to its body, and its answers, whole or streamed, to an `Answer`. No I/O.
+"""The codec for OpenAI's Responses API: it encodes a `Request`, and parses plain or streamed responses to an `Answer`. No I/O.
 
 Sources: the `openai` package (`types/responses`), and the specification at openresponses.org.
 
-Every request has the whole conversation and `store: false`: a stored conversation would be a prompt of unknown size. So
-reasoning items come with their encrypted content and go back unchanged, in their places between the items that they led to, with
-those items' ids and a message's `phase` (`history.py`).
+Every request contains the entire conversation and `store: false`, because a stored conversation would be a prompt of unknown
+size. So reasoning items arrive with encrypted content, and are sent back unchanged and in their original positions, together
+with the ids of the items that followed them and a message's `phase` (`history.py`).
 
-A stream ends with an event that repeats the whole response; without that event it was cut off. Other events give the deltas of
-the text, and unknown ones are skipped, as the specification asks.
+A stream ends with an event that repeats the entire response; without that event, it was cut off. Other events carry the text
+deltas, and unknown ones are skipped, as the specification requires.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
 LAST_EVENTS = ("response.completed", "response.incomplete", "response.failed", "response.done")
 UNFINISHED = ("queued", "in_progress", "cancelled")
-# A rate limit within a stream has no headers, and names its pause in words.
+# A rate limit error within a stream has no headers, and states its retry delay in the message.
 PAUSE = re.compile(r"try again in (\d{1,6}(?:\.\d{1,9})?) ?(ms|s)")
 
 
@@ -55,15 +55,15 @@ PAUSE = re.compile(r"try again in (\d{1,6}(?:\.\d{1,9})?) ?(ms|s)")
 
 
 def request_body(request: Request, config: ModelConfig, limit: int) -> dict[str, Any]:
-    """The fields of a request whose answer has at most `limit` tokens. Raises `Rejected` for what the API cannot say."""
+    """Return the request body, with the answer limited to `limit` tokens. Raises `Rejected` if the API cannot express it."""
     if request.stop:
         raise unsendable("the Responses API has no `stop`", "leave `stop` out, or give the model `api: chat`")
     opening = list(takewhile(_is_instruction, request.messages[:-1]))
     settings = in_force(request.settings, config)
     body = present(
         model=config.model,
-        instructions="\n\n".join(text_of(one.get("content")) for one in opening) or None,
-        input=[item for one in request.messages[len(opening) :] for item in _items(one)],
+        instructions="\n\n".join(text_of(message.get("content")) for message in opening) or None,
+        input=[item for message in request.messages[len(opening) :] for item in _items(message)],
         max_output_tokens=limit,
         store=False,
         include=["reasoning.encrypted_content"],
@@ -91,12 +91,12 @@ def request_body(request: Request, config: ModelConfig, limit: int) -> dict[str,
 
 
 def _is_instruction(message: Message) -> bool:
-    """The field `instructions` takes only text, so a system message with a picture stays an item."""
+    """Return whether a message can go into `instructions`, which accepts only text. One with a picture stays an input item."""
     return message["role"] == "system" and all(isinstance(part, str) for part in content_of(message))
 
 
 def _tool(function: Message) -> dict[str, Any]:
-    # Without `strict: false` this API makes every parameter a required one.
+    # Without `strict: false`, this API makes every parameter required.
     return present(
         type="function",
         name=function["name"],
@@ -109,7 +109,8 @@ def _tool(function: Message) -> dict[str, Any]:
 def _items(message: Message) -> list[Message]:
     if message["role"] == "assistant":
         items = [_own_item(part, value) for part, value in laid_out(message, "message", "function_call")]
-        while items and items[-1].get("type") == "reasoning":  # Refused without the item that it led to.
+        # Reasoning is refused without the item after it.
+        while items and items[-1].get("type") == "reasoning":
             items.pop()
         return items
     parts = list(content_of(message))
@@ -143,7 +144,7 @@ def _own_item(part: Message, value: str | ToolCall | None) -> Message:
 
 
 def read_answer(body: bytes) -> Answer:
-    """The answer in the body of a reply that was not streamed. Raises `Garbage`, or the endpoint's own error."""
+    """Parse the body of a non-streaming response. Raises `Garbage`, or the endpoint's own error."""
     return _answer(decoded(body))
 
 
@@ -158,24 +159,24 @@ def _answer(response: Mapping[str, Any], *, begun: bool = False) -> Answer:
     items = typed_parts(response.get("output"))
     called = bounded_calls([item for item in items if item["type"] == "function_call"])
     calls = tuple(_tool_call(item, index) for index, item in enumerate(called))
-    said = [item.get("content") for item in items if item["type"] == "message"]
-    text = "".join(map(text_of, said))
-    parts = (as_mapping(part) or {} for content in said if isinstance(content, list) for part in content)
+    contents = [item.get("content") for item in items if item["type"] == "message"]
+    text = "".join(map(text_of, contents))
+    parts = (as_mapping(part) or {} for content in contents if isinstance(content, list) for part in content)
     refusal = "".join(as_text(part.get("refusal")) for part in parts)
     finish = ""
     if status == "incomplete":
         reason = (as_mapping(response.get("incomplete_details")) or {}).get("reason")
         finish = "content_filter" if reason == "content_filter" else "length"
     usage = _usage(response.get("usage"), wrote=bool(text or calls))
-    pieces = (part for content in said for part in (content if isinstance(content, list) else [content]))
+    pieces = (part for content in contents for part in (content if isinstance(content, list) else [content]))
     cited = citations_in((text_of([part]), (as_mapping(part) or {}).get("annotations")) for part in pieces)
     actions = (as_mapping(item.get("action")) or {} for item in items if item["type"] == "web_search_call")
-    found = (page for action in actions for page in pages_in(action.get("sources")))
-    return checked_answer(text, calls, finish, {"usage": usage}, refusal, _kept(items), cited, found)
+    pages = (page for action in actions for page in pages_in(action.get("sources")))
+    return checked_answer(text, calls, finish, {"usage": usage}, refusal, _kept(items), cited, pages)
 
 
 def _failure(error: Any, begun: bool) -> ModelFailed:
-    """The error of a response that the endpoint had accepted. Only a refusal before any output is free."""
+    """Build the error for a request that the endpoint accepted and then failed. Only a refusal before any output is free."""
     pause = PAUSE.search(as_text((as_mapping(error) or {}).get("message")))
     after_s = float(pause[1]) / (1_000 if pause[2] == "ms" else 1) if pause else None
     failure = endpoint_error(error, status=status_of(error), after_s=after_s)
@@ -192,10 +193,12 @@ def _tool_call(item: Mapping[str, Any], index: int) -> ToolCall:
 
 
 def _kept(items: list[Mapping[str, Any]]) -> dict[str, Any]:
-    """The extra field with all that the next request repeats beside text and tool calls."""
-    # Reasoning that is only an id refers to a stored response, and so do the ids of the items that it led to.
+    """Return the extra field with everything, besides text and tool calls, that the next request must send back."""
+    # Reasoning that has only an id refers to a stored response, and so do the ids of the items after it. Both are then dropped.
     thoughts = [item for item in items if item["type"] == "reasoning"]
-    with_ids = bool(thoughts) and all(one.get("encrypted_content") or one.get("content") for one in thoughts)
+    with_ids = bool(thoughts) and all(
+        item.get("encrypted_content") or item.get("content") for item in thoughts
+    )
     parts: list[Mapping[str, Any]] = []
     for item in items:
         kind, identity = item["type"], item.get("id") if with_ids else None
@@ -210,7 +213,7 @@ def _kept(items: list[Mapping[str, Any]]) -> dict[str, Any]:
 
 
 def _usage(reported: Any, *, wrote: bool) -> dict[str, Any] | None:
-    """The usage in the form of chat completions; None where it is missing or cannot be true."""
+    """Convert the usage to the chat completions format. Return None if it is missing or implausible."""
     usage = as_mapping(reported) or {}
     details = as_mapping(usage.get("input_tokens_details")) or {}
     prompt, output = usage.get("input_tokens", -1), usage.get("output_tokens", -1)
@@ -244,7 +247,7 @@ class StreamedResponse(EventStream):
         if kind == "error" or event.get("error"):
             raise _failure(event.get("error") or event, self._writing)
         if kind in LAST_EVENTS:
-            # The event's own name counts where the response in it has no status.
+            # Use the event's name as the status if its response has none.
             status = kind.removeprefix("response.")
             self._response, self.done = {"status": status, **(as_mapping(event.get("response")) or {})}, True
             return

@@ -25,7 +25,7 @@ _WORDS = re.compile(r"\s*\S+\s*|\s+")
 
 
 class ScriptEnded(AgentFailed):
-    """A scripted model was asked more often than its script has answers."""
+    """A scripted model received more requests than its script has answers."""
 
     code = "model.script_ended"
     retryable = False
@@ -39,12 +39,12 @@ class ScriptedCall:
 
 
 def tool_call(name: str, /, **arguments: Any) -> ScriptedCall:
-    """An answer of a scripted model that calls a tool, by the name under which it is offered."""
+    """Return a script entry in which the model calls a tool. `name` is the name under which the tool is offered."""
     return ScriptedCall(name, arguments)
 
 
 class ScriptedModel(AgentType):
-    """The model `name` of a test. Each request takes the next entry of its script, and is kept in `requests`.
+    """A fake model for tests, called `name`. Each request consumes the next script entry, and is recorded in `requests`.
 
         a text                               is the answer
         `tool_call(…)`, or a list of them    calls these tools
@@ -56,7 +56,7 @@ class ScriptedModel(AgentType):
     Requests and answers are checked as those of a real model are. They use no tokens and no money.
 
     Args:
-        name: The name by which agents ask it, as in a plan's `models`.
+        name: The name by which agents call it, as in a plan's `models`.
         script: One entry for each request, in their order.
         serves: Patterns of the model names in a framework's code that it answers for, such as `gpt-*`.
         web_search: Whether requests may ask for the vendor's search.
@@ -83,7 +83,7 @@ class ScriptedModel(AgentType):
         return entry
 
     def vectors(self, request: dict[str, Any]) -> dict[str, Any]:
-        asked = embeddings.checked_request(request["texts"], request.get("dimensions"))
+        checked = embeddings.checked_request(request["texts"], request.get("dimensions"))
         entry = self._next(request)
         try:
             vectors = msgspec.convert(entry, list[list[float]])
@@ -92,8 +92,8 @@ class ScriptedModel(AgentType):
                 f"answer {len(self.requests)} of {self.name} is for `embed`, and is no list of vectors",
                 hint="write one list of numbers for each text",
             ) from None
-        embeddings.check_vectors(vectors, asked)
-        if (failed := embeddings.answer_error(vectors, asked)) is not None:
+        embeddings.check_vectors(vectors, checked)
+        if (failed := embeddings.answer_error(vectors, checked)) is not None:
             raise failed
         return {"vectors": vectors, "usage": Usage(requests=1).as_json()}
 
@@ -118,7 +118,9 @@ class ScriptedModel(AgentType):
 
 
 def scripts_by_name(models: Mapping[str, ScriptedModel]) -> type[Agent]:
-    """Return a class whose agents each take the script of their name. Models with equal settings share one type in a plan."""
+    """Return an agent class that picks its script by the agent's name, since a plan's models with equal settings share one
+    type.
+    """
 
     class ByName(_Scripted):
         async def on_start(self, ctx: Context) -> None:
@@ -130,12 +132,12 @@ def scripts_by_name(models: Mapping[str, ScriptedModel]) -> type[Agent]:
 
 def _answer_of(entry: Any, number: int) -> Answer:
     calls = entry if isinstance(entry, list | tuple) else [entry]
-    if calls and all(isinstance(one, ScriptedCall) for one in calls):
-        made = tuple(
-            ToolCall(f"call-{number}-{place}", one.name, json.dumps(codec.as_json(one.arguments)))
-            for place, one in enumerate(calls, 1)
+    if calls and all(isinstance(call, ScriptedCall) for call in calls):
+        tool_calls = tuple(
+            ToolCall(f"call-{number}-{place}", call.name, json.dumps(codec.as_json(call.arguments)))
+            for place, call in enumerate(calls, 1)
         )
-        return Answer("", made, "tool_calls", None)
+        return Answer("", tool_calls, "tool_calls", None)
     return Answer(entry if isinstance(entry, str) else json.dumps(codec.as_json(entry)), (), "stop", None)
 
 
@@ -196,13 +198,15 @@ class _Scripted(Agent):
         task: str = "",
         title: str = "",
     ) -> dict[str, Any]:
-        given = {"texts": texts, "dimensions": dimensions, "task": task, "title": title}
-        return self.model.vectors({name: value for name, value in given.items() if value not in (None, "")})
+        arguments = {"texts": texts, "dimensions": dimensions, "task": task, "title": title}
+        return self.model.vectors(
+            {name: value for name, value in arguments.items() if value not in (None, "")}
+        )
 
     async def handle_stream(
         self, capability: str, arguments: dict[str, Any], ctx: Context
     ) -> AsyncGenerator[Any, None]:
-        """`chat_stream`: the text word by word, and the answer last."""
+        """Serve `chat_stream`: yield the text word by word, and the complete answer last."""
         if capability != "chat_stream":
             raise unknown_capability(type(self), capability)
         answer = await self.chat(**self.capabilities["chat"].bind(arguments), ctx=ctx)

@@ -1,8 +1,8 @@
-"""Structured output: an answer that must fit a JSON Schema, requested, checked and repaired. Pure.
+"""Structured output: requests, validates and repairs an answer that must fit a JSON Schema. No I/O.
 
-Endpoints differ: some decode under the schema's grammar, some ignore `response_format`, some refuse the field. So every answer is
-checked here. One that does not fit gets one repair round, in which the model reads its problems. A second failure is an error: a
-model that misses the schema in two rounds rarely meets it in a third, and each round costs money.
+Endpoints differ: some constrain decoding to the schema, some ignore `response_format`, and some refuse the field. So every
+answer is validated here. An invalid answer gets one repair round, in which the model is shown the problems. A second failure is
+an error: a model that fails twice rarely succeeds the third time, and each round costs money.
 """
 
 from __future__ import annotations
@@ -20,13 +20,14 @@ from .chat import Request
 
 PROBLEM_CHARS_MAX = 300
 PROBLEMS_MAX = 10
-REPAIRS_MAX = 2  # Of an agent's answer: a model learns the rules of a validator only by breaking them.
+# The most repairs of an agent's answer. A model learns a validator's rules only by breaking them.
+REPAIRS_MAX = 2
 NOT_JSON = "it is not JSON"
-_MASK = b'"**********"'  # Pydantic writes it for a secret.
+_MASK = b'"**********"'  # Pydantic writes this in place of a secret.
 
 
 class Output:
-    """The `output` of an agent: None, a JSON Schema, or a type that pydantic knows, whose validators count too."""
+    """An agent's `output` setting: None, a JSON Schema, or a type that pydantic supports, whose validators also apply."""
 
     def __init__(self, output: Any) -> None:
         from pydantic import TypeAdapter
@@ -37,28 +38,28 @@ class Output:
             check_schema(self.schema)
 
     def parsed(self, text: str) -> tuple[Any, list[str]]:
-        """The plain value in the text as its type has made it, and its problems: one of them is empty."""
+        """Parse and validate the text. Return the plain value as the type normalizes it, or None and a list of problems."""
         from pydantic import ValidationError
 
         value, problems = parsed(text, self.schema or {})
         if problems or self._type is None:
             return value, problems
         try:
-            made = self._type.dump_json(
+            dumped = self._type.dump_json(
                 self._type.validate_json(_unfenced(text)), by_alias=True, round_trip=True
             )
         except ValidationError as error:
             return None, [
-                f"{'.'.join(map(str, one['loc'])) or 'the value'}: {one['msg']}"[:PROBLEM_CHARS_MAX]
-                for one in error.errors()[:PROBLEMS_MAX]
+                f"{'.'.join(map(str, issue['loc'])) or 'the value'}: {issue['msg']}"[:PROBLEM_CHARS_MAX]
+                for issue in error.errors()[:PROBLEMS_MAX]
             ]
-        # Callers rely on the schema, and a type may write another form than it reads.
-        written, differs = parsed(made.decode(), self.schema or {})
-        return value if differs or _MASK in made else written, []
+        # Callers rely on the schema, and a type may serialize to a different form than it accepts.
+        written, differs = parsed(dumped.decode(), self.schema or {})
+        return value if differs or _MASK in dumped else written, []
 
 
 def text_of(value: Any) -> str:
-    """An answer as a person reads it."""
+    """Return an answer as text for a person: a string unchanged, and any other value as JSON."""
     return value if isinstance(value, str) else msgspec.json.encode(value).decode()
 
 
@@ -68,7 +69,7 @@ def check_schema(schema: Mapping[str, Any]) -> None:
 
 
 def _compiled(schema: Mapping[str, Any]) -> UntrustedSchema:
-    """The compiled schema. Callers write it, and others share this loop, so it is checked within bounds."""
+    """Compile a schema with resource limits, because callers supply it and other work shares this event loop."""
     try:
         return UntrustedSchema(dict(schema), patterns=True)
     except SchemaUnusable as why:
@@ -76,7 +77,7 @@ def _compiled(schema: Mapping[str, Any]) -> UntrustedSchema:
 
 
 def spelled_out(request: Request) -> Request:
-    """The request with its schema in words instead of in a field."""
+    """Return the request with its schema in the prompt instead of the schema field."""
     words = (
         "Answer with one JSON value and nothing else: no explanation, no code fence. It must fit this JSON Schema:\n"
         f"{json.dumps(request.schema, ensure_ascii=False)}"
@@ -85,7 +86,7 @@ def spelled_out(request: Request) -> Request:
 
 
 def parsed(text: str, schema: Mapping[str, Any]) -> tuple[Any, list[str]]:
-    """The value in the text and its problems: one of them is empty."""
+    """Parse and validate the text. Return the value and an empty list, or None and a list of problems."""
     try:
         value = msgspec.json.decode(_unfenced(text))
     except (msgspec.DecodeError, UnicodeEncodeError, RecursionError) as error:
@@ -95,7 +96,7 @@ def parsed(text: str, schema: Mapping[str, Any]) -> tuple[Any, list[str]]:
 
 
 def cut_problems(text: str, finish: str) -> list[str]:
-    """Refuse a value that the limit of output tokens may have cut. The first digits of a number are valid JSON."""
+    """Return a problem if the output limit may have truncated the value. A truncated number is still valid JSON."""
     if finish != "length":
         return []
     try:
@@ -106,14 +107,14 @@ def cut_problems(text: str, finish: str) -> list[str]:
 
 
 def repair(request: Request, answered: Mapping[str, Any], problems: list[str]) -> Request:
-    """The request again, with its schema in words, the answer, and the answer's problems."""
+    """Return a repair request: the original messages, the invalid answer, its problems, and the schema in the prompt."""
     words = "That does not fit. " + "; ".join(problems)
     again = replace(request, messages=(*request.messages, answered, {"role": "user", "content": words}))
     return spelled_out(again)
 
 
 def _unfenced(text: str) -> str:
-    """The text without Markdown's fences, which some models write around JSON."""
+    """Strip the Markdown code fence that some models put around JSON."""
     stripped = text.strip()
     if stripped.startswith("```") and stripped.endswith("```") and "\n" in stripped:
         stripped = stripped.partition("\n")[2].removesuffix("```")

@@ -1,4 +1,4 @@
-"""Summaries of what leaves a model's window, written by that model (`memory: {summary: true}`)."""
+"""Has a model summarise the messages that are dropped from its context window (`memory: {summary: true}`)."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from ..errors import AIPError
 from .errors import PromptTooLong
 
 CHARS_MIN = 400
-CHARS_MAX = 4_000  # Each later request has it.
-ROOM_PART = 4  # Of a window that is known, a summary takes a quarter at most.
-CHARS_PER_WORD = 10  # More than words have, since models write more than they are asked for.
-CALLS_MAX = 24  # For one summary, with the requests that were too long.
+CHARS_MAX = 4_000  # The longest summary. Every later request includes it.
+ROOM_PART = 4  # A summary takes at most a quarter of a known window.
+CHARS_PER_WORD = 10  # This overestimates word length, since models write more than they are asked to.
+CALLS_MAX = 24  # The most model calls for one summary, including requests that were too long.
 INCOMPLETE = "\n[The summary breaks off here. The rest is missing.]"
 INSTRUCTIONS = (
     "Summarise the record of a conversation for the assistant that continues it, in at most {words} words. "
@@ -25,7 +25,7 @@ INSTRUCTIONS = (
 async def summarised(
     before: str, texts: Sequence[str], room_bytes: int, ask: Callable[[list[dict[str, Any]]], Awaitable[str]]
 ) -> str:
-    """The summary of an earlier one and these texts. Those that do not fit into one request are read in halves."""
+    """Summarise `texts` together with the earlier summary. A text that is too long for one request is split in half."""
     chars_max = min(CHARS_MAX, max(CHARS_MIN, room_bytes // ROOM_PART)) if room_bytes else CHARS_MAX // 2
     instructions = {"role": "system", "content": INSTRUCTIONS.format(words=chars_max // CHARS_PER_WORD)}
     summary, pieces = before, deque(["\n\n".join(texts)])

@@ -2,14 +2,14 @@
 
 Each member of a team is a tool of the model. Each call of that tool gets a child of its own:
 
-    spawn    a new agent of the member's type, under the member's name in the plan, so that policies and kill orders know it
+    spawn    a new agent of the member's type, under the member's name in the plan, so that policies and kill orders apply to it
     split    a part of the budget. A child that has used it up fails, and its parent's model reads that
     only     the capabilities of the member's `may`, within those of the parent
     call     with the rest of the parent's time, so that a cancellation or a kill of the parent ends it
 
-A child's key is made of the idempotency key of its call. So a repeated attempt of the parent finds the same child, with its
-records, its effects and the rest of its part. The key also holds the number of levels that may follow below the child, which no
-model can change.
+A child's key is derived from the idempotency key of its call. So a retried attempt of the parent finds the same child, with its
+records, its effects and its remaining budget. The key also holds the number of levels allowed below the child, which no model
+can change.
 """
 
 from __future__ import annotations
@@ -30,13 +30,16 @@ from ..runtime.guard.credential import CAPABILITIES_FORM, PATTERNS_MAX
 from ..runtime.transcripts.transcript import party
 from .input.model_tools import DOC_CHARS_MAX, Found, Reference, chosen
 
-DEPTH_MAX = 4  # Levels of children, as in the strict policy. Each adds two levels of accounts.
-CHILDREN_MAX = 100  # Of one ask, as in the strict policy. Each may have a part, of which a turn has 256.
-LOST_MAX = 3  # Losses of one child in one attempt. After that the parent's attempt ends too.
-LOST_PAUSE_S = 0.2  # Times the number of losses: the child's cell is being replaced.
+# The most levels of children, as in the strict policy. Each adds two levels of budget accounts.
+DEPTH_MAX = 4
+# The most per ask, as in the strict policy. Each may get a sub-budget; a turn has at most 256.
+CHILDREN_MAX = 100
+LOST_MAX = 3  # How often one child may be lost in one attempt before the parent's attempt fails too.
+# Multiplied by the number of losses, this is the wait for the child's cell to be replaced.
+LOST_PAUSE_S = 0.2
 CHILD_S_MAX = 3_600.0  # The time limit of a child in a turn without a deadline.
 MARK_CHARS = 16
-TEAM = "aip.team"  # In place of an agent, in the tool of a member.
+TEAM = "aip.team"  # The agent name in a team member's tool, which has no fixed agent.
 ASK = "ask"
 
 
@@ -57,9 +60,9 @@ class Member(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    # For the model; else the capability's docstring.
+    # The description that the model sees. It defaults to the capability's docstring.
     about: str = Field(default="", max_length=DOC_CHARS_MAX)
-    budget: AskBudget = AskBudget()  # Of each child; else half of the parent's.
+    budget: AskBudget = AskBudget()  # Each child's budget; by default half of the parent's.
     may: list[Annotated[str, StringConstraints(pattern=CAPABILITIES_FORM)]] | None = Field(
         default=None, max_length=PATTERNS_MAX - 1
     )
@@ -114,31 +117,32 @@ class Team:
         self.levels = depth_max if allowed is None else min(depth_max, allowed)
         self.members = members if self.levels else {}
         self.children_max = children_max
-        self.capabilities: dict[str, str] = {}  # That each member is called for; known after `tools`.
+        # The capability to call for each member, filled in by `tools`.
+        self.capabilities: dict[str, str] = {}
 
     async def tools(self, ctx: Context) -> list[Found]:
-        """A tool for each member. Raises `NotFound` and `UnknownCapability`."""
+        """Return a tool for each member. Raises `NotFound` or `UnknownCapability`."""
         return [(TEAM, text, await self._described(ctx, text)) for text in self.members]
 
     async def _described(self, ctx: Context, text: str) -> Mapping[str, Any]:
         name, _, capability = text.partition(".")
-        # Not the plan's own agent: that may be this one, or one that waits for it.
+        # Describe a child instead of the plan's own agent, which may be this agent or one that is waiting for it.
         address = f"{await _type_of(ctx, name)}/{child_key(ctx.run, name, 0, '0' * MARK_CHARS)}"
         try:
-            found = chosen(Reference(name, capability or ASK), await ctx.call(address, "aip.describe"))
+            matches = chosen(Reference(name, capability or ASK), await ctx.call(address, "aip.describe"))
         except UnknownCapability as error:
             raise UnknownCapability(error.message.replace("tools:", "team:", 1), hint=error.hint) from None
-        if len(found) > 1:
+        if len(matches) > 1:
             raise UnknownCapability(
-                f"team: {text} names {len(found)} capabilities",
-                hint=f"name one, such as {name}.{found[0][1]}",
+                f"team: {text} names {len(matches)} capabilities",
+                hint=f"name one, such as {name}.{matches[0][1]}",
             )
-        _, self.capabilities[text], said = found[0]
-        return {**said, "doc": f"Delegate work to {name}. {self.members[text].about or said.get('doc', '')}"}
+        _, self.capabilities[text], spec = matches[0]
+        return {**spec, "doc": f"Delegate work to {name}. {self.members[text].about or spec.get('doc', '')}"}
 
 
 class Children:
-    """The children of one ask. `ctx` pays from the ask's own budget, where a team shares one."""
+    """The child agents of one ask. If the team shares a budget, `ctx` charges that budget."""
 
     def __init__(self, team: Team, ctx: Context, budget: Mapping[str, int], part: str) -> None:
         self.ctx = ctx
@@ -157,7 +161,7 @@ class Children:
 
     @contextmanager
     def within_budget(self) -> Iterator[None]:
-        """Raise `PartSpent` where the ask's own budget has no room."""
+        """Convert a `BudgetExceeded` on the ask's own budget to `PartSpent`."""
         try:
             yield
         except BudgetExceeded as error:
@@ -166,7 +170,7 @@ class Children:
             raise
 
     async def delegate(self, member: str, arguments: Mapping[str, Any], key: str) -> Any:
-        """Have a new child of this member answer. `key` is the idempotency key of the call."""
+        """Start a new child for this member, and return its answer. `key` is the idempotency key of the call."""
         ctx, most = self.ctx, self._team.children_max
         if self._count >= most:
             raise TooManyChildren(f"you have delegated {most} times, the limit: do the rest yourself")
@@ -181,8 +185,8 @@ class Children:
                     raise
                 return {"spent": error.message}
 
-        # As a step, so that a child that has ended is not started again, also if a later attempt finds room in the budget.
-        # The same when a transcript is played.
+        # Record this as a step, so that a finished child is not restarted, even if a later attempt has budget left. The same
+        # holds when a transcript is replayed.
         step = f"child-{_mark(key.removeprefix(ctx.idempotency_key))}"
         ended = await (ctx.step(step, outcome) if turn_of(ctx).is_durable else outcome())
         if "spent" in ended:
@@ -233,6 +237,6 @@ def _mark(*about: str) -> str:
 
 
 def _is_of(error: BudgetExceeded, *parts: str) -> bool:
-    """Whether the account without room is one of these parts, or a part of one."""
+    """Return whether the exhausted account is one of these sub-budgets, or lies below one."""
     account = str(error.details.get("account", ""))
     return any(part and f"/{part}." in account for part in parts)

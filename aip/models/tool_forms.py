@@ -1,7 +1,8 @@
-"""The tools of a request in forms that all vendors take. Pure.
+"""Rewrites a request's tools into forms that all vendors accept. No I/O.
 
-Anthropic and OpenAI refuse a whole request for one tool whose schema has alternatives at its top, as some MCP servers have.
-The form that is sent has the fields of all alternatives. The tool still checks its arguments against its own schema.
+Anthropic and OpenAI refuse an entire request if one tool's schema has top-level alternatives, as those of some MCP servers do.
+The schema that is sent has the fields of all alternatives instead. The tool still validates its arguments against its own
+schema.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from .chat import Request, as_mapping
 Schema = Mapping[str, Any]
 
 NOT_ON_TOP = ("anyOf", "oneOf", "allOf", "not", "enum", "const", "$ref")
-BRANCHES_MAX = 200  # Of one schema. References can form cycles.
+BRANCHES_MAX = 200  # The most branches to visit in one schema, since references can form cycles.
 SHORT_DOC_CHARS_MAX = 1_024  # Some deployments of Azure OpenAI refuse a longer description.
 _INTO_THE_TOP = re.compile(r'("\$ref": "#)(?=/(anyOf|oneOf|allOf|not)\b)')
 
@@ -46,7 +47,7 @@ def _plain_tool(tool: Schema) -> Schema:
 
 
 def _fields(schema: Any, root: Schema, steps: Iterator[int]) -> tuple[dict[str, Any], set[str]]:
-    """The properties of a schema and of its branches, and those that are required whichever branch applies."""
+    """Return the properties of a schema and all its branches, and the names that every branch requires."""
     if not isinstance(schema, Mapping) or next(steps, None) is None:
         return {}, set()
     properties = dict(as_mapping(schema.get("properties")) or {})
@@ -54,20 +55,20 @@ def _fields(schema: Any, root: Schema, steps: Iterator[int]) -> tuple[dict[str, 
     target: Any = root if str(schema.get("$ref")).startswith("#/") else None
     for name in str(schema.get("$ref")).split("/")[1:]:
         target = (as_mapping(target) or {}).get(name)
-    groups = [[one] for one in (target, *_items(schema, "allOf"))]
+    groups = [[branch] for branch in (target, *_items(schema, "allOf"))]
     for alternatives in filter(None, (*groups, _items(schema, "anyOf"), _items(schema, "oneOf"))):
-        found = [_fields(one, root, steps) for one in alternatives]
-        required |= set.intersection(*(names for _, names in found))
+        results = [_fields(branch, root, steps) for branch in alternatives]
+        required |= set.intersection(*(names for _, names in results))
         forms: dict[str, dict[str, Any]] = {}
-        for name, form in (item for given, _ in found for item in given.items()):
+        for name, form in (item for fields, _ in results for item in fields.items()):
             forms.setdefault(name, {})[repr(form)] = form
-        for name, (first, *others) in ((name, each.values()) for name, each in forms.items()):
+        for name, (first, *others) in ((name, variants.values()) for name, variants in forms.items()):
             properties.setdefault(name, {"anyOf": [first, *others]} if others else first)
     return properties, required
 
 
 def _items(schema: Schema, keyword: str) -> list[Any]:
-    return found if isinstance(found := schema.get(keyword), list) else []
+    return items if isinstance(items := schema.get(keyword), list) else []
 
 
 def forces_tool(request: Request) -> bool:
@@ -75,11 +76,11 @@ def forces_tool(request: Request) -> bool:
 
 
 def unforced(request: Request) -> Request:
-    """The request with its forced tool in words. They are in the system text, so that a cached prompt stays the same."""
+    """Replace a forced tool choice with an instruction in the system text, which keeps a cached prompt unchanged."""
     tools, words = request.tools, "Answer only by calling one of your tools, never in plain text."
     if isinstance(request.tool_choice, Mapping):
         name = request.tool_choice["function"]["name"]
-        tools = tuple(one for one in tools if (as_mapping(one.get("function")) or {}).get("name") == name)
+        tools = tuple(tool for tool in tools if (as_mapping(tool.get("function")) or {}).get("name") == name)
         words = f"Answer only by calling the tool {name}, never in plain text."
     return replace(_with_instructions(request, words), tools=tools, tool_choice="auto")
 
@@ -99,7 +100,7 @@ def with_short_docs(request: Request) -> Request | None:
 
 def _with_instructions(request: Request, words: str) -> Request:
     first, *rest = request.messages
-    # Some chat templates take a single system message.
+    # Some chat templates accept only one system message.
     if first["role"] == "system" and isinstance(first.get("content"), str):
         opening = [{**first, "content": f"{first['content']}\n\n{words}"}]
     else:
@@ -108,6 +109,6 @@ def _with_instructions(request: Request, words: str) -> Request:
 
 
 def reminded(request: Request, answered: Schema) -> Request:
-    """The request again, after an answer without the forced call."""
+    """Return the request with a reminder appended, after an answer that lacked the forced tool call."""
     reminder = {"role": "user", "content": "That was no call of a tool. Call the tool now."}
     return replace(request, messages=(*request.messages, answered, reminder))

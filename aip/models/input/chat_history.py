@@ -1,11 +1,11 @@
-"""The earlier turns of a conversation, as clients give them and as `ask_stream(prompt, history)` gets them.
+"""The earlier turns of a conversation, in the format that clients send and `ask_stream(prompt, history)` receives.
 
     [{"role": "user", "content": "Where is A17?"}, {"role": "assistant", "content": "On its way.", "extra": {…}}]
 
-`extra` has the fields that a model's endpoint wants back beside its answer (docs/guides/models.md).
+`extra` holds the fields that a model's endpoint needs sent back with its answer (docs/guides/models.md).
 
-For `LLMAgent` and adapted agents, an answer also has `turn`, with the rest of what the conversation's log knows
-(`aip/messaging/chat_context.py`): the fields of `Details`.
+For `LLMAgent` and adapted agents, an answer also has `turn`, which holds the fields of `Details` from the conversation's log
+(`aip/messaging/chat_context.py`).
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ from ...errors import InvalidPayload
 
 History = list[dict[str, Any]]
 
-# The mark is a part of the answer's text, since that alone reaches every client, calling agent and later turn.
+# The mark is part of the answer's text, because only the text reaches every client, calling agent and later turn.
 CUT_MARK = "\n\n[The answer is cut off here: the model has reached its limit of output tokens.]"
 SHORTENED = "aip.history_shortened"  # A turn has this label if its history lacks the oldest turns.
 
 
 class Details(msgspec.Struct, frozen=True, omit_defaults=True):
-    number: int = 0  # In the log, from 1; 0 for a turn that another has replaced.
+    number: int = 0  # The turn's position in the log, from 1, or 0 if another turn replaced it.
     at_s: float = 0.0
-    work: list[dict[str, Any]] = []  # Its tool calls, each with a result, as messages of chat completions.
-    state: dict[str, Any] = {}  # In the last turn: the latest that the agent has yielded.
+    work: list[dict[str, Any]] = []  # The turn's tool calls and their results, as chat completions messages.
+    state: dict[str, Any] = {}  # The latest state that the agent yielded. Only the last turn has it.
 
 
 class Exchange(NamedTuple):
@@ -42,8 +42,8 @@ class Exchange(NamedTuple):
 
 
 def exchanges(history: Iterable[Mapping[str, Any]]) -> list[Exchange]:
-    """A history in pairs: each message of the user with the answers after it. Raises `InvalidPayload`."""
-    found: list[tuple[str, list[str], dict[str, Any], list[Details]]] = []
+    """Group a history into pairs of a user message and the answers after it. Raises `InvalidPayload`."""
+    pairs: list[tuple[str, list[str], dict[str, Any], list[Details]]] = []
     for place, message in enumerate(history):
         role, content, extra = message.get("role"), message.get("content"), message.get("extra") or {}
         if role not in ("user", "assistant") or not isinstance(content, str) or not isinstance(extra, dict):
@@ -51,13 +51,13 @@ def exchanges(history: Iterable[Mapping[str, Any]]) -> list[Exchange]:
                 f"message {place} of the history is no text of the user or the assistant",
                 hint='write {"role": "user" or "assistant", "content": TEXT}',
             )
-        if role == "user" or not found:
-            found.append((content if role == "user" else "", [], {}, []))
+        if role == "user" or not pairs:
+            pairs.append((content if role == "user" else "", [], {}, []))
         if role == "assistant":
-            found[-1][1].append(content)
-            found[-1][2].update(extra)
-            found[-1][3].append(_details(message))
-    return [Exchange(prompt, _joined(answers), extra, *more[-1:]) for prompt, answers, extra, more in found]
+            pairs[-1][1].append(content)
+            pairs[-1][2].update(extra)
+            pairs[-1][3].append(_details(message))
+    return [Exchange(prompt, _joined(answers), extra, *more[-1:]) for prompt, answers, extra, more in pairs]
 
 
 class _Worked(msgspec.Struct):
@@ -67,37 +67,38 @@ class _Worked(msgspec.Struct):
 
 
 def _details(message: Mapping[str, Any]) -> Details:
-    """A caller's own field of that name is ignored, as any other is. It cannot bring in a system message."""
+    """Parse a message's `turn` field. An invalid value is ignored, so that a caller cannot inject a system message."""
     try:
-        found = msgspec.convert(message.get("turn", {}), Details)
-        msgspec.convert(found.work, list[_Worked])
+        details = msgspec.convert(message.get("turn", {}), Details)
+        msgspec.convert(details.work, list[_Worked])
     except msgspec.ValidationError:
         return Details()
-    return found
+    return details
 
 
 def state_of(history: Sequence[Mapping[str, Any]] | None) -> dict[str, Any]:
-    """The latest `{"state": …}` that the agent has yielded in this conversation, in any branch."""
+    """Return the latest `{"state": …}` that the agent yielded in any branch of this conversation."""
     return _details(history[-1]).state if history else {}
 
 
 def alternating(history: Iterable[Mapping[str, Any]], prompt: str) -> tuple[list[Exchange], str]:
-    """History and prompt as every endpoint takes them: the user begins, both sides alternate, and no text is empty.
+    """Normalize a history and prompt for all endpoints: the user begins, the roles alternate, and no text is empty.
 
-    A prompt without an answer joins the next one. A greeting of the assistant before the first prompt is left to `greeting_in`.
+    A prompt without an answer is merged into the next prompt. `greeting_in` handles an assistant's greeting before the first
+    prompt.
     """
-    whole, unanswered = [], []
-    for one in exchanges(history):
-        unanswered.append(one.prompt)
-        if one.answer.strip():
-            if asked := _joined(unanswered):
-                whole.append(one._replace(prompt=asked))
+    pairs, unanswered = [], []
+    for pair in exchanges(history):
+        unanswered.append(pair.prompt)
+        if pair.answer.strip():
+            if merged := _joined(unanswered):
+                pairs.append(pair._replace(prompt=merged))
             unanswered = []
-    return whole, _joined([*unanswered, prompt]) if unanswered else prompt
+    return pairs, _joined([*unanswered, prompt]) if unanswered else prompt
 
 
 def greeting_in(history: Iterable[Mapping[str, Any]] | None) -> str:
-    """Return what the assistant has said before the first prompt. The window shows it to the model."""
+    """Return the assistant's text before the first prompt. `Window` shows it to the model."""
     return _joined(message["content"] for message in takewhile(_is_before_prompt, history or ()))
 
 
@@ -107,20 +108,20 @@ def _is_before_prompt(message: Mapping[str, Any]) -> bool:
 
 
 def model_messages(earlier: Iterable[Exchange]) -> History:
-    """Pairs as messages of chat completions, with tool calls, whole results and extra fields."""
+    """Convert exchanges to chat completions messages, with their tool calls, full results and extra fields."""
     return [
         message
-        for one in earlier
+        for turn in earlier
         for message in (
-            {"role": "user", "content": one.prompt},
-            *one.details.work,
-            {"role": "assistant", "content": one.answer, **one.extra},
+            {"role": "user", "content": turn.prompt},
+            *turn.details.work,
+            {"role": "assistant", "content": turn.answer, **turn.extra},
         )
     ]
 
 
 def without_chat(part: dict[str, Any]) -> dict[str, Any]:
-    """A part of `ask_stream` for a caller without a history, who knows only texts, results and the answer; else empty."""
+    """Strip the chat-only fields from a part of `ask_stream`, for a caller without a history. The result may be empty."""
     if "delta" in part:
         return part
     return {

@@ -1,11 +1,12 @@
-"""References from the transcript of a chat's turn to its conversation, so that no turn stores the earlier ones again. Pure.
+"""Replaces earlier turns in a chat turn's transcript with references to the conversation, so that they are not stored again.
 
     {"history": null}                       in the arguments: the turn's history (`aip/messaging/chat_context.py`)
     {"aip_history": [FIRST, COUNT]}         in a model's request: these messages of the history
-    {"aip_history": [AT, 1, CHARS, END]}    one that the window has cut
+    {"aip_history": [AT, 1, CHARS, END]}    a message that the window has truncated
 
-The broker labels a turn with the digest of its arguments, and only work with exactly these refers to them. A message counts as
-the same if a framework has only written it in its own way. A replay needs none of this: it compares digests of requests.
+The broker labels a turn with the digest of its arguments, and references are used only for work with exactly these arguments. A
+message still matches if a framework has only changed its format. A replay does not need the references, because it compares
+digests of requests.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ from ...runtime.transcripts.transcript import Addition, Attempt, Entry, StepBegu
 from .chat_history import History, alternating, model_messages
 
 LABEL, REFERENCE = "aip.history", "aip_history"
-INLINE_BYTES_MAX = 2_000  # Shorter arguments stay whole.
-BEGINNING_CHARS = 60  # Fewer than a window leaves of any text.
-END_CHARS_MAX = 200  # Of the window's mark on a cut text.
+INLINE_BYTES_MAX = 2_000  # Shorter arguments are stored in full.
+BEGINNING_CHARS = 60  # Messages are matched by this many leading characters, which survive truncation.
+END_CHARS_MAX = 200  # The longest mark that the window appends to a truncated text.
 GONE = "[This message has expired with its conversation.]"
 
 
@@ -33,7 +34,7 @@ def labels(payload: bytes) -> list[tuple[str, str]]:
 
 
 class HistoryRefs:
-    """Shortens the entries of one attempt."""
+    """Replaces history messages with references in the transcript entries of one attempt."""
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:
         self.arguments = codec.encode({**arguments, "history": None})
@@ -48,28 +49,28 @@ class HistoryRefs:
         return cls(codec.decode(payload)) if label and labels(payload) == [(LABEL, label)] else None
 
     def shortened(self, addition: bytes) -> bytes:
-        added, found, end = msgspec.msgpack.decode(addition, type=Addition), list[Any](), 0
+        added, messages, end = msgspec.msgpack.decode(addition, type=Addition), list[Any](), 0
         for raw in added.messages:
-            reference, last = None, found[-1] if found else None
+            reference, last = None, messages[-1] if messages else None
             with suppress(
                 AttributeError, KeyError, TypeError, msgspec.DecodeError
-            ):  # Code may send anything.
+            ):  # User code may send malformed messages.
                 reference = self._reference(msgspec.msgpack.decode(raw), end)
             if reference == [end, 1] and isinstance(last, dict) and len(last[REFERENCE]) == 2:
                 last[REFERENCE][1] += 1
             else:
-                found.append({REFERENCE: reference} if reference else raw)
+                messages.append({REFERENCE: reference} if reference else raw)
             end = reference[0] + 1 if reference else end
-        return msgspec.msgpack.encode(msgspec.structs.replace(added, messages=found))
+        return msgspec.msgpack.encode(msgspec.structs.replace(added, messages=messages))
 
     def _reference(self, message: Any, start: int) -> list[Any] | None:
         text, places = _text(message), self._places.get(_key(message), ())
-        kept = text[: max(text.rfind("\n[cut: ", -END_CHARS_MAX), 0)]
-        for at in (one for one in places if one >= start):
+        prefix = text[: max(text.rfind("\n[cut: ", -END_CHARS_MAX), 0)]
+        for at in (place for place in places if place >= start):
             if self._texts[at] == text:
                 return [at, 1]
-            if kept and self._texts[at].startswith(kept):
-                return [at, 1, len(kept), text[len(kept) :]]
+            if prefix and self._texts[at].startswith(prefix):
+                return [at, 1, len(prefix), text[len(prefix) :]]
         return None
 
 
@@ -84,8 +85,8 @@ def _text(message: Any) -> str:
 
 def _key(message: Any) -> bytes:
     calls = [
-        (one["id"], one["function"]["name"], msgspec.json.decode(one["function"]["arguments"]))
-        for one in message.get("tool_calls") or ()
+        (call["id"], call["function"]["name"], msgspec.json.decode(call["function"]["arguments"]))
+        for call in message.get("tool_calls") or ()
     ]
     return msgspec.json.encode(
         (message["role"], message.get("tool_call_id"), calls, _text(message)[:BEGINNING_CHARS])
@@ -93,13 +94,13 @@ def _key(message: Any) -> bytes:
 
 
 def refers(first: Entry) -> bool:
-    """Whether the labelled work with this first entry has references."""
+    """Return whether the labelled work that begins with this transcript entry uses references."""
     arguments = codec.decode(first.arguments) if isinstance(first, Attempt) and first.arguments else {}
     return isinstance(arguments, dict) and arguments.get("history", ()) is None
 
 
 def resolved(entries: list[Entry], history: History | None) -> Iterator[Entry]:
-    """The entries with what they refer to; `history` is None for a conversation that has expired."""
+    """Yield the entries with their references expanded. `history` is None if the conversation has expired."""
     messages = _messages(history or [])
 
     def expanded(raw: msgspec.Raw) -> list[Any]:
@@ -112,14 +113,14 @@ def resolved(entries: list[Entry], history: History | None) -> Iterator[Entry]:
 
     for entry in entries:
         if isinstance(entry, Attempt) and entry.arguments:
-            known = [{"role": "assistant", "content": GONE}] if history is None else history
+            restored = [{"role": "assistant", "content": GONE}] if history is None else history
             yield msgspec.structs.replace(
-                entry, arguments=codec.encode({**codec.decode(entry.arguments), "history": known})
+                entry, arguments=codec.encode({**codec.decode(entry.arguments), "history": restored})
             )
         elif isinstance(entry, StepBegun) and entry.kind == "model":
             added = msgspec.msgpack.decode(entry.request, type=Addition)
             added = msgspec.structs.replace(
-                added, messages=[one for raw in added.messages for one in expanded(raw)]
+                added, messages=[message for raw in added.messages for message in expanded(raw)]
             )
             yield msgspec.structs.replace(entry, request=msgspec.msgpack.encode(added))
         else:

@@ -1,4 +1,4 @@
-"""Tools of a model: other agents' capabilities under names that a model can call, and their results as text. Pure.
+"""Presents other agents' capabilities to a model as tools, and converts their results to text. No I/O.
 
 An `LLMAgent` and agents of other frameworks name their tools in the same way:
 
@@ -10,21 +10,21 @@ An `LLMAgent` and agents of other frameworks name their tools in the same way:
     tools.git.resources      its resources
     capability:web.search    of whichever agent has it, as the registry finds one at each call
 
-A tool's parameters come from its agent's own description (`aip.describe`). Endpoints allow letters, digits, `_` and `-` in a
-function's name, so `web.search` is offered as `web_search`, with its agent's name before it where two would be the same. A
-model can call offered names only.
+A tool's parameters come from its agent's own description (`aip.describe`). Endpoints allow only letters, digits, `_` and `-` in
+a function name, so `web.search` is offered as `web_search`. If two names collide, the agent's name is prepended. A model can
+call only the offered names.
 
 The model reads a call's result or error as text of limited length (`result_text`, `error_text`). It never sees the errors that
 end its agent's turn (`ENDS_THE_TURN`: the budget, a needed approval, a question for the caller, a kill, a cancellation, an effect
 in doubt), so that it cannot try to work around them.
 
-Pictures, sounds and files in a result become marks in its text, such as `[picture 1f0c…: image/png, 60 kB]`. `Pictures` adds the
-pictures of one turn to the messages for a model that takes pictures. Endpoints differ in where they take them, and there is no
-way to ask. So each form is tried until one is not refused (a refusal costs nothing):
+Pictures, sounds and files in a result become marks in its text, such as `[picture 1f0c…: image/png, 60 kB]`. `Pictures` adds
+the pictures of one turn to the messages for a model that accepts pictures. Endpoints differ in where they accept them, and this
+cannot be queried. So each form is tried until one is accepted (a refusal costs nothing):
 
     after the tools' results, as a message of the user     OpenAI, Azure, Gemini, Ollama, vLLM
     within the result of its tool                          Mistral, which takes no user's message there
-    not at all: a note says so; mark and caption remain    models without eyes, budgets that have no room for a picture
+    not at all: a note says so; mark and caption remain    text-only models, budgets that have no room for a picture
 """
 
 from __future__ import annotations
@@ -58,18 +58,19 @@ from ...errors import (
 from ...runtime.agent_error import without_places
 from ...runtime.state.doubt import doubt_id
 
-TOOLS_MAX = 128  # The limit of OpenAI's endpoint; models choose badly among far fewer.
+TOOLS_MAX = 128  # The limit of OpenAI's endpoint. Models already choose badly among far fewer tools.
 NAME_CHARS_MAX = 64  # The limit of OpenAI's endpoint for a function's name.
 DOC_CHARS_MAX = 32_000  # A longer description is cut, with a mark.
 RESULT_CHARS_MAX = 20_000  # The longest result: it is sent and paid for again at every later step.
-KEPT_CHARS_MAX = 1_000_000  # Of a result in which the model can read on (`window.py`).
-PICTURES_MAX = 16  # The newest ones are shown: each is paid for again at every later step.
-# All pictures together, as base64: a message between agents has room for 8 MiB.
+KEPT_CHARS_MAX = 1_000_000  # The longest result that is kept for the model to read in pages (`window.py`).
+PICTURES_MAX = 16  # Only the newest pictures are shown, since each is paid for again at every later step.
+# The limit for all pictures together, in base64. A message between agents holds at most 8 MiB.
 PICTURE_CHARS_MAX = 6 * 2**20
-# Every endpoint for pictures takes these.
+# Every endpoint that accepts pictures supports these types.
 PICTURE_MIMES = ("image/png", "image/jpeg", "image/webp", "image/gif")
 NOT_REPEATED = "\n[note: this call has failed before and may have acted, so it was not made again]"
-QUEUED_S_MAX = 60.0  # Beside a capability's own time limit, which begins when its message leaves the mailbox.
+# Extra time for queueing: a capability's own timeout starts when its message leaves the mailbox.
+QUEUED_S_MAX = 60.0
 ENDS_THE_TURN = (BudgetExceeded, ApprovalNeeded, InputNeeded, Killed, Cancelled, Fenced, EffectInDoubt)
 ANY_AGENT = "capability:"
 _OPEN: dict[str, Any] = {"type": "object", "additionalProperties": True}
@@ -77,7 +78,7 @@ _OPEN: dict[str, Any] = {"type": "object", "additionalProperties": True}
 
 @dataclass(frozen=True, slots=True)
 class Reference:
-    """A tool in a configuration. `agent` is None for any that has the capability; `capability` is "" for all of the agent's."""
+    """A tool as named in a configuration. `agent` None means any agent with the capability; `capability` "" means all."""
 
     agent: str | None
     capability: str
@@ -101,7 +102,7 @@ class Reference:
 
 
 def references(tools: Iterable[Any]) -> list[Reference]:
-    """The tools of other agents among `tools`. Its functions are the agent's own capabilities."""
+    """Parse the references to other agents in `tools`. Functions are skipped, since they are the agent's own capabilities."""
     return [Reference.parse(text) for text in tools if not callable(text)]
 
 
@@ -114,22 +115,22 @@ class Tool:
     capability: str
     doc: str
     schema: Mapping[str, Any]
-    timeout_s: float | None = None  # Of a call; None: the platform's default.
+    timeout_s: float | None = None  # The timeout of a call, or None for the platform's default.
     is_effect: bool = False
-    writes: bool = False  # It is an effect, or among the `effects` of its tool server.
+    writes: bool = False  # Whether the tool is an effect, or is listed in its tool server's `effects`.
 
     def outcome_of(self, error: AIPError) -> AIPError:
-        """The error that a failed call counts as. A model that read of an effect's time-out would call it under a new key."""
+        """Convert an effect's timeout to `EffectInDoubt`, since a model would repeat the effect under a new key."""
         if self.is_effect and isinstance(error, DeadlineExceeded):
             return EffectInDoubt(
                 f"{self.agent}.{self.capability} was cut off, and its outcome is not known: {error.message}",
-                # Nothing is listed under this id, so the work is sent again, once, and asks the effect's own record.
+                # Nothing is recorded under this id, so the work is redelivered once and checks the effect's own record.
                 doubt=doubt_id(f"{self.agent}.{self.capability}"),
             )
         return error
 
     def read(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a model's arguments with the lists and objects that it has sent as JSON text."""
+        """Return a model's arguments, decoding any lists and objects that it sent as JSON strings."""
         return read_texts(arguments, self.schema, scalars=False)
 
     def as_json(self) -> dict[str, Any]:
@@ -141,27 +142,27 @@ Found = tuple[str | None, str, Mapping[str, Any]]  # Agent, capability, and its 
 
 
 def chosen(reference: Reference, description: Mapping[str, Any] | None) -> list[Found]:
-    """The capabilities that a reference names, by its agent's description. Raises `UnknownCapability`."""
+    """Return the capabilities that a reference selects from its agent's description. Raises `UnknownCapability`."""
     if reference.agent is None or description is None:
         return [(reference.agent, reference.capability, {})]
-    known: Mapping[str, Mapping[str, Any]] = description.get("capabilities") or {}
+    declared: Mapping[str, Mapping[str, Any]] = description.get("capabilities") or {}
     # Streams are left out: a tool has one answer.
-    whole = {name: said for name, said in known.items() if said.get("kind") != "stream"}
+    callable_once = {name: spec for name, spec in declared.items() if spec.get("kind") != "stream"}
     named = reference.capability
     if not named:
-        names = [name for name, said in whole.items() if not said.get("named_only")]
+        names = [name for name, spec in callable_once.items() if not spec.get("named_only")]
     else:
-        names = _meant(named, whole)
+        names = _meant(named, callable_once)
     if named and not names:
         raise UnknownCapability(
             f"tools: {reference.agent} has no capability {named!r} that answers at once",
-            hint=f"it has: {', '.join(sorted(whole)) or 'none'}",
+            hint=f"it has: {', '.join(sorted(callable_once)) or 'none'}",
         )
-    return [(reference.agent, name, whole[name]) for name in names]
+    return [(reference.agent, name, callable_once[name]) for name in names]
 
 
 def _meant(named: str, known: Mapping[str, Any]) -> list[str]:
-    """The capability of this name; else the only one that it is a spelling of; else those of this domain."""
+    """Resolve a name to the exact capability, or else to the only one spelled alike, or else to all in that domain."""
     if named in known:
         return [named]
     normal = normal_name(named)
@@ -170,18 +171,18 @@ def _meant(named: str, known: Mapping[str, Any]) -> list[str]:
 
 
 def offered(found: Iterable[Found]) -> dict[str, Tool]:
-    """The tools by their offered names. Raises `UsageError` if there are too many."""
+    """Build the tools, keyed by the names offered to the model. Raises `UsageError` if there are too many."""
     tools: dict[str, Tool] = {}
     meant: set[tuple[str | None, str]] = set()
-    for agent, capability, said in found:
+    for agent, capability, spec in found:
         if (agent, capability) in meant:
             continue
         meant.add((agent, capability))
         name = free_name(agent, capability, tools)
-        doc = cut(str(said.get("doc") or capability), DOC_CHARS_MAX)
-        own_s = said.get("timeout_s")
+        doc = cut(str(spec.get("doc") or capability), DOC_CHARS_MAX)
+        own_s = spec.get("timeout_s")
         timeout_s = own_s + QUEUED_S_MAX if isinstance(own_s, int | float) and own_s > 0 else None
-        schema = said.get("input") or _OPEN
+        schema = spec.get("input") or _OPEN
         if (
             list(named := schema.get("properties") or {}) == ["prompt", "files"]
             and "aip-file:" in str(named["files"])
@@ -190,10 +191,10 @@ def offered(found: Iterable[Found]) -> dict[str, Tool]:
             schema = {
                 **schema,
                 "properties": {"prompt": named["prompt"]},
-            }  # That of `ask`: links go into the prompt.
-        is_effect = said.get("effect") is True
+            }  # This is the schema of `ask`. Omit `files`, because links go into the prompt.
+        is_effect = spec.get("effect") is True
         tools[name] = Tool(
-            name, agent, capability, doc, schema, timeout_s, is_effect, is_effect or "writes" in said
+            name, agent, capability, doc, schema, timeout_s, is_effect, is_effect or "writes" in spec
         )
     if len(tools) > TOOLS_MAX:
         raise UsageError(
@@ -204,7 +205,7 @@ def offered(found: Iterable[Found]) -> dict[str, Tool]:
 
 
 def free_name(agent: str | None, capability: str, taken: Container[str]) -> str:
-    """The name of a tool: that of the capability; where this is taken, the agent's name comes before it."""
+    """Return an unused tool name: the capability's name, prefixed with the agent's name if it is taken."""
     plain = _as_name(capability)
     if plain not in taken:
         return plain
@@ -225,20 +226,20 @@ def _as_name(text: str) -> str:
 
 
 def digest(name: str, arguments: Mapping[str, Any]) -> str:
-    """A digest of a call that does not depend on the order of its arguments."""
+    """Return a digest of a call that does not depend on the order of its arguments."""
     canonical = msgspec.json.encode([name, arguments], order="deterministic")
     return hashlib.sha256(canonical).hexdigest()[:24]
 
 
 def result_text(result: Any) -> str:
-    """A result as a model reads it."""
+    """Convert a tool's result to the text that a model reads."""
     return text_and_pictures(result, {})
 
 
 def text_and_pictures(result: Any, pictures: dict[str, str], chars_max: int = RESULT_CHARS_MAX) -> str:
-    """The text of a result. Its pictures are added to `pictures`, as data URLs by the names in their marks."""
+    """Convert a result to text. Its pictures are added to `pictures` as data URLs, keyed by the names in their marks."""
     marked = _marked(result, pictures)
-    if marked is not result and isinstance(marked, list):  # Parts, as from a tool server: a text for each.
+    if marked is not result and isinstance(marked, list):  # A tool server returns a list of parts.
         marked = "\n".join(part if isinstance(part, str) else _part_text(part) for part in marked)
     text = marked if isinstance(marked, str) else msgspec.json.encode(marked).decode()
     return cut(text, chars_max)
@@ -256,10 +257,10 @@ def _part_text(part: Any) -> str:
 
 
 def _marked(value: Any, pictures: dict[str, str]) -> Any:
-    """`value` with marks in place of pictures and other data; `value` itself where it has none."""
+    """Replace pictures and other binary data in `value` with marks. Return the same object if there are none."""
     match value:
-        case str() if found := _DATA_URL.match(value):
-            return _mark(found[1], found[2], "", pictures) + value[found.end() :]
+        case str() if url := _DATA_URL.match(value):
+            return _mark(url[1], url[2], "", pictures) + value[url.end() :]
         case bytes() | bytearray() | memoryview():
             data = bytes(value)
             return _mark(mime_of(data), base64.b64encode(data).decode(), "", pictures)
@@ -267,16 +268,16 @@ def _marked(value: Any, pictures: dict[str, str]) -> Any:
             mime = rest.get("mime") or rest.get("mimeType") or "data"
             mark = _mark(str(mime), data, str(rest.get("uri") or ""), pictures)
             more = {
-                key: one
-                for key, one in rest.items()
-                if key not in ("mime", "mimeType", "uri") and one is not None
+                key: item
+                for key, item in rest.items()
+                if key not in ("mime", "mimeType", "uri") and item is not None
             }
             return {"data": mark, **_marked(more, pictures)} if more else mark
         case Mapping():
-            inner = {key: _marked(one, pictures) for key, one in value.items()}
+            inner = {key: _marked(item, pictures) for key, item in value.items()}
             return inner if any(inner[key] is not value[key] for key in inner) else value
         case list() | tuple():
-            parts = [_marked(one, pictures) for one in value]
+            parts = [_marked(item, pictures) for item in value]
             return parts if any(a is not b for a, b in zip(parts, value, strict=True)) else value
     return value
 
@@ -297,15 +298,15 @@ def _mark(mime: str, data: str, uri: str, pictures: dict[str, str]) -> str:
 
 
 def mime_of(data: bytes) -> str:
-    """The type of a picture by its first bytes (WHATWG, MIME Sniffing, 6.1)."""
+    """Detect a picture's media type from its first bytes (WHATWG, MIME Sniffing, 6.1)."""
     if data[:4] == b"RIFF" and data[8:12] == b"WEBP":
         return "image/webp"
-    known = {b"\x89PNG\r\n\x1a\n": "image/png", b"\xff\xd8\xff": "image/jpeg", b"GIF8": "image/gif"}
-    return next((mime for first, mime in known.items() if data.startswith(first)), "data")
+    signatures = {b"\x89PNG\r\n\x1a\n": "image/png", b"\xff\xd8\xff": "image/jpeg", b"GIF8": "image/gif"}
+    return next((mime for first, mime in signatures.items() if data.startswith(first)), "data")
 
 
 class Pictures:
-    """The pictures in the results of one turn's tools, and the form in which its model takes them."""
+    """Collects the pictures in one turn's tool results, and finds the form in which the model accepts them."""
 
     def __init__(self) -> None:
         self._urls: dict[str, str] = {}  # Name in the mark -> data URL, the oldest first.
@@ -313,16 +314,16 @@ class Pictures:
         self._shown = False
 
     def result_text(self, result: Any, chars_max: int = RESULT_CHARS_MAX) -> str:
-        """A result as a model reads it; its pictures are kept for `shown`."""
-        found: dict[str, str] = {}
-        text = text_and_pictures(result, found, chars_max)
-        for name, url in found.items():
+        """Convert a result to the text that a model reads, and keep its pictures for `shown`."""
+        pictures: dict[str, str] = {}
+        text = text_and_pictures(result, pictures, chars_max)
+        for name, url in pictures.items():
             self._urls.pop(name, None)
             self._urls[name] = url
         return text
 
     def shown(self, messages: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-        """`messages` with the pictures whose marks are in the results of their tools."""
+        """Return `messages` with the pictures added whose marks appear in the tool results."""
         room, urls = PICTURE_CHARS_MAX, {}
         for name, url in [*reversed(self._urls.items())][:PICTURES_MAX]:
             if len(url) <= room:
@@ -333,7 +334,7 @@ class Pictures:
         return self._forms[0](messages, urls) if self._shown else list(messages)
 
     def refused(self, error: AIPError) -> bool:
-        """Whether the messages, refused with `error`, are to be sent again in another form."""
+        """Switch to the next form after a refusal, and return whether the messages should be sent again."""
         if not self._shown:
             return False
         if isinstance(error, BudgetExceeded) or error.code in NO_ROOM:
@@ -363,7 +364,7 @@ def _with_unseen(message: Mapping[str, Any], unseen: Container[str]) -> Mapping[
 
 
 def _parts_in(message: Mapping[str, Any], urls: Mapping[str, str]) -> list[dict[str, Any]]:
-    """The pictures whose marks are in the result of a tool, as parts of a message."""
+    """Return the pictures whose marks appear in a tool result, as message parts."""
     content = message.get("content")
     if message.get("role") != "tool" or not isinstance(content, str):
         return []
@@ -381,16 +382,16 @@ def _parts_in(message: Mapping[str, Any], urls: Mapping[str, str]) -> list[dict[
 def _after_the_tools(
     messages: Sequence[Mapping[str, Any]], urls: Mapping[str, str]
 ) -> list[Mapping[str, Any]]:
-    found: list[Mapping[str, Any]] = []
+    result: list[Mapping[str, Any]] = []
     waiting: list[dict[str, Any]] = []
     for message in messages:
         # No other message may come between the results of one answer.
         if waiting and message.get("role") != "tool":
-            found.append({"role": "user", "content": waiting})
+            result.append({"role": "user", "content": waiting})
             waiting = []
-        found.append(message)
+        result.append(message)
         waiting += _parts_in(message, urls)
-    return [*found, {"role": "user", "content": waiting}] if waiting else found
+    return [*result, {"role": "user", "content": waiting}] if waiting else result
 
 
 def _within_the_result(
@@ -405,6 +406,6 @@ def _within_the_result(
 
 
 def error_text(error: AIPError) -> str:
-    """An error as a model reads it."""
+    """Convert an error to the text that a model reads."""
     kind = "refused" if isinstance(error, Refused) else "error"
     return f"{kind}: {without_places(error.message)}"

@@ -1,11 +1,11 @@
-"""The three tools with which a model reads: list its documents, search them or one of them, and open a page.
+"""The three tools with which a model reads documents: it can list them, search them, and open a page.
 
-They reach the files that an ask's messages link to, those of users and those of tools, and the agent's `knowledge`. An agent with
-`knowledge` has the tools from there, and a call that is about a linked file stops here. Any other agent is offered them beside a
-linked file. `aip/memory/linked_files.py` answers for the files.
+The tools cover the files linked in an ask's user and tool messages, and the agent's `knowledge`. An agent with `knowledge` gets
+the tools from there, and calls about a linked file are intercepted here. Other agents are offered the tools when a file is
+linked. `aip/memory/linked_files.py` serves the files.
 
-Reading a linked file is no step of durable work: it changes nothing, and the model's recorded answers do not depend on reading it
-again. Whether a call goes on to `knowledge` follows from the messages, so that each attempt decides alike.
+Reading a linked file is not a recorded step of durable work: it changes nothing, and the model's recorded answers do not depend
+on a second read. Whether a call goes to `knowledge` depends only on the messages, so every attempt decides the same way.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from ...errors import InvalidPayload, NotFound
 from ...file import SCHEME, File, links_in
 from .model_tools import TOOLS_MAX, Tool, free_name
 
-FILES = "files"  # In place of an agent.
+FILES = "files"  # The agent name of these tools, which have no real agent.
 
 _FILE = {"type": "string", "description": "The name of a document."}
 _TOOLS: dict[str, tuple[str, dict[str, Any], list[str]]] = {
@@ -46,23 +46,25 @@ _TOOLS: dict[str, tuple[str, dict[str, Any], list[str]]] = {
     ),
 }
 _DOCS = {doc for doc, _, _ in _TOOLS.values()}
-# The result of `OPEN` for a scan. The model's agent adds the picture, so that no record has its bytes.
+# Matches the result of `OPEN` for a scanned page. The model agent adds the picture later, so its bytes are never recorded.
 _PICTURE = re.compile(r'"picture":"([0-9a-f]{64}/[\w.~%-]{0,600})#page=([1-9]\d{0,5})"', re.ASCII)
 
 
 def _texts(message: Mapping[str, Any]) -> list[str]:
     parts = content if isinstance(content := message.get("content"), list) else [content]
     return [
-        text for one in parts if isinstance(text := one.get("text") if isinstance(one, dict) else one, str)
+        text
+        for part in parts
+        if isinstance(text := part.get("text") if isinstance(part, dict) else part, str)
     ]
 
 
 def linked(message: Mapping[str, Any]) -> list[File]:
-    """The files that a user's message or the result of a tool links to, or shows a page of."""
+    """Return the files that a user message or a tool result links to or shows a page of."""
     if message.get("role") not in ("user", "tool"):
         return []
     return [file for text in _texts(message) for file in links_in(text)] + [
-        one for one, _ in opened_pictures(message)
+        file for file, _ in opened_pictures(message)
     ]
 
 
@@ -74,7 +76,7 @@ def opened_pictures(message: Mapping[str, Any]) -> list[tuple[File, int]]:
 
 
 async def viewed(ctx: Context, file: File, page: int = 0) -> View:
-    """The view of a linked file; its `problem` may be that it is gone. Reading it makes the work untrusted."""
+    """Return a linked file's view, with a `problem` if the file is gone. Reading it marks the work as untrusted."""
     try:
         return msgspec.msgpack.decode(await turn_of(ctx).view_file(file.link, page), type=View)
     except NotFound as error:
@@ -82,7 +84,7 @@ async def viewed(ctx: Context, file: File, page: int = 0) -> View:
 
 
 def is_reading_tool(tool: Mapping[str, Any]) -> bool:
-    """Whether a tool of a request is one of those for linked files alone."""
+    """Return whether a request's tool is one of the reading tools that are offered only for linked files."""
     return isinstance(function := tool.get("function"), Mapping) and str(function.get("description")) in _DOCS
 
 
@@ -91,7 +93,7 @@ def _is_of_knowledge(tool: Tool) -> bool:
 
 
 class Library:
-    """The files of one ask, by the names under which its model knows them."""
+    """The files linked in one ask, keyed by the names that the model sees."""
 
     def __init__(self, ctx: Context, tools: Mapping[str, Tool]) -> None:
         self._ctx = ctx
@@ -102,16 +104,16 @@ class Library:
         self._has_read = False
 
     def note(self, messages: Iterable[Mapping[str, Any]]) -> None:
-        """Take the files of these messages. The second of two with the same name gets a number."""
-        known = set(self._files.values())
+        """Register the files that these messages link to. A duplicate name gets a number."""
+        seen = set(self._files.values())
         for file in (file for message in messages for file in linked(message)):
-            if file not in known:
-                known.add(file)
-                names = chain([file.name], (f"{file.name} ({number})" for number in range(2, len(known) + 1)))
+            if file not in seen:
+                seen.add(file)
+                names = chain([file.name], (f"{file.name} ({number})" for number in range(2, len(seen) + 1)))
                 self._files[next(name for name in names if name not in self._files)] = file
 
     def offered(self, taken: list[str], messages: Iterable[Mapping[str, Any]]) -> dict[str, Tool]:
-        """The tools to offer beside those that are `taken`; none without files, or where `knowledge` has brought them."""
+        """Return the reading tools to add to those `taken`: none if there are no files, or if `knowledge` provides them."""
         if not (self._has_read or (self._files and any(map(linked, messages)))):
             return {}
         if self._of_knowledge & {*taken} or len(taken) + len(_TOOLS) >= TOOLS_MAX:
@@ -122,14 +124,14 @@ class Library:
                 FILES,
                 name,
                 doc,
-                {"type": "object", "properties": known, "required": needed},
+                {"type": "object", "properties": properties, "required": needed},
             )
-            for name, (doc, known, needed) in _TOOLS.items()
+            for name, (doc, properties, needed) in _TOOLS.items()
         )
         return {tool.name: tool for tool in tools}
 
     async def call(self, tool: Tool, arguments: Mapping[str, Any], send: Callable[[], Awaitable[Any]]) -> Any:
-        """The result of any tool. `send` calls its agent."""
+        """Call any tool, and handle reads of linked files here. `send` calls the tool's own agent."""
         if tool.agent == FILES and tool.doc in _DOCS:
             return await self.read(tool, arguments)
         return await (self.read(tool, arguments, send) if self._files and _is_of_knowledge(tool) else send())
@@ -137,39 +139,39 @@ class Library:
     async def read(
         self, tool: Tool, arguments: Mapping[str, Any], send: Callable[[], Awaitable[Any]] | None = None
     ) -> Any:
-        """The result of a tool for reading. `send` calls it in `knowledge`."""
+        """Run a reading tool on the linked files. `send`, if given, runs it on `knowledge`."""
         try:
-            asked = msgspec.convert(
+            call = msgspec.convert(
                 {**arguments, "tool": tool.capability, "links": {}}, FilesCall, strict=False
             )
         except msgspec.ValidationError as error:
             if send:
                 return await send()
             raise InvalidPayload(f"{tool.name}: {error}") from None
-        name = None if tool.capability == LIST else self._named(asked.file or "")
-        is_other = name is None and (tool.capability == OPEN or (tool.capability == SEARCH and asked.file))
-        if send and (is_other or asked.start):
+        name = None if tool.capability == LIST else self._named(call.file or "")
+        is_other = name is None and (tool.capability == OPEN or (tool.capability == SEARCH and call.file))
+        if send and (is_other or call.start):
             return await send()
         if is_other:
             raise NotFound(
-                f"there is no file {(asked.file or '')[:200]!r}; there are: {', '.join(reversed(self._files))}"
+                f"there is no file {(call.file or '')[:200]!r}; there are: {', '.join(reversed(self._files))}"
             )
         others = await send() if send and name is None else None
-        links = {one: self._files[one].link for one in ([name] if name else [*self._files][-LINKS_MAX:])}
+        links = {key: self._files[key].link for key in ([name] if name else [*self._files][-LINKS_MAX:])}
         self._has_read = True
-        found = await turn_of(self._ctx).read_files(
-            msgspec.msgpack.encode(msgspec.structs.replace(asked, links=links))
+        hits = await turn_of(self._ctx).read_files(
+            msgspec.msgpack.encode(msgspec.structs.replace(call, links=links))
         )
         if tool.capability == LIST:
             rest = others or {"documents": [], "total": 0}
-            return {**rest, "documents": found + rest["documents"], "total": len(self._files) + rest["total"]}
+            return {**rest, "documents": hits + rest["documents"], "total": len(self._files) + rest["total"]}
         if not others:
-            return found
-        merged = [hit for pair in zip_longest(found, others) for hit in pair if hit]
+            return hits
+        merged = [hit for pair in zip_longest(hits, others) for hit in pair if hit]
         return sorted(merged, key=lambda hit: bool(hit.get("weak")))
 
     def _named(self, given: str) -> str | None:
-        """A model may give the name of a file, or its link."""
+        """Return the name of the file that the model gave by name or by link, or None."""
         links = {file.sha256 for file in links_in(given)}
-        by_link = (name for name, one in self._files.items() if one.sha256 in links)
+        by_link = (name for name, file in self._files.items() if file.sha256 in links)
         return given if given in self._files else next(by_link, None)

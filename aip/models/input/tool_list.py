@@ -1,11 +1,11 @@
-"""The tools that an agent's model is offered, as far as their servers are up. For `LLMAgent` and the adapters.
+"""Finds the tools to offer to an agent's model, omitting servers that are down. `LLMAgent` and the adapters use it.
 
-An agent that a reference names is described once, at the first ask: it need not be there before. An MCP server is described at
-each ask, since its tools may change and depend on the person. A server that is down is left out, which `gaps` reports. Any other
-failure to describe an agent ends the ask.
+A referenced agent's description is fetched once, at the first ask, so the agent need not exist earlier. An MCP server's is
+fetched at each ask, since its tools may change and depend on the person. A server that is down is omitted and reported in
+`gaps`. Any other failure to describe an agent ends the ask.
 
-In durable work the tools of servers are a recorded step. So each attempt at an ask has the same list, and the recorded answers of
-its model name the same tools, whichever servers are up by then.
+In durable work, the servers' tool lists are a recorded step. So every attempt at an ask has the same list, and the model's
+recorded answers name the same tools, whichever servers are up by then.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from ...runtime.transcripts.transcript import REHEARSAL
 from .model_tools import Found, Reference, chosen
 
 SERVERS = "tools."
-START_S_MAX = 60.0  # The wait for a server. It is at most half of the ask's time, too.
-SILENT_S_MAX = 5.0  # The wait for a server that was silent the last time.
+START_S_MAX = 60.0  # The longest wait for a server, but never more than half of the ask's remaining time.
+SILENT_S_MAX = 5.0  # The longest wait for a server that timed out last time.
 RECORDED = (
     "doc",
     "input",
@@ -41,7 +41,7 @@ def is_server(agent: str | None) -> bool:
 
 
 def ends_the_ask(agent: str | None, error: AIPError) -> bool:
-    """Whether the error of a tool ends the ask, instead of being read by the model."""
+    """Return whether a tool's error ends the ask, instead of being shown to the model."""
     return isinstance(error, ENDS_THE_ATTEMPT) and not (is_server(agent) and error.code == SERVER_LOST)
 
 
@@ -50,14 +50,14 @@ def _is_down(error: AIPError) -> bool:
 
 
 class ToolList:
-    """The tools that some references name, and those of the `owner`'s workspace, knowledge and skills, for one activation."""
+    """The tools of one agent activation: the referenced ones, plus the `owner`'s workspace, knowledge and skills."""
 
     def __init__(self, references: Sequence[Reference], owner: Agent | None = None) -> None:
         self._folders = {} if owner is None else _folder_agents(owner)
         if owner is not None and workspace_of(type(owner), _given(owner)):
             references = [*references, Reference(WORKSPACE, "")]
         self._references = references
-        agents = dict.fromkeys(one.agent for one in references if one.agent is not None)
+        agents = dict.fromkeys(ref.agent for ref in references if ref.agent is not None)
         self._servers = [agent for agent in agents if is_server(agent)]
         self._others = [agent for agent in agents if not is_server(agent)]
         self._described: dict[str, Mapping[str, Any]] = {}
@@ -74,23 +74,25 @@ class ToolList:
 
         is_recorded = self._servers and turn_of(ctx).is_durable
         up = await (ctx.step("tools", of_servers) if is_recorded else of_servers())
-        found: list[Found] = []
-        for one in self._references:
-            if is_server(one.agent):
-                found += [(one.agent, name, said) for name, said in up.get(_text(one), ())]
-                if gaps is not None and _text(one) not in up:
-                    gaps.append(f"{_text(one)} cannot be called now, since its server is down")
+        tools: list[Found] = []
+        for ref in self._references:
+            if is_server(ref.agent):
+                tools += [(ref.agent, name, spec) for name, spec in up.get(_text(ref), ())]
+                if gaps is not None and _text(ref) not in up:
+                    gaps.append(f"{_text(ref)} cannot be called now, since its server is down")
             else:
-                found += chosen(one, self._described.get(one.agent or ""))
+                tools += chosen(ref, self._described.get(ref.agent or ""))
         for agent, setting in self._folders.items():
-            try:  # At each ask: an update may change the skills, and leave this agent as it is.
-                found += chosen(Reference(agent, ""), await ctx.call(agent, "aip.describe"))
-            except (NotFound, UsageError) as error:  # The attribute may be the author's own.
+            # Describe at each ask, because an update may change the skills without restarting this agent.
+            try:
+                tools += chosen(Reference(agent, ""), await ctx.call(agent, "aip.describe"))
+            # The author may use this attribute name for something else.
+            except (NotFound, UsageError) as error:
                 ctx.log.warning("%s is not used, since it is no folder of a plan: %s", setting, error.message)
-        return found
+        return tools
 
     async def _of_servers(self, ctx: Context) -> dict[str, list[list[Any]]]:
-        """The names and descriptions of tools by their references, for the servers that are up."""
+        """Return the names and descriptions of the tools for each reference whose server is up."""
         described: dict[str, Mapping[str, Any]] = {}
         for outcome in await asyncio.gather(
             *(self._describe(ctx, server, described) for server in self._servers), return_exceptions=True
@@ -98,12 +100,12 @@ class ToolList:
             if outcome is not None:
                 raise outcome
         return {
-            _text(one): [
-                [name, {part: said[part] for part in RECORDED if part in said}]
-                for _, name, said in (_of_server(one, described[one.agent]) if one.agent in described else ())
+            _text(ref): [
+                [name, {part: spec[part] for part in RECORDED if part in spec}]
+                for _, name, spec in (_of_server(ref, described[ref.agent]) if ref.agent in described else ())
             ]
-            for one in self._references
-            if is_server(one.agent) and (one.agent in described or REHEARSAL in ctx.labels)
+            for ref in self._references
+            if is_server(ref.agent) and (ref.agent in described or REHEARSAL in ctx.labels)
         }
 
     async def _describe(self, ctx: Context, server: str, described: dict[str, Mapping[str, Any]]) -> None:
@@ -126,7 +128,7 @@ def _given(owner: Agent) -> dict[str, Any]:
 
 
 def _folder_agents(owner: Agent) -> dict[str, str]:
-    """The names of the agents that serve its folders, each with its setting as written."""
+    """Map the name of each agent that serves one of the owner's folders to that folder's setting."""
     folders = folders_of(type(owner), _given(owner)).items()
     return {agent_name(setting, path): f"`{setting}: {path[:80]}`" for setting, path in folders if path}
 

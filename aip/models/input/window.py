@@ -1,8 +1,8 @@
-"""The messages of one ask, and what leaves them when the model's window is full. Pure.
+"""Holds the messages of one ask, and drops or truncates parts of them when the model's context window is full. No I/O.
 
     instructions │ summary │ earlier turns │ recalled memories, prompt │ rounds: a model's tool calls with their results
 
-The window is a view: the conversation keeps all. Parts leave in this order, the oldest first:
+The window is only a view: the conversation keeps everything. Parts are removed in this order, oldest first:
 
     1. the ends of large results, and of earlier texts that fill a quarter of the window
     2. earlier turns                                   `fit`: ahead of a request, where the window is known
@@ -10,15 +10,17 @@ The window is a view: the conversation keeps all. Parts leave in this order, the
     4. recalled memories, the ends of the last results `shorten`: all of these, after the endpoint has refused a request
     5. the summary, whole rounds, more of the results
 
-A cut text ends in a mark, with which the model can read on: `READ` is offered as a tool from then on. Turns that have left
-without a summary leave the mark `GAP`.
+A truncated text ends in a mark that lets the model read the rest: `READ` is offered as a tool from then on. Turns that are
+dropped without a summary are replaced by the mark `GAP`.
 
-Instructions, prompt and the last round's calls stay, and each call keeps a result: endpoints refuse one without the other.
+The instructions, the prompt and the last round's calls always stay. Each call keeps a result, since endpoints refuse one
+without the other.
 
-A prompt cache serves a request as far as it begins like the one before. So more leaves than has to, and nothing comes back: the
-requests after it only add to its end. The amount is a multiple of a fixed step, so that the next turn of a chat cuts alike.
+A prompt cache serves only the prefix that a request shares with the previous one. So more is removed than necessary and nothing
+is restored, and later requests only append. The amount is a multiple of a fixed step, so that a chat's next turn cuts at the
+same place.
 
-Sizes are bytes of text. The tokens that the endpoint has reported for a request tell how many bytes fit (`room_bytes`).
+Sizes are in bytes of text. The token count that the endpoint reports for a request shows how many bytes fit (`room_bytes`).
 """
 
 from __future__ import annotations
@@ -37,16 +39,19 @@ from .model_tools import RESULT_CHARS_MAX, cut
 
 Message = dict[str, Any]
 
-BYTES_PER_TOKEN = 3  # Of text that no endpoint has counted yet. English has about 4, code and CJK about 3.
+# The estimate for text that no endpoint has counted yet. English has about 4, code and CJK about 3.
+BYTES_PER_TOKEN = 3
 BYTES_PER_TOKEN_MAX = 5  # An endpoint that reports fewer tokens may have cut the prompt, as Ollama does.
 ANSWER_PART = 4  # At most a quarter of the window is kept free for the answer.
-FREED_PART = 3  # A third leaves at once.
-OLD_RESULT_CHARS = 80  # Stay of an old result: a short one, such as "refunded", stays whole.
-LAST_RESULT_CHARS = 1_000  # Stay of the last round's results while anything else can leave.
-ROUNDS_KEPT = 10  # Until the endpoint refuses them.
-LARGE_PART = 4  # A text that fills a quarter of the window is cut before any turn leaves.
-WINDOW_BYTES_MAX = 4 * 2**20  # Whatever the model takes: a message between agents has 8 MiB.
-READABLE_CHARS_MAX = 16 * 2**20  # Of the texts that were cut last.
+FREED_PART = 3  # `shorten` removes a third of the request at once.
+# The characters kept of an old result. A short one, such as "refunded", stays complete.
+OLD_RESULT_CHARS = 80
+# The characters kept of the last round's results while anything else can be removed.
+LAST_RESULT_CHARS = 1_000
+ROUNDS_KEPT = 10  # This many rounds are kept until the endpoint refuses the request.
+LARGE_PART = 4  # A text that fills a quarter of the window is truncated before any turn is dropped.
+WINDOW_BYTES_MAX = 4 * 2**20  # The limit for any model, since a message between agents holds at most 8 MiB.
+READABLE_CHARS_MAX = 16 * 2**20  # The total size of the most recently truncated texts that stay readable.
 MARK_CHARS = 100
 READ = "read_more"
 READ_TOOL = {
@@ -78,15 +83,17 @@ def size_bytes(*values: Any) -> int:
 
 
 def _sizes(messages: Iterable[Mapping[str, Any]]) -> int:
-    """Without extra fields: signatures and encrypted thinking have far fewer tokens than bytes."""
+    """Return the messages' size in bytes, without extra fields, which have far fewer tokens than bytes."""
     return sum(
-        size_bytes(one.get("content"), *(call.get("function") for call in one.get("tool_calls") or ()))
-        for one in messages
+        size_bytes(
+            message.get("content"), *(call.get("function") for call in message.get("tool_calls") or ())
+        )
+        for message in messages
     )
 
 
 def room_bytes(answer: Mapping[str, Any], sent_bytes: int, output_tokens: int | None) -> int:
-    """The most bytes that leave room for an answer, by the answer to `sent_bytes`; 0 if the window is not known."""
+    """Estimate how many prompt bytes fit the window, from the answer to a request of `sent_bytes`. Return 0 if unknown."""
     window, usage = answer.get("window"), answer["usage"]
     if not window:
         return 0
@@ -112,60 +119,61 @@ class Window:
         asked: str,
         fixed_bytes: int = 0,
     ) -> None:
-        self.summary = summary  # Of the turns that have left.
-        self.notes = ""  # The summary of the results that have left.
-        self.has_gap = False  # Turns had left before the window got the others.
-        self.greeting = ""  # It joins the first prompt, since some endpoints want the user to begin.
-        self.is_conversation = True  # Otherwise each prompt stands alone, and no turn is missing.
+        self.summary = summary  # The summary of the dropped turns.
+        self.notes = ""  # The summary of the dropped tool results.
+        self.has_gap = False  # Whether turns were already missing from the given history.
+        # This is prepended to the first prompt, since some endpoints require the user to begin.
+        self.greeting = ""
+        self.is_conversation = True  # If false, each prompt is independent, so no turn counts as missing.
         self.forgotten: list[Exchange] = []
-        # The texts that have left, until a summary takes them.
+        # The removed texts that have not been summarised yet.
         self.left_turns: list[str] = []
         self.left_results: list[str] = []
         self._opening = opening
         self._readable: dict[str, str] = {}
         self._readable_chars = 0
-        self._turns = deque((one, self._shown(model_messages([one]))) for one in turns)
+        self._turns = deque((turn, self._shown(model_messages([turn]))) for turn in turns)
         self._dropped_rounds = 0
         self._prompt = prompt
         self._asked = asked
-        self._question: list[Message] | None = None  # In place of the prompt, as a framework has written it.
+        self._question: list[Message] | None = None  # A framework's own messages, which replace the prompt.
         self._rounds: deque[list[Message]] = deque()
         self._fixed_bytes = fixed_bytes
         self._shows_summaries = True
 
     @classmethod
     def of(cls, messages: Sequence[Message], prompt: str, fixed_bytes: int, capped: Container[str]) -> Window:
-        """The window of a framework's request. Results stay whole while there is room, except those of `capped` tools."""
+        """Build a window from a framework's request. Results stay complete while they fit, except those of `capped` tools."""
         window, copies = (
             cls((), "", (), prompt, prompt, fixed_bytes),
-            [{"content": None, **one} for one in messages],
+            [{"content": None, **message} for message in messages],
         )
-        users = [place for place, one in enumerate(copies) if one["role"] == "user"]
-        asked = ([place for place in users if copies[place]["content"] == prompt] or users or [-1])[-1]
+        users = [place for place, message in enumerate(copies) if message["role"] == "user"]
+        prompt_at = ([place for place in users if copies[place]["content"] == prompt] or users or [-1])[-1]
         first = users[0] if users else 0
-        window._opening, window._question = copies[:first], copies[asked : asked + 1]
+        window._opening, window._question = copies[:first], copies[prompt_at : prompt_at + 1]
         names: dict[str, str] = {}
-        for place, one in enumerate(copies[first:], first):
-            names.update((call["id"], call["function"]["name"]) for call in one.get("tool_calls") or ())
-            if names.get(one.get("tool_call_id") or "", "") in capped:
-                window._cut(one, RESULT_CHARS_MAX)
-            if place < asked:
-                if one["role"] == "user":
+        for place, message in enumerate(copies[first:], first):
+            names.update((call["id"], call["function"]["name"]) for call in message.get("tool_calls") or ())
+            if names.get(message.get("tool_call_id") or "", "") in capped:
+                window._cut(message, RESULT_CHARS_MAX)
+            if place < prompt_at:
+                if message["role"] == "user":
                     window._turns.append((Exchange("", "", {}), []))
-                window._turns[-1][1].append(one)
-            elif window._rounds and (one["role"] != "assistant" or len(window._rounds[-1]) == 1):
-                window._rounds[-1].append(one)
-            elif place > asked and one["role"] == "assistant":
-                window._rounds.append([one])
-            elif place > asked:
-                window._question.append(one)
+                window._turns[-1][1].append(message)
+            elif window._rounds and (message["role"] != "assistant" or len(window._rounds[-1]) == 1):
+                window._rounds[-1].append(message)
+            elif place > prompt_at and message["role"] == "assistant":
+                window._rounds.append([message])
+            elif place > prompt_at:
+                window._question.append(message)
         return window
 
     def _shown(self, messages: Iterable[Message]) -> list[Message]:
-        copies = [dict(one) for one in messages]
-        for one in copies:
-            if one["role"] == "tool":
-                self._cut(one, RESULT_CHARS_MAX)
+        copies = [dict(message) for message in messages]
+        for message in copies:
+            if message["role"] == "tool":
+                self._cut(message, RESULT_CHARS_MAX)
         return copies
 
     def add_round(self, calls: Message, results: Iterable[Message]) -> None:
@@ -176,23 +184,25 @@ class Window:
         return bool(self._readable)
 
     def read(self, arguments: Mapping[str, Any]) -> str:
-        """The result of a call of `READ`."""
+        """Return the result of a `READ` tool call: the next page of a truncated text."""
         id, offset = str(arguments.get("id")), arguments.get("offset", 0)
-        # A repeated attempt may know more of the window's size, and may not have cut this one.
+        # A retried attempt may have a better estimate of the window's size, and so may not have truncated this text.
         texts = (
-            one["content"] for one in self.messages(has_lead_in=False) if isinstance(one.get("content"), str)
+            message["content"]
+            for message in self.messages(has_lead_in=False)
+            if isinstance(message.get("content"), str)
         )
-        whole = self._readable.get(id) or next((text for text in texts if _id(text) == id), "")
-        if type(offset) is not int or not 0 <= offset < len(whole):
+        full = self._readable.get(id) or next((text for text in texts if _id(text) == id), "")
+        if type(offset) is not int or not 0 <= offset < len(full):
             return "error: there is no such text or offset; take both from a [cut: …] mark"
-        end = min(offset + RESULT_CHARS_MAX, len(whole))
-        return whole[offset:end] + (_mark(len(whole) - end, id, end) if end < len(whole) else "")
+        end = min(offset + RESULT_CHARS_MAX, len(full))
+        return full[offset:end] + (_mark(len(full) - end, id, end) if end < len(full) else "")
 
     def _earlier(self) -> list[Message]:
-        return [message for _, one in self._turns for message in one]
+        return [message for _, messages in self._turns for message in messages]
 
     def work(self) -> list[Message]:
-        return [message for one in self._rounds for message in one]
+        return [message for messages in self._rounds for message in messages]
 
     def messages(self, has_lead_in: bool = True) -> list[Message]:
         question = [{"role": "user", "content": self._asked}] if self._question is None else self._question
@@ -201,7 +211,7 @@ class Window:
         if talk and has_lead_in and self.is_conversation:
             talk[0] = _behind(self._lead_in(), talk[0])
         if self.summary and self._shows_summaries:
-            # Not as a system message, since it has the words of users and tools.
+            # The summary is not a system message, because it contains text from users and tools.
             talk[0] = {"role": "user", "content": f"{SUMMARY}\n{self.summary}\n\n{talk[0]['content']}"}
         if self.notes and self._shows_summaries:
             work[1] = {**work[1], "content": f"{work[1]['content']}\n\n{NOTES}\n{self.notes}"}
@@ -216,11 +226,11 @@ class Window:
         return self.greeting and f"[{GREETING}\n{cut(self.greeting, GREETING_CHARS_MAX)}]\n\n"
 
     def size_bytes(self) -> int:
-        """The lead-in does not count: a replay must cut a request as the release without it did."""
+        """Return the request's size without the lead-in. A replay must truncate exactly as releases without a lead-in did."""
         return self._fixed_bytes + _sizes(self.messages(has_lead_in=False))
 
     def bound_turns(self, turns_max: int, bytes_max: int, *, halves: bool) -> None:
-        """Keep the earlier turns within these bounds; with `halves`, within half of them once they are over."""
+        """Drop earlier turns that exceed these limits. With `halves`, drop down to half of the limits once they are exceeded."""
         if _sizes(self._earlier()) > bytes_max:
             sum(self._cut_earlier(bytes_max))
         held, part = _sizes(self._earlier()), 2 if halves else 1
@@ -231,7 +241,7 @@ class Window:
                     return
 
     def fit(self, bytes_max: int) -> bool:
-        """Have parts leave if the messages are larger than this; 0 is an unknown size. Returns whether any have left."""
+        """Shrink the messages if they exceed `bytes_max`, where 0 means unknown. Return whether anything was removed."""
         bytes_max = min(bytes_max or WINDOW_BYTES_MAX, WINDOW_BYTES_MAX)
         size, step = self.size_bytes(), 1 << max(bytes_max.bit_length() - 2, 0)
         excess = size - bytes_max
@@ -243,7 +253,7 @@ class Window:
         return excess < size - bytes_max
 
     def shorten(self) -> str:
-        """Have a part leave, and return which one; "" if no more can."""
+        """Remove the next kind of content, and return its description, or "" if nothing more can be removed."""
         size = self.size_bytes()
         needed = size // FREED_PART + 1
         stages: dict[str, Callable[[], Iterator[int]]] = {
@@ -258,26 +268,26 @@ class Window:
         }
         return next((name for name, cuts in stages.items() if _free(cuts(), needed)), "")
 
-    # Each of these makes one cut at a time, and yields the bytes that it has freed.
+    # Each generator below makes one cut at a time, and yields the number of bytes freed.
 
     def _cut_earlier(self, bytes_max: int) -> Iterator[int]:
-        for one in self._earlier():
+        for message in self._earlier():
             yield (
-                self._cut(one, min(LAST_RESULT_CHARS, bytes_max // LARGE_PART))
-                if one["role"] == "tool"
+                self._cut(message, min(LAST_RESULT_CHARS, bytes_max // LARGE_PART))
+                if message["role"] == "tool"
                 else 0
             )
-        for one in self._earlier():
-            yield self._cut(one, _share(one, bytes_max))
+        for message in self._earlier():
+            yield self._cut(message, _share(message, bytes_max))
 
     def _cut_large(self, bytes_max: int) -> Iterator[int]:
         yield from self._cut_earlier(max(bytes_max, LAST_RESULT_CHARS * LARGE_PART))
         if self._turns:
             yield from self._cut_old_results(LAST_RESULT_CHARS)
         last = self._rounds[-1][1:] if self._rounds else []
-        for one in last:
+        for result in last:
             room_bytes = bytes_max * (1 if self._turns else 3) // len(last)
-            yield self._cut(one, max(LAST_RESULT_CHARS, _share(one, room_bytes)))
+            yield self._cut(result, max(LAST_RESULT_CHARS, _share(result, room_bytes)))
 
     def _drop_turns(self) -> Iterator[int]:
         while self._turns:
@@ -288,11 +298,11 @@ class Window:
 
     def _cut_old_results(self, chars: int = OLD_RESULT_CHARS) -> Iterator[int]:
         for calls, *results in list(self._rounds)[:-1]:
-            asked = {call["id"]: call["function"] for call in calls.get("tool_calls") or ()}
+            functions = {call["id"]: call["function"] for call in calls.get("tool_calls") or ()}
             for result in results:
-                whole, call = result["content"], asked.get(result.get("tool_call_id"), {})
+                full, call = result["content"], functions.get(result.get("tool_call_id"), {})
                 if freed := self._cut(result, chars):
-                    self.left_results.append(f"{call.get('name')}({call.get('arguments')}): {whole}")
+                    self.left_results.append(f"{call.get('name')}({call.get('arguments')}): {full}")
                     yield freed
 
     def _drop_recalled(self) -> Iterator[int]:
@@ -320,13 +330,13 @@ class Window:
             yield _sizes(self._rounds.popleft()) or 1
 
     def _cut(self, message: Message, chars: int) -> int:
-        """Keep the beginning of a text, and return the bytes that this frees."""
+        """Truncate a message's text to `chars` characters, and return the number of bytes freed."""
         text = message["content"]
         if not isinstance(text, str) or len(text) <= chars + MARK_CHARS:
             return 0
-        if (known := _MARK.search(text, len(text) - MARK_CHARS)) and known[2] in self._readable:
-            less = known.start() - chars
-            mark = _mark(int(known[1]) + less, known[2], int(known[3]) - less)
+        if (earlier := _MARK.search(text, len(text) - MARK_CHARS)) and earlier[2] in self._readable:
+            less = earlier.start() - chars
+            mark = _mark(int(earlier[1]) + less, earlier[2], int(earlier[3]) - less)
         else:
             mark = _mark(len(text) - chars, id := _id(text), chars)
             self._readable_chars += len(text) - len(self._readable.pop(id, ""))
@@ -347,13 +357,13 @@ def _behind(note: str, message: Message) -> Message:
 
 def _free(cuts: Iterator[int], needed_bytes: int) -> int:
     freed = 0
-    while freed < needed_bytes and (one := next(cuts, None)) is not None:
-        freed += one
+    while freed < needed_bytes and (size := next(cuts, None)) is not None:
+        freed += size
     return freed
 
 
 def _share(message: Message, bytes_max: int) -> int:
-    """The characters of a message's text that fill its share of a window, rounded down to a power of two."""
+    """Return how many characters of a message's text fit its share of the window, rounded down to a power of two."""
     text = str(message["content"] or " ")
     chars = bytes_max // LARGE_PART * len(text) // size_bytes(text)
     return len(text) if len(text) <= chars else 1 << max(chars, OLD_RESULT_CHARS).bit_length() - 1
@@ -369,5 +379,5 @@ def _mark(more: int, id: str, offset: int) -> str:
 
 def _line(message: Message) -> str:
     called = (call.get("function", {}) for call in message.get("tool_calls") or ())
-    calls = "".join(f" {one.get('name')}({one.get('arguments')})" for one in called)
+    calls = "".join(f" {call.get('name')}({call.get('arguments')})" for call in called)
     return f"{message['role']}: {message.get('content') or ''}{calls}"

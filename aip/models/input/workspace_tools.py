@@ -1,4 +1,4 @@
-"""Prepares an ask whose model has the tools of a workspace (`aip/compute/workspace`). For `LLMAgent` and the adapters."""
+"""Prepares an ask whose model has the tools of a workspace (`aip/compute/workspace`). `LLMAgent` and the adapters use it."""
 
 from __future__ import annotations
 
@@ -21,10 +21,12 @@ def _names(tools: Mapping[str, Tool]) -> set[str]:
 async def attach(
     ctx: Context, tools: Mapping[str, Tool], prompt: str, history: History | None = None
 ) -> list[str]:
-    """Give the workspace the files of the prompt and of the earlier ones, the newest first. Returns a sentence on each gap."""
+    """Copy the files linked in this and earlier prompts to the workspace, newest first. Return a sentence per missing file."""
     if not (offered := [tool for tool in tools.values() if tool.agent == WORKSPACE]):
         return []
-    earlier = (str(one.get("content")) for one in reversed(history or ()) if one.get("role") == "user")
+    earlier = (
+        str(message.get("content")) for message in reversed(history or ()) if message.get("role") == "user"
+    )
     if not (links := " ".join(file.link for file in links_in("\n".join([prompt, *earlier])))):
         return []
     names = await ctx.call(WORKSPACE, "attach", {"links": links}, timeout_s=offered[0].timeout_s)
@@ -32,24 +34,26 @@ async def attach(
 
 
 def without_undone(earlier: Sequence[Exchange], tools: Mapping[str, Tool]) -> list[Exchange]:
-    """A model is told that the calls of a replaced turn stand, and not to repeat them. Those of its workspace are undone."""
-    names, kept = _names(tools), []
+    """Remove the workspace calls of replaced turns. They were undone, but the model is told that such calls remain in effect."""
+    names, turns = _names(tools), []
     for turn in earlier:
         if turn.details.number or not (names and turn.details.work):
-            kept.append(turn)
+            turns.append(turn)
         elif work := _without(turn.details.work, names):
-            kept.append(turn._replace(details=msgspec.structs.replace(turn.details, work=work)))
-    return kept
+            turns.append(turn._replace(details=msgspec.structs.replace(turn.details, work=work)))
+    return turns
 
 
 def _without(work: History, names: set[str]) -> History:
-    found, ids = [], set[Any]()
+    messages, ids = [], set[Any]()
     for message in work:
         if calls := [
-            one for one in message.get("tool_calls") or () if one.get("function", {}).get("name") not in names
+            call
+            for call in message.get("tool_calls") or ()
+            if call.get("function", {}).get("name") not in names
         ]:
-            ids |= {one.get("id") for one in calls}
-            found.append({**message, "tool_calls": calls})
+            ids |= {call.get("id") for call in calls}
+            messages.append({**message, "tool_calls": calls})
         elif message["role"] == "tool" and message.get("tool_call_id") in ids:
-            found.append(message)
-    return found
+            messages.append(message)
+    return messages

@@ -1,10 +1,10 @@
 """Prices and windows of providers' models, from the data that is installed with `genai-prices`. Nothing is fetched.
 
-A model's prices are copied into its settings when a run is submitted, with their tiers, their hours of the day and the changes
-that are announced (`aip/models/prices.py`). From then on the run does not depend on the library.
+A model's prices are copied into its settings when a run is submitted, including tiers, time-of-day rates and announced changes
+(`aip/models/prices.py`). From then on, the run does not depend on the library.
 
-Only list prices of text tokens and of requests are taken. A model that is billed for anything else by itself (pictures that it
-draws, seconds of sound, pages) counts as unknown, because its charges would be too low.
+Only list prices for text tokens and requests are used. A model that bills anything else separately (generated pictures, seconds
+of sound, pages) counts as unknown, because its charges would be too low.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 Json = dict[str, Any]
 
-# Our rates: the library's name of each, and the usd_micro of one of its dollars.
+# Maps each AIP rate to the library's name for it, and the factor that converts the library's value to usd_micro.
 _RATES = {
     "input": ("input_mtok", 10**6),
     "output": ("output_mtok", 10**6),
@@ -46,7 +46,7 @@ def version() -> str:
 
 
 def with_listed(config: Mapping[str, Any], now_s: float) -> Json:
-    """The settings of a provider's model, with prices and window unless they are written. Raises `UsageError` without prices."""
+    """Fill in a model's missing prices and window from the catalogue. Raises `UsageError` if no prices are known."""
     provider, name = PROVIDERS.get(str(config.get("provider"))), str(config.get("model"))
     if provider is None:
         return dict(config)
@@ -60,8 +60,8 @@ def with_listed(config: Mapping[str, Any], now_s: float) -> Json:
         if model.context_window and "context_tokens" not in config:
             listed |= {"context_tokens": model.context_window, "is_context_approximate": True}
     if "prices" not in listed and "prices" not in config:
-        known = [one.id for one in _provider(provider.listed_as).models] if provider.listed_as else []
-        similar = nearest(name, [one for one in known if one != name])
+        names = [entry.id for entry in _provider(provider.listed_as).models] if provider.listed_as else []
+        similar = nearest(name, [other for other in names if other != name])
         raise UsageError(
             f"{version()} has no prices of text tokens for {config['provider']}:{name}",
             hint=f"{similar} Otherwise {_FIELDS}" if similar else _FIELDS,
@@ -70,32 +70,32 @@ def with_listed(config: Mapping[str, Any], now_s: float) -> Json:
 
 
 def find(provider: str, name: str) -> ModelInfo | None:
-    """The library's entry for a model, by any of its names. `provider` is the library's id."""
+    """Return the library's entry for a model, given any of its names. `provider` is the library's provider id."""
     return _provider(provider).find_model(name)
 
 
 def _provider(listed_as: str) -> Provider:
-    # The installed data, not the library's current snapshot: other code of this process may have it updated from the network.
+    # Use the installed data, because other code in this process may update the library's current snapshot from the network.
     from genai_prices.data import providers
 
-    return next(one for one in providers if one.id == listed_as)
+    return next(provider for provider in providers if provider.id == listed_as)
 
 
 def prices_of(model: ModelInfo, now_s: float) -> Json | None:
-    """The fields of `Prices`, from `now_s` on. None if the model is billed in units that the meter does not count."""
+    """Return the fields of `Prices` from `now_s` on, or None if the model is billed in units that the meter does not count."""
     from genai_prices.types import ConditionalPrice, StartDateConstraint
 
     listed = model.prices if isinstance(model.prices, list) else [ConditionalPrice(prices=model.prices)]
     today = datetime.fromtimestamp(now_s, UTC).date()
     usual, periods = listed[0].prices, []
-    for one in listed:  # A later one goes before the earlier ones.
-        when = one.constraint
+    for entry in listed:  # Later entries take precedence.
+        when = entry.constraint
         if when is None or (isinstance(when, StartDateConstraint) and when.start_date <= today):
-            usual, periods = one.prices, list[tuple[Json, "ModelPrice"]]()
+            usual, periods = entry.prices, list[tuple[Json, "ModelPrice"]]()
         elif isinstance(when, StartDateConstraint):
-            periods.append(({"since": when.start_date.isoformat()}, one.prices))
+            periods.append(({"since": when.start_date.isoformat()}, entry.prices))
         else:
-            periods.append(({"daily": [_utc(when.start_time), _utc(when.end_time)]}, one.prices))
+            periods.append(({"daily": [_utc(when.start_time), _utc(when.end_time)]}, entry.prices))
     if not all(map(_is_counted, (usual, *(price for _, price in periods)))):
         return None
     later = [{**when, **_tiered(price)} for when, price in periods]
@@ -108,27 +108,27 @@ def _utc(moment: time) -> str:
 
 
 def _is_counted(price: ModelPrice) -> bool:
-    given = {key for key, value in vars(price).items() if value is not None}
-    if not given:
+    billed = {key for key, value in vars(price).items() if value is not None}
+    if not billed:
         return True  # A free model.
-    if "input_mtok" not in given or given.intersection(_UNCOUNTED):
+    if "input_mtok" not in billed or billed.intersection(_UNCOUNTED):
         return False
-    # The usage of a chat does not say which tokens were of pictures. Embeddings are of texts only.
-    return "output_mtok" not in given or _at(price.input_image_mtok or Decimal(0), 0) <= _at(
+    # A chat's usage does not separate picture tokens, so they must not cost more. Embeddings have only text.
+    return "output_mtok" not in billed or _at(price.input_image_mtok or Decimal(0), 0) <= _at(
         price.input_mtok, 0
     )
 
 
 def _tiered(price: ModelPrice) -> Json:
-    """The library has tiers for each rate; `Prices` has all rates for each tier."""
-    given = {ours: (getattr(price, theirs), scale) for ours, (theirs, scale) in _RATES.items()}
-    given = {ours: one for ours, one in given.items() if one[0] is not None}
-    starts = sorted({tier.start for value, _ in given.values() for tier in getattr(value, "tiers", ())})
+    """Regroup the library's tiers per rate into the rates per tier that `Prices` uses."""
+    listed = {ours: (getattr(price, theirs), scale) for ours, (theirs, scale) in _RATES.items()}
+    listed = {ours: pair for ours, pair in listed.items() if pair[0] is not None}
+    starts = sorted({tier.start for value, _ in listed.values() for tier in getattr(value, "tiers", ())})
 
     def rates(prompt: int) -> Json:
-        # Rounded twice: the data has noise of binary fractions, such as 0.18000000000000002.
+        # Round before taking the ceiling, because the data has floating-point noise such as 0.18000000000000002.
         read = {
-            ours: math.ceil(round(_at(value, prompt) * scale, 6)) for ours, (value, scale) in given.items()
+            ours: math.ceil(round(_at(value, prompt) * scale, 6)) for ours, (value, scale) in listed.items()
         }
         return {"input": 0, "output": 0, **read}
 
@@ -137,8 +137,8 @@ def _tiered(price: ModelPrice) -> Json:
 
 
 def _at(value: Any, prompt: int) -> Decimal:
-    """A price of the library for a prompt of so many tokens."""
+    """Return the library's price for a prompt of this many tokens."""
     if isinstance(value, Decimal):
         return value
-    found: Decimal = next((tier.price for tier in reversed(value.tiers) if prompt > tier.start), value.base)
-    return found
+    price: Decimal = next((tier.price for tier in reversed(value.tiers) if prompt > tier.start), value.base)
+    return price

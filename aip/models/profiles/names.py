@@ -5,14 +5,14 @@
       judge: {model: "openai:gpt-6-sol", reasoning: high}
       proxied: {provider: anthropic, model: claude-sonnet-5-5, base_url: "https://proxy.example.com/v1"}
 
-Beside a `base_url` a name is sent as it is written: gateways take names such as `openai:gpt-4o`, and must not get the provider's
-key for that.
+With a `base_url`, the model name is sent unchanged. Gateways accept names such as `openai:gpt-4o`, and such a name must not
+cause the provider's key to be sent to them.
 
-Written settings go before those from here. Prices and windows are in `catalogue.py`, because they change with a library,
-while the parser has to read a stored plan as it did at first.
+Explicit settings take precedence over these defaults. Prices and windows are in `catalogue.py`, because they change with a
+library version, while the parser must always read a stored plan the same way.
 
-Addresses and names of keys are those of the `openai` and `anthropic` packages and of pydantic-ai's `providers`; the compatible
-endpoints of Gemini, Groq, Mistral and Ollama are those that their users call with the `openai` package.
+The URLs and key names come from the `openai` and `anthropic` packages and pydantic-ai's `providers`. For Gemini, Groq, Mistral
+and Ollama, the URLs are their OpenAI-compatible endpoints.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from .traits import traits_of
 
 class Provider(NamedTuple):
     base_url: str
-    key: str  # The usual name of its key; "" if it needs none.
-    listed_as: str  # Its id in genai-prices; "" if it runs models on the user's machine.
+    key: str  # The usual name of the provider's API key, or "" if it needs none.
+    listed_as: str  # The provider's id in genai-prices, or "" if it runs models locally.
     api: str = "chat"
 
 
@@ -45,14 +45,14 @@ PROVIDERS = {
     "xai": Provider("https://api.x.ai/v1", "XAI_API_KEY", "x-ai"),
 }
 
-# Thinking counts against the limit of an answer, and a model may be silent while it thinks.
-THINKING_OUTPUT_TOKENS = 16_384  # Some models that think refuse a higher limit.
-ANSWER_TOKENS = 4_096  # Beside a number of tokens for thinking.
-SLOW = {"timeout_s": 600.0, "idle_timeout_s": 300.0}  # The vendors' own packages wait ten minutes.
+# Thinking counts against the output limit, and a model may send nothing while it thinks.
+THINKING_OUTPUT_TOKENS = 16_384  # Some reasoning models refuse a higher limit.
+ANSWER_TOKENS = 4_096  # Room for the answer on top of a thinking budget.
+SLOW = {"timeout_s": 600.0, "idle_timeout_s": 300.0}  # The vendors' own SDKs wait ten minutes.
 
 
 def with_defaults(config: Mapping[str, Any]) -> dict[str, Any]:
-    """A model's settings with those that its provider and its thinking imply. `provider` is set if the name had one."""
+    """Add the defaults that a model's provider and reasoning imply. A provider prefix in the name becomes `provider`."""
     name, reasoning = config.get("model"), config.get("reasoning")
     if not isinstance(name, str):
         return dict(config)
@@ -64,7 +64,7 @@ def with_defaults(config: Mapping[str, Any]) -> dict[str, Any]:
         named = {"provider": prefix, "model": name}
     if (provider := PROVIDERS.get(str(named.get("provider") or config.get("provider")))) is not None:
         implied = {"base_url": provider.base_url, "api": provider.api}
-        # A server on the user's machine is silent while it loads a model.
+        # A local server sends nothing while it loads a model, so it needs long timeouts.
         implied |= {"api_key": f"secret:{provider.key}"} if provider.key else SLOW
         thinks = thinks or (reasoning is None and traits_of(name).thinks)
     if thinks:
@@ -74,23 +74,23 @@ def with_defaults(config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def provider_in(model: str) -> str:
-    """The provider that a model's name begins with, or ""."""
+    """Return the provider prefix of a model name, or "" if it has none."""
     prefix, _, name = model.partition(":")
     return prefix if name and prefix in PROVIDERS else ""
 
 
 def is_relayed(model: str) -> bool:
-    """Whether a local Ollama passes requests for this model on to Ollama's cloud (docs.ollama.com, *Cloud*)."""
+    """Return whether a local Ollama forwards requests for this model to Ollama's cloud (docs.ollama.com, *Cloud*)."""
     return ":" in model and model.lower().endswith((":cloud", "-cloud"))
 
 
 def how_to_serve(model: str) -> str:
-    """The way to a model on the user's machine, for hints."""
+    """Return a hint on how to run this model locally."""
     return f"start Ollama (ollama.com) and run `ollama pull {model}`"
 
 
 def how_to_get_a_model(key: str) -> str:
-    """The ways to a model whose provider's key is missing, for hints."""
+    """Return a hint on how to get a working model when the provider's key is missing."""
     return (
         f"get one from its provider and run `aip secret set {key}`; "
         f"or {how_to_serve('qwen3')}, then write the model as ollama:qwen3 in the plan"

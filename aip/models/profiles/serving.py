@@ -1,18 +1,18 @@
-"""Which model of a plan answers for a model that an author's code names. Pure.
+"""Chooses which of a plan's models serves a model name that appears in an author's code. No I/O.
 
     models:
       writer: {model: "anthropic:claude-sonnet-5-5", serves: ["gpt-4*", "claude-*"]}
 
     rule   the plan's model                                     for code with an address of its own
-    1      has a pattern in `serves` that matches the name      too
+    1      has a pattern in `serves` that matches the name      applies too
     2      has that name, in the plan or at its endpoint        only if it is at that address
     3      is the usual one: `writer`, or the only chat model   never
 
-So a request for a private model goes to another endpoint only if the plan says so. Rule 3 is up to the caller
+So a request for a private model goes to another endpoint only if the plan says so. The caller decides whether to apply rule 3
 (`aip/adapters/model_choice.py`).
 
-A pattern has one wildcard, `*`. Names match with or without their prefixes, such as `openai:` or `litellm/anthropic/`. An exact
-pattern goes before one with a wildcard, and a longer one before a shorter one. `clashes` finds the pairs that are ambiguous.
+Patterns support one wildcard, `*`. Names match with or without their prefixes, such as `openai:` or `litellm/anthropic/`. An
+exact pattern wins over one with a wildcard, and a longer one over a shorter one. `clashes` finds ambiguous pairs.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from .traits import Traits, traits_of
 
 MODELS = "models."
 USUAL = "writer"
-# The prefixes by which frameworks name servers on the user's own machines.
+# The prefixes that frameworks use for self-hosted servers.
 LOCAL = frozenset({"ollama", "ollama_chat", "vllm", "hosted_vllm", "lm_studio", "llamafile", "llamacpp"})
-_VENDORS = {name: one for name, one in PROVIDERS.items() if one.key}
-_HOSTS = frozenset(urlsplit(one.base_url).hostname for one in _VENDORS.values())
+_VENDORS = {name: provider for name, provider in PROVIDERS.items() if provider.key}
+_HOSTS = frozenset(urlsplit(vendor.base_url).hostname for vendor in _VENDORS.values())
 _VARIABLES = (
     *(f"{name.upper()}_{end}" for name in _VENDORS for end in ("BASE_URL", "API_BASE")),
     "ANTHROPIC_API_URL",
@@ -42,7 +42,7 @@ _VARIABLES = (
 
 
 class Served(TypedDict):
-    """What agents may know of a model of their plan. Its address is a digest, since sandboxes and transcripts get this."""
+    """The facts about a plan's model that agents may see. `address` is a digest, since sandboxes and transcripts receive it."""
 
     name: str
     model: str
@@ -53,7 +53,7 @@ class Served(TypedDict):
 
 
 def served(configs: Iterable[tuple[str, Mapping[str, Any]]]) -> list[Served]:
-    """The entries of `models:` among a plan's agents, which are given by name and configuration."""
+    """Return a `Served` entry for each model among a plan's agents, which are given as pairs of name and configuration."""
     return [
         Served(
             name=name.removeprefix(MODELS),
@@ -69,69 +69,72 @@ def served(configs: Iterable[tuple[str, Mapping[str, Any]]]) -> list[Served]:
 
 
 def own_address(name: str, base_url: str, environment: Mapping[str, str]) -> str:
-    """The address of a client that is at no vendor; "" for one at a vendor, or where its variables point."""
+    """Return a client's custom address, or "" if it points to a vendor or to the URL in the vendor's environment variables."""
     if local := LOCAL.intersection(re.split("[:/]", name)[:-1]):
         return base_url if "://" in base_url else f"model:{min(local).partition('_chat')[0]}"
     if not base_url or _place(base_url).partition("/")[0] in _HOSTS:
         return ""
-    usual = {_place(environment[one]) for one in _VARIABLES if environment.get(one)}
+    usual = {_place(environment[variable]) for variable in _VARIABLES if environment.get(variable)}
     return "" if _place(base_url) in usual else base_url
 
 
 def by_pattern(models: Sequence[Served], name: str) -> str:
-    """Rule 1."""
-    found = [
-        (("*" not in pattern, len(pattern.replace("*", "")), -pattern.count("*")), one["name"])
-        for one in models
-        for pattern in map(_bare, one["serves"])
+    """Apply rule 1: return the name of the model whose `serves` pattern matches best, or ""."""
+    matches = [
+        (("*" not in pattern, len(pattern.replace("*", "")), -pattern.count("*")), model["name"])
+        for model in models
+        for pattern in map(_bare, model["serves"])
         if any(fnmatchcase(spelling, pattern) for spelling in _spellings(name))
     ]
-    return max(found, key=lambda one: one[0])[1] if found else ""
+    return max(matches, key=lambda pair: pair[0])[1] if matches else ""
 
 
 def by_name(models: Sequence[Served], name: str, address: str, preferred: str = "") -> str:
-    """Rule 2. Of several entries for one vendor's model: `preferred`, else `writer`, else the first."""
+    """Apply rule 2: find a model by name. If several match, choose `preferred`, then `writer`, then the first."""
     if address:
         digest = _digest(address)
-        models = [one for one in models if digest == one["address"] or address == f"model:{one['provider']}"]
-    ordered = sorted(models, key=lambda one: (one["name"] != preferred, one["name"] != USUAL))
+        models = [
+            model for model in models if digest == model["address"] or address == f"model:{model['provider']}"
+        ]
+    ordered = sorted(models, key=lambda model: (model["name"] != preferred, model["name"] != USUAL))
     for spelling in filter(None, _spellings(name)):
-        named = (one for one in ordered if one["name"] == spelling)
-        same = (one for one in ordered if one["model"].lower() == spelling)
-        if found := next(itertools.chain(named, same), None):
-            return found["name"]
+        named = (model for model in ordered if model["name"] == spelling)
+        same = (model for model in ordered if model["model"].lower() == spelling)
+        if match := next(itertools.chain(named, same), None):
+            return match["name"]
     return ""
 
 
 def usual_model(models: Sequence[Served]) -> Served | None:
-    """Rule 3."""
-    chatting = [one for one in models if not traits_of(one["model"]).embeds]
+    """Apply rule 3: return the chat model named `writer`, or else the only chat model, or else None."""
+    chatting = [model for model in models if not traits_of(model["model"]).embeds]
     only = chatting[0] if len(chatting) == 1 else None
-    return next((one for one in chatting if one["name"] == USUAL), only)
+    return next((model for model in chatting if model["name"] == USUAL), only)
 
 
 def embedders(models: Sequence[Served]) -> list[Served]:
-    """The models that may answer for embeddings, so that a wide pattern such as `gemini-*` brings none to a chat model.
+    """Return the models that may serve embeddings, so that a broad pattern such as `gemini-*` sends none to a chat model.
 
-    A model unknown to `traits.py` counts with its patterns that are exact or name embedding models, unless it is `writer`.
+    A model unknown to `traits.py`, unless it is `writer`, is included with its patterns that are exact or name embedding
+    models.
     """
-    found = []
+    usable = []
     for model in models:
         traits = traits_of(model["model"])
         patterns = [pattern for pattern in model["serves"] if "*" not in pattern or traits_of(pattern).embeds]
         if traits.embeds:
-            found.append(model)
+            usable.append(model)
         elif patterns and traits == Traits() and model["name"] != USUAL:
-            found.append(Served({**model, "model": "", "serves": patterns}))
-    return found
+            usable.append(Served({**model, "model": "", "serves": patterns}))
+    return usable
 
 
 def clashes(own: Iterable[str], others: Iterable[str]) -> Iterator[tuple[str, str]]:
-    """The pairs of patterns that match a common name, while neither is a special case of the other."""
+    """Yield the pairs of patterns that match a common name while neither is more specific than the other."""
     for pair in itertools.product(own, others):
-        one, other = map(_bare, pair)
-        is_within, is_around = fnmatchcase(one, other), fnmatchcase(other, one)
-        if is_within == is_around and (is_within or _overlap(one, other)):
+        first, other = map(_bare, pair)
+        is_within, is_around = fnmatchcase(first, other), fnmatchcase(other, first)
+        if is_within == is_around and (is_within or _overlap(first, other)):
             yield pair
 
 
@@ -144,20 +147,20 @@ def _overlap(one: str, other: str) -> bool:
 
 
 def _bare(pattern: str) -> str:
-    """A pattern without its provider, unless that is all that it says, as in `openai:*`."""
+    """Strip the provider prefix from a pattern, unless the pattern depends on it, as `openai:*` does."""
     prefix, _, rest = (pattern := pattern.lower().replace(":", "/")).partition("/")
     return rest if prefix in PROVIDERS and rest and not rest.startswith("*") else pattern
 
 
 def _spellings(name: str) -> list[str]:
-    """A name, and what is left of it after each prefix. Patterns write each `:` as `/`."""
+    """Return the name with and without each of its prefixes, also with `:` written as `/`, as in patterns."""
     name = name.lower()
-    whole = [name, *(name[one.end() :] for one in re.finditer("[:/]", name))]
-    return [*whole, *(one.replace(":", "/") for one in whole)]
+    forms = [name, *(name[match.end() :] for match in re.finditer("[:/]", name))]
+    return [*forms, *(form.replace(":", "/") for form in forms)]
 
 
 def _place(url: str) -> str:
-    """An address without the parts in which the clients of one server differ."""
+    """Normalize a URL by removing the parts in which different clients of the same server differ."""
     place = re.sub(r"^https?://", "", url.strip().lower())
     place = re.sub(r"^(127\.0\.0\.1|\[::1\])(?=[:/]|$)", "localhost", place)
     return re.sub(r"(/openai)?(/v1)?/*$", "", place, count=1)

@@ -1,8 +1,8 @@
-"""What each model takes: the one table of the differences between models.
+"""The single table of differences between models: their limits, and the settings that each accepts.
 
-A model has the traits of every row that its name matches, and later rows override earlier ones. A row matches from the start
-of the name, or behind the prefix of a gateway or a cloud (`anthropic/claude-opus-4.7`, `us.anthropic.claude-opus-4-7`). A model
-without a row is sent what its caller asks for.
+A model has the traits of every row that its name matches, and later rows override earlier ones. A row matches at the start of
+the name, or after the prefix of a gateway or a cloud (`anthropic/claude-opus-4.7`, `us.anthropic.claude-opus-4-7`). Requests to
+a model without a row are sent as the caller made them.
 
 Sources: pydantic-ai's `profiles` and `providers`, to which a test compares the table; LiteLLM's list of models for the limits;
 xAI's reference of `max_completion_tokens`.
@@ -14,26 +14,26 @@ import re
 from functools import lru_cache
 from typing import Any, Literal, NamedTuple
 
-NAMES_MAX = 1_000  # In the cache.
+NAMES_MAX = 1_000  # The most model names whose traits are cached.
 
 
 class Traits(NamedTuple):
-    output_tokens_max: int | None = None  # The longest answer, with its thinking. Reservations rely on it.
-    thinks: bool = False  # It may think, and so needs more tokens and time.
+    output_tokens_max: int | None = None  # The longest answer, including thinking. Reservations rely on it.
+    thinks: bool = False  # The model may think, and so needs more tokens and time.
     thinking_off: str | None = (
-        "disabled"  # The type of thinking for `reasoning: none`; None: it always thinks.
+        "disabled"  # The thinking type to send for `reasoning: none`, or None if the model always thinks.
     )
     reasoning_as: Literal["effort", "tokens", "either"] = "either"
     forced_tool: Literal["always", "without_thinking", "never"] = "always"
-    takes_sampling: bool = True  # `temperature` and `top_p`.
+    takes_sampling: bool = True  # The model accepts `temperature` and `top_p`.
     thinks_beyond_limit: bool = (
-        False  # Its reasoning is billed, and the limit of the output does not cover it.
+        False  # The model's reasoning is billed, but the output limit does not cover it.
     )
-    searches: bool = False  # It searches by itself, which is billed.
-    embeds: bool = False  # It makes vectors, and does not chat.
+    searches: bool = False  # The model runs billed web searches on its own.
+    embeds: bool = False  # The model produces embeddings and cannot chat.
 
 
-# A dot in a version is written as a hyphen.
+# In these patterns, a dot in a version number is written as a hyphen.
 _TABLE: tuple[tuple[str, dict[str, Any]], ...] = (
     # Anthropic
     (r"claude-(?![23v]|instant)", {"thinks": True}),
@@ -72,8 +72,8 @@ _TABLE: tuple[tuple[str, dict[str, Any]], ...] = (
 
 @lru_cache(NAMES_MAX)
 def traits_of(model: str) -> Traits:
-    name, found = re.sub(r"(?<=\d)\.(?=\d)", "-", model.lower()), dict[str, Any]()
+    name, merged = re.sub(r"(?<=\d)\.(?=\d)", "-", model.lower()), dict[str, Any]()
     for pattern, traits in _TABLE:
         if re.search(rf"(^|^ft:|[/.])({pattern})", name):
-            found |= traits
-    return Traits(**found)
+            merged |= traits
+    return Traits(**merged)

@@ -1,4 +1,4 @@
-"""The model proxy: requests of programs that AIP does not host, in the vendor's own format (docs/guides/guard.md).
+"""The model proxy: it meters vendor-format requests from programs that AIP does not host (docs/guides/guard.md).
 
 request     reads what bounds the cost of a request, and finds what has no bound
 limits      the limit of the output that fits the budget

@@ -1,4 +1,4 @@
-"""Reads the usage and the text of a vendor's answer while its bytes pass. An answer that cannot be read passes too. Pure."""
+"""Reads the usage and text of a vendor's response while it is relayed. An unreadable response is still relayed. No I/O."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ from ..chat import Answer, as_mapping
 from ..dialect import CODECS
 from ..errors import Garbage, ModelFailed
 
-BUFFER_BYTES_MAX = 128 * 2**20  # Of an answer or an event: 2,048 embeddings of 3,072 numbers as text.
+# The largest response or event. It fits 2,048 embeddings of 3,072 numbers as text.
+BUFFER_BYTES_MAX = 128 * 2**20
 EVENT_ENDS = (b"\n\n", b"\r\n\r\n")
-IDS_MAX = 256  # Of one response and its items.
+IDS_MAX = 256  # The most ids to collect from one response and its items.
 
-# Within a string of JSON these would have backslashes.
+# These patterns cannot match inside a JSON string, where the quotes would be escaped.
 _ID = re.compile(rb'"id": ?"([\w-]{1,200})"')
 _NO_USAGE = re.compile(rb', ?"usage": ?null')
 _NO_CHOICES = re.compile(rb'"choices": ?\[\]')
@@ -29,9 +30,11 @@ class _Embedded(msgspec.Struct):
 
 
 class AnswerReader:
-    """`feed` gives whole events, so that an error can follow any of them. `rest` has all other bytes.
+    """Parses a relayed response.
 
-    `hides_usage`: the proxy has asked for the usage of a stream, and its client does not expect it.
+    `feed` returns only complete events, so an error event can follow; `rest` holds the other bytes.
+
+    `hides_usage` removes the usage from a stream, if the proxy requested it and the client does not expect it.
     """
 
     def __init__(self, api: str, *, is_stream: bool, hides_usage: bool = False) -> None:
@@ -39,13 +42,13 @@ class AnswerReader:
         self.answer: Answer | None = None
         self.failure: ModelFailed | None = None
         self.texts: list[str] = []
-        self.ids: set[bytes] = set()  # By which later requests can refer to a response.
+        self.ids: set[bytes] = set()  # The ids by which later requests can refer to this response.
         self._api = api
         self._stream = CODECS[api].stream() if is_stream and api in CODECS else None
         self._hides_usage = hides_usage
 
     def feed(self, data: bytes) -> bytes:
-        """The events that these bytes complete. Raises `Garbage` at the limit."""
+        """Add bytes, and return the events that they complete. Raises `Garbage` above the size limit."""
         rest, searched = self.rest, max(0, len(self.rest) - 3)  # The end of an event may span two parts.
         if len(rest) + len(data) > BUFFER_BYTES_MAX:
             raise Garbage(
@@ -70,9 +73,9 @@ class AnswerReader:
         return _NO_USAGE.sub(b"", _USAGE_EVENT.sub(b"", events) if _NO_CHOICES.search(events) else events)
 
     def usage(self, *, is_whole: bool) -> Mapping[str, Any] | None:
-        """End the reading. Returns the usage in the form of chat completions, if it is final.
+        """Finish reading. Return the final usage in the chat completions format, or None if there is none.
 
-        Clients hang up after the last event, so a stream may be complete without being whole.
+        Clients disconnect after the last event, so a stream may be finished even if `is_whole` is false.
         """
         if self.failure is not None or not (is_whole or (self._stream and self._stream.done)):
             return None

@@ -1,20 +1,21 @@
-"""One request through the proxy: its bound is reserved before a byte is sent, and settled however it ends.
+"""Runs one request through the proxy. Its maximum cost is reserved before anything is sent, and is settled however it ends.
 
     the request                                            is charged
     is answered with a plausible usage                     that usage
-    is answered with an error status, or never left        nothing
+    is answered with an error status, or not sent          nothing
     is a stream of one choice, and is stopped              the most that it has used by then (`meter.StreamMeter`)
     is cut off otherwise, or answered without a usage      its whole reservation
 
-The proxy sets two fields of a request, where it could not keep the budget without them:
+The proxy sets two request fields if it cannot enforce the budget without them:
 
     `stream_options.include_usage`    of a streamed chat completion; the usage is taken out of the answer again
     a limit of the output             as `limits.py` chooses it
 
-Retries are the client's: each is a request with its own reservation.
+The proxy does not retry. Each retry by the client is a new request with its own reservation.
 
-Bound and charge are computed by `meter.py`, as for an agent's call (`models/exchange.py`). The hold is not shared: an agent's is
-part of its turn, while a request here has no turn, so it holds durably by an id, and tries lower limits until one fits.
+`meter.py` computes the bound and the charge, as for an agent's call (`models/exchange.py`). The reservation code differs: an
+agent's reservation belongs to its turn, but a request here has no turn. It reserves durably under an id, and tries lower output
+limits until one fits.
 """
 
 from __future__ import annotations
@@ -38,19 +39,19 @@ from .upstream import KEY_CHARS_MIN, Upstream
 
 
 class Budget(Protocol):
-    """The account that pays."""
+    """The budget account that pays for proxied requests."""
 
     account: str
     limits: Mapping[str, int]
 
     async def hold(self, amounts: dict[str, int], *, waits: bool = True) -> str:
-        """Reserve durably; with `waits`, as soon as other calls leave room. Raises `BudgetExceeded`."""
+        """Reserve amounts durably. With `waits`, wait for other calls to free budget. Raises `BudgetExceeded`."""
 
     def settle(self, hold: str, spent: dict[str, int]) -> None: ...
 
 
 class Reply(Protocol):
-    """The response to the client, which its owner ends."""
+    """The response to the client. Its creator is responsible for ending it."""
 
     async def begin(
         self, status: int, headers: Iterable[tuple[bytes, bytes]], *, is_stream: bool
@@ -59,19 +60,19 @@ class Reply(Protocol):
 
 
 class ProxyExchange:
-    """After `run`, however it has ended, `used` is the charge and `failure` the vendor's own error."""
+    """One proxied request. However `run` ends, `used` then holds the charge, and `failure` any error from the vendor."""
 
     def __init__(self, upstream: Upstream, request: ProxyRequest, budget: Budget, reply: Reply) -> None:
         self.used = Usage()
         self.failure: ModelFailed | None = None
-        self.added: Json = {}  # Fields of the request.
+        self.added: Json = {}  # The fields that the proxy adds to the request.
         self._upstream = upstream
         self._request = request
         self._budget = budget
         self._reply = reply
         self._reader: AnswerReader | None = None
         self._is_whole = self._is_free = False
-        self._is_text_seen = False  # The answer is a stream of one choice.
+        self._is_text_seen = False  # True if the answer is a stream with a single choice.
 
     async def run(self) -> None:
         if self._request.api == "free":
@@ -92,7 +93,7 @@ class ProxyExchange:
             self._budget.settle(hold, _amounts(self.used))
 
     def result(self) -> dict[str, Any]:
-        """The answer for a transcript, as far as it has come."""
+        """Return the answer received so far, for the transcript."""
         reader = self._reader
         answer = reader.answer if reader else None
         return {
@@ -147,7 +148,7 @@ class ProxyExchange:
             ) from None
 
     async def _attempt(self, *, asks_usage: bool) -> bool:
-        """Send the request and pass its answer on. False if the endpoint refuses to be asked for the usage."""
+        """Send the request and relay its response. Return False if the endpoint refuses `stream_options`."""
         request, reply, added = self._request, self._reply, self.added
         if asks_usage:
             options = as_mapping(request.document.get("stream_options")) or {}
@@ -167,21 +168,21 @@ class ProxyExchange:
             self._is_text_seen = is_stream and request.api != "free" and request.output_tokens_max(1) == 1
             await reply.begin(response.status, response.raw_headers, is_stream=is_stream)
             while data := await response.content.readany():
-                known = len(reader.texts)
+                seen = len(reader.texts)
                 events = reader.feed(data)
-                for text in reader.texts[known:]:
+                for text in reader.texts[seen:]:
                     self._written.add(text)
                 if events:
                     await reply.write(events)
         finally:
-            response.close()  # A connection whose answer was read is back in its pool already.
+            response.close()  # After a complete response, the connection is already back in the pool.
         rest = bytes(reader.rest)
         if not response.ok:
             if asks_usage and response.status in (400, 422) and b"stream_options" in rest:
                 return False
             rest = self._upstream.key.hide(rest.decode("latin-1"), KEY_CHARS_MIN).encode("latin-1")
-            said = rest[:QUOTE_CHARS_MAX].decode(errors="replace")
-            self.failure = Rejected(f"the vendor answered {response.status}: {said}", status=response.status)
+            quote = rest[:QUOTE_CHARS_MAX].decode(errors="replace")
+            self.failure = Rejected(f"the vendor answered {response.status}: {quote}", status=response.status)
         self._is_whole = True
         await reply.write(rest)
         return True

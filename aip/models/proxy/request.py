@@ -1,7 +1,7 @@
-"""A request in a vendor's own format, read only as far as its cost depends on it. Pure.
+"""Parses a request in a vendor's own format, only as far as needed to bound its cost. No I/O.
 
-The bytes of the body bound the tokens of the prompt, as in `meter.py`. Unknown fields pass, and count with their bytes. Unknown
-paths and unknown kinds of tools do not pass: the vendor may bill them in other units.
+The size of the body bounds the prompt's tokens, as in `meter.py`. Unknown fields are forwarded, and their bytes count. Unknown
+paths and unknown kinds of tools are refused, because the vendor may bill them in other units.
 
 Sources: the types of parameters in the packages `openai` 3.76 and `anthropic` 2.25.
 """
@@ -51,7 +51,7 @@ _BUILT_IN = re.compile(r"(apply_patch|local_shell|computer(_\w+)?|(bash|text_edi
 _STORED = "refers to text that the vendor has stored", "send the text itself"
 _MORE_WORK = "has the vendor do further work", "leave it out"
 _OTHER_RATES = "is billed at other rates than the listed ones", "leave it out"
-# Fields without a bound, with cause and cure. `models` and `plugins` are OpenRouter's.
+# Fields whose cost has no bound, each with the reason and the remedy. `models` and `plugins` are OpenRouter's.
 _FIELDS = {
     **dict.fromkeys(("conversation", "prompt", "thread"), _STORED),
     **dict.fromkeys(("web_search_options", "mcp_servers", "container", "compaction"), _MORE_WORK),
@@ -59,7 +59,7 @@ _FIELDS = {
     "audio": _OTHER_RATES,
     "background": ("lets the work go on where no kill order reaches it", "leave it out"),
 }
-# Settings, and those of their values that cost the listed rates at most.
+# For each setting, the values that cost no more than the listed rates.
 _USUAL = {
     ("service_tier",): ("auto", "default", "flex", "standard_only"),
     ("speed",): ("standard",),
@@ -89,7 +89,7 @@ _FILES = ("file", "input_file", "input_audio", "input_video", "video_url", "cont
 
 @dataclass(frozen=True, slots=True)
 class ProxyRequest:
-    """`path` is below the vendor's base URL. `document` is the parsed `body`."""
+    """A request to be proxied. `path` is relative to the vendor's base URL, and `document` is the parsed `body`."""
 
     vendor: str
     method: str
@@ -105,7 +105,7 @@ class ProxyRequest:
     def read(
         cls, vendor: str, method: str, path: str, query: str, headers: list[tuple[str, str]], body: bytes
     ) -> ProxyRequest:
-        """Raises `NotFound` or `InvalidPayload`."""
+        """Parse a request. Raises `NotFound` for an unsupported path, and `InvalidPayload` for an invalid body."""
         if method == "GET" and _MODELS.match(path):
             return cls(vendor, method, path, query, headers, b"", {}, "free", "list")
         if method != "POST" or path not in ROUTES[vendor]:
@@ -121,7 +121,7 @@ class ProxyRequest:
 
     @property
     def lacks_usage(self) -> bool:
-        """Whether this asks for a stream that reports no usage."""
+        """Whether this is a streaming request whose response would not report usage."""
         is_stream = self.api == "chat" and self.document.get("stream") is True
         return is_stream and not _at(self.document, "stream_options", "include_usage")
 
@@ -137,20 +137,20 @@ class ProxyRequest:
         return self.document.get("reasoning_effort") or _at(self.document, "reasoning", "effort")
 
     def limited_to(self, limit: int, chat_field: str) -> Json:
-        """The fields that give this request a lower limit: all that it has, or else the one of its API."""
+        """Return the fields that lower the output limit: those that the request has, or else its API's default field."""
         names = LIMIT_FIELDS[self.api]
         lowered = {name: min(limit, self.document[name]) for name in names if self.document.get(name)}
         return lowered or {chat_field if self.api == "chat" else names[0]: limit}
 
     def output_limit(self) -> int | None:
-        """The limit of one choice; None if the request has none."""
+        """Return the request's output limit per choice, or None if it has none."""
         if self.api == "embeddings":
             return 0
-        given = (self._count(name, TOKENS_MAX) for name in LIMIT_FIELDS[self.api])
-        return max(filter(None, given), default=None)
+        limits = (self._count(name, TOKENS_MAX) for name in LIMIT_FIELDS[self.api])
+        return max(filter(None, limits), default=None)
 
     def output_tokens_max(self, limit: int) -> int:
-        """The output of all choices. Rejected tokens of a prediction are billed as output."""
+        """Return the most output tokens for all choices together. Rejected tokens of a prediction are billed as output."""
         predicted = len(json.dumps(self.document["prediction"])) if "prediction" in self.document else 0
         return (limit + predicted) * (self._count("n", CHOICES_MAX) or 1)
 
@@ -161,7 +161,7 @@ class ProxyRequest:
         return value
 
     def with_fields(self, added: Json) -> bytes:
-        """The body with further fields. Its bytes stay, unless it has one of them."""
+        """Return the body with these fields added. The original bytes are kept unless a field must be replaced."""
         if not added:
             return self.body
         if added.keys() & self.document.keys():
@@ -169,14 +169,14 @@ class ProxyRequest:
         return b"%s,%s" % (self.body.rstrip()[:-1], msgspec.json.encode(added)[1:])
 
     def as_step(self) -> Json:
-        """The request for a transcript, which stores `messages` as their difference from the request before."""
-        given = self.document.get("input")
-        if self.api != "responses" or not isinstance(given, str | list):
+        """Return the request for a transcript, which stores `messages` as a difference from the previous request."""
+        items = self.document.get("input")
+        if self.api != "responses" or not isinstance(items, str | list):
             return self.document
         others = {name: value for name, value in self.document.items() if name != "input"}
         return {
             **others,
-            "messages": [{"role": "user", "content": given}] if isinstance(given, str) else given,
+            "messages": [{"role": "user", "content": items}] if isinstance(items, str) else items,
         }
 
 
@@ -190,7 +190,7 @@ def _parsed(body: bytes) -> Json:
         raise InvalidPayload(
             f"the body is not an object with a `model` of up to {MODEL_CHARS_MAX} characters"
         )
-    if len({name.casefold() for name in document}) < len(document):  # Go's reader ignores case.
+    if len({name.casefold() for name in document}) < len(document):  # Go's JSON parser ignores case.
         raise InvalidPayload("two fields of the body differ only by case")
     for name in document:
         if name not in _READ and name.casefold() in _READ:
@@ -199,7 +199,7 @@ def _parsed(body: bytes) -> Json:
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> Json:
-    """Refuse a repeated field: the vendor might read the other one."""
+    """Build a JSON object, and refuse duplicate fields, since the vendor might read a different value than the proxy."""
     fields = dict(pairs)
     if len(fields) < len(pairs):
         raise ValueError("an object has a field twice")
@@ -216,13 +216,13 @@ def _at(value: Any, *path: str) -> Any:
 
 
 def _objects(value: Any) -> Iterator[Json]:
-    return (one for one in (value if isinstance(value, list) else [value]) if isinstance(one, dict))
+    return (item for item in (value if isinstance(value, list) else [value]) if isinstance(item, dict))
 
 
 class PromptBound:
-    """The most `tokens` of a prompt. If there is a `fault`, they bound only the rest of the request.
+    """Computes an upper bound on a prompt's `tokens`. If `fault` is set, part of the request is unbounded and not counted.
 
-    `stored` gives the tokens of an earlier response or item by its id, if they are known.
+    `stored` returns the token count of an earlier response or item by its id, or None if unknown.
     """
 
     def __init__(
@@ -292,7 +292,7 @@ class PromptBound:
                 )
 
     def _parts(self, parts: Any) -> None:
-        """Count messages, items and the parts within them."""
+        """Add the tokens of messages, items and their nested parts."""
         for part in _objects(parts):
             self.tokens += MESSAGE_TOKENS
             kind = part.get("type")
@@ -322,7 +322,7 @@ class PromptBound:
                     self._parts(inner)
 
     def _reasoning(self, id: Any) -> None:
-        """Count stored reasoning, which frameworks send back by its id. All of unknown size fits into one window."""
+        """Count stored reasoning, which frameworks refer to by id. All items of unknown size together count as one window."""
         if self._window is not None and self._stored(str(id)) is None:
             self.tokens, self._window = self.tokens + self._window, 0
         else:

@@ -1,6 +1,6 @@
 """The endpoint of one vendor behind the proxy: its connections, its key, and the prices of its models.
 
-aiohttp sends the requests: a proxy's latency is mostly that of its HTTP client.
+Requests are sent with aiohttp, because a proxy's latency depends mostly on its HTTP client.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ from ..profiles.names import PROVIDERS, with_defaults
 from .request import ProxyRequest
 
 KEY_HEADER = "x-api-key"
-SILENT_S_MAX = 600.0  # The vendors' own packages wait as long.
-KEY_CHARS_MIN = 12  # A shorter one is a placeholder such as `ollama`, which other texts may contain.
-MODELS_MAX = 1_000  # In the cache of their settings.
-STORED_MAX = 100_000  # Responses and items whose sizes are remembered, at some 200 bytes each.
+SILENT_S_MAX = 600.0  # The read timeout, the same as in the vendors' own SDKs.
+KEY_CHARS_MIN = 12  # Shorter keys are placeholders such as `ollama`, and are not redacted.
+MODELS_MAX = 1_000  # The most models whose settings are cached.
+STORED_MAX = 100_000  # The most responses and items whose sizes are remembered, at about 200 bytes each.
 
 
 class Upstream:
-    """Making one blocks: do it in a thread. `prices` go before the catalogue's.
+    """A vendor's endpoint behind the proxy. The constructor blocks, so call it in a thread. `prices` override the catalogue.
 
-    `output_tokens_max` is the limit of each request that has chosen none (`limits.py`).
+    `output_tokens_max` is the output limit for requests that set none (`limits.py`).
     """
 
     def __init__(
@@ -50,31 +50,33 @@ class Upstream:
         self._prices = prices
         self.output_tokens_max = output_tokens_max
         url = urlsplit(base_url)
-        same_host = (name for name, one in PROVIDERS.items() if urlsplit(one.base_url).netloc == url.netloc)
+        same_host = (
+            name for name, entry in PROVIDERS.items() if urlsplit(entry.base_url).netloc == url.netloc
+        )
         self._provider = next(same_host, vendor)
         self._proxy = proxy_for(base_url)
         self._tls = httpx2.create_ssl_context() if url.scheme == "https" else None
         self._stored: dict[tuple[str, str], int] = {}
         self.config = lru_cache(MODELS_MAX)(self._config)
-        catalogue.find(vendor, "")  # Loads the prices.
+        catalogue.find(vendor, "")  # This loads the price data.
 
     def _config(self, model: str) -> ModelConfig:
-        given = with_defaults({"provider": self._provider, "model": model, "base_url": self.base_url})
+        settings = with_defaults({"provider": self._provider, "model": model, "base_url": self.base_url})
         if model in self._prices:
-            given["prices"] = self._prices[model]
+            settings["prices"] = self._prices[model]
         if self.output_tokens_max:
-            given["max_output_tokens"] = self.output_tokens_max
-        # OpenAI's reasoning models refuse `max_tokens`, and other servers ignore its successor.
+            settings["max_output_tokens"] = self.output_tokens_max
+        # OpenAI's reasoning models refuse `max_tokens`, and other servers ignore `max_completion_tokens`.
         if self._provider == "openai" and (
             self.base_url == PROVIDERS["openai"].base_url or catalogue.find("openai", model)
         ):
-            given["output_limit_field"] = "max_completion_tokens"
-        with suppress(UsageError):  # Without prices it is refused where money is limited.
-            given = catalogue.with_listed(given, time.time())
-        return ModelConfig(**{**given, "api": "chat"})
+            settings["output_limit_field"] = "max_completion_tokens"
+        with suppress(UsageError):  # A model without prices is refused later if money is limited.
+            settings = catalogue.with_listed(settings, time.time())
+        return ModelConfig(**{**settings, "api": "chat"})
 
     def stored(self, account: str, id: str) -> int | None:
-        """The most tokens of a response or item that this account has received here."""
+        """Return the token bound of a response or item that this account received through the proxy, or None."""
         return self._stored.get((account, id))
 
     def remember(self, account: str, id: str, tokens: int) -> None:
@@ -96,13 +98,16 @@ class Upstream:
             await self._session.close()
 
     async def send(self, request: ProxyRequest, body: bytes) -> aiohttp.ClientResponse:
-        """Wait for the head of the reply. Raises `ModelFailed` where that costs nothing, else errors of aiohttp."""
+        """Send a request and await the response headers.
+
+        Raises `ModelFailed` for a free failure, and aiohttp's errors otherwise.
+        """
         key = await self.key.current(CONNECT_S_MAX)
         response = await self._send(request, body, key)
         if response.status in REFUSED and await self.key.renewed(key, CONNECT_S_MAX):
             response.close()
             response = await self._send(request, body, await self.key.current(CONNECT_S_MAX))
-        if 300 <= response.status < 400:  # The client would follow it, around the proxy.
+        if 300 <= response.status < 400:  # The client would follow a redirect and bypass the proxy.
             response.close()
             raise Rejected(
                 f"{self.base_url} answers with a redirect", hint="use its final address as the base URL"
@@ -110,8 +115,8 @@ class Upstream:
         return response
 
     async def _send(self, request: ProxyRequest, body: bytes, key: str) -> aiohttp.ClientResponse:
-        headers = [one for one in request.headers if one[0] != KEY_HEADER]
-        if key:  # Where the client has put its own: Anthropic's clients use either header.
+        headers = [header for header in request.headers if header[0] != KEY_HEADER]
+        if key:  # Use the same header as the client did, since Anthropic's clients use either.
             is_bearer = request.vendor == "openai" or len(headers) == len(request.headers)
             headers.append(("authorization", f"Bearer {key}") if is_bearer else (KEY_HEADER, key))
         headers.append(("content-type", "application/json"))
@@ -127,7 +132,7 @@ class Upstream:
         ) as error:
             why = getattr(error, "strerror", None) or type(error).__name__
             raise Unreachable(f"no connection to {self.base_url}: {why}") from None
-        except ValueError:  # Its text may quote the key.
+        except ValueError:  # The error's text may quote the key.
             raise Rejected(
                 "a header has a character that HTTP does not allow",
                 hint="does the vendor's key have a line break?",

@@ -1,17 +1,17 @@
 """Fallback among models: a call that meets an outage goes to the next model of its `fallback` list (docs/guides/models.md).
 
-Each further call is a message of the same turn. So the guard decides about it with the caller's rights, labels and budget, and
-trace and audit log show it. A recorded step has all of them within it: its record is the one answer.
+Each fallback call is a message of the same turn. So the guard checks it with the caller's rights, labels and budget, and it
+appears in the trace and the audit log. All calls belong to one recorded step, which records only the final answer.
 
-    the first model                                   a model that stands in
+    the first model                                   a fallback model
     has an outage       the next one is called        has an outage, or is denied    the next one is called
     fails otherwise     the caller gets that error    fails otherwise                the caller gets that error
 
-The fallbacks of a fallback come before the rest of the list, and no model is called twice. Where none answers, the call waits for
-the first that was only at its rate limit; without one, the caller gets the error of the first model.
-A stream falls back only before its first part.
+A fallback's own fallbacks come before the rest of the list, and no model is called twice. If none answers, the call waits for
+the first model that was only rate-limited; if there is none, the caller gets the first model's error. A stream falls back only
+before its first part.
 
-A model names its fallbacks in the error of its outage. If the call has not reached it, its description has them.
+A model lists its fallbacks in its outage error. If the call never reached the model, they are read from its description.
 """
 
 from __future__ import annotations
@@ -39,18 +39,18 @@ OUTAGES = frozenset(
     }
 )
 UNANSWERED = (CircuitOpen, BulkheadFull, DeadlineExceeded)
-NEXT = "next_models"  # The detail of an outage that names the fallbacks.
+NEXT = "next_models"  # The key in an outage error's details that lists the fallbacks.
 MODELS = "models."
 REASON_CHARS_MAX = 300
 
 
 def model_name(address: str) -> str:
-    """The name of a model in its plan."""
+    """Return the name that a model has in its plan."""
     return (name_in_plan(address) or plain_type(address)).removeprefix(MODELS)
 
 
 class Fallback:
-    """The rest of a call whose first model has failed. `timeout_s` holds for each model."""
+    """Continues a call whose first model has failed, by trying its fallbacks. `timeout_s` applies to each model separately."""
 
     def __init__(
         self,
@@ -69,13 +69,13 @@ class Fallback:
         self._timeout_s = timeout_s
         self._key = key
         self._waiting: list[str] = []
-        self._limited = ""  # The first model that has passed the call on for its rate limit.
+        self._limited = ""  # The first model that failed because of its rate limit.
         self._waits = False
         self._failed: dict[str, AIPError] = {}
-        self._used: dict[str, Any] = {}  # By the models that have failed.
+        self._used: dict[str, Any] = {}  # The total usage of the models that failed.
 
     async def call(self, error: AIPError) -> Any:
-        """The answer of the first model that has one. Raises `error` if it is no outage."""
+        """Return the answer of the first fallback that succeeds. Raises `error` if it is not an outage."""
         await self._begin(error)
         while name := self._next():
             address = await self._address(name)
@@ -90,7 +90,7 @@ class Fallback:
         raise self._told(error)
 
     async def stream(self, error: AIPError) -> AsyncGenerator[Any, None]:
-        """The same for a stream."""
+        """Like `call`, but yield the parts of a streamed answer."""
         await self._begin(error)
         while name := self._next():
             address, has_begun = await self._address(name), False
@@ -126,7 +126,7 @@ class Fallback:
 
     def _is_outage(self, error: AIPError) -> bool:
         if isinstance(error, DeadlineExceeded):
-            # The cost of a call that was cut off is not known here, nor therefore the rest of its limit.
+            # The cost of a timed-out call is unknown here, and so is what remains of its `limit`.
             return self._turn.remaining_s() > 0 and not self._arguments.get("limit")
         return error.code in OUTAGES or isinstance(error, UNANSWERED)
 
@@ -140,7 +140,7 @@ class Fallback:
         except Killed:
             raise
         except AIPError:
-            return []  # The caller gets the error of its own call.
+            return []  # The caller gets the original call's error instead.
         return list(described.get("fallback", ()))
 
     def _next(self) -> str:
@@ -151,7 +151,7 @@ class Fallback:
         return self._waiting.pop(0) if self._waiting else ""
 
     async def _address(self, name: str) -> str:
-        """The model of this name in the plan of the first one."""
+        """Return the address of the named model in the same plan as the first model."""
         of_first = self._first.partition("/")[2].partition(".")[0]
         run = of_first if name_in_plan(self._first) else self._turn.run
         return await self._turn.cell.services.named(run, MODELS + name)
@@ -161,7 +161,7 @@ class Fallback:
         self._used = _sum(self._used, error.details.get("usage") or {})
 
     def _rest(self) -> Mapping[str, Any]:
-        """The arguments, with the part of their `limit` that the failed models have left."""
+        """Return the call's arguments, with `limit` reduced by what the failed models used."""
         limit = self._arguments.get("limit")
         if not limit:
             return self._arguments
@@ -175,21 +175,21 @@ class Fallback:
         return [{"model": name, "code": error.code} for name, error in self._failed.items()]
 
     def _told(self, error: AIPError) -> AIPError:
-        """The error for the caller, with the failures and the usage of the other models."""
-        others = {name: one for name, one in self._failed.items() if one is not error}
+        """Add the other models' failures and usage to the error, and return it for the caller."""
+        others = {name: failure for name, failure in self._failed.items() if failure is not error}
         is_counted = len(others) < len(self._failed)
         if used := self._used if is_counted else _sum(self._used, error.details.get("usage") or {}):
             error.details["usage"] = used
         error.details["models"] = self._passed()
         if is_counted:
-            for name, one in others.items():
-                error.message += f"; its fallback {name}: {one.message[:REASON_CHARS_MAX]}"
+            for name, failure in others.items():
+                error.message += f"; its fallback {name}: {failure.message[:REASON_CHARS_MAX]}"
             error.args = (error.message,)
         return error
 
 
 def _sum(one: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, Any]:
-    """Two usages together: their numbers are added, and `reported` holds only if it does in both."""
+    """Add two usages. Numbers are summed, and `reported` is true only if it is true in both."""
     total = {**one, **other}
     for unit in one.keys() & other.keys():
         total[unit] = one[unit] and other[unit] if isinstance(one[unit], bool) else one[unit] + other[unit]

@@ -1,4 +1,4 @@
-"""The part of a cell that knows models: the calls that fall back, the histories in transcripts, and the queues at vendors."""
+"""The cell extension for model calls: fallbacks, history references in transcripts, and vendor queues."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class ModelCalls:
-    """The `Extension` of one cell. Each part is imported on its first use: many cells need none."""
+    """The `Extension` of one cell. Each part is imported on first use, since many cells need none of them."""
 
     def __init__(self, gates: Gates | None = None) -> None:
         self._gates = gates

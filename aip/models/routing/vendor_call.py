@@ -1,4 +1,4 @@
-"""A turn that calls a vendor: its rank at the gate, kill orders after its wait, and deadlines that stand still (D1)."""
+"""One turn's call to a vendor: its priority at the gate, kill order checks after waiting, and suspended deadlines (D1)."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from .model_calls import ModelCalls
 from .vendor_gate import Lane
 from .vendor_queue import LaneQueue, Place
 
-CHAT, CLIENT, BATCH = 0, 2, 4  # Ranks of work that has begun. New work has the next one.
-WAIT_S_MIN = 0.5  # A shorter wait is not worth a message to each caller.
-STEP_S_MAX = 15.0  # Between those messages.
+# The ranks of work that has begun; lower goes first. New work has its rank plus 1.
+CHAT, CLIENT, BATCH = 0, 2, 4
+WAIT_S_MIN = 0.5  # After a shorter wait, extending the callers' deadlines is not worth the messages.
+STEP_S_MAX = 15.0  # The longest interval between two deadline extensions.
 
 
 class VendorCall:
@@ -33,7 +34,7 @@ class VendorCall:
         self._timer = asyncio.get_running_loop().call_later(self._step_s, self._stand_still)
 
     def remaining_s(self) -> float:
-        """The time until a deadline that does not stand still."""
+        """Return the seconds until the hard deadline, which waiting does not extend."""
         envelope = self._turn.envelope
         return self._turn.remaining_s() + max(0.0, envelope.deadline_max - envelope.deadline)
 
@@ -58,7 +59,7 @@ class VendorCall:
             turn.cell.postpone(turn.envelope.id, since, now)
 
     async def enter(self) -> None:
-        """Wait for the gate; `queue.leave` must follow. A call that a kill order holds back takes no slot from others."""
+        """Wait to pass the gate; the caller must then call `queue.leave`. A call held back by a kill order occupies no slot."""
         queue, turn = self.queue, self._turn
         has_waited = self._place is not None
         if self._place is None:
@@ -78,12 +79,12 @@ class VendorCall:
         queue.begun[self._work] = self._place
 
     def give_back(self) -> None:
-        """Leave a slot in which nothing was sent."""
+        """Release a slot without having sent a request."""
         self.queue.news.sent -= 1
         self.queue.leave()
 
     def check_orders(self) -> None:
-        """Raise the refusal of a kill order. Nothing may wait between this and the request."""
+        """Raise if a kill order refuses this call. There must be no wait between this check and the request."""
         turn = self._turn
         if (refusal := turn.cell.guard.fence.enters(turn.envelope, turn.cell.clock())) is not None:
             note_refusal(turn.cell.audit, turn.envelope, refusal)
@@ -103,7 +104,7 @@ def vendor_call(turn: CellTurn, lane: Lane) -> Iterator[VendorCall]:
 
 @asynccontextmanager
 async def vendor_slot(turn: CellTurn, lane: Lane) -> AsyncIterator[None]:
-    """One slot, for a call that tells the gate nothing."""
+    """Hold one slot at the gate, for a call that does not report its outcome."""
     with vendor_call(turn, lane) as call:
         await call.enter()
         try:

@@ -1,18 +1,18 @@
-"""Vendor gates: one for each account and model, shared by all runs and nodes. Pure; the orchestrator has those of a platform.
+"""Vendor gates limit the calls per account and model, across all runs and nodes. They do no I/O, and live in the orchestrator.
 
 Calls wait in their cells (`vendor_queue.py`). A cell reports its demand and the vendor's answers a few times a second, however
 many calls it makes, and gets its share of two limits:
 
-    slots     calls at the same time. A cell keeps its slots from call to call. Calls with the same written `concurrency` share
+    slots     calls at the same time. A cell keeps its slots from call to call. Calls with the same configured `concurrency` share
               that many: a *lane*. The other calls share a window, which grows while answers come in time.
     starts    calls that may begin, once the vendor has shown a rate limit. The best rank in any cell gets the next one.
 
-**The rate.** A 429 pauses the gate. The vendor's allowance is empty at each such pause, so the calls that it has accepted between
-two of them are its rate, whether it counts tokens or requests. The gate goes on at that rate, and tries a higher one slowly at
-first. Headers that announce a limit slow the gate before any 429.
+**The rate.** A 429 pauses the gate. The vendor's allowance is empty at each such pause, so the calls accepted between two
+pauses give its rate, whether it counts tokens or requests. The gate continues at that rate and probes for a higher one, slowly
+at first. Rate limit headers slow the gate before any 429.
 
-A written `concurrency` is never exceeded among living cells: a slot goes to another cell only after its holder has reported it
-free. Nothing here is journaled. A wrong estimate costs 429s or time, never money.
+A configured `concurrency` is never exceeded among live cells, because a slot moves to another cell only after its holder has
+reported it free. Nothing here is journaled. A wrong estimate costs 429s or time, never money.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ from dataclasses import dataclass
 
 import msgspec
 
-RANKS = 6  # Chat, calls of clients, batches; of each, work that has begun before new work.
+RANKS = 6  # Priority order: chats, client calls, batches. Within each, work that has begun precedes new work.
 WINDOW_MAX = 100_000
-REPORT_S = 0.1  # Between the reports of a cell whose calls wait for a start.
-SILENT_S = 3.0  # The calls of a cell without a report for this long get nothing more.
-FORGET_S = 120.0  # A limit that no call has met for this long is found anew.
-TOLD_S = 30.0  # Headers are out of date after this long.
+REPORT_S = 0.1  # The report interval of a cell whose calls wait for the rate limit.
+SILENT_S = 3.0  # A cell that has not reported for this long gets no more slots or starts.
+FORGET_S = 120.0  # A rate limit that no call has hit for this long is forgotten.
+TOLD_S = 30.0  # A rate from headers expires after this long.
 FIRST_PER_S_MIN = 4.0
 PER_S_MIN = 1 / 60
-REFUSED_PART = 0.05  # Of the calls. With so many single refusals, the rate grows no further.
+REFUSED_PART = 0.05  # The rate stops growing when this fraction of calls is refused individually.
 RATE, CONCURRENCY, WINDOW = "rate_limit", "concurrency", "capacity"  # Reasons to wait.
 
 
 class Lane(msgspec.Struct, frozen=True, array_like=True):
-    """Calls that share slots. `slots` is their written `concurrency`, or else the first size of their window."""
+    """A group of calls that share slots. `slots` is their configured `concurrency`, or else their window's initial size."""
 
     gate: str
     slots: int
@@ -45,7 +45,7 @@ class Lane(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Report(msgspec.Struct, array_like=True):
-    """A cell's calls in one lane, and the vendor's answers since its last report."""
+    """A cell's report on one lane: its calls, and the vendor's responses since the last report."""
 
     lane: Lane
     slots: int = 0
@@ -63,7 +63,7 @@ class Report(msgspec.Struct, array_like=True):
 
 class Share(msgspec.Struct, frozen=True, array_like=True):
     slots: int
-    starts: int | None  # None: there is no rate limit.
+    starts: int | None  # The calls that may begin, or None if there is no rate limit.
     pause_s: float
 
 
@@ -71,13 +71,13 @@ class Share(msgspec.Struct, frozen=True, array_like=True):
 class _Holder:
     report: Report
     at: float
-    slots: int = 0  # The most that the cell may be using.
-    starts: int = 0  # For its next report.
+    slots: int = 0  # The most slots that the cell may be using.
+    starts: int = 0  # The starts to grant at the cell's next report.
     served_at: float = 0.0
 
 
 class _Rate:
-    """The estimate of a vendor's rate limit, in calls a second."""
+    """Estimates a vendor's rate limit, in calls per second."""
 
     def __init__(self, now: float) -> None:
         self.paused_until = -math.inf
@@ -87,9 +87,9 @@ class _Rate:
         self._at = self._met_at = now
         self._is_measured = self._is_pausing = False
         self._accepted = 0.0
-        self._busy_s = 0.0  # With calls that waited, since the last pause began.
-        self._span_s = 0.0  # The same between the last two pauses.
-        self._tried = 0.0  # Seconds at the found rate; calls, where these are fewer.
+        self._busy_s = 0.0  # Seconds with waiting calls since the last pause began.
+        self._span_s = 0.0  # Seconds with waiting calls between the last two pauses.
+        self._tried = 0.0  # Seconds spent at the estimated rate, or the number of calls if that is lower.
 
     @property
     def per_s(self) -> float:
@@ -115,15 +115,15 @@ class _Rate:
         if now - self._told_at > TOLD_S:
             self._told = math.inf
         if self._found == math.inf and not self._is_pausing:
-            self._accepted *= math.exp(-passed_s)  # Those of about the last second.
+            self._accepted *= math.exp(-passed_s)  # Decay, to count only about the last second's calls.
         if (per_s := self.per_s) < math.inf:
             self.starts = min(self.starts + open_s * per_s, 1 + 3 * REPORT_S * per_s)
 
     def _resume(self) -> None:
-        """Estimate at the end of a pause, when all refusals are known."""
+        """Estimate the rate at the end of a pause, when all refusals are known."""
         self._is_measured = self._found < math.inf
         if self._is_measured:
-            # A vendor without a reserve for bursts makes up for no pause.
+            # A vendor that allows no bursts does not make up for the paused time.
             span_s = self._span_s - 1.0 if self._span_s > 4.0 else max(self._span_s, REPORT_S)
             self._found = max(PER_S_MIN, max(1.0, self._accepted) / span_s)
         else:
@@ -151,7 +151,9 @@ class _Gate:
 
     def share(self, cell: str, report: Report, now: float, may_grow: bool) -> Share:
         rate, self.used_at = self.rate, now
-        rate.advance(now, any(any(one.report.waiting) and _room(one) > 0 for one in self.holders.values()))
+        rate.advance(
+            now, any(any(other.report.waiting) and _room(other) > 0 for other in self.holders.values())
+        )
         rate.learn(report, now)
         if report.is_last:
             self.holders.pop((cell, report.lane), None)
@@ -169,39 +171,40 @@ class _Gate:
         return Share(slots, starts, max(0.0, rate.paused_until - now))
 
     def _heard(self, now: float) -> list[_Holder]:
-        """The cells that report, first the one whose last call began longest ago."""
-        heard = (one for one in self.holders.values() if now - one.at < SILENT_S)
-        return sorted(heard, key=lambda one: one.served_at)
+        """Return the cells that reported recently, the least recently served first."""
+        heard = (holder for holder in self.holders.values() if now - holder.at < SILENT_S)
+        return sorted(heard, key=lambda holder: holder.served_at)
 
     def _slots(self, holder: _Holder, now: float) -> int:
         report, lane = holder.report, holder.report.lane
-        same = [one for one in self._heard(now) if one.report.lane == lane]
-        demands = [one.report.running + sum(one.report.waiting) for one in same]
+        same = [peer for peer in self._heard(now) if peer.report.lane == lane]
+        demands = [peer.report.running + sum(peer.report.waiting) for peer in same]
         limit = lane.slots
         if not lane.is_written:
             window = max(self._window, limit)
             wider = window // 2 if report.is_overloaded else window + report.widen
             limit = self._window = max(limit, min(wider, max(window, 2 * sum(demands)), WINDOW_MAX))
-        chat = divide(limit, [sum(one.report.waiting[:2]) for one in same])
+        chat = divide(limit, [sum(peer.report.waiting[:2]) for peer in same])
         rest = divide(limit - sum(chat), [all - first for all, first in zip(demands, chat, strict=True)])
-        # Half of the unused slots let calls begin without asking. The others are for a cell that has none yet.
+        # Hand out half of the unused slots, so calls can start without a request. Keep the rest for cells that have none.
         spare = math.ceil((limit - sum(chat) - sum(rest)) / 2 / len(same))
-        others = (one for one in self.holders.values() if one is not holder and one.report.lane == lane)
+        others = (peer for peer in self.holders.values() if peer is not holder and peer.report.lane == lane)
         index = same.index(holder)
-        return max(0, min(chat[index] + rest[index] + spare, limit - sum(one.slots for one in others)))
+        return max(0, min(chat[index] + rest[index] + spare, limit - sum(peer.slots for peer in others)))
 
     def _deal_starts(self, now: float) -> None:
         heard = self._heard(now)
         if now <= self.rate.paused_until:
-            for one in heard:
-                one.starts = 0
+            for holder in heard:
+                holder.starts = 0
             return
         for rank in range(RANKS):
             wanted = [
-                max(0, min(sum(one.report.waiting[: rank + 1]), _room(one)) - one.starts) for one in heard
+                max(0, min(sum(holder.report.waiting[: rank + 1]), _room(holder)) - holder.starts)
+                for holder in heard
             ]
-            for one, starts in zip(heard, divide(int(self.rate.starts), wanted), strict=True):
-                one.starts += starts
+            for holder, starts in zip(heard, divide(int(self.rate.starts), wanted), strict=True):
+                holder.starts += starts
                 self.rate.starts -= starts
 
     def reason(self, holder: _Holder) -> str:
@@ -215,19 +218,23 @@ def _room(holder: _Holder) -> int:
 
 
 def divide(total: int, demands: Sequence[int]) -> list[int]:
-    """Max-min fair shares. The remainder of a division goes to the first demands."""
+    """Divide `total` into max-min fair shares. The remainder goes to the first demands."""
     shares = [0] * len(demands)
-    while total > 0 and (short := [index for index, one in enumerate(demands) if shares[index] < one]):
-        each = max(1, total // len(short))
+    while total > 0 and (short := [index for index, demand in enumerate(demands) if shares[index] < demand]):
+        portion = max(1, total // len(short))
         for index in short:
-            more = min(each, demands[index] - shares[index], total)
+            more = min(portion, demands[index] - shares[index], total)
             shares[index] += more
             total -= more
     return shares
 
 
 class VendorGates:
-    """Before `grows_at` no cell gets more written slots than it has: others may hold some of an earlier orchestrator."""
+    """All vendor gates of a platform.
+
+    Until `grows_at`, no cell gets more slots of a configured `concurrency`, because other cells may still hold slots from an
+    earlier orchestrator.
+    """
 
     def __init__(self, grows_at: float = -math.inf) -> None:
         self._grows_at = grows_at
@@ -244,26 +251,26 @@ class VendorGates:
         return shares
 
     def sweep(self, now: float) -> None:
-        """Forget unused gates, and silent cells: the last report of one may arrive after the news of its end."""
+        """Forget unused gates and silent cells. A cell's last report may arrive after its exit, and so add the cell again."""
         for name, gate in list(self._gates.items()):
-            gate.holders = {key: one for key, one in gate.holders.items() if now - one.at < FORGET_S}
+            gate.holders = {key: holder for key, holder in gate.holders.items() if now - holder.at < FORGET_S}
             if now > max(gate.used_at + FORGET_S, gate.rate.paused_until):
                 del self._gates[name]
 
     def cell_left(self, cell: str) -> None:
         for gate in self._gates.values():
-            gate.holders = {key: one for key, one in gate.holders.items() if key[0] != cell}
+            gate.holders = {key: holder for key, holder in gate.holders.items() if key[0] != cell}
 
     def _holders(self) -> Iterator[tuple[_Gate, _Holder]]:
-        return ((gate, one) for gate in self._gates.values() for one in gate.holders.values())
+        return ((gate, holder) for gate in self._gates.values() for holder in gate.holders.values())
 
     def running(self) -> int:
-        return sum(one.report.running for _, one in self._holders())
+        return sum(holder.report.running for _, holder in self._holders())
 
     def waiting(self) -> Counter[tuple[str, str, str]]:
-        """The waiting calls by their run, the name in its plan that they call, and their reason."""
-        found: Counter[tuple[str, str, str]] = Counter()
+        """Count the waiting calls by run, by the plan's name for the called agent, and by the reason for waiting."""
+        counts: Counter[tuple[str, str, str]] = Counter()
         for gate, holder in self._holders():
             for run, name, was_refused, calls in holder.report.runs:
-                found[run, name, RATE if was_refused else gate.reason(holder)] += calls
-        return found
+                counts[run, name, RATE if was_refused else gate.reason(holder)] += calls
+        return counts

@@ -1,7 +1,7 @@
 """The calls of one cell that wait at vendor gates (`vendor_gate.py`), and the cell's reports to the gates.
 
-Calls go by rank. With new work runs take turns, so that a small run does not wait for a whole batch. A call that the vendor
-refuses keeps its place. While the gates do not answer, the cell keeps its slots.
+Calls are served by rank. For new work, runs take turns, so that a small run does not wait for an entire batch. A call that the
+vendor refuses keeps its place. While the gates do not respond, the cell keeps its slots.
 """
 
 from __future__ import annotations
@@ -23,30 +23,31 @@ from ...runtime.ports import CellLost, NotSent
 from .vendor_gate import RANKS, REPORT_S, Lane, Report, Share, VendorGates
 
 Gates = Callable[[list[Report]], Awaitable[list[Share]]]
-Place = tuple[int, int, int]  # Rank, the turn of its run, arrival.
+Place = tuple[int, int, int]  # A queue position: rank, the run's round-robin turn, and arrival number.
 
 QUIET_REPORT_S = 0.5
-IDLE_S = 2.0  # A lane without calls for this long gives its slots back.
-CONNECTIONS_MAX = 2_000  # Of one lane in a cell. One core reads no more answers in time.
-BEGUN_MAX = 50_000  # Pieces of work that are remembered, at some 200 bytes each.
+IDLE_S = 2.0  # A lane releases its slots after this long without calls.
+CONNECTIONS_MAX = 2_000  # The limit per lane and cell. One core cannot read more responses in time.
+BEGUN_MAX = 50_000  # The most pieces of begun work to remember, at about 200 bytes each.
 
 
 class LaneQueue:
-    """One lane in this cell. `news` collects the next report."""
+    """The queue of one lane in this cell. `news` accumulates the next report."""
 
     def __init__(self, lane: Lane, hurry: Callable[[], None]) -> None:
         self.news = Report(lane)
         self.calls = 0
         self.used_at = self._now()
         self.paused_until = -math.inf
-        self.quickest = math.inf  # The least part of its time limit that an answer has taken.
+        self.quickest = math.inf  # The smallest fraction of its timeout that an answer has taken.
         self.overloaded_at = -math.inf
         self.refusing_since = math.inf
         self.last_refusal: tuple[float, object] | None = (
-            None  # Its time and its call, until a later request is answered.
+            None  # The time and call of the last 429, until a later request succeeds.
         )
-        self.tolerance = 0.0  # Refusals that do not pause the gate.
-        self.begun: OrderedDict[str, Place] = OrderedDict()  # Work, and the place of its first call.
+        self.tolerance = 0.0  # How many more 429s are tolerated without pausing the gate.
+        # The position of each piece of work's first call.
+        self.begun: OrderedDict[str, Place] = OrderedDict()
         self._hurry = hurry
         self._slots_max = min(CONNECTIONS_MAX, (open_files_max(os.getpid()) or 2 * CONNECTIONS_MAX) // 2)
         self._slots = self.running = 0
@@ -54,7 +55,7 @@ class LaneQueue:
         self._heap: list[tuple[Place, int, asyncio.Future[AIPError | None]]] = []
         self._waiting = [0] * RANKS
         self._runs: Counter[tuple[str, str, bool]] = Counter()
-        self._turns: dict[tuple[int, str], int] = {}  # The last that each run has taken in each rank.
+        self._turns: dict[tuple[int, str], int] = {}  # Each run's latest turn in each rank.
         self._served = [0] * RANKS
         self._numbers = count()
 
@@ -68,12 +69,12 @@ class LaneQueue:
 
     @property
     def is_paced(self) -> bool:
-        """Whether the rate limit is what calls wait for."""
+        """Whether calls are waiting for the rate limit, rather than for a slot."""
         return self._starts is not None and self.running < self._slots
 
     @property
     def crowding(self) -> float:
-        """A factor for the pauses of calls that poll, so that many of them cost no more than a few hundred."""
+        """A factor for polling intervals, so that many waiting calls together cost no more than a few hundred."""
         return 1 + self.calls / 200
 
     @property
@@ -81,7 +82,7 @@ class LaneQueue:
         return any(self._waiting) and (self.is_paced or not self._slots) and self.pause_s < QUIET_REPORT_S
 
     def place(self, rank: int, run: str, work: str) -> Place:
-        """Work that has begun has `rank`, and goes in the order in which it began. New work has the next rank."""
+        """Return a call's queue position. Begun work has `rank` and keeps its original order; new work has `rank + 1`."""
         if (first := self.begun.get(work)) is not None:
             return rank, first[1], first[2]
         rank += 1
@@ -98,7 +99,7 @@ class LaneQueue:
         return True
 
     async def enter(self, place: Place) -> AIPError | None:
-        """Wait for a slot and a start; `leave` must follow. Returns the error of `give_up` instead."""
+        """Wait for a slot and a start, after which the caller must call `leave`. After `give_up`, return its error instead."""
         if self.try_enter():
             return None
         future: asyncio.Future[AIPError | None] = asyncio.get_running_loop().create_future()
@@ -117,7 +118,7 @@ class LaneQueue:
 
     @contextmanager
     def shown(self, run: str, name: str, was_refused: bool) -> Iterator[None]:
-        """Count a call among those that people see waiting."""
+        """Report a call as waiting, for status displays, while the context is open."""
         self._runs[run, name, was_refused] += 1
         try:
             yield
@@ -143,15 +144,15 @@ class LaneQueue:
         self._hurry()
 
     def give_up(self, error: Callable[[], AIPError]) -> None:
-        """End all waits: the vendor accepts nothing any more."""
+        """Fail all waiting calls, because the vendor no longer accepts any request."""
         for _, _, future in self._heap:
             if not future.done():
                 future.set_result(error())
 
     def report(self) -> Report:
         report, self.news = self.news, Report(self.news.lane)
-        if len(self._heap) > 2 * sum(self._waiting):  # Mostly calls that were cancelled.
-            self._heap = sorted(one for one in self._heap if not one[2].done())
+        if len(self._heap) > 2 * sum(self._waiting):  # Most entries are cancelled calls.
+            self._heap = sorted(entry for entry in self._heap if not entry[2].done())
         self._runs = +self._runs
         runs = {run for run, _, _ in self._runs}
         self._turns = {key: turn for key, turn in self._turns.items() if key[1] in runs}
@@ -165,15 +166,15 @@ class LaneQueue:
 
     def adopt(self, share: Share) -> None:
         if self.running <= share.slots <= self._slots // 2 < self._slots:
-            self._hurry()  # Another cell waits for them.
+            self._hurry()  # Another cell is waiting for the freed slots.
         self._slots = min(share.slots, self._slots_max)
-        if self.news.pause_s is None:  # Else the gate does not know the newest refusal.
+        if self.news.pause_s is None:  # Otherwise the share predates the latest 429.
             self._starts, self.paused_until = share.starts, self._now() + share.pause_s
         self._admit()
 
 
 class VendorQueues:
-    """The lanes of a cell. Without `gates` it has gates of its own, as in a test."""
+    """The lane queues of one cell. Without `gates`, as in tests, it uses private gates."""
 
     def __init__(self, tasks: Tasks, gates: Gates | None = None) -> None:
         self._tasks = tasks
@@ -190,7 +191,8 @@ class VendorQueues:
             self._new.set()
         if not self._is_reporting:
             self._is_reporting = True
-            Context().run(self._tasks.start, self._keep_reporting())  # A turn's context would keep its agent.
+            # Use an empty context, since a turn's context would keep its agent alive.
+            Context().run(self._tasks.start, self._keep_reporting())
         queue.calls += 1
         try:
             yield queue
@@ -199,15 +201,15 @@ class VendorQueues:
             queue.used_at = asyncio.get_running_loop().time()
 
     async def _keep_reporting(self) -> None:
-        last: list[Report] = []  # Repeated until they arrive, since they free slots.
+        last: list[Report] = []  # Final reports are resent until delivered, since they free slots.
         try:
             while self._lanes or last:
                 self._due.clear()
                 self._new.clear()
                 reports = [queue.report() for queue in self._lanes.values()]
-                last += [one for one in reports if one.is_last]
-                reports = [one for one in reports if not one.is_last]
-                self._lanes = {one.lane: self._lanes[one.lane] for one in reports}
+                last += [report for report in reports if report.is_last]
+                reports = [report for report in reports if not report.is_last]
+                self._lanes = {report.lane: self._lanes[report.lane] for report in reports}
                 with suppress(AIPError, NotSent, CellLost):  # The orchestrator is restarting.
                     shares = await self._gates([*last, *reports])
                     for report, share in zip(reports, shares[len(last) :], strict=True):
