@@ -210,9 +210,8 @@ class RestRouter(Router):
 
     def __init__(self, routes: Sequence[Route]) -> None:
         super().__init__(routes)
-        names = {
-            _first_segment(route.path) for route in routes
-        }  # Grouping keeps the routes to try per request few.
+        # Grouping keeps the routes to try per request few.
+        names = {_first_segment(route.path) for route in routes}
         self._by_segment = {
             name: Router(
                 [route for route in routes if _first_segment(route.path) == name], redirect_slashes=False

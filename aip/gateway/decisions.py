@@ -126,9 +126,8 @@ class Decisions:
             entries = index.search(Query(subject=id.partition("/")[0], kind=DECIDED, limit=LIMIT_MAX)).entries
         path = log_path(self._home.audit)
         log = SignedLog(path)
-        last = next(
-            (entry for entry in entries if self._row(entry)["id"] == id), None
-        )  # A retried gate has several decisions.
+        # A retried gate has several decisions.
+        last = next((entry for entry in entries if self._row(entry)["id"] == id), None)
         if last is None or not self._reads(last, of_all=True):
             raise NotFound(f"you have no receipt for {id[:120]!r}", hint="the history lists your decisions")
         if last["index"] >= log.size:

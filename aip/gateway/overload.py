@@ -61,9 +61,8 @@ class RoundLimit:
     """Admits tasks in arrival order, at most `BEGUN_IN_ROUND` per event loop iteration."""
 
     def __init__(self) -> None:
-        self._passed = (
-            0  # Tasks admitted since the last `_next_round`, which is scheduled when the limit is reached.
-        )
+        # Tasks admitted since the last `_next_round`, which is scheduled when the limit is reached.
+        self._passed = 0
         self._waiting: deque[asyncio.Future[None]] = deque()
 
     async def wait(self) -> None:

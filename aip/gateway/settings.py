@@ -269,9 +269,8 @@ class Limits(_Section):
     # This includes open streams (`overload.py`).
     requests_at_once: Annotated[int, Field(ge=1, le=1_000_000)] = 15_000
     chat_streams: Annotated[int, Field(ge=1)] = 12_000
-    chat_streams_per_person: Annotated[int, Field(ge=1)] | None = (
-        None  # The default depends on the person's role (`chat_load.py`).
-    )
+    # The default depends on the person's role (`chat_load.py`).
+    chat_streams_per_person: Annotated[int, Field(ge=1)] | None = None
     request_bytes: Annotated[int, Field(ge=1_024)] = 8 * 2**20  # The default is the size limit of a message.
     call_s: Annotated[float, Field(gt=0)] = 300.0  # Longer work belongs in a run.
 

@@ -43,13 +43,14 @@ PATH = "/console/sign-on"
 # Requests per second; an office may share one address.
 PUBLIC = dict.fromkeys((f"/v1{PATH}", f"/v1{PATH}/keys"), 5.0)
 AGAIN = "sign in again"
+# If a person has several roles, the last one listed here wins.
 PRECEDENCE = (
     Role.USER,
     Role.VIEWER,
     Role.APPROVER,
     Role.OPERATOR,
     Role.ADMIN,
-)  # If a person has several roles, the last one listed here wins.
+)
 
 
 class SignOnStart(RequestBody):
@@ -167,9 +168,8 @@ async def _claims(request: Request, keys: KeySet, client: ConsoleClient, body: S
         if more.get("sub") != claims["sub"]:
             raise KeyRefused(f"the UserInfo endpoint of {issuer.issuer} does not confirm this person")
         if "email" in more and "email" in claims and not is_same(str(more["email"]), str(claims["email"])):
-            more = {
-                name: value for name, value in more.items() if name not in OF_EMAIL
-            }  # These flags are about a different address.
+            # These flags are about a different address.
+            more = {name: value for name, value in more.items() if name not in OF_EMAIL}
         claims = more | claims
     return claims
 

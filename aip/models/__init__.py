@@ -84,8 +84,7 @@ _MODULES = {
 def __getattr__(name: str) -> Any:
     if name in _MODULES:
         return getattr(import_module(f".{_MODULES[name]}", __name__), name)
-    if name.isidentifier() and find_spec(
-        f".{name}", __name__
-    ):  # Allow access to a submodule after only `import aip.models`.
+    # Allow access to a submodule after only `import aip.models`.
+    if name.isidentifier() and find_spec(f".{name}", __name__):
         return import_module(f".{name}", __name__)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -65,9 +65,8 @@ class AskLimits:
     # The errors of failed calls that may have had an effect.
     _raised: dict[str, str] = field(default_factory=dict)
     _slips: dict[str, int] = field(default_factory=dict)  # Consecutive steps with invalid arguments, by tool.
-    _unfit: dict[str, str] = field(
-        default_factory=dict
-    )  # Calls of this step, with what was wrong with their arguments.
+    # Calls of this step, with what was wrong with their arguments.
+    _unfit: dict[str, str] = field(default_factory=dict)
 
     def begin_step(self) -> None:
         """Count one more call of the model. Raises `StepsExhausted`."""

@@ -83,9 +83,8 @@ class Request:
     # None: the endpoint's own default, which is "auto" where there are tools.
     tool_choice: ToolChoice | None = None
     settings: Mapping[str, Any] = field(default_factory=dict)  # See `call_settings.py`.
-    web_search: Mapping[str, Any] | None = (
-        None  # The options of the vendor's search, if the model may use it.
-    )
+    # The options of the vendor's search, if the model may use it.
+    web_search: Mapping[str, Any] | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,9 +35,8 @@ from .errors import ModelFailed, Rejected, Unreachable
 ORIGINS_VARIABLE = "AIP_CLOUD_ORIGINS"
 AZURE_SCOPE = "https://cognitiveservices.azure.com/.default"
 GOOGLE_SCOPE = "https://www.googleapis.com/auth/cloud-platform"
-VERTEX_VERSION = (
-    "vertex-2023-10-16"  # Replaces `messages.VERSION` (docs.anthropic.com, "Claude on Vertex AI").
-)
+# Replaces `messages.VERSION` (docs.anthropic.com, "Claude on Vertex AI").
+VERTEX_VERSION = "vertex-2023-10-16"
 # A Bedrock key expires with the credentials that signed it, and botocore renews those 15 minutes before they expire.
 BEDROCK_KEY_S = 900
 CAUSES_MAX = 16  # The most causes of an error to follow, since they may form a cycle.

@@ -36,9 +36,8 @@ NUMBERS_MAX = TEXTS_MAX * 3_072
 # The limit for all texts together. OpenAI's own limit of 300,000 tokens is lower.
 TEXTS_BYTES_MAX = 2 * 2**20
 ANSWER_BYTES_MAX = 40 * NUMBERS_MAX  # OpenAI writes each number on an indented line of its own.
-TEXT_TOKENS = (
-    32  # The tokens that an endpoint may add to each text: start and end markers, and an instruction.
-)
+# The tokens that an endpoint may add to each text: start and end markers, and an instruction.
+TEXT_TOKENS = 32
 
 
 @dataclass(frozen=True, slots=True)

@@ -313,9 +313,8 @@ class Endpoint:
         # On a redirect to another host the client removes `authorization`, but no other header.
         follow = headers.keys() <= {"authorization"}
         encoded = msgspec.json.encode(body)
-        data = (
-            io.BytesIO(encoded) if len(encoded) > 2**20 else encoded
-        )  # aiohttp writes a large body in parts.
+        # aiohttp writes a large body in parts.
+        data = io.BytesIO(encoded) if len(encoded) > 2**20 else encoded
         return await self._client.post(
             self._config.base_url + path, data=data, headers=headers, allow_redirects=follow
         )
@@ -330,10 +329,11 @@ class Endpoint:
             error.message if isinstance(error, aiohttp.ClientResponseError) else str(error)
         )
         kind = type(error).__name__
+        # The request was certainly not sent.
         if isinstance(
             error,
             aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError | aiohttp.ClientHttpProxyError,
-        ):  # The request was certainly not sent.
+        ):
             hint = Unreachable.default_hint
             if self._config.provider == "ollama":
                 hint = f"{how_to_serve(self._config.model)}; or name a provider's model in the plan, and set its key"

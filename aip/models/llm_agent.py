@@ -371,9 +371,8 @@ class LLMAgent(Agent):
                 if reading
                 else request
             )
-            if (
-                reading and not tools and limits.steps == limits.steps_max
-            ):  # Without the reading tools, the model would have had to answer.
+            # Without the reading tools, the model would have had to answer.
+            if reading and not tools and limits.steps == limits.steps_max:
                 step["tool_choice"] = "none"
             await ctx.progress(limits.steps / (limits.steps_max + 1), f"step {limits.steps}")
             answer: dict[str, Any] = {}
@@ -680,9 +679,8 @@ class LLMAgent(Agent):
         ended: asyncio.Queue[tuple[int, asyncio.Task[Any]]] = asyncio.Queue()
         tasks, errors, keys = list[asyncio.Task[Any]](), dict[int, AIPError](), dict[int, str]()
 
-        in_order = (
-            asyncio.Lock()
-        )  # Workspace calls run in order, since a model may write a file and run it in one answer.
+        # Workspace calls run in order, since a model may write a file and run it in one answer.
+        in_order = asyncio.Lock()
 
         async def make(call: CheckedCall, key: str) -> str | AIPError:
             assert call.tool is not None

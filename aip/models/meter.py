@@ -325,12 +325,10 @@ def _stated(usage: Mapping[str, Any], provider: str) -> tuple[int | None, bool]:
     if (ticks := _usd_micro(usage.get("cost_in_usd_ticks"), TICKS_PER_USD)) is not None:
         return ticks, ticks > 0
     stated = usage.get("cost")
-    cost = _usd_micro(
-        stated.get("total_cost") if isinstance(stated, Mapping) else stated
-    )  # Perplexity nests it in `total_cost`.
-    if cost is not None and usage.get(
-        "is_byok"
-    ):  # `cost` is only OpenRouter's fee; the upstream vendor bills the user's own key.
+    # Perplexity nests the cost in `total_cost`.
+    cost = _usd_micro(stated.get("total_cost") if isinstance(stated, Mapping) else stated)
+    # With `is_byok`, `cost` is only OpenRouter's fee; the upstream vendor bills the user's own key.
+    if cost is not None and usage.get("is_byok"):
         behind = _usd_micro((as_mapping(usage.get("cost_details")) or {}).get("upstream_inference_cost"))
         return cost + (behind or 0), bool(behind)
     return cost, provider == "openrouter" or "is_byok" in usage

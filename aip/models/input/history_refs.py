@@ -52,9 +52,8 @@ class HistoryRefs:
         added, messages, end = msgspec.msgpack.decode(addition, type=Addition), list[Any](), 0
         for raw in added.messages:
             reference, last = None, messages[-1] if messages else None
-            with suppress(
-                AttributeError, KeyError, TypeError, msgspec.DecodeError
-            ):  # User code may send malformed messages.
+            # User code may send malformed messages.
+            with suppress(AttributeError, KeyError, TypeError, msgspec.DecodeError):
                 reference = self._reference(msgspec.msgpack.decode(raw), end)
             if reference == [end, 1] and isinstance(last, dict) and len(last[REFERENCE]) == 2:
                 last[REFERENCE][1] += 1

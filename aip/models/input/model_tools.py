@@ -188,10 +188,11 @@ def offered(found: Iterable[Found]) -> dict[str, Tool]:
             and "aip-file:" in str(named["files"])
             and schema.get("required") == ["prompt"]
         ):
+            # For the schema of `ask`, omit `files`, because links go into the prompt.
             schema = {
                 **schema,
                 "properties": {"prompt": named["prompt"]},
-            }  # This is the schema of `ask`. Omit `files`, because links go into the prompt.
+            }
         is_effect = spec.get("effect") is True
         tools[name] = Tool(
             name, agent, capability, doc, schema, timeout_s, is_effect, is_effect or "writes" in spec

@@ -26,13 +26,14 @@ from .model_tools import Found, Reference, chosen
 SERVERS = "tools."
 START_S_MAX = 60.0  # The longest wait for a server, but never more than half of the ask's remaining time.
 SILENT_S_MAX = 5.0  # The longest wait for a server that timed out last time.
+# The parts of a description that `offered` reads.
 RECORDED = (
     "doc",
     "input",
     "timeout_s",
     "effect",
     "writes",
-)  # The parts of a description that `offered` reads.
+)
 DOWN = (SERVER_LOST, "tool.server_down", "tool.server_unusable", "tool.login_failed", CircuitOpen.code)
 
 

@@ -20,15 +20,13 @@ NAMES_MAX = 1_000  # The most model names whose traits are cached.
 class Traits(NamedTuple):
     output_tokens_max: int | None = None  # The longest answer, including thinking. Reservations rely on it.
     thinks: bool = False  # The model may think, and so needs more tokens and time.
-    thinking_off: str | None = (
-        "disabled"  # The thinking type to send for `reasoning: none`, or None if the model always thinks.
-    )
+    # The thinking type to send for `reasoning: none`, or None if the model always thinks.
+    thinking_off: str | None = "disabled"
     reasoning_as: Literal["effort", "tokens", "either"] = "either"
     forced_tool: Literal["always", "without_thinking", "never"] = "always"
     takes_sampling: bool = True  # The model accepts `temperature` and `top_p`.
-    thinks_beyond_limit: bool = (
-        False  # The model's reasoning is billed, but the output limit does not cover it.
-    )
+    # The model's reasoning is billed, but the output limit does not cover it.
+    thinks_beyond_limit: bool = False
     searches: bool = False  # The model runs billed web searches on its own.
     embeds: bool = False  # The model produces embeddings and cannot chat.
 

@@ -42,9 +42,8 @@ class LaneQueue:
         self.quickest = math.inf  # The smallest fraction of its timeout that an answer has taken.
         self.overloaded_at = -math.inf
         self.refusing_since = math.inf
-        self.last_refusal: tuple[float, object] | None = (
-            None  # The time and call of the last 429, until a later request succeeds.
-        )
+        # The time and call of the last 429, until a later request succeeds.
+        self.last_refusal: tuple[float, object] | None = None
         self.tolerance = 0.0  # How many more 429s are tolerated without pausing the gate.
         # The position of each piece of work's first call.
         self.begun: OrderedDict[str, Place] = OrderedDict()
