@@ -159,6 +159,7 @@ class Sandboxed(Agent):
         if (stated := self.config.manifest.get("api_version")) in API_VERSIONS:
             vars(self)[STATED_VERSION], turn_of(ctx).keys.is_explicit = stated, stated == V2
         self._losses = LossCounter()
+        self._is_loss_counted = False  # Refused calls must not count the same loss again.
         self._starting = asyncio.Lock()
         self._saved: Any = ctx.restored
         self._sandbox = await self._open(ctx)
@@ -231,12 +232,15 @@ class Sandboxed(Agent):
             if self._sandbox.alive:
                 return self._sandbox
             clock = asyncio.get_running_loop().time
-            self._losses.note(clock())
+            if not self._is_loss_counted:
+                self._losses.note(clock())
+                self._is_loss_counted = True
             if self._losses.too_many(clock()):
                 raise SandboxDown(
-                    f"the sandbox of {ctx.agent} died {LOSSES_MAX} times in {LOSS_WINDOW_S:g} s and is not started",
+                    f"the sandbox of {ctx.agent} died more than {LOSSES_MAX} times in {LOSS_WINDOW_S:g} s and is not started",
                     hint="see why in the details of the earlier errors; it is tried again when the minute has passed",
                 )
+            self._is_loss_counted = False
             self._last_will.detach()
             self._sandbox = await self._open(ctx)
             return self._sandbox

@@ -1,6 +1,6 @@
 """Runs that a run starts for its tasks (`plan: ./other.yaml`).
 
-A child is a run like any other: the orchestrator accepts it, and it has its own process and journal. Its id is derived from the
+A child is a run like any other: the orchestrator accepts it, and it has its own journal. Its id is derived from the
 parent's id and the attempt's key and number, so a parent that resumes after a crash finds the child that it had started; a
 retry starts a new child. A child borrows its budget: it can spend what its parent's task has left, minus what the task's other
 children hold, and the task pays for it. It is cancelled with the attempt, and a kill order on the parent covers it.

@@ -234,12 +234,16 @@ async def test_describe_returns_the_manifest_from_deployment(shared):
 
 async def test_a_crash_looping_sandbox_is_not_restarted(monkeypatch):
     monkeypatch.setattr(sandboxed, "LOSSES_MAX", 1)
+    note, losses = LossCounter.note, []
+    monkeypatch.setattr(LossCounter, "note", lambda self, now_s: (losses.append(now_s), note(self, now_s)))
     async with aip.testing.platform(stranger()) as p:
         for _ in range(2):
             with pytest.raises(SandboxLost):
                 await p.call("stranger/a", "exit", code=1)
-        with pytest.raises(SandboxDown):
-            await p.call("stranger/a", "echo", text="x")
+        for _ in range(3):
+            with pytest.raises(SandboxDown):
+                await p.call("stranger/a", "echo", text="x")
+    assert len(losses) == 2, "a refused call is no loss, or steady calls would keep the sandbox down"
 
 
 def test_losses_are_forgotten_with_their_window():
