@@ -25,10 +25,11 @@ TABLE = re.compile(r"^\{\{ rows (.+) \}\}$", re.MULTILINE)
 MEASURED = r"(?:\|.*\n)+\nMeasured on .*"
 # The page leaves out these rows, which help only with tuning. `scripts/bench` prints them.
 DETAILS = re.compile(
-    r"as journaled|of 10000 tasks|parse 10000|health, (idle|loop|of)|find the owner|p99 \(|many at once \(budget|tells between|"
-    r"shell completion|aip run list|kept effects|nothing else, p99|stale epoch|effects offered|of an effect, gateway|the order alone|"
-    r"file appends|the same, reference|reload: |verify 100,042 entries, (1|2 at once, by)|index 100,042|query by (?!run)|read it from|"
-    r"1 senders|sent together|1 payers|16 payers|as a task of a plan|single writes|batches of 64|a refresh of|the work of all|"
+    r"as journaled|of 10000 tasks|parse 10000|health, (idle|loop|of)|find the owner|p99 \(|"
+    r"many at once \(budget|tells between|of an effect, gateway|the order alone|sent together|read it from|"
+    r"shell completion|aip run list|kept effects|nothing else, p99|stale epoch|effects offered|"
+    r"file appends|the same, reference|reload: |verify 100,042 entries, (1|2 at once, by)|index 100,042|query by (?!run)|"
+    r"1 senders|1 payers|16 payers|as a task of a plan|single writes|batches of 64|a refresh of|the work of all|"
     r"recall by text|remember \(index|vector search|words and vectors|recall, 100,000 items: |8 partitions|two requests"
 )
 Row = dict[str, Any]

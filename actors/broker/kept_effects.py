@@ -1,4 +1,4 @@
-"""Effects that the broker queues until their receivers accept them (`aip/governance/effects/keeping.py`).
+"""Effects that the broker queues until their receivers accept them (`aip/governance/effects/store_and_forward.py`).
 
     effect gateway    keep        → a message to `effects/CONNECTOR`, in the journal; fsync before the answer
     broker            send_kept   → the effect gateway, which alone has connectors and secrets
@@ -18,8 +18,8 @@ import msgspec
 
 from aip.errors import AIPError, ErrorRecord, Killed, PlatformUnavailable, to_record
 from aip.governance.effects.connector import ConnectorBusy, KeyedSemaphore
-from aip.governance.effects.keeping import KeptEffect, NotTaken, key_reused
 from aip.governance.effects.request_auth import Stamp
+from aip.governance.effects.store_and_forward import KeptEffect, NotTaken, key_reused
 from aip.messaging import Message
 from aip.runtime.backoff import Backoff
 from aip.runtime.delivery.frame_auth import SenderNotAllowed

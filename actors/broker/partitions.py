@@ -201,7 +201,7 @@ class Partitions:
 
 
 def _locked(path: Path, pool: str) -> Callable[[], None] | None:
-    """Try to take a pool's `PoolLock` (`suspects.py`), and return the function that releases it.
+    """Try to take a pool's `PoolLock` (`poison_messages.py`), and return the function that releases it.
 
     A file lock suffices: all partitions are on one node, and the lock is released when its process exits.
     """

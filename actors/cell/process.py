@@ -33,7 +33,7 @@ from aip.runtime.guard.checks import Check, Guard, Permit
 from aip.runtime.hosting.cell import Cell
 from aip.runtime.hosting.drain import CellDrain, Step, Work
 from aip.runtime.ports import CellLost, NotSent
-from aip.runtime.state.trial import Tally
+from aip.runtime.state.canary import Tally
 from aip.runtime.turns.agent_type import PLAIN_RESULTS, AgentType
 from aip.telemetry.metrics import Measure
 

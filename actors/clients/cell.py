@@ -13,14 +13,14 @@ from ..ipc.request import Client, Encoded, at_most_once, idempotent
 
 if TYPE_CHECKING:
     from aip.results.agents import AgentView, BreakerView
-    from aip.runtime.state.trial import Tally
+    from aip.runtime.state.canary import Tally
     from aip.runtime.state.update_trial import Outcomes
 
     from ..ipc.peers import Peers
 
 
 class CellClient(Client):
-    late_types = {"Tally": "aip.runtime.state.trial", "Outcomes": "aip.runtime.state.update_trial"}
+    late_types = {"Tally": "aip.runtime.state.canary", "Outcomes": "aip.runtime.state.update_trial"}
 
     @at_most_once
     async def deliver(self, frame: Encoded, /) -> Encoded:

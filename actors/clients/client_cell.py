@@ -48,7 +48,7 @@ from aip.runtime.hosting.cell import Cell
 from aip.runtime.hosting.host import INNER_CLIENTS
 from aip.runtime.new_message import NewMessage
 from aip.runtime.ports import CellLost, Checkpoints, NotSent
-from aip.runtime.state.succession import MOVES_MAX
+from aip.runtime.state.version_routing import MOVES_MAX
 from aip.runtime.turns.caller_log import LogReader
 from aip.storage.settings import Limits
 

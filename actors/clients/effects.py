@@ -25,7 +25,7 @@ from ..ipc.request import Client, Encoded, Request, at_most_once, idempotent
 from .orchestrator import OrchestratorClient
 
 if TYPE_CHECKING:
-    from aip.governance.effects.keeping import KeptEffect
+    from aip.governance.effects.store_and_forward import KeptEffect
 
 # The most effects that one cell sends through a connector at once. Four such cells fit the gateway's queue.
 AT_ONCE = 200
@@ -35,7 +35,7 @@ class EffectsClient(Client):
     """The effect gateway's client. It starts the gateway at first use and after an outage, and extends no deadline."""
 
     process = "effects"
-    late_types = {"KeptEffect": "aip.governance.effects.keeping"}
+    late_types = {"KeptEffect": "aip.governance.effects.store_and_forward"}
     _is_started = False
 
     async def start(self) -> None:

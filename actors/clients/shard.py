@@ -12,9 +12,9 @@ from ..ipc.request import Client, at_most_once, idempotent
 
 if TYPE_CHECKING:
     from aip.results.registry import TrialView
+    from aip.runtime.state.canary import Tally
     from aip.runtime.state.doubt import Doubt
-    from aip.runtime.state.succession import Upgrade
-    from aip.runtime.state.trial import Tally
+    from aip.runtime.state.version_routing import Upgrade
 
 # Agent, cell, epoch of the membership, and whether the agent is taken from another cell.
 Activation = tuple[str, str, int, bool]
@@ -36,8 +36,8 @@ class ShardClient(Client):
     process = "checkpoint-0"
     late_types = {
         "Doubt": "aip.runtime.state.doubt",
-        "Tally": "aip.runtime.state.trial",
-        "Upgrade": "aip.runtime.state.succession",
+        "Tally": "aip.runtime.state.canary",
+        "Upgrade": "aip.runtime.state.version_routing",
     }
 
     @idempotent

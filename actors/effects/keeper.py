@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from aip.errors import AIPError, from_record
-from aip.governance.effects.keeping import KeptEffect
+from aip.governance.effects.store_and_forward import KeptEffect
 from aip.runtime.batcher import Batcher
 
 from ..clients.broker import BrokerClient, Offer

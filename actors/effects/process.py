@@ -32,9 +32,9 @@ from aip.governance.effects.configuration import (
 from aip.governance.effects.connector import Connector
 from aip.governance.effects.gateway import Gateway
 from aip.governance.effects.identity import Identities
-from aip.governance.effects.keeping import KeptEffect, NotTaken
 from aip.governance.effects.proxy import Proxy
 from aip.governance.effects.request_auth import Granted, Stamp, StampVerifier, check_granted, granted
+from aip.governance.effects.store_and_forward import KeptEffect, NotTaken
 from aip.governance.effects.vault import Vault
 from aip.governance.kill import KillCheck
 from aip.orchestration.parse import parse

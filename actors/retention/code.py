@@ -27,7 +27,7 @@ import msgspec
 from aip.base.ids import base_type, is_standing, is_well_known, pool_of, project_of, type_of
 from aip.base.system.private_file import sync_folder
 from aip.compute.environment import remove_values
-from aip.documents.sealed import SUFFIX, file_of
+from aip.documents.encrypted import SUFFIX, file_of
 from aip.governance.kill.fence import Lineage
 from aip.storage import stores
 from aip.storage.at_rest import held

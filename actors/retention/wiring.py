@@ -30,7 +30,7 @@ from ..clients.shard import ShardClient
 from ..ipc.request import handles
 from ..records.declarations import Declarations, Kind
 from ..records.pool import Pool
-from .background_sealing import seal_earlier_files
+from .background_encryption import seal_earlier_files
 from .catalog import CatalogKeeper
 from .code import CodeRemover
 from .removal import Remover, Root

@@ -48,8 +48,8 @@ from ..ipc.request import handles
 from ..records.run_spec import Addresses, RunSpec, child_id
 from .accounts import RunAccounts
 from .budget import RunLedger
+from .full_disk import across_full_disk
 from .people import RunPeople
-from .room import across_full_disk
 from .service_end import end_messages
 from .shared import Shared
 from .sub_run import LentBudgets, child_spec, outcome, outputs_of

@@ -62,7 +62,7 @@ def updated(known: RunSpec, new: RunSpec) -> RunSpec:
 
 
 def successions(spec: RunSpec) -> Iterator[tuple[str, list[str]]]:
-    """Yield each agent lineage of the run with the older lineages that it continues (`aip/runtime/state/succession.py`)."""
+    """Yield each agent lineage of the run with the older lineages that it continues (`aip/runtime/state/version_routing.py`)."""
     for name, older in spec.earlier.items():
         if name in spec.types:
             yield f"{spec.types[name]}/{spec.run}.{name}", [f"{kind}/{spec.run}.{name}" for kind in older]

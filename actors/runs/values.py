@@ -9,7 +9,7 @@ from aip.orchestration.artifact import ArtifactRef
 from aip.runtime import codec
 from aip.storage.settings import DEFAULT_LIMITS
 
-from .room import across_full_disk
+from .full_disk import across_full_disk
 from .shared import Shared
 
 LOADED_MAX = 256  # The most decoded artifacts cached in memory.

@@ -29,7 +29,7 @@ from aip.runtime.journal.disk_space import with_room
 from aip.runtime.journal.state_journal import StateJournal
 from aip.runtime.ports import Activated, CellLost, NotSent
 from aip.runtime.state.checkpoint import FORM, Record, ShardState, encode_record
-from aip.runtime.state.succession import ALL, Upgrade
+from aip.runtime.state.version_routing import ALL, Upgrade
 from aip.storage import stores
 
 from ..base.process import Process
@@ -40,9 +40,9 @@ from ..clients.orchestrator import OrchestratorClient
 from ..clients.run import run_process
 from ..clients.shard import Activation, Forgotten, Granted, Intent, Outcome, ShardClient
 from ..ipc.request import handlers_of, handles
+from .canary_watch import TrialWatch
 from .doubts import ShardDoubts
 from .step_store import StepStore
-from .trial_watch import TrialWatch
 
 RECORD_KIND = 1
 ANSWER_BYTES_MAX = 12 * 2**20  # An answer stops growing here, so one more result (8 MiB) still fits a packet.

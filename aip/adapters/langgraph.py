@@ -406,7 +406,7 @@ def _expect_workspace_use(graph: Any) -> None:
     """Refuse a compiled graph that does not appear to use the workspace, since tools cannot be added to it."""
     from langgraph.pregel import Pregel
 
-    from ..runtime.turns.reach import is_tool, reach_of
+    from ..runtime.turns.reachability import is_tool, reach_of
     from .langchain_hooks import is_of_workspace
 
     if not isinstance(graph, Pregel):

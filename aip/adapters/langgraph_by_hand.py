@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from ..runtime.turns.reach import REACHED_MAX, Reach, reach_of
+from ..runtime.turns.reachability import REACHED_MAX, Reach, reach_of
 from .ungoverned import ungoverned
 
 if TYPE_CHECKING:

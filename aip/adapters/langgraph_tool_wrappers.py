@@ -10,7 +10,7 @@ import functools
 from types import ModuleType
 from typing import Any
 
-from ..runtime.turns.reach import reach_of
+from ..runtime.turns.reachability import reach_of
 from .langchain_hooks import ToolCall
 from .langgraph_by_hand import within_reach
 from .recorded_call import OF_AN_AGENT

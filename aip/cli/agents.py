@@ -458,7 +458,7 @@ def upgrade(
         rows = [dict(row) for row in platform.upgrade(new_code, entry, drain=drain, **options)]
         code = 0
         if watch and not detach:
-            from .trial import follow
+            from .canary import follow
 
             code = follow(session, platform, rows)
     show_rows(session, rows, UPGRADE_COLUMNS, nothing="nothing to upgrade")

@@ -13,7 +13,7 @@ from typing import Any
 import httpx2
 
 from ..errors import PlatformUnavailable
-from . import patient_http, remote
+from . import remote, retrying_http
 from .interface import Call, Json, T
 from .local import Platform
 from .local_connection import close_parts, next_part
@@ -46,7 +46,7 @@ class Local(Platform):
 
 class Remote(remote.RemotePlatform):
     @property
-    def http(self) -> patient_http.AsyncClient:
+    def http(self) -> retrying_http.AsyncClient:
         return self._pools.of_this_loop()
 
     async def answer(self, call: Call) -> Any:

@@ -32,7 +32,7 @@ from ..file import File, links_in
 from ..governance.kill.reset import LIFE_DEFAULT_S, SignedReset
 from ..runtime import codec
 from ..runtime.batcher import REQUESTS_MAX
-from . import patient_http
+from . import retrying_http
 from .chat import ChatAPI
 from .deployment.build import read_plan
 from .deployment.copy_warnings import warn_of_upload
@@ -120,11 +120,11 @@ class RemotePlatform(PlatformAPI):
             "timeout": httpx2.Timeout(ANSWER_S, connect=CONNECT_S),
             "verify": place.trust() if place.url.startswith("https:") else httpx2.create_ssl_context(),
         }
-        self._pools = patient_http.Pools(self._options, transport)
+        self._pools = retrying_http.Pools(self._options, transport)
         self._user_headers: dict[str, bytes] = {}
 
     @property
-    def _http(self) -> patient_http.Client:
+    def _http(self) -> retrying_http.Client:
         return self._pools.blocking()
 
     def close(self) -> None:
@@ -150,7 +150,7 @@ class RemotePlatform(PlatformAPI):
             if (limit_s := remaining_s()) is not None:
                 if not limit_s:
                     raise timed_out()
-                sent |= {"timeout": limit_s, "extensions": {patient_http.WITHIN_S: limit_s}}
+                sent |= {"timeout": limit_s, "extensions": {retrying_http.WITHIN_S: limit_s}}
             try:
                 answer = self._http.request(method, path, **sent)
                 if answer.status_code != 503 or time.monotonic() > deadline:
@@ -186,7 +186,7 @@ class RemotePlatform(PlatformAPI):
         limit_s = remaining_s()
         options: Json = {"headers": self._user_headers, "timeout": SILENCE_S}
         if limit_s is not None:
-            options |= {"timeout": limit_s + HEARTBEAT_S, "extensions": {patient_http.WITHIN_S: limit_s}}
+            options |= {"timeout": limit_s + HEARTBEAT_S, "extensions": {retrying_http.WITHIN_S: limit_s}}
         return self._follow(path, after, last, parameters, options, Outage(limit_s))
 
     def _follow(
@@ -326,7 +326,7 @@ class RemotePlatform(PlatformAPI):
             url=f"/agents/{_path(call.target)}/{call.capability}{'/answers' if call.answers else ''}",
             params={"timeout_s": max(1, round(call.timeout_s))},
             timeout=max(1, round(call.timeout_s)) + GRACE_S,
-            extensions={patient_http.WITHIN_S: call.timeout_s},
+            extensions={retrying_http.WITHIN_S: call.timeout_s},
         )
 
     def _answer(self, call: Call) -> Any:

@@ -375,7 +375,7 @@ def pack(
             if digest_of(fresh, files, documents) != digest:
                 raise UsageError(f"{folder} changed while it was read", hint="submit again")
             if documents:
-                from ..documents.sealed import write_documents
+                from ..documents.encrypted import write_documents
 
                 write_documents(place, documents)
             _write_origin(fresh, origin, files)

@@ -1,4 +1,4 @@
-"""Keeps `knowledge` documents out of the plaintext bundles of an encrypted data directory (`aip/documents/sealed.py`).
+"""Keeps `knowledge` documents out of the plaintext bundles of an encrypted data directory (`aip/documents/encrypted.py`).
 
 The folders are found by parsing a bundle's plans and modules, because a bundle is stored before its code is imported, and even
 for a plan that does not use the folders. A folder whose name is computed is encrypted later, once the classes have been
@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 import yaml
 
 from ..base.system.private_file import try_lock, write_private
-from ..documents.sealed import BUNDLE, SUFFIX, file_of, read_documents, write_documents
+from ..documents.encrypted import BUNDLE, SUFFIX, file_of, read_documents, write_documents
 from ..storage.at_rest import cipher_at, held
 from ..storage.settings import DEFAULT_LIMITS, Home
 

@@ -49,7 +49,7 @@ def documents_of(bundle: Path) -> dict[str, bytes]:
     if not _is_sealed(bundle):
         return {}
     # Imported here because most data directories are not encrypted.
-    from ..documents.sealed import read_documents
+    from ..documents.encrypted import read_documents
     from .knowledge import seal_known_documents
 
     seal_known_documents(bundle)

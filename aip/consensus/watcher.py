@@ -27,7 +27,7 @@ from inotify_simple import INotify, flags
 
 from ..errors import Unavailable
 from ..storage.settings import GROUP_RECORD
-from .home_files import Treatment, resting_folder, treatment_of
+from .replication_rules import Treatment, resting_folder, treatment_of
 from .replicator import Changed, OpenFile
 
 # A folder is unwatched after this idle time, far longer than a journal's `TOUCH_EVERY_S`.

@@ -9,8 +9,8 @@ from functools import partial
 from itertools import islice
 from pathlib import Path
 
+from aip.documents.encrypted import documents_below
 from aip.documents.reader import FILE_BYTES_MAX, Unreadable
-from aip.documents.sealed import documents_below
 from aip.errors import UsageError
 
 FILES_MAX = 100_000

@@ -16,8 +16,8 @@ from ..runtime.backoff import asked_in
 from ..runtime.journal.records import Record
 from . import approvals, retries, timers, views
 from .messages import Messages, Written
+from .poison_messages import PoolLock, Suspects
 from .states import ENDED, Line, Message, Progress, State
-from .suspects import PoolLock, Suspects
 
 ALARM = "alarm"  # The key in `_pending` of the sleep until the next held or scheduled message is due.
 ALARM_S_MAX = 60.0  # The longest sleep, since the clock may be adjusted or the machine suspended.

@@ -33,7 +33,7 @@ from aip.runtime.guard.question import encode_answers
 from aip.runtime.hosting.drain import Drain, Role, Step, Work
 from aip.runtime.journal.simulated_disk import SimulatedDisk
 from aip.runtime.journal.state_journal import StateJournal
-from aip.runtime.state.succession import ALL
+from aip.runtime.state.version_routing import ALL
 
 from .clock import NoThreads, VirtualLoop
 from .network import CALM, Process

@@ -19,7 +19,7 @@ from aip.errors import Fenced
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER, PeerIdentity
 from aip.runtime.guard.conversations import conversation_key
-from aip.runtime.state import checkpoint, effect_archive, sleepers
+from aip.runtime.state import checkpoint, effect_archive, passivated_agents
 
 RUN = "r-" + "1" * 18
 ADA = "user:ada@example.org"
@@ -59,7 +59,7 @@ class Shard:
 @pytest.fixture
 async def shard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shard]:
     """A shard that was restarted, and whose agents sleep."""
-    monkeypatch.setattr(sleepers, "PAGE_BYTES", 1)
+    monkeypatch.setattr(passivated_agents, "PAGE_BYTES", 1)
     with tempfile.TemporaryDirectory() as sockets:  # A socket's path must be short.
         site = NodePaths("p", str(tmp_path), sockets)
         site.home.make()

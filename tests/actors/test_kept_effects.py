@@ -21,8 +21,8 @@ from aip.actors.effects.process import EffectGateway
 from aip.actors.ipc.platform_keys import cell_stamp_key
 from aip.actors.launch.ray_head import free_port
 from aip.actors.records.run_spec import RunSpec, write_spec
-from aip.governance.effects.keeping import KeptEffect
 from aip.governance.effects.request_auth import Stamp, signed
+from aip.governance.effects.store_and_forward import KeptEffect
 from aip.governance.kill import KillOrder
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 

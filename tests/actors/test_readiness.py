@@ -20,7 +20,7 @@ from aip.actors.clients.orchestrator import OrchestratorClient
 from aip.actors.records import membership
 from aip.actors.records.health import Pulse
 from aip.actors.root.readiness import Readiness
-from aip.actors.runs.room import across_full_disk
+from aip.actors.runs.full_disk import across_full_disk
 from aip.actors.shard.process import CheckpointShard
 from aip.base.system import birth_of
 from aip.errors import Corrupt, DeadlineExceeded, PlatformUnavailable

@@ -9,13 +9,13 @@ import msgspec
 import pytest
 
 from aip.actors.base.process import Process
-from aip.actors.shard.trial_watch import TrialWatch
+from aip.actors.shard.canary_watch import TrialWatch
 from aip.errors import AgentFailed
 from aip.runtime.delivery.placement import CellRecord, Membership
 from aip.runtime.ports import NotSent
+from aip.runtime.state.canary import Tally
 from aip.runtime.state.checkpoint import CheckpointTable, Record, WatchRecord
-from aip.runtime.state.succession import Watch
-from aip.runtime.state.trial import Tally
+from aip.runtime.state.version_routing import Watch
 
 OLD, NEW = "book@aaaaaaaaaaaa", "book@bbbbbbbbbbbb"
 POOLS = {NEW: "bbbbbbbbbbbb", OLD: "aaaaaaaaaaaa"}

@@ -21,7 +21,7 @@ from aip.runtime.inference import global_variables
 from aip.runtime.inference.context_changes import ContextChanges
 from aip.runtime.inference.global_variables import WatchedVariables
 from aip.runtime.inference.shared_values import closure_of
-from aip.runtime.turns import reach
+from aip.runtime.turns import reachability
 from aip.testing import ScriptedModel, platform
 
 PROMPT = json.dumps([[["take", {"order": "Ada's parcel"}]], [["check_out", {"order": "A"}]]])
@@ -160,7 +160,7 @@ def test_only_data_changes_to_global_variables_are_detected(
 
 def test_the_cost_of_a_call_does_not_grow_with_a_large_table(monkeypatch: pytest.MonkeyPatch) -> None:
     looked, costs = [], []
-    for module in (global_variables, reach):
+    for module in (global_variables, reachability):
         monkeypatch.setattr(module, "form_of", lambda kind, was=module.form_of: looked.append(1) or was(kind))
     for rows in (10_000, 100_000):
         monkeypatch.setitem(globals(), "TABLE", [{"row": one} for one in range(rows)])

@@ -15,7 +15,7 @@ from aip.actors.serving import deployment as serving
 from aip.cli.foreground import is_logged, last_words
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
-from aip.consensus.home_files import Treatment, treatment_of
+from aip.consensus.replication_rules import Treatment, treatment_of
 from aip.gateway import opening
 from aip.gateway.listen import Endpoint
 from aip.storage.settings import GATEWAY_RECORD, Home

@@ -104,7 +104,7 @@ def test_a_wrong_share_or_combination_is_an_error(typed: Any, words: list[str], 
 def test_a_watch_is_followed_to_its_end(
     typed: Any, monkeypatch: pytest.MonkeyPatch, end: str, verdict: str | None, words: str, code: int
 ) -> None:
-    monkeypatch.setattr("aip.cli.trial.POLL_EVERY_S", 0.0)
+    monkeypatch.setattr("aip.cli.canary.POLL_EVERY_S", 0.0)
     counted = {"new": {"turns": 40, "failures": 3}, "before": {"turns": 900, "failures": 1}}
     watched = {"state": "watched", "until_s": 2e9, "verdict": None, **counted}
     ended = {"state": end, "until_s": None, "verdict": verdict, "new": None, "before": None}

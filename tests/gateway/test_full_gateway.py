@@ -12,7 +12,7 @@ import httpx2
 import pytest
 from starlette.responses import JSONResponse
 
-from aip.client import Place, RemotePlatform, patient_http
+from aip.client import Place, RemotePlatform, retrying_http
 from aip.errors import AIPError
 from aip.gateway import http_server, overload
 from aip.gateway.app import application
@@ -129,15 +129,15 @@ async def test_idle_connections_make_room_for_a_request(full, monkeypatch):
 
 @pytest.mark.parametrize("is_async", [False, True])
 async def test_the_client_waits_for_room_and_its_call_is_made_once(full, monkeypatch, is_async):
-    loop, pause_s = asyncio.get_running_loop(), patient_http.pause_s
+    loop, pause_s = asyncio.get_running_loop(), retrying_http.pause_s
 
     def release(*given):
         loop.call_soon_threadsafe(full.released.set)
         return pause_s(*given)
 
-    monkeypatch.setattr(patient_http, "pause_s", release)
+    monkeypatch.setattr(retrying_http, "pause_s", release)
     if is_async:
-        async with aclosing(patient_http.AsyncClient(timeout=60)) as http:
+        async with aclosing(retrying_http.AsyncClient(timeout=60)) as http:
             assert (await http.post(f"{full.url}/v1/pay", content=b"{}")).status_code == 200
     else:
         with RemotePlatform(Place(full.url, "")) as remote:
@@ -146,7 +146,7 @@ async def test_the_client_waits_for_room_and_its_call_is_made_once(full, monkeyp
 
 
 async def test_the_client_gives_up_with_the_gateways_error(full, monkeypatch):
-    monkeypatch.setattr(patient_http, "WAIT_S_MAX", 0.0)
+    monkeypatch.setattr(retrying_http, "WAIT_S_MAX", 0.0)
     with (
         RemotePlatform(Place(full.url, "")) as remote,
         pytest.raises(AIPError, match="2 requests in progress"),
@@ -155,8 +155,8 @@ async def test_the_client_gives_up_with_the_gateways_error(full, monkeypatch):
 
 
 async def test_a_call_does_not_wait_for_room_beyond_its_own_time_out(full, monkeypatch):
-    pauses, pause_s = [], patient_http.pause_s
-    monkeypatch.setattr(patient_http, "pause_s", lambda *given: pauses.append(pause_s(*given)))
+    pauses, pause_s = [], retrying_http.pause_s
+    monkeypatch.setattr(retrying_http, "pause_s", lambda *given: pauses.append(pause_s(*given)))
     with RemotePlatform(Place(full.url, "")) as remote:
         for timeout_s in (0.5, 100):
             with pytest.raises(GatewayFull):
@@ -167,7 +167,7 @@ async def test_a_call_does_not_wait_for_room_beyond_its_own_time_out(full, monke
 def test_an_agents_error_never_makes_the_client_repeat_a_call():
     def pause_s(error):
         answer = problem_response(error)
-        return patient_http.pause_s(
+        return retrying_http.pause_s(
             httpx2.Request("POST", "/"),
             httpx2.Response(answer.status_code, headers=answer.headers),
             time.monotonic(),

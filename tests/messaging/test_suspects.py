@@ -13,7 +13,7 @@ from simulation.clock import VirtualLoop
 
 from aip.errors import AgentLost
 from aip.messaging import ENDED, Delivery, Message, Messages, State
-from aip.messaging.suspects import APART_S
+from aip.messaging.poison_messages import APART_S
 
 RESTART_S = 3.0
 

@@ -20,7 +20,7 @@ from aip.orchestration.plan import Gate
 from aip.orchestration.run_view import short_view, view
 from aip.orchestration.task_detail import task_detail
 from aip.runtime.guard.approval import DIGEST_CHARS, label
-from aip.runtime.state.trial import Tally
+from aip.runtime.state.canary import Tally
 from aip.runtime.waits import Asked
 
 REFUND = {"order_id": "${{ A17 }} <b>", "usd": 80.5}

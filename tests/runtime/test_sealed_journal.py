@@ -13,9 +13,9 @@ import pytest
 
 from aip.errors import Corrupt
 from aip.runtime.journal.disk import _SEALING, DiskStorage, JournalHeld, convert_journals
+from aip.runtime.journal.encryption import HEAD_BYTES
 from aip.runtime.journal.log import Journal, journal_files, open_copy
 from aip.runtime.journal.records import RECORD_HEAD_BYTES
-from aip.runtime.journal.sealed import HEAD_BYTES
 from aip.storage.at_rest.conversion import open_home, seal_home
 from aip.storage.at_rest.sealing import HomeKeyNeeded
 from aip.storage.settings import Home, Limits

@@ -12,9 +12,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from aip.consensus.home_files import Treatment, treatment_of
+from aip.consensus.replication_rules import Treatment, treatment_of
 from aip.errors import AIPError, Corrupt, Fenced
-from aip.runtime.journal import sealed as sealed_journal
+from aip.runtime.journal import encryption as sealed_journal
 from aip.runtime.journal import state_journal
 from aip.runtime.journal.disk import DiskStorage, convert_journals
 from aip.runtime.journal.log import Journal, Storage, open_copy
@@ -22,7 +22,7 @@ from aip.runtime.journal.records import Form
 from aip.runtime.journal.simulated_disk import Crash, SimulatedDisk
 from aip.runtime.journal.state_journal import StateJournal, replay
 from aip.runtime.ports import Activated
-from aip.runtime.state import agent_store, sleepers
+from aip.runtime.state import agent_store, passivated_agents
 from aip.runtime.state.checkpoint import FORM, CheckpointTable, Record, ShardState, encode_record
 from aip.storage.at_rest.conversion import open_files, seal_home
 from aip.storage.settings import Home
@@ -37,9 +37,9 @@ MARKS = [f"{number:032}" for number in range(3)]
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_journal, "SYNC_EVERY_S", 0.0)
     monkeypatch.setattr(state_journal, "SNAPSHOT_BYTES", 3_000)
-    monkeypatch.setattr(sleepers, "PAGE_BYTES", 600)
-    monkeypatch.setattr(sleepers, "CHUNK_BYTES_MAX", 300)
-    monkeypatch.setattr(sleepers, "PLAIN_AGENTS_MAX", 5)
+    monkeypatch.setattr(passivated_agents, "PAGE_BYTES", 600)
+    monkeypatch.setattr(passivated_agents, "CHUNK_BYTES_MAX", 300)
+    monkeypatch.setattr(passivated_agents, "PLAIN_AGENTS_MAX", 5)
     monkeypatch.setattr(agent_store, "WAKING_BYTES", 100)
 
 
@@ -234,7 +234,7 @@ async def test_outdated_copies_do_not_pile_up(rounds: int) -> None:
         await shard.visit(f"{CLERK}/{rng.randrange(100)}", state_of(0))
     assert sum(len(disk.read(name)) for name in disk.names() if name.startswith("page-")) < 3 * 100 * 220
     assert (
-        sum(sleepers._plain(chunk).count(b"\n") for chunk in shard.table.store.contents()[1].chunks)
+        sum(passivated_agents._plain(chunk).count(b"\n") for chunk in shard.table.store.contents()[1].chunks)
         <= 2 * 100
     )
 

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from aip.errors import AgentFailed, Cancelled, Upgraded
-from aip.runtime.state.trial import FALSE_ALARM, LOOKS, Tally, Verdict, chance, judge, total
+from aip.runtime.state.canary import FALSE_ALARM, LOOKS, Tally, Verdict, chance, judge, total
 
 COUNTS = st.integers(1, 60)
 

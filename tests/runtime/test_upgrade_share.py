@@ -13,7 +13,7 @@ from test_upgrade import NEW, NEWER, OLD, Shard
 from aip.errors import Fenced, NotFound, UsageError
 from aip.runtime.ports import Activated
 from aip.runtime.state.checkpoint import RETURN_S
-from aip.runtime.state.succession import ALL, MOVES_MAX, Watch, goes_first
+from aip.runtime.state.version_routing import ALL, MOVES_MAX, Watch, goes_first
 
 KEYS = [f"{number}" for number in range(1_000)]
 

@@ -16,8 +16,8 @@ from ...agent.folders import agent_name
 from ...base.ids import SERVED_BY
 from ...compute.bundle import SKIPPED, warn_once
 from ...compute.knowledge import SETTING, seal_documents
+from ...documents.encrypted import documents_below
 from ...documents.folder import documents_in, skipped_in, version_of
-from ...documents.sealed import documents_below
 from ...errors import UsageError
 from ...orchestration.parse import Problem
 from ...orchestration.plan import AgentSpec, Isolation, Plan, Restart

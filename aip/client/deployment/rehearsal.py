@@ -26,7 +26,7 @@ from aip.actors.records.run_spec import PoolUse, Rehearsal, RunSpec, plan_name, 
 from ...base.formats.amounts import PER_DAY, PER_MONTH, unit_name
 from ...base.ids import SERVED_BY, base_type, is_well_known, plain_type
 from ...compute.bundle import digest_of, files_of
-from ...documents.sealed import read_documents
+from ...documents.encrypted import read_documents
 from ...errors import NotFound, PlanInvalid, UsageError
 from ...governance.policy import rollout
 from ...governance.policy.bundle import RULES_FILES

@@ -9,7 +9,7 @@
 One of the two versions is always in charge. An upgrade that stops half-way is completed by running it again: before step 2 no
 name leads to the new version, and from then on the shard redirects requests for an old one.
 
-With a *share* below 100 %, the new version is a canary. It gets the agents that `aip/runtime/state/succession.py` chooses,
+With a *share* below 100 %, the new version is a canary. It gets the agents that `aip/runtime/state/version_routing.py` chooses,
 names without a digest still resolve to the old version, and the shard redirects requests for either version. A *rollback*
 performs the steps of an upgrade in the other direction. It needs no code, because both versions are deployed.
 
@@ -50,7 +50,7 @@ from ...orchestration.plan import Isolation, Plan
 from ...orchestration.run_lifecycle import RunState, TaskState
 from ...results.deployment import UpgradeRow
 from ...results.runs import RunView, TaskView
-from ...runtime.state.succession import ALL
+from ...runtime.state.version_routing import ALL
 from ...storage.settings import DEFAULT_LIMITS, Home
 from .build import invalid, prepare, read_plan, single
 
@@ -118,7 +118,7 @@ def upgrade(
     """Upgrade the agents of one class (`module:Class`), or of every class in the folder. Return one row per class.
 
     The agents belong to `project`, or to the default project. `share` is the percentage of agents that the new version gets at
-    first. With `watch`, the outcomes of its turns decide whether it gets the rest (`aip/runtime/state/trial.py`). `by` is the
+    first. With `watch`, the outcomes of its turns decide whether it gets the rest (`aip/runtime/state/canary.py`). `by` is the
     person who requests the upgrade.
 
     Raises `NotFound` if none of the classes is deployed, and `UsageError` if a class already has a canary of another version.

@@ -15,7 +15,7 @@
     record    the outcome in the ledger, fsynced; its audit entry                    in doubt where it could not be recorded
 
 "Failed" means that nothing happened and the same key may be tried again. Steps before `intent` leave no trace in the ledger. An
-effect that its receiver cannot accept yet is kept for retries, if the connector is configured so (`keeping.py`).
+effect that its receiver cannot accept yet is kept for retries, if the connector is configured so (`store_and_forward.py`).
 
 **The one step.** `commit` never waits or yields. It reads the fence's revision, checks the orders, reads the revision again and
 starts over if it moved; that read of one word is the last thing before the connector's call. An order that was raised
@@ -76,8 +76,8 @@ from .connector import (
     Prepared,
     one_line,
 )
-from .keeping import ATTEMPT_SHARE, KEPT, Keeper, Keeping, KeptEffect, NotTaken, key_reused
 from .request_auth import Stamp, StampVerifier, request_digest
+from .store_and_forward import ATTEMPT_SHARE, KEPT, Keeper, Keeping, KeptEffect, NotTaken, key_reused
 from .vault import Vault
 
 # This equals the platform's payload_bytes_max. Larger data belongs in an artifact.
@@ -494,7 +494,7 @@ class Gateway:
             prepared.commit()
             effect.raced = self._fence.revision() != revision
 
-    # Effects that are kept (`keeping.py`) -----------------------------------------------------------------------------
+    # Effects that are kept (`store_and_forward.py`) -----------------------------------------------------------------------------
 
     async def _deliver_or_keep(self, effect: _Effect, connector: Connector) -> Any:
         """Try to deliver the effect and return the receiver's answer. If that fails, queue it at the broker and return `KEPT`."""

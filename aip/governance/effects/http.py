@@ -49,8 +49,8 @@ from .destination import (
     is_loopback,
     resolve,
 )
-from .keeping import check_keep
 from .proxy import NO_PROXY, Proxy, ProxySettings
+from .store_and_forward import check_keep
 from .vault import Vault, is_secret
 
 # Makes a token from audience, message, effect key and time.

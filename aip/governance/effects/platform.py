@@ -30,8 +30,8 @@ from ...runtime.guard.credential import CAPABILITIES_FORM, is_named
 from .connector import EffectFailed, NotAllowed, Prepared, Request, json_body
 from .destination import Resolve, Url, check_gateway, named_range, resolve
 from .http import BODY_BYTES_MAX, Exchange, WebClient, WebConfig, is_later
-from .keeping import NotTaken
 from .proxy import Proxy
+from .store_and_forward import NotTaken
 from .vault import Vault, check_reference
 
 ALLOWED_MAX = 256

@@ -27,7 +27,7 @@ from typing import Any
 from ...errors import UsageError
 from ...results.rehearsal_report import RehearsalChange, RehearsalReport
 from ...results.rehearsals import RehearsalCase, RehearsalSide
-from ...runtime.state.trial import chance
+from ...runtime.state.canary import chance
 from .call_arguments import facts_in
 from .turn_changes import HOW_OFTEN, MENDED, PAIRED, Difference, differences
 

@@ -83,7 +83,7 @@ from ..ports import (
     Resolver,
     Transport,
 )
-from ..state.succession import MOVES_MAX
+from ..state.version_routing import MOVES_MAX
 from ..tick import next_tick
 from ..turns.activation import Activation
 from ..turns.caller_log import LogReader, send_to_callers

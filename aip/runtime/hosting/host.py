@@ -51,7 +51,7 @@ from ..envelope import Cancel, Claim, Envelope, HandOver, Kind, Taken
 from ..guard.sessions import PLAN_SETTING, is_served_apart, plan_rules
 from ..outages import PROBED
 from ..ports import AgentQuota
-from ..state.trial import Tally
+from ..state.canary import Tally
 from ..turns.activation import Activation, State
 from ..turns.turn import CURRENT, CellPort, CellTurn, note_refusal
 

@@ -21,7 +21,7 @@ from typing import Any
 from ...agent import Context, turn_of
 from ..transcripts.transcript import REHEARSAL, StepsDiverged
 from ..turns.object_forms import attributes_of, form_of
-from ..turns.reach import reach_of
+from ..turns.reachability import reach_of
 from ..turns.repeated_tools import KEY, unlisted
 from .context_changes import Call
 from .context_snapshots import mark_of

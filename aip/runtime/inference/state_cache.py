@@ -10,7 +10,7 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 
 from ..durable.state_marks import Memory
-from .state_pictures import Trace
+from .state_diffs import Trace
 from .state_values import Snapshot
 
 # The cache limits per process. Beyond them, the oldest work is evicted.

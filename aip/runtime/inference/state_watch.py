@@ -7,7 +7,7 @@ works on the agent's real value. That is correct if the replay leaves the value 
     a key that the work had set, and that has gone since, is back       self.cache[key] = price
     what a `finally` block took back at the wait is there again         self.busy[0] += 1
 
-Any other difference (`state_pictures.py`) is a change that was applied twice. It is undone, and the work stops.
+Any other difference (`state_diffs.py`) is a change that was applied twice. It is undone, and the work stops.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from ..transcripts.record_fit import is_authors_class
 from ..transcripts.transcript import StepsDiverged
 from ..transcripts.typed_values import attributes_of, set_attribute
 from .state_cache import StateCache
+from .state_diffs import PICKLE_BYTES_MAX, Picture, Trace, differences, is_container, picture_of, restored
 from .state_notes import Position, Read
-from .state_pictures import PICKLE_BYTES_MAX, Picture, Trace, differences, is_container, picture_of, restored
 from .state_values import ABSENT, IMMUTABLE, Snapshot, of_class
 from .values import SECRET
 

@@ -1,6 +1,6 @@
 """Stores a journal's files in a folder of a real POSIX file system. Implements `journal.Storage`.
 
-In an encrypted data directory all files are encrypted (`sealed.py`). Older plain files are converted when a writer opens the
+In an encrypted data directory all files are encrypted (`encryption.py`). Older plain files are converted when a writer opens the
 folder.
 
 A folder has one writer: opening it takes an exclusive `flock` on the file `lock`, which names its holder. The kernel releases
@@ -21,8 +21,8 @@ from ...errors import AIPError
 from ...storage.at_rest import sealed_home_of
 from ...storage.at_rest.places import JOURNALS
 from ...storage.settings import Home
-from . import sealed as sealed_journal
-from .sealed import SealedFile
+from . import encryption as sealed_journal
+from .encryption import SealedFile
 
 _FLAGS = os.O_CLOEXEC | os.O_NOFOLLOW
 # An invalid descriptor for every call. -1 would not do: `os.listdir(-1)` lists the working folder.

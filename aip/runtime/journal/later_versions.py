@@ -13,9 +13,9 @@ from ...storage.settings import Home
 from ...storage.stores import formats
 from ...storage.stores.lookup import Declared
 from ...storage.stores.store import Encryption
+from .encryption import CLEAR_BYTES, HEAD_BYTES
 from .log import open_copy
 from .records import Form, Lift, segment_version, segments
-from .sealed import CLEAR_BYTES, HEAD_BYTES
 
 
 def refuse_later_home(home: Home) -> None:

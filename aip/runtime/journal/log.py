@@ -61,6 +61,7 @@ from ...errors import AIPError, InvalidPayload, UsageError
 from ...storage.settings import DEFAULT_LIMITS, Limits
 from ..batcher import Batcher
 from .disk import JournalHeld
+from .encryption import opened
 from .records import (
     FIRST,
     INDEX_MAX,
@@ -86,7 +87,6 @@ from .records import (
     snapshots,
     valid_behind,
 )
-from .sealed import opened
 from .simulated_disk import SimulatedDisk
 
 SNAPSHOTS_KEPT = 2  # The older snapshot, with its segments, is the fallback if the newest is damaged.

@@ -4,8 +4,8 @@
     snapshot    the first key and the number of each page, and the changes that are not yet in one
 
 Memory holds the snapshot's part and a few pages. No key is in two pages, so a compaction erases what was removed. The cost is
-that a changed page is rewritten in full at each snapshot. `sleepers.py` writes less, but keeps an index line in memory for each
-key.
+that a changed page is rewritten in full at each snapshot. `passivated_agents.py` writes less, but keeps an index line in memory
+for each key.
 
 With a buffer, a page is rewritten only when it has a removal, or changes that fill its share of the buffer. Other changes stay
 in the snapshot, and the values that they replace stay in their pages.
@@ -32,7 +32,7 @@ CACHED_PAGES = 32
 INSERTED_MAX = 1_000  # With more new keys than this, one sort replaces the single insertions.
 ENTRY_BYTES = 150  # The memory overhead of one change, in addition to its key and value.
 
-# Encryption recognises a journal's file by the prefix "AIP", and leaves its first 24 bytes readable (`sealed.py`).
+# Encryption recognises a journal's file by the prefix "AIP", and leaves its first 24 bytes readable (`encryption.py`).
 _MAGIC, _HEAD = b"AIPsort1", Struct("<8sQ8xI")
 _BEHIND = b"\xff" * 32  # Appended to a prefix, this sorts after all keys with that prefix.
 _entries = msgspec.msgpack.Decoder(dict[bytes, bytes]).decode

@@ -7,7 +7,7 @@ Guarantees
   - After `compact` the folder has no page but those of the one snapshot.
 
 Pages are files of the journal, so they are encrypted, replicated and copied with it. The state defines their contents
-(`sleepers.py`).
+(`passivated_agents.py`).
 """
 
 from __future__ import annotations

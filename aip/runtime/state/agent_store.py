@@ -1,4 +1,4 @@
-"""Stores a checkpoint shard's agents by address: in memory while they are in use, otherwise paged out to disk (`sleepers.py`).
+"""Stores a checkpoint shard's agents by address: active ones in memory, and the others on disk (`passivated_agents.py`).
 
     in use      was accessed since the last snapshot
     resting     is in memory, and was not accessed since
@@ -21,7 +21,7 @@ import msgspec
 
 from ...base.ids import is_standing, lineage, type_of
 from ...errors import Corrupt
-from .sleepers import BEFORE, HELD, PAGE_BYTES, STATE, Directory, Sleeper, Sleepers, can_sleep
+from .passivated_agents import BEFORE, HELD, PAGE_BYTES, STATE, Directory, Sleeper, Sleepers, can_sleep
 
 if TYPE_CHECKING:
     from ..journal.pages import Pages

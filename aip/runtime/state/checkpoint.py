@@ -17,8 +17,8 @@ journals between the two, so a restarted shard agrees with every answer that a c
                one in doubt is listed for people (`doubt.py`) until its next record
                an agent's record has the newest done ones; older ones are kept on disk for 90 days (`effect_archive.py`)
 
-An upgrade (`succession.py`) is one record, and moves no state: it names the successor of older versions, and each agent moves
-when it is next activated.
+An upgrade (`version_routing.py`) is one record, and moves no state: it names the successor of older versions, and each agent
+moves when it is next activated.
 
     activate   an older version, held by its cell        → as above: it finishes its work there
                the same, free (or taken by force)        → refused, the answer names the successor
@@ -59,8 +59,8 @@ from ..ports import Activated, EffectGrant
 from .agent_store import AgentStore, StoredAgent
 from .doubt import DOUBTS_MAX, Doubt, not_in_doubt
 from .effect_archive import Contents, EffectArchive
-from .sleepers import BEFORE, HELD, STATE, Directory
-from .succession import ALL, Succession, Upgrade, Watch
+from .passivated_agents import BEFORE, HELD, STATE, Directory
+from .version_routing import ALL, Succession, Upgrade, Watch
 
 if TYPE_CHECKING:
     from ..journal.pages import Pages

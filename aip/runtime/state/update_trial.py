@@ -1,6 +1,6 @@
 """Judges whether the update of a service has made it fail more often (semantics R14). Pure.
 
-A canary runs two versions side by side (`trial.py`). An update replaces all agents at once, so its turns are compared with
+A canary runs two versions side by side (`canary.py`). An update replaces all agents at once, so its turns are compared with
 earlier turns, and the environment may have changed meanwhile. So only errors that point at the code count against it:
 
     counts                                                      does not count
@@ -25,7 +25,7 @@ from ...base.ids import type_of
 from ...errors import AgentFailed, AgentLost, AIPError, UsageError
 from ..envelope import Envelope
 from ..unknown_outcome import UNKNOWN
-from .trial import FALSE_ALARM, LOOKS, MEASURES, TURNS_MIN, chance
+from .canary import FALSE_ALARM, LOOKS, MEASURES, TURNS_MIN, chance
 
 FAILURES_MIN = 3
 # A lower failure rate may just be new input validation. An hour of evaluations would also find a small difference by chance.

@@ -33,7 +33,7 @@ from ..guard.credential import MAY, condition, end_after
 from ..guard.sessions import plan_setting
 from ..new_message import NewMessage, Timer
 from ..outages import note_callee
-from ..state.succession import MOVES_MAX
+from ..state.version_routing import MOVES_MAX
 from ..terms import Approval, Function
 from ..waits import WAITS
 from . import own_effect

@@ -1,4 +1,4 @@
-"""Encryption at rest of secrets, keys, run files, artifacts and journals (`aip/runtime/journal/sealed.py`).
+"""Encryption at rest of secrets, keys, run files, artifacts and journals (`aip/runtime/journal/encryption.py`).
 
 In this package's names, to *seal* is to encrypt, and to *open* is to decrypt.
 

@@ -11,7 +11,7 @@ from ..stores.store import Encryption
 Patterns = dict[str, re.Pattern[str]]  # Maps a folder's glob to the pattern of the file names in it.
 
 STAMP_KEY = "effects.key"
-# `aip/runtime/journal/sealed.py` binds the ciphertext of all of a journal's files to this name.
+# `aip/runtime/journal/encryption.py` binds the ciphertext of all of a journal's files to this name.
 JOURNAL = "journal"
 
 

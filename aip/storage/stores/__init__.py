@@ -6,7 +6,7 @@
     table.py       the manual's table (`scripts/commands`)
 
     from the field   follow
-    files            encryption (`at_rest/places.py`), replicas (`consensus/home_files.py`), backups (`backup/contents.py`)
+    files            encryption (`at_rest/places.py`), replicas (`consensus/replication_rules.py`), backups (`backup/contents.py`)
     readable         the list of plaintext in `aip doctor`
     version          the refusal of later homes, and the samples that `tests/storage/journals` demands
     erasure          the steps of `aip erase`, and what it reports as not reached

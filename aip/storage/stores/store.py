@@ -29,7 +29,7 @@ class Encryption(Enum):
     NONE = "none"
     FIRST = "first"  # Encrypted before a platform starts, and its plaintext is overwritten.
     FILE = "file"  # Encrypted whole or by line; existing files in the background. Use `at_rest.write_file`.
-    JOURNAL = "journal"  # The journal encrypts each write (`aip/runtime/journal/sealed.py`).
+    JOURNAL = "journal"  # The journal encrypts each write (`aip/runtime/journal/encryption.py`).
     OWN = "own"  # Always encrypted, with the key of the person who owns it.
 
 

@@ -26,8 +26,8 @@ from aip.errors import (
 )
 from aip.governance.effects.connector import ConnectorConfig, ConnectorLimits, EffectFailed
 from aip.governance.effects.gateway import Gateway, Ruling
-from aip.governance.effects.keeping import KEEP_S_MAX, KEPT, KeptEffect
 from aip.governance.effects.request_auth import Stamp, StampVerifier, cell_key, signed
+from aip.governance.effects.store_and_forward import KEEP_S_MAX, KEPT, KeptEffect
 from aip.messaging import Delivery, Message, Messages, QueueFull
 from aip.messaging.messages import KEPT_S
 from aip.runtime.journal.log import DiskFull

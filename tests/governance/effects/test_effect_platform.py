@@ -10,8 +10,8 @@ from test_effect_web import KEY, Server, serving
 
 from aip.errors import InvalidPayload
 from aip.governance.effects.connector import EffectFailed, NotAllowed
-from aip.governance.effects.keeping import NotTaken
 from aip.governance.effects.platform import CallRefused, PlatformConfig, PlatformConnector
+from aip.governance.effects.store_and_forward import NotTaken
 from aip.governance.effects.vault import Vault
 
 SOLD = {"target": "stock/berlin", "capability": "sold", "arguments": {"tea": 2}}

@@ -49,7 +49,7 @@ from aip.runtime.journal.state_journal import replay
 from aip.runtime.ports import Activated
 from aip.runtime.state import checkpoint
 from aip.runtime.state.checkpoint import RETURN_S
-from aip.runtime.state.succession import Upgrade
+from aip.runtime.state.version_routing import Upgrade
 from aip.runtime.transcripts import step_log
 from aip.storage import stores
 from aip.storage.stores.store import Encryption

@@ -65,7 +65,7 @@ from aip.runtime.journal.records import Form, Record
 from aip.runtime.journal.state_journal import JournaledState, replay
 from aip.runtime.new_message import Timer
 from aip.runtime.spending import Charge
-from aip.runtime.state import checkpoint, sleepers
+from aip.runtime.state import checkpoint, passivated_agents
 from aip.runtime.state.checkpoint import CheckpointTable
 from aip.runtime.transcripts import step_log
 from aip.runtime.waits import Asked
@@ -237,7 +237,7 @@ def sleeping(journal: Journal) -> None:
         keep(table.decide_activate(agent, "cell-0-0", 7, False)[1])
         keep(table.decide_save(agent, 1, b"honey " * 20))
         keep(table.decide_release(agent, 1))
-    with mock.patch.object(sleepers, "PAGE_BYTES", 300):
+    with mock.patch.object(passivated_agents, "PAGE_BYTES", 300):
         state.page_out()
     assert state.pages is not None
     state.pages.storing(state.named_pages(), lambda: journal.snapshot(state.snapshot()), is_alone=False)()

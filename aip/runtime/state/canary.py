@@ -1,4 +1,4 @@
-"""Judges a canary version of an agent's code against the previous version, which runs beside it (`succession.py`).
+"""Judges a canary version of an agent's code against the previous version, which runs beside it (`version_routing.py`).
 
 Each cell counts the turns, failures and durations of both versions. A hash chose the canary's agents, so callers, data and load
 differ only by chance, and any other difference is due to the version. The canary is *clearly worse* if chance is unlikely to

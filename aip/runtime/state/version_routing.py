@@ -25,7 +25,7 @@ from hashlib import blake2b
 import msgspec
 
 from ...base.ids import lineage, name_in_plan, type_of
-from .trial import Tally
+from .canary import Tally
 
 ALL = 100  # The share of a full upgrade, in percent.
 # The most versions that a message tries. An agent can move again while a message follows it, but hardly more often than this.
@@ -42,7 +42,7 @@ Counts = dict[str, dict[str, Tally]]
 
 
 class Watch(msgspec.Struct, frozen=True, array_like=True):
-    """The monitoring period of a canary version, during which its turns are evaluated (`trial.py`)."""
+    """The monitoring period of a canary version, during which its turns are evaluated (`canary.py`)."""
 
     since_s: float
     until_s: float

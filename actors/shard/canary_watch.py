@@ -1,4 +1,4 @@
-"""Watches canaries of new agent code, and decides each one's outcome (`aip/runtime/state/trial.py` has the rule).
+"""Watches canaries of new agent code, and decides each one's outcome (`aip/runtime/state/canary.py` has the rule).
 
     clearly worse          the previous version takes back all agents
     too few turns          the share stays as it is, until a person decides
@@ -23,9 +23,9 @@ from aip.errors import AIPError
 from aip.results.registry import TrialView, Turns
 from aip.runtime.delivery.placement import Membership
 from aip.runtime.ports import CellLost, NotSent
+from aip.runtime.state.canary import CRASH, LOOKS, Tally, Verdict, judge, total
 from aip.runtime.state.checkpoint import CheckpointTable, Record, WatchRecord
-from aip.runtime.state.succession import ALL, Counts, Upgrade
-from aip.runtime.state.trial import CRASH, LOOKS, Tally, Verdict, judge, total
+from aip.runtime.state.version_routing import ALL, Counts, Upgrade
 from aip.runtime.tick import next_tick
 
 from ..base.process import Process
