@@ -46,9 +46,10 @@ from .errors import Table, Unpriced, translated
 from .request_view import Room
 from .turn_limits import APPROVAL, TurnLimits
 
-STEPS_MAX = 2_000  # The highest `steps_max` that a plan may configure.
+STEPS_MAX = 2_000  # The maximum `steps_max` that a plan may configure.
 STEPS = 12  # The default `steps_max`, in plans and in `agent_of`.
-STATE = "aip_state"  # The key of the state in an answer's `extra`, for callers that keep the history.
+# The key in an answer's `extra` that holds the agent's state, for callers that store the history.
+STATE = "aip_state"
 # The checkpoint key under which a conversation's agent saves the `Kept` fields of its context. They must not go into the
 # history: the caller can edit that, and a context often identifies the user.
 KEPT_KEY = "context"
@@ -126,7 +127,8 @@ class AdaptedAgent(Agent):
     framework: ClassVar[str] = ""
     packages: ClassVar[tuple[str, ...]] = ()  # Exceptions from these packages count as the framework's own.
     framework_agent: ClassVar[Any] = None
-    model: ClassVar[str | None] = None  # None means that the agent brings its own model client.
+    # The name of a model in the plan, or None if the agent has its own model client.
+    model: ClassVar[str | None] = None
     tools: ClassVar[Sequence[str | Callable[..., Any]]] = ()
     workspace: ClassVar[bool] = False
     steps_max: ClassVar[int] = STEPS
@@ -147,7 +149,7 @@ class AdaptedAgent(Agent):
         if self._model and kind.model is None:
             raise UsageError(
                 f"model: {self._model}: this agent brings its own model",
-                hint="give agent_of a model to make it ask the plan's",
+                hint="to use a model of the plan, pass `model` to agent_of",
             )
         self._tool_list = ToolList(references(kind.tools if config.tools is None else config.tools), self)
         self._functions: list[Found] = [
@@ -202,14 +204,14 @@ class AdaptedAgent(Agent):
                     yield {"keeps_order": True}  # A late turn would overwrite state that newer turns saved.
             elif history and declared(type(turn.context), KEPT) and turn.keys.is_explicit:
                 raise UsageError(
-                    f"{type(turn.context).__name__} has fields that are `aip.Kept`, and the caller keeps this history",
+                    f"{type(turn.context).__name__} has fields that are `aip.Kept`, but the caller keeps this history",
                     hint="talk to the agent in a conversation that AIP keeps, or load those fields from a database",
                 )
             reported = 0  # The number of model requests already reported to the caller.
             async with aclosing(_completed(self.parts(prompt, turn, report), turn)) as parts:
                 async for raw_part in parts:
                     part = raw_part
-                    # Save early, in case the turn is stopped later.
+                    # Save the `Kept` fields before the turn ends, in case it is stopped later.
                     if keep is not None and "delta" not in part:
                         await keep()
                     if "answer" in part and turn.state and not has_log:
@@ -248,7 +250,7 @@ class AdaptedAgent(Agent):
 
     @abstractmethod
     def parts(self, prompt: str, turn: TurnLimits, report: Report) -> AsyncGenerator[dict[str, Any], None]:
-        """Run the agent after the history in `turn.earlier`. Yield `delta`, `call`, `tool` and `state` parts, then `answer`."""
+        """Run the agent with `turn.earlier` as history. Yield `delta`, `call`, `tool` and `state` parts, then `answer`."""
 
     def state(self) -> dict[str, Any]:
         """Return the framework's part of the agent's checkpoint."""
@@ -297,7 +299,7 @@ class AdaptedAgent(Agent):
 
 
 def _marked_if_cut(answer: Any, turn: TurnLimits) -> Any:
-    """Mark the answer if the model's last output was truncated. For non-text answers, add a notice to `left_out` instead."""
+    """Mark a text answer as truncated if the model's last output was. For other answers, add a notice to `turn.left_out`."""
     if turn.views.is_cut:
         if isinstance(answer, str):
             return answer + CUT_MARK

@@ -2,10 +2,10 @@
 
 A replay runs the code again, and so creates its spans again. AIP drops the duplicates, as Temporal does.
 
-    a span that                                    is
-    ends in code that an earlier attempt ran       dropped, since that attempt already exported it
-    is cut off by a wait                           dropped, since the next attempt creates it again with the same id
-    ends in any other way                          exported
+    how a span ends                                what happens to it
+    in code that an earlier attempt ran            dropped, since that attempt already exported it
+    a wait interrupts it                           dropped, since the next attempt creates it again with the same id
+    in any other way                               exported
 
 A dropped span is never ended, so no exporter gets it. AIP adds the span of the work, through the application's own provider.
 Spans outside of turns stay as they are.
@@ -34,7 +34,7 @@ from ..runtime.transcripts.index import agent_name
 from ..runtime.transcripts.trace_context import SCOPE, WAIT_CODES, TraceContext, span_id
 
 PLACES_MAX = (
-    100_000  # The most pairs of parent and name that an attempt tracks. Further spans get random ids.
+    100_000  # The maximum number of (parent, name) pairs tracked per attempt. Further spans get random ids.
 )
 ON_END = "aip_on_end"  # The span attribute that holds the callback that decides whether to end the span.
 
@@ -127,7 +127,7 @@ class _Spans:
     def __init__(self, attempt: AttemptTrace) -> None:
         self._attempt = attempt
         self.attributes = attempt.context.attributes(attempt.work.person)
-        # This span may belong to an earlier caller.
+        # The span that is current when the attempt starts may belong to an earlier caller.
         self._inherited = trace.get_current_span().get_span_context()
         self._counts: Counter[str] = Counter()
         self._cut_off: list[Callable[[], None]] = []
@@ -163,7 +163,7 @@ class _Spans:
         return trace.set_span_in_context(self._root, context)
 
     def ids_for(self, turn: Any, name: str, context: Context | None, serial: int) -> _FixedIds | None:
-        """Return span ids that are the same in every attempt, so that children exported before a wait find their parent."""
+        """Return span ids that are the same in every attempt, so that child spans exported before a wait keep a valid parent."""
         if len(self._counts) >= PLACES_MAX:
             return None
         attempt, parent = self._attempt, trace.get_current_span(context).get_span_context()

@@ -35,7 +35,8 @@ from ..runtime.turns.given_data import GivenData, GivenDataGone, RemovedKeys
 from ..runtime.turns.lasting_objects import lasting_ids
 from ..runtime.turns.object_forms import tree_of, value_of
 
-PASSED_MAX = 1_024  # The most passed checks cached per agent class. Further checks are repeated each time.
+# The maximum number of passed checks cached per agent class. Further checks are not cached.
+PASSED_MAX = 1_024
 DECLARE_SERVICE = (
     "make the context a dataclass, and annotate a client, a catalogue or shared data as `aip.Service[…]`, "
     "which AIP neither records nor restores"
@@ -49,7 +50,8 @@ class DeclaredContexts:
 
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
-        self._started: dict[int, tuple[Any, bool]] = {}  # By id: each context and whether it is mutable.
+        # Maps `id(context)` to the context and whether it is mutable.
+        self._started: dict[int, tuple[Any, bool]] = {}
         self.token = object()  # Identifies the attempt in `_OWNERS`, which outlives the attempt.
         turn = turn_of(ctx)
         self.keys, self._is_durable = turn.keys, turn.is_durable
@@ -87,7 +89,7 @@ class DeclaredContexts:
     def of_call(self, name: str, what: str, roots: Sequence[Any], parent: Any) -> FieldChanges:
         contexts = list({id(root): root for root in roots if id(root) in self._started}.values())
         changing = [context for context in contexts if self._started[id(context)][1]]
-        # Nested calls only take turns with each other, since their parent call already excludes all others.
+        # Nested calls need a lock only among themselves, since their parent call already locks out all other calls.
         within = (
             f"{[*self._started].index(id(changing[0]))} {parent.name if parent else ''}" if changing else ""
         )
@@ -115,7 +117,9 @@ class DeclaredContexts:
             try:
                 kept = {name: data.recorded(context, name, getattr(context, name)) for name in names}
             except InvalidPayload as error:
-                raise UsageError(error.message, hint="keep less, or keep it in a database") from None
+                raise UsageError(
+                    error.message, hint="store less in `aip.Kept` fields, or store the data in a database"
+                ) from None
             if kept != (state.get("after") or {}).get("kept", {}):
                 state.update(turn=turn, before=before, after={"kept": kept})
 
@@ -210,7 +214,7 @@ class FieldChanges:
             raise StepsDiverged(f"{self.what} has changed a context that this run lacks", hint=_FRESH)
 
     def _target(self, context: Any, change: dict[str, Any], removed: RemovedKeys) -> _Target | None:
-        """Find the location of a recorded change. Return None if it has since become a service or is already removed."""
+        """Find the location of a recorded change. Return None if the location is now a service field, or is already removed."""
         if "lost" in change:
             raise StepsDiverged(change["lost"], hint=DECLARE_SERVICE)
         path, owners, parts = value_of(change["key"]), [context], data.fields(context)
@@ -256,7 +260,7 @@ class FieldChanges:
         )
 
     def _claim(self, context: Any, name: Any, changed: Iterable[Any]) -> None:
-        """Refuse objects that other work also uses. Recording one would capture that work's data and overwrite its changes."""
+        """Refuse changes to objects that other work also uses, since a record would capture and overwrite that work's data."""
         others = [call for call in _RUNNING if call.attempt is not self.attempt]
         self.attempt.check_own(context, name, objects := [context, *changed])
         for value in objects:

@@ -5,7 +5,7 @@
     graph = create_deep_agent("openai:gpt-4o", tools=[share], backend=WorkspaceBackend())
     analyst = langgraph.agent_of(graph, workspace=True)
 
-    the tool of deepagents                          calls
+    deepagents tool                                 workspace capability that it calls
     write_file, edit_file                           `write`, `edit`
     execute, delete, ls, read_file, glob, grep      `run`; the last four with deepagents' own scripts
 
@@ -60,9 +60,9 @@ HOME = "/workspace"
 FOLDERS = (HOME, "/attachments", "/skills", "/tmp")  # noqa: S108 - the workspace's own
 SEARCHED = FOLDERS[:3]  # The folders that a search in `/` covers.
 HISTORY = "/conversation_history/"  # Files in this folder have random names and contain timestamps.
-OUTPUT_BYTES_MAX = 2**20  # The most output that the workspace's `run` returns.
-UPLOAD_BYTES = 3 * 2**20  # The most file bytes per upload message, before base64 encoding.
-DOWNLOAD_BYTES = 750_000  # The most file bytes per download command, before base64 encoding.
+OUTPUT_BYTES_MAX = 2**20  # The maximum output size that the workspace's `run` returns.
+UPLOAD_BYTES = 3 * 2**20  # The maximum file bytes per upload message, before base64 encoding.
+DOWNLOAD_BYTES = 750_000  # The maximum file bytes per download command, before base64 encoding.
 _DOWNLOAD = f"""
 import base64, json, os, sys
 try:
@@ -130,7 +130,7 @@ async def _output(command: str) -> str:
 
 
 class _Scripts(BaseSandbox):
-    """Runs deepagents' own scripts for reading a sandbox. Failures raise, or its `ls` would report an empty folder."""
+    """Runs deepagents' own scripts for reading a sandbox. A failure raises, since `ls` would otherwise report an empty folder."""
 
     id = WORKSPACE
 

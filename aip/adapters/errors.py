@@ -1,6 +1,6 @@
 """Errors of adapted agents, and how a framework's exceptions become them.
 
-    raised inside                                  comes out as
+    raised inside the framework                    raised to the caller
     an AIPError, however deep it was wrapped       that error
     the framework's own limit on steps             StepsExhausted     adapter.steps_exhausted   no retry
     the model did not do what the framework asks   Misbehaved         adapter.misbehaved        retry
@@ -20,7 +20,7 @@ from ..errors import AgentFailed, AIPError, Refused, Unavailable, UsageError
 from ..runtime.agent_error import agent_error
 from ..runtime.turns.turn import CURRENT
 
-CHAIN_MAX = 50  # The most chained causes to follow; a longer chain is assumed to be a cycle.
+CHAIN_MAX = 50  # The maximum number of chained causes to follow. A longer chain is assumed to be a cycle.
 
 
 class AdapterFailed(AgentFailed):
@@ -38,7 +38,7 @@ class StepsExhausted(AdapterFailed):
 
 
 class Misbehaved(AdapterFailed):
-    """The model's answer does not meet the framework's demands."""
+    """The model's answer does not meet the framework's requirements."""
 
     code = "adapter.misbehaved"
     retryable = True
@@ -119,7 +119,7 @@ def missing(extra: str) -> Unavailable:
 
 
 def cannot_wait(tool: str) -> UsageError:
-    """Return the error for a tool that needs human input in an agent whose model answers are not recorded."""
+    """Return the error for a tool that must wait for a person, in an agent that cannot resume as its answers are unrecorded."""
     return UsageError(
         f"{tool} needs a person, and an agent with its own model client cannot wait: it would repeat its work",
         hint="give agent_of a model of the plan",

@@ -96,7 +96,7 @@ def has_extra(message: Mapping[str, Any]) -> bool:
 
 
 def _merged(given: Mapping[str, Any], kept: Mapping[str, Any]) -> dict[str, Any]:
-    """Merge two messages or calls. The framework's fields win, since it may have changed some, such as a call's arguments."""
+    """Merge two messages or tool calls. Fields of `given` win, since the framework may have changed some, such as arguments."""
     merged = {**kept, **given}
     if isinstance(given.get("function"), Mapping) and isinstance(kept.get("function"), Mapping):
         merged["function"] = {**kept["function"], **given["function"]}

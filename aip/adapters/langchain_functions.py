@@ -35,7 +35,8 @@ class _FunctionField:
         self._name = name
 
     def __get__(self, tool: Any, _: Any = None) -> Any:
-        if tool is None or self._name not in vars(tool):  # A subclass would use it as the default.
+        # Otherwise a subclass would take the descriptor for the field's default.
+        if tool is None or self._name not in vars(tool):
             raise AttributeError(self._name)
         function, reader = vars(tool)[self._name], str(sys._getframe(1).f_globals.get("__name__"))
         is_plain = isinstance(function, FunctionType | MethodType) and not (tool.metadata or {}).get(
@@ -69,7 +70,7 @@ def _governed(tool: Any, function: Any) -> Any:
 
 
 def _guarding(tool: Any) -> TurnLimits | None:
-    """Return the turn that must guard this call. Return None inside the tool itself, which has already passed the guard."""
+    """Return the turn whose guard must check this call, or None inside the tool's own run, which was already checked."""
     turn = governed_turn()
     if turn is None or turn.is_older or (turn.running and turn.running.what == f"tool {tool.name}"):
         return None

@@ -30,7 +30,8 @@ from .turn_limits import NotRun, TurnLimits, governed_turn
 from .ungoverned import ungoverned
 
 BLOCKS = "it is called synchronously on the event loop"
-# The tool name, call id and arguments of a call that passed the guard before its middleware ran (`langgraph_tool_wrappers.py`).
+# The tool name, call id and arguments of a call that the guard checked before its middleware ran
+# (`langgraph_tool_wrappers.py`).
 _PASSED: ContextVar[tuple[str, str | None, Any]] = ContextVar("aip_passed_call")
 
 
@@ -181,7 +182,8 @@ def install_tools(module: ModuleType) -> None:
         return await call.guarded(lambda: arun(self, call.input, *given, **options))
 
     async def ordered_arun(self: Any, *given: Any, **options: Any) -> Any:
-        # Take the place in the order before the tool's callbacks run, since they run in threads and finish in any order.
+        # Fix this call's position among the workspace calls now, since the tool's callbacks run in threads and finish in any
+        # order.
         if not is_of_workspace(self) or (turn := governed_turn()) is None:
             return await governed_arun(self, *given, **options)
         async with turn.in_order(True):
@@ -196,7 +198,7 @@ def is_of_workspace(tool: Any) -> bool:
 
 
 def is_on_backend(tool: Any) -> bool:
-    """Return whether this is a deepagents tool on a `WorkspaceBackend`. That is only possible if the author imported it."""
+    """Return whether this is a deepagents tool that uses a `WorkspaceBackend`. Always false if that class was never imported."""
     module = sys.modules.get(f"{__package__}.deepagents")
     return module is not None and module.is_built_in(tool)
 
@@ -239,7 +241,7 @@ class ToolCall:
 
     @contextlib.contextmanager
     def passed(self) -> Iterator[None]:
-        """Let the enclosed code run the tool with `input` without passing the guard again, as part of this call."""
+        """Let the enclosed code run the tool with `input` as part of this call, without a second check by the guard."""
         visible = copy.deepcopy(
             self._tool._filter_injected_args(self.input)
         )  # The enclosed code may mutate the arguments.
@@ -293,7 +295,9 @@ class ToolCall:
         return result if type(result) is str else TYPED
 
     def _for_this_call(self, result: Any) -> Any:
-        """Give the result this call's id. A rehearsal returns the result recorded for another model's call."""
+        """Set the result's call id to this call's id, since a rehearsal returns a result that was recorded for a different
+        call.
+        """
         if self._id is not None and getattr(result, "tool_call_id", self._id) != self._id:
             return result.model_copy(update={"tool_call_id": self._id})
         return result
@@ -305,7 +309,8 @@ class ToolCall:
             result.content = merge_content(result.content, self._note)
         return result
 
-    # The methods below replay records of earlier releases, which store a tool's steps next to its call, in the task's lane.
+    # The methods below replay records written by earlier releases. Those store a tool's steps beside the tool call, in the step
+    # sequence of the graph task.
 
     async def admit(self) -> None:
         loop = asyncio.get_running_loop()
@@ -330,7 +335,7 @@ class ToolCall:
         await asyncio.wait([self._call, admitted], return_when=asyncio.FIRST_COMPLETED)
         if not admitted.done():
             await self._end(None)
-            raise NotReplayed(f"{self._tool.name} has no result on record")
+            raise NotReplayed(f"{self._tool.name} has no recorded result")
 
     @contextlib.contextmanager
     def ending(self, wait: Callable[[Any], Any]) -> Iterator[None]:

@@ -26,7 +26,7 @@ VENDORS = (
     "xai",
 )
 ADDRESSES = ("azure_endpoint", "openai_api_base", "anthropic_api_url", "base_url", "api_base", "endpoint_url")
-# Vendor-specific settings, which the plan's model refuses by name.
+# Vendor-specific settings. The plan's model refuses them with an error that names the setting.
 OF_THE_VENDOR = (
     "top_k",
     "logit_bias",
@@ -65,7 +65,7 @@ def name_of(model: Any) -> str:
 
 
 def address_of(model: Any) -> str:
-    """Return the URL that a model's client calls. A non-vendor class gets a pseudo-address, since it may even run locally."""
+    """Return the URL that a model's client calls. For a non-vendor class, which may run locally, return a placeholder address."""
     packages = {cls.__module__.partition(".")[0] for cls in type(model).__mro__}
     if packages.isdisjoint(f"langchain_{vendor}" for vendor in VENDORS):
         return f"model:{type(model).__name__}"

@@ -101,7 +101,7 @@ class LangGraphAgent(AdaptedAgent):
     async def _ask(
         self, prompt: str, turn: TurnLimits, report: Report, *, streamed: bool
     ) -> AsyncGenerator[dict[str, Any], None]:
-        """Run a message graph until it answers. A retry first streams what the thread already contains, then continues."""
+        """Run a message graph until it answers. A retry first streams the thread's existing messages, then continues the run."""
         from .langgraph_interrupts import answered, approve_breakpoints, is_review, resumable
         from .langgraph_model import final_answer, usage_in
         from .langgraph_state import ChatState
@@ -115,11 +115,12 @@ class LangGraphAgent(AdaptedAgent):
         built = await self._built(turn)
         state, stream = ChatState(built, turn, self.made_at), AnswerStream(built, prompt, turn.is_chat)
         if turn.is_chat and conversation_owner(ctx.agent) and state.has_lasting_values:
-            # The values of a late turn cannot be merged with those of newer turns.
+            # Turns must run in order, since the graph values of a late turn cannot be merged with those of newer turns.
             yield {"keeps_order": True}
         graph = built
         is_volatile = not _has_checkpointer(built) or _is_volatile(built)
-        # This must not depend on `asks`, which changes when a call that waits for approval continues as a message.
+        # This choice must not depend on `asks`, which changes when a call that waits for approval is converted to a durable
+        # message.
         has_no_thread = (
             turn.is_chat or _is_volatile(built) or _needs_all_checkpoints(built) or turn.context is not ctx
         )
@@ -213,7 +214,7 @@ class LangGraphAgent(AdaptedAgent):
             begun = self._begun(name, ctx.idempotency_key, before)
             if isinstance(given, Command) and not before.interrupts and not begun:
                 raise UsageError(
-                    f"thread {name!r} does not wait for an answer", hint="was it given one before?"
+                    f"thread {name!r} is not waiting for an answer", hint="it may have been answered already"
                 )
             # Check `tasks`, not `next`: `next` is also empty after a step's nodes finish but before the step is checkpointed.
             if not begun or (before.tasks and not before.interrupts):
@@ -285,7 +286,7 @@ class LangGraphAgent(AdaptedAgent):
 
         if _needs_all_checkpoints(graph):
             raise UsageError(
-                "a DeltaChannel needs all checkpoints of its thread, and AIP keeps the latest",
+                "a DeltaChannel needs all checkpoints of its thread, and AIP keeps the latest one only",
                 hint="call `ask`, compile the graph with a checkpointer of its own, or use a plain reducer",
             )
         ctx = turn.ctx

@@ -1,10 +1,10 @@
 """Governs the author's own graph nodes that receive a model's tool calls as input and may execute them directly.
 
 Normally the rules are applied to such a call as soon as the model answers (`TurnLimits.admit`). If a `ToolNode` of the graph
-has the tool, they are applied later, so that the model can read a denial. In that case they are also applied before a node that
-cannot pass the call on to the `ToolNode`, and in or before any node or middleware that reads calls and is able to execute one:
-through the tool's bare function, a library with external effects, or data from which it writes results. A call that any other
-node answers without the guard is reported as ungoverned.
+has the tool, they are applied later, so that the model can read a denial. In that case they are also applied in two other
+places. One is before a node that cannot pass the call on to the `ToolNode`. The other is in or before any node or middleware
+that reads calls and could execute one, by using the tool's bare function, a library with external effects, or data from which
+it writes results. If any other node answers a call that the guard has not checked, the call is reported as ungoverned.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _OF_A_CALL = frozenset(
     {"args", "arguments", "tool_call_id"}
 )  # Code that executes a tool call uses at least one of these names.
 _BARE = frozenset({"func", "coroutine", "_run", "_arun"})  # The entry points of a tool that bypass the hooks.
-# The methods that write to a store, which a node gets as an argument.
+# The write methods of a LangGraph store. A node can receive the store as an argument.
 _STORES = frozenset({"put", "aput", "delete", "adelete"})
 
 
@@ -46,7 +46,7 @@ def open_calls(graph: GraphRun, task: Any) -> list[dict[str, Any]]:
 
 
 async def before(graph: GraphRun, task: Any, calls: list[dict[str, Any]], execution: int = 1) -> None:
-    """Apply the rules to the calls that no `ToolNode` will receive, and record that the node received the calls."""
+    """Apply the policy rules to the tool calls that no `ToolNode` will receive, and record that this node received them."""
     turn = graph.run.turn
     is_middleware = task.name.endswith(_AFTER_MODEL)
     may_pass_on = is_middleware or _may_pass_on(graph, task.name)
@@ -56,14 +56,17 @@ async def before(graph: GraphRun, task: Any, calls: list[dict[str, Any]], execut
 
 
 def bare_tools(graph: GraphRun, node: str, *words: str) -> list[str]:
-    """Return the `ToolNode` tools that this node could run without the guard. `words` are extra signs that it reads calls."""
+    """Return the `ToolNode` tools that this node could run without the guard.
+
+    `words` lists extra identifiers whose use shows that the node's code reads tool calls.
+    """
     if node not in graph.nodes or not graph.tools or graph.run.turn.is_older:
         return []
     return within_reach(reach_of(graph.nodes[node], *graph.given.get(node, ())), graph.tools, *words)
 
 
 def within_reach(reach: Reach, tools: dict[str, Any], *words: str) -> list[str]:
-    """Return the names of the `tools` whose calls the analysed code both reads and is able to execute."""
+    """Return the names of the `tools` that the analysed code could execute itself after reading a model's tool calls."""
     reads_calls = not reach.words.isdisjoint((*_OF_A_CALL, *words))
     if reach.spreads_arguments or reach.is_partial or (reads_calls and len(reach.objects) >= REACHED_MAX):
         return list(tools)  # The code could get the tool's function from anywhere.
@@ -82,7 +85,7 @@ def within_reach(reach: Reach, tools: dict[str, Any], *words: str) -> list[str]:
 
 @contextmanager
 def watched(graph: GraphRun, task: Any, calls: list[dict[str, Any]]) -> Iterator[None]:
-    """Report a tool as ungoverned if the node writes a result for it although no call of that tool passed the guard."""
+    """Report a tool as ungoverned if the node writes a result for it although the guard checked no call of that tool."""
     turn, scratchpad = graph.run.turn, task.config["configurable"]["__pregel_scratchpad"]
     graph.given[task.name] = task.input, *_settings(task.config["configurable"])
     guarded, runs = turn.guarded.copy(), turn.runs
@@ -90,7 +93,7 @@ def watched(graph: GraphRun, task: Any, calls: list[dict[str, Any]]) -> Iterator
         _answered(_values(task.input)) if graph.tools else set()
     )  # A node may change its input in place.
     yield
-    # After an interrupt, such a result is a person's answer that replaces the tool's. A nested agent has its own tools.
+    # After an interrupt, a tool result written by the node is a person's answer. A nested agent has its own tools.
     if turn.is_older or scratchpad.resume or turn.runs != runs or not _is_authors(graph, task):
         return
     written = [msg for _, value in task.writes for msg in _listed(value)]

@@ -32,8 +32,9 @@ from langgraph.types import Send
 
 from .turn_limits import current_turn_limits
 
-THREADS_MAX = 64  # The most threads kept, since every agent checkpoint contains all of them.
-# The most bytes of threads kept. An agent checkpoint may have 16 MiB, and the active thread is kept whatever its size.
+THREADS_MAX = 64  # The maximum number of threads kept, since every agent checkpoint contains all of them.
+# The maximum total size of the kept threads. It is well below an agent checkpoint's 16 MiB, since the active thread is kept
+# whatever its size.
 BYTES_MAX = 4 * 2**20
 STATE_VERSION = 1
 EARLIER = {"aip": "the earlier messages"}
@@ -82,11 +83,11 @@ def _size(namespaces: Namespaces) -> int:
 
 
 class _WithoutEarlier(JsonPlusSerializer):
-    """A serializer that replaces the messages of earlier turns with a marker, in lists that start with all of them."""
+    """A serializer that stores a marker instead of the earlier turns' messages, wherever a list begins with those messages."""
 
     def __init__(self, earlier: Sequence[BaseMessage]) -> None:
         super().__init__()
-        # Copied, since a node may mutate them.
+        # Copy the messages, since a node may mutate them.
         self._earlier = [msg.model_copy(deep=True) for msg in earlier]
 
     def dumps_typed(self, obj: Any) -> tuple[str, bytes]:

@@ -160,7 +160,7 @@ def _still_cut_off() -> Iterator[None]:
 
 @contextmanager
 def _sending(turn: TurnLimits, task: Any) -> Iterator[None]:
-    """Add a tool's direct writes to the task's channels to the tool's record. The file tools of deepagents write this way."""
+    """Record the writes that a tool makes directly to the graph task's channels, as the file tools of deepagents do."""
     where, around = task.config["configurable"], turn.running
     original = where["__pregel_send"]
 

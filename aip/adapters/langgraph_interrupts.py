@@ -28,7 +28,7 @@ from .turn_limits import NotRun, TurnLimits
 
 
 def resumable(graph: Any) -> Any:
-    """Return the graph with a checkpointer that drops the resume values of a failed or cut-off node. AIP's records keep them.
+    """Return the graph with a checkpointer that drops the resume values of a failed or cancelled node. AIP records them itself.
 
     Otherwise LangGraph would show the node's interrupt as open, and pass the resent answer to the node's next interrupt too.
     """
@@ -86,7 +86,7 @@ def _reviewed(value: Any) -> list[tuple[str, dict[str, Any], bool]]:
             allowed = [config.get("allowed_decisions", ()) for config in terms]
             if not any(
                 {"approve", "edit", "reject"}.isdisjoint(choices) for choices in allowed
-            ):  # Without such a decision, it is a question.
+            ):  # An interrupt that does not allow such a decision is treated as a question.
                 return [
                     (call["name"], call["args"], "edit" in may)
                     for call, may in zip(calls, allowed, strict=True)
@@ -144,7 +144,8 @@ async def approve_breakpoints(graph: Any, now: StateSnapshot, turn: TurnLimits) 
             last = (messages_in(now.values) or [{}])[-1]
             calls = [call["function"] for call in last.get("tool_calls", ())]
             details = {"calls": calls} if calls else {"after": last.get("content")}
-            checkpoint = now.config["configurable"]["checkpoint_id"]  # Stable only in a stored thread.
+            # This id survives a retry only in a stored thread.
+            checkpoint = now.config["configurable"]["checkpoint_id"]
             place = f"breakpoint.{checkpoint}" if turn.keeps_threads else turn.keys.numbered("breakpoint")
             with turn.keys.within(Scope(place)):
                 try:

@@ -56,7 +56,8 @@ class PlanModel(BaseChatModel):
     plan_name: str = ""
     # The fields below are set when this replaces a vendor's model (`langchain_requests.py`).
     settings: dict[str, Any] = Field(default_factory=dict)
-    blocks: str = ""  # `responses` or `messages`: the code expects `content` as a list of blocks of that API.
+    # `responses` or `messages` if the code expects `content` as a list of blocks in that API's format.
+    blocks: str = ""
     has_parsed: bool = False  # Whether the output parser expects the parsed value next to the text.
     gives_output: bool = False  # Whether a tool call is only structured output, and is never executed.
 
@@ -130,7 +131,10 @@ class PlanModel(BaseChatModel):
                 yield chunk
 
     async def _admit(self, answer: Mapping[str, Any]) -> None:
-        """Apply the rules to an answer's tool calls, which any node might execute. Skip tools that only a `ToolNode` can run."""
+        """Apply the policy rules to an answer's tool calls, since any node might execute them.
+
+        Skip tools only a `ToolNode` runs.
+        """
         if answer["tool_calls"] and not self.gives_output:
             left = set[str]()
             if graph := graph_run(config := var_child_runnable_config.get() or {}):
@@ -248,7 +252,7 @@ def said(message: Any) -> Any:
     if not isinstance(message, AIMessage) or isinstance(message.content, str):
         return message
     if not message.response_metadata.keys() & {"model_provider", "output_version"}:
-        return message  # Application code built it, and its tool calls may exist only as blocks.
+        return message  # Application code built this message, and its tool calls may exist only as blocks.
     blocks = [
         block for block in message.content if isinstance(block, str) or block.get("type") not in NOT_SAID
     ]

@@ -39,7 +39,7 @@ class Execution:
 
     `run` returns its record: `writes`, and optionally `interrupt`, `parent`, `resumed`, `custom` and `converted`.
 
-    `converted` lists the indexes of the writes that only this class turned into messages, so LangGraph did not stream them.
+    `converted` lists the indexes of the writes that this class converted to messages. LangGraph did not stream those writes.
     """
 
     def __init__(self, graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]) -> None:
@@ -97,7 +97,7 @@ class Execution:
         return written
 
     async def finish(self, record: dict[str, Any]) -> GraphInterrupt | None:
-        """Put the task into the state in which its execution left it. Return its interrupt, or raise any other exception."""
+        """Restore the task's state from an execution's record. Return its interrupt, or raise any other exception."""
         try:
             if not self._has_run:
                 await self._stream_events(record)

@@ -1,4 +1,4 @@
-"""Shows a replay the thread in the author's checkpointer as the first attempt found it (`langgraph_hooks.py`)."""
+"""Lets a replay read a thread in the author's checkpointer as it was when the first attempt read it (`langgraph_hooks.py`)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def _on_rewound(original: Any, name: str) -> Any:
             return graph
         if saver in (None, True, False) or hasattr(saver, FRESH):
             return graph
-        # The input check of the next run covers this.
+        # This call cannot be recorded on a blocked loop. The next graph run's input check detects any difference.
         if not name.startswith("a") and turn.loop.is_blocked():
             return graph
         graph = copy.copy(graph)

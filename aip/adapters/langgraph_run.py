@@ -30,7 +30,7 @@ class GraphRun:
 
     @property
     def tools(self) -> dict[str, Any]:
-        """The tools of the graph's `ToolNode`s, by name. These tools pass the guard when they run."""
+        """The tools of the graph's `ToolNode`s, by name. The guard checks these tools when they run."""
         bound = (getattr(node.bound, "runnable", node.bound) for node in self.nodes.values())
         return {name: tool for node in bound for name, tool in getattr(node, "tools_by_name", {}).items()}
 

@@ -48,7 +48,7 @@ class ChatState:
         self._values = self._loaded("values", dict)
         history, kept = turn.history(), []
         marks = [_mark(past.prompt, past.answer) for past in turn.earlier] if "after" in turn.state else []
-        # If the mark is missing, the conversation branched before that turn.
+        # If `after` is not among the marks, the conversation branched before the turn that `after` identifies.
         if turn.state.get("after") in marks:
             later = turn.earlier[len(marks) - marks[::-1].index(turn.state["after"]) :]
             history = history[len(history) - sum(len(past.details.work) + 2 for past in later) :]
@@ -58,7 +58,7 @@ class ChatState:
         for place, message in enumerate(self.earlier):
             message.id = f"earlier-{place}"
             if message.type == "ai":
-                message.usage_metadata = None  # type: ignore[attr-defined]  # An earlier turn paid for it.
+                message.usage_metadata = None  # type: ignore[attr-defined]  # Charged in an earlier turn.
         # Only LangGraph's own reducer converts messages, so with any other reducer the nodes get them unconverted.
         reducer = getattr(graph.channels.get("messages"), "operator", None)
         self._given = (
@@ -158,7 +158,7 @@ def _mark(prompt: str, answer: Any) -> str:
 
 @functools.lru_cache(16)
 def _own_classes(folder: str, modules: int) -> frozenset[tuple[str, ...]]:
-    """Return the data classes defined in the author's folder. `modules`, the number of imported modules, keys the cache."""
+    """Return the data classes defined in the author's folder. `modules` is the count of imported modules, used as a cache key."""
     return frozenset(
         (name, kind.__name__)
         for name, module in list(sys.modules.items())

@@ -29,7 +29,8 @@ from .langgraph_model import said
 Part = dict[str, Any]
 UUID_CHARS = 36
 FIRST_DELTAS = 64  # The number of leading deltas used to decide whether a text is prose.
-_PROSE = re.compile(r"\s*(?!\{)(\S+\s+\S|\S{32})")  # 32 characters count too: some languages have no spaces.
+# A run of 32 non-space characters is prose too, since some languages have no spaces.
+_PROSE = re.compile(r"\s*(?!\{)(\S+\s+\S|\S{32})")
 
 
 def successors(graph: Any, node: str) -> set[str] | None:
@@ -74,7 +75,8 @@ class AnswerStream(BaseCallbackHandler):
             str, tuple[bool, bool]
         ] = {}  # By run id: whether the answer may be streamed, and whether the request offers tools.
         self._held: dict[str, list[str]] = {}  # The deltas held back, by message id.
-        self._live = ""  # The id of the message being streamed; at most one between two rounds of tools.
+        # The id of the message being streamed. At most one is streamed between rounds of tool calls.
+        self._live = ""
         self._names: dict[str, str] = {}  # The tool names of the calls already reported, by call id.
         self._ended: set[str] = set()
 
@@ -93,7 +95,8 @@ class AnswerStream(BaseCallbackHandler):
             )
 
     def parts(self, namespace: Sequence[str], mode: str, event: Any) -> Iterator[Part]:
-        if isinstance(event, asyncio.Event):  # A tool waits until the events before this one are read.
+        # A tool is waiting on this event until all earlier stream events have been read.
+        if isinstance(event, asyncio.Event):
             event.set()
         if any(isinstance(self._node(*place), ToolNode) for place in self._path(namespace)):
             return  # A graph inside a tool answers the model, not the user.

@@ -1,7 +1,7 @@
 """Governs a `wrap_tool_call` middleware that could execute a tool call itself, without calling its handler.
 
 The guard then runs before the middleware instead of before the tool, and the middleware's run counts as the call. If the
-middleware passes different arguments to its handler, those pass the guard too.
+middleware passes different arguments to its handler, the guard checks those too.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ _LACKS_KEY = re.compile(r"[A-Z]_API_KEY\b")
 
 
 def check_key(client: Any, model: str, why: str = "") -> None:
-    """Raise `UsageError` if a client would send the placeholder key. `why` explains why no plan model took the request."""
+    """Raise `UsageError` if a client would send the placeholder key. `why` says why no plan model served the request."""
     if getattr(client, "api_key", None) != PLACEHOLDER and not hasattr(client, KEYLESS):
         return
     what = f"model {model}" if model else "this request"
@@ -82,7 +82,7 @@ def _for_subclasses(base: Any, change: Callable[[Any], None]) -> None:
 
 
 def _check_provider(kind: Any) -> None:
-    """Check the key on requests of a model whose SDK has no hook. `openai` and `anthropic` requests may still reach the plan."""
+    """Add a key check to the requests of models whose SDK has no hook. `openai` and `anthropic` have hooks that may reroute."""
 
     def checked(send: Any) -> Any:
         @functools.wraps(send)

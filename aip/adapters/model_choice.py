@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from .turn_limits import TurnLimits
 
 STEP = "aip.models"
-# The `model.rejected` statuses that mean an unsupported request; 0 means nothing was sent.
+# The statuses of a `model.rejected` error that indicate an unsupported request. Status 0 means that nothing was sent.
 UNFIT = (0, 400, 422)
 
 # The plan's models, by turn and scope.

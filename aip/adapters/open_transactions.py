@@ -13,7 +13,7 @@ from typing import Any
 from ..runtime.transcripts.transcript import StepsDiverged
 from ..runtime.turns.object_forms import attributes_of
 
-FIELDS_MAX = 256  # The most fields of a context that are searched for connections.
+FIELDS_MAX = 256  # The maximum number of context fields to search for connections.
 
 
 class Transaction:
@@ -31,7 +31,10 @@ class Transaction:
         return sum(map(_changes, (context, *islice(fields.values(), FIELDS_MAX))))
 
     def left_open(self, before: int) -> int:
-        """Return `changes()` for a finished call's record, or 0 unless a call of this run has uncommitted writes."""
+        """Return `changes()` if a call of this run has uncommitted writes, or else 0.
+
+        The value goes into a finished call's record.
+        """
         now = self.changes()
         self._has_writes = now > 0 and (self._has_writes or now != before)
         return now if self._has_writes else 0

@@ -74,7 +74,8 @@ class OpenAIAgentsAgent(AdaptedAgent):
                 await mark.read.wait()
 
             async def on_tool_end(self, context: Any, agent: Any, tool: Any, output: Any) -> None:
-                # The SDK reports results only after all calls of an answer end, so a stopped turn would lose this one.
+                # The SDK reports results only after all tool calls of an answer end, so report this result now, in case the
+                # turn stops.
                 id = getattr(context, "tool_call_id", "")
                 result._event_queue.put_nowait(types.SimpleNamespace(type="ended", id=id, output=output))
 
@@ -130,7 +131,7 @@ class OpenAIAgentsAgent(AdaptedAgent):
         setattr(agent, FIRST, (first, agent) if holder is first else (first,))
         more = [rail for rail in holder.input_guardrails if rail not in first.input_guardrails]
         agent.input_guardrails = [copy.copy(rail) for rail in (*first.input_guardrails, *more)]
-        # Run guardrails first, or text and effects could escape before the verdict.
+        # Run guardrails before the agent. Otherwise text could be streamed and effects performed before their verdict.
         for guardrail in agent.input_guardrails:
             guardrail.run_in_parallel = False
         return agent
@@ -185,7 +186,7 @@ def agent_of(
 def _output(result: Any) -> Any:
     if result.interruptions:
         raise UsageError(
-            f"{result.interruptions[0].name} needs an approval, which AIP can ask for function tools only",
+            f"{result.interruptions[0].name} needs an approval, which AIP can request for function tools only",
             hint="make it a function tool, or give it an `on_approval`",
         )
     return result.final_output
@@ -218,7 +219,7 @@ def _items(turn: TurnLimits) -> Iterator[dict[str, Any]]:
 
 
 def _behind(part: Any) -> Any:
-    """Return the agent behind a handoff or tool, if it can be determined without calling anything."""
+    """Return the agent that a handoff or tool refers to, if it can be determined without calling anything."""
     if isinstance(part, sdk().Handoff):
         return part._agent_ref and part._agent_ref()
     return part if isinstance(part, sdk().Agent) else getattr(part, "_agent_instance", None)

@@ -120,7 +120,7 @@ def _recorded_hook(hooks: Any, name: str, method: Any) -> Any:
 
 
 def recorded_session(turn: TurnLimits, session: Any) -> Any:
-    """Wrap a session so that a replay gets the recorded reads and adds only missing items. The session may be a new one."""
+    """Wrap a session, which may be new, so that a replay gets the recorded reads and adds only missing items."""
     wrapped, name = copy.copy(session), f"session.{digest(type(session).__name__, {})[:8]}"
 
     async def get_items(*given: Any, **options: Any) -> Any:

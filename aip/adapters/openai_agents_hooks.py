@@ -212,7 +212,8 @@ def _settings(original: Any) -> Any:
     def get_model_settings(agent: Any, run_config: Any, *given: Any, **options: Any) -> Any:
         if (here := _current()) is None:
             return original(agent, run_config, *given, **options)
-        # Newer SDK versions pass the model, and pass the author's agent instead of the copy that the model was chosen for.
+        # Newer SDK versions pass the model as an argument. They also pass the author's agent rather than its copy, so the model
+        # cannot be looked up by agent.
         is_plans = isinstance(given[0], _plan_model_class()) if given else bool(here.models[id(agent)])
         if is_plans:  # Given a model name, the SDK would send its defaults for that model.
             run_config = copy.copy(run_config)
@@ -389,7 +390,8 @@ def _guarded_tool(tool: Any, run: Run, waits: bool) -> Any:
     invoke = getattr(holder, name)
     shared = [CodeOf(getattr(tool, "__wrapped__", invoke))]
     if waits:
-        guarded.needs_approval = False  # The SDK would end its run; `use` waits instead.
+        # Otherwise the SDK would end its run. `use` waits for the approval instead.
+        guarded.needs_approval = False
 
     @functools.wraps(invoke)
     async def use(context: Any, arguments: str) -> Any:
@@ -419,7 +421,7 @@ def _guarded_tool(tool: Any, run: Run, waits: bool) -> Any:
 
 
 async def _needs_approval(tool: Any, context: Any, arguments: str, turn: TurnLimits) -> bool:
-    """Return whether the SDK requires approval. A function's verdict is recorded, so a denial holds even if it would change."""
+    """Return whether the tool needs approval. A `needs_approval` function's result is recorded, so a replay cannot change it."""
     if not callable(tool.needs_approval):
         return bool(tool.needs_approval)
     evaluate = importlib.import_module("agents.util._approvals").evaluate_function_tool_approval
@@ -434,7 +436,7 @@ async def _needs_approval(tool: Any, context: Any, arguments: str, turn: TurnLim
 
 
 def _as_read(result: Any) -> Any:
-    """Return how to record a tool's result: as is for plain JSON, and typed where possible, since it may be the run's output."""
+    """Return how to record a tool's result. Plain JSON is stored as is. Other values keep their types, as they may be output."""
     parts = result if isinstance(result, list | tuple) else [result]
     if any(type(part).__module__.partition(".")[0] == "agents" for part in parts):
         return TYPED

@@ -147,7 +147,7 @@ def agent_of(
     if deps is None and context is None and agent.deps_type not in (type(None), Context, object):
         raise UsageError(
             f"agent_of: the agent needs dependencies of type {agent.deps_type.__name__}",
-            hint="give agent_of deps=, a function from aip.Context to them, or declare deps_type=aip.Context",
+            hint="give agent_of deps=, a function that builds them from an aip.Context, or declare deps_type=aip.Context",
         )
     options: Mapping[str, Any] = {
         "model": model,

@@ -29,7 +29,7 @@ from .recorded_call import AGAIN, TYPED
 from .turn_limits import NotRun, Run, RunModel, TurnLimits, governed_turn, timeless_digest
 from .ungoverned import ungoverned
 
-WITHOUT_VENDOR = ("test", "function")  # The systems of `TestModel` and `FunctionModel`.
+WITHOUT_VENDOR = ("test", "function")  # The `system` values of `TestModel` and `FunctionModel`.
 WITH_ANY_ADDRESS = (
     "openai",
     "anthropic",
@@ -169,7 +169,7 @@ async def _name_in_plan(turn: TurnLimits, model: Any, native: list[Any], needs_s
 
 
 def _plan_model(run: Run, name: str, needed: list[Any], own: Any = None) -> Any:
-    """Build the pydantic-ai model for the plan model `name`. `own` is the code's model, or its name, that it replaces."""
+    """Build the pydantic-ai model for the plan model `name`. `own` is the replaced model from the author's code, or its name."""
     from pydantic_ai.providers.openai import OpenAIProvider
 
     provider = OpenAIProvider(openai_client=openai_client(RunModel(run, name)))

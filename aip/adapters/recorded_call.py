@@ -39,7 +39,7 @@ TYPED, AGAIN = NotImplemented, object()
 _RECORDABLE = "let it give data: JSON-like values, dataclasses or pydantic models, of up to a few MiB"
 
 _RUNNING: ContextVar[RecordedCall | None] = ContextVar("aip_recorded_call", default=None)
-# Writes to the channels of the running graph task.
+# Holds the function that writes to the channels of the running graph task.
 SEND: ContextVar[Callable[[list[Any]], None]] = ContextVar("aip_graph_send")
 OF_AN_AGENT = "aip_tool"  # This metadata key marks a tool whose call is already a message to another agent.
 OF_WORKSPACE = "aip_workspace"  # This metadata key marks a tool that only calls the workspace.
@@ -52,7 +52,7 @@ def running_call(contexts: ContextRules) -> RecordedCall | None:
 
 
 class RecordedCall:
-    """One call in one attempt. `roots` are the objects that it may change; they are watched only if `is_recorded`."""
+    """One tool, node or callback call in one attempt. If `is_recorded`, its changes to the objects in `roots` are tracked."""
 
     def __init__(
         self,
@@ -131,7 +131,7 @@ class RecordedCall:
         return value_of(more["value"])[0] if "value" in more else record[0]
 
     def replayed(self, error: BaseException, skipped: Callable[[dict[str, Any]], None]) -> None:
-        """Restore what the call had changed before its recorded exception."""
+        """Reapply the changes that the call made before it raised its recorded exception."""
         if self.failure is None and not self.results:
             self._restore(vars(error).pop(ATTRIBUTE, {}), skipped)
 
@@ -190,7 +190,7 @@ class RecordedCall:
 
 
 def _for_rules(result: Any) -> dict[str, Any]:
-    """Return the `json` entry of a record. A framework's own objects get none, since they may represent an error."""
+    """Return a record's `json` entry for policy rules. It is omitted for framework objects, which may represent errors."""
     from pydantic_core import to_json
 
     parts = result if isinstance(result, list | tuple) else [result]

@@ -23,8 +23,9 @@ from ..models.input.tool_list import ends_the_ask
 from ..models.input.window import FREED_PART, READ, READ_TOOL, Message, Window, room_bytes, size_bytes
 from ..runtime.durable.turn_keys import Scope
 
-SMALL_BYTES = 8_192  # Smaller requests are only cut after a refusal, so the window size is not recorded.
-READS_MAX = 50  # The most reads before one answer; this is the page count of the longest result.
+# A smaller request is shortened only if the model refuses it, so no window size is recorded.
+SMALL_BYTES = 8_192
+READS_MAX = 50  # The maximum number of read calls per answer. It equals the page count of the longest result.
 
 
 @dataclass(slots=True)
@@ -48,7 +49,8 @@ class Views:
     greeting: str = ""
     is_cut: bool = False  # Whether the latest answer hit the output token limit.
     _rooms: dict[str, Room] = field(default_factory=dict)  # The window size, by scope.
-    _reads: dict[str, list[Message]] = field(default_factory=dict)  # The reads made in the agent's own loop.
+    # The model's read calls in the agent's own loop.
+    _reads: dict[str, list[Message]] = field(default_factory=dict)
 
     async def of(self, arguments: Mapping[str, Any], scope: Scope) -> View:
         async def known() -> int:
@@ -68,7 +70,7 @@ class Views:
 
 
 class View:
-    """One request, fitted to the window. `reads` holds the model's earlier reads, by the id of the tool call that followed."""
+    """One request, fitted to the context window. `reads` maps a tool call's id to the model's read calls that preceded it."""
 
     def __init__(
         self, views: Views, arguments: Mapping[str, Any], room: Room, reads: dict[str, list[Message]]

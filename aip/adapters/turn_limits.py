@@ -7,7 +7,7 @@ the budget, the deadline, the audit log and kill orders apply to it. Nodes and c
 The hooks in each framework (`runtime/turns/frameworks.py`) look up these limits through the current turn, at any depth.
 `agent_of` merely creates them in advance, with its agent's model, tools and budget.
 
-    if a call to another agent                                  the model reads
+    outcome of a call to another agent                          what the model receives
     is answered                                                 the answer
     is refused (Denied, a breaker, a bulkhead)                  `refused: …`
     fails                                                       `error: …`
@@ -105,7 +105,7 @@ def governed_turn() -> TurnLimits | None:
 
 
 def current_turn_limits() -> TurnLimits:
-    """Return the limits of the current turn, or raise `UsageError` outside a turn. Used by models and tools built earlier."""
+    """Return the limits of the current turn, or raise `UsageError`. For models and tools that were built before the turn."""
     limits = governed_turn()
     if limits is None:
         raise UsageError(
@@ -217,7 +217,7 @@ class TurnLimits:
         self.views = Views(ctx, tools, self.library)
         self.pictures = Pictures()
         self.used: Counter[str] = Counter(tokens=0, usd_micro=0, requests=0)  # Usage of the plan's models.
-        # Usage for a chat: it has more units, and includes the answers that the framework kept from earlier attempts.
+        # The usage reported in a chat. Unlike `used`, it has more units, and includes answers reused from earlier attempts.
         self.spent: Counter[str] = Counter()
         self.is_adapted = False  # Whether the turn belongs to an `agent_of` agent.
         self.is_chat = False
@@ -225,7 +225,8 @@ class TurnLimits:
         self.state: dict[str, Any] = {}  # The state that the agent saved after the earlier turns.
         self.has_tools = True  # False if the caller set `tool_choice: none`.
         self.approval = APPROVAL  # Who decides the framework's approval requests.
-        # True if an earlier release began this work. Its records contain only the calls that that release governed.
+        # True if an earlier release of AIP began this work. The records then contain only the calls which that release
+        # governed.
         self.is_older: bool = getattr(turn, "is_older", False)
         self.is_recorded = turn.is_durable and not self.is_older
         self.keeps_threads = (
@@ -248,7 +249,7 @@ class TurnLimits:
             lambda: (call.raised for call in (self.running.lineage() if self.running else ())),
         )
         self._other_views: dict[str, Views] = {}
-        # The admitted scopes, by call digest.
+        # The scopes of the tool calls that the guard has already allowed, by call digest.
         self._admitted: defaultdict[str, list[Scope]] = defaultdict(list)
         self._handed: dict[str, tuple[str, str, RecordedCall | None]] = {}  # Admitted calls, by their ids.
         self._is_first_due = False
@@ -282,7 +283,7 @@ class TurnLimits:
         return run if run is not None and run.turn is self else None
 
     def branch(self) -> tuple[object, ...]:
-        """Return the path of the author's currently running asyncio task, which is the same in every attempt."""
+        """Return an identifier for the author's running asyncio task. It is a path that is the same in every attempt."""
         branches = self.keys.branches
         return branches.position()[1] if branches is not None and asyncio._get_running_loop() else ()
 
@@ -449,7 +450,7 @@ class TurnLimits:
 
     @asynccontextmanager
     async def in_order(self, is_of_workspace: bool) -> AsyncIterator[None]:
-        """Run workspace tools one at a time, in starting order, since a model may write a script and run it in one answer."""
+        """Run workspace tools one at a time, in the order they started, since one answer may both write a script and run it."""
         if not is_of_workspace or not self.loop.is_here or _HELD.get() is self._workspace_order:
             yield
             return
@@ -565,7 +566,7 @@ class TurnLimits:
         needs_approval: bool = False,
         function: Function | None = None,
     ) -> None:
-        """Pass a call that the author's code is about to make through the guard. Raise `NotRun` if it is refused.
+        """Have the guard check a call that the author's code is about to make. Raise `NotRun` if the call is refused.
 
         If a framework's tool then makes the call, it uses the same key and therefore the same approval.
         """
@@ -591,7 +592,7 @@ class TurnLimits:
                 )
 
     async def apply_rules(self, calls: Sequence[Mapping[str, Any]]) -> None:
-        """Pass the calls through the guard.
+        """Have the guard check these tool calls.
 
         A refusal ends the run, since no model can be told about it, and code that caught it would continue as if the call had
         merely failed.
@@ -628,7 +629,7 @@ class TurnLimits:
         scope: str = "",
         kind: str = CALLBACK,
     ) -> Any:
-        """Run a node or callback as a recorded step, identified by `name` and its order. `scope` names its effects."""
+        """Run a node or callback as a recorded step, identified by `name` and call order. `scope` is used to name its effects."""
         if not self.is_recorded:
             return await run()
         step = self.keys.numbered(kind + re.sub(r"[^\w.]", "_", name))
@@ -710,7 +711,10 @@ class TurnLimits:
         return self if self.is_adapted else run
 
     def _scope(self, arguments: Mapping[str, Any], run: Run | None) -> Scope:
-        """Return the scope under which a replay finds this request's answer, even if the instructions contain the time."""
+        """Return the scope under which a replay finds this request's answer.
+
+        A timestamp in the instructions does not change it.
+        """
         here = self.keys.scope()
         if self._is_one_loop and not here.name and (self.is_older or (run is not None and run.is_first)):
             return Scope(self.keys.numbered("model"), single=True)
@@ -731,7 +735,9 @@ class TurnLimits:
         return request
 
     def _with_mark(self, message: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Treat a picture from deepagents' `read_file` like any tool's picture, since most endpoints reject one in a result."""
+        """Move a picture out of deepagents' `read_file` result, as for any tool, since most endpoints reject pictures in
+        results.
+        """
         match message:
             case {"role": "tool", "name": "read_file", "content": [{"image_url": {"url": str(url)}}]}:
                 return {**message, "content": self.pictures.result_text(url)}

@@ -15,7 +15,7 @@ from ..errors import UsageError
 from ..runtime.current_turn import TURNS
 
 LOOK_S = 0.25
-# A task of the turn that blocks the loop this long is assumed to be waiting for the calling thread.
+# If a task of the turn blocks the event loop for this long, it is assumed to be waiting for the calling thread.
 BLOCKED_S = 2.0
 
 T = TypeVar("T")

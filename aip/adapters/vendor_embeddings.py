@@ -95,7 +95,7 @@ class _Request:
         return self.reply(send)
 
     def report(self) -> None:
-        """Refuse the request, with the reason, if ungoverned calls are forbidden. Otherwise it is reported when it is sent."""
+        """Refuse the request if ungoverned calls are forbidden. If they are allowed, it is reported later, when it is sent."""
         if is_refusing(self.turn):
             ungoverned(self.turn, f"model {self.name}", self.why, of_framework=False)
 
@@ -156,7 +156,8 @@ class _OpenAIRequest(_Request):
         return self.resource._client
 
     async def plan_model(self) -> Served | None:
-        # Under `aip/v1`, a name match does not reroute a request that can be sent: its vectors might be too large to record.
+        # Under `aip/v1`, a matching model name alone does not reroute a request that the client can send itself, since the
+        # vectors might be too large to record.
         key = self.client.api_key
         is_shared = self.turn.keys.is_explicit and key == os.environ.get("OPENAI_API_KEY")
         is_named = is_shared or key == PLACEHOLDER or is_refusing(self.turn)

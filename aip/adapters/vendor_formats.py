@@ -336,7 +336,7 @@ def _block_part(block: Json) -> Json:
 
 
 def _input(call: Mapping[str, Any]) -> Json:
-    """Parse a call's arguments. Anything but a JSON object is wrapped in the same way as the guard saw it."""
+    """Parse a tool call's arguments. A value that is not a JSON object is wrapped in one, as it was for the guard."""
     try:
         parsed = json.loads(call["arguments"] or "{}")
     except (ValueError, RecursionError):

@@ -1,6 +1,6 @@
 """Routes the requests of the vendors' own SDKs through the plan's models, or reports them as ungoverned.
 
-    within a turn, a request of `openai` or `anthropic`       is
+    request of `openai` or `anthropic` within a turn          what happens to it
     for a model that a pattern in `serves` matches            answered by that plan model
     for a model whose name the plan has                       answered by that plan model, with the exceptions below
     from a framework that has already reported its model      sent unchanged
@@ -46,7 +46,7 @@ LANGCHAIN_IN_THREAD = ("_generate", "_stream")  # A model without async methods 
 OTHER_MODELS = ("agents.models.", "agents.extensions.models.", "pydantic_ai.models.", "litellm.")
 
 _REPLY: ContextVar[Any] = ContextVar("reply_of_plan")
-# Each turn's `earlier` for `Format`.
+# For each turn, the earlier responses that `Format` takes as `earlier`.
 _responses: WeakKeyDictionary[TurnLimits, dict[str, Any]] = WeakKeyDictionary()
 
 
@@ -223,7 +223,7 @@ class _Request:
 
     @property
     def _endpoint(self) -> str:
-        """The request path without any ids."""
+        """Return the request path without any ids."""
         return "/" + self._path.removeprefix("/v1").lstrip("/").partition("/")[0]
 
     def _translate(self, options: Any) -> None:
@@ -272,7 +272,7 @@ class _Request:
             raise UsageError(
                 "previous_response_id names an answer of the plan's model, which no vendor has, and this request cannot go on "
                 f"from it: {self.why}",
-                hint="send the conversation as `input`; an id holds only in its own turn, and not past a finished step",
+                hint="send the conversation as `input`; an id is valid only in its own turn, until its step finishes",
             )
         what = f"model {self._model}" if self._model else f"{self._sdk} {self._endpoint}"
         check_key(self._client, self._model, self.why)

@@ -62,7 +62,7 @@ def error_response(error: BaseException) -> Response:
 
 
 class CallersRuns(CallersMessages):
-    """Gives ACP the agents of the caller's project, and presents the caller's own messages as ACP runs."""
+    """Exposes the agents of the caller's project to ACP, and presents the caller's own messages as ACP runs."""
 
     def __init__(self, service: Service, request: Request) -> None:
         super().__init__(service, request.state.caller, only_own=True)

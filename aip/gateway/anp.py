@@ -161,7 +161,8 @@ class AgentNetwork:
             key = issuer.key
         did, url = did_of(key.public_key()), place.url
         description = agent_description(name or REGISTRY_NAME, manifest, url, place_of(url, name), did)
-        if not place.is_known:  # A request can name any host, so do not sign for an unknown one.
+        # The client controls the Host header, so sign only for the gateway's known address.
+        if not place.is_known:
             return description
         created = proof.time_text(issuer.public_time())
         return await asyncio.to_thread(proof.sign, description, key, method_of(did), created=created)

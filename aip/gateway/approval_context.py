@@ -31,7 +31,7 @@ from ..runtime.waits import approval_in
 from ..storage.settings import DEFAULT_LIMITS, Home
 
 STEPS_MAX = 100  # Only the most recent steps are shown.
-TASKS_MAX = 10  # The most dependencies of a task to show. Each is read from the run's journal.
+TASKS_MAX = 10  # The maximum number of a task's dependencies to show. Each is read from the run's journal.
 REQUEST_CHARS_MAX = 20_000
 STEP_CHARS_MAX = 4_000
 
@@ -86,7 +86,7 @@ def of_task(home: Home, tenant: str, row: Mapping[str, Any]) -> Context:
     items: dict[str, list[TranscriptView]] = {}
     for item, work in _works(transcript_reader(home, Viewer(tenant, "")), run=run, task=task):
         items.setdefault(item, []).append(work)
-    # Two items of a `for_each` may wait for equal calls, and the steps of the wrong one would mislead.
+    # Two items of a `for_each` may be waiting on identical calls, and showing the wrong item's steps would mislead.
     asking = [works for works in items.values() if any(_waits_for(work, row) for work in works)]
     if len(asking) != 1:
         return _context(msgspec.msgpack.decode(read_spec(home, run).inputs), earlier, [])

@@ -35,7 +35,7 @@ class Decision(RequestBody):
     comment: Annotated[str, Field(max_length=10_000)] = ""
     answer: Any = None  # The answer to an agent's question.
     arguments: dict[str, Any] | None = None  # The call's arguments, as corrected by the approver.
-    totals: list[dict[str, Any]] | None = None  # The approver saw these totals.
+    totals: list[dict[str, Any]] | None = None  # The totals that were shown to the approver.
 
 
 class Resolution(RequestBody):

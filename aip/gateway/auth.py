@@ -69,14 +69,14 @@ OPEN_PATHS = frozenset({"/v1/health", "/v1/ready", KEY_SET, DISCOVERY})
 # The scopes of `/v1`. `protocols.SCOPES` has those of all mounts.
 REST_SCOPES = ("runs", "agents", "status", "kill")
 
-TOKENS_MAX = 10_000  # The most accepted tokens to remember. Only their signatures are kept.
+TOKENS_MAX = 10_000  # The maximum number of accepted tokens to remember. Only their signatures are kept.
 RSA_ALGORITHMS = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512")
 ALGORITHMS = (*RSA_ALGORITHMS, "ES256", "ES384", "ES512", "EdDSA")
 # `oct` is excluded, because anyone who reads a shared secret could sign.
 KEY_TYPES = frozenset({"RSA", "EC", "OKP"})
 AGAIN_S = 30.0
 RETRY_S = 5.0  # The pause before the next fetch after the keys could not be read.
-FRESH_S = 600.0  # The longest time for which a key is trusted after its issuer revoked it.
+FRESH_S = 600.0  # How long fetched keys are cached, and so how long a revoked key may still be trusted.
 FETCH_S = 5.0
 JWKS_BYTES_MAX = 2**20
 LEEWAY_S = 30.0  # The allowed skew between two network-synchronized clocks.
@@ -89,7 +89,7 @@ REFUSED = "gateway.refused"
 TELL_EVERY_S = 10.0
 NAMED_MAX = 9
 OTHERS = "others"
-# The most persons listed in the `OTHERS` entry, which must fit the size limit of an audit entry.
+# The maximum number of persons listed in the `OTHERS` entry, which must fit the size limit of an audit entry.
 PERSONS_MAX = 100
 
 Note = Callable[[str, str, Mapping[str, Any]], None]
@@ -126,7 +126,7 @@ class Caller:
         return Submitter(self.person, role, dict(self.attributes), self.capabilities)
 
     def as_user(self, name: object, role: str = "", app: str = "") -> Caller:
-        """Return the user whom an application names, by default in the key's role. Raises `NotAllowed` or `UsageError`."""
+        """Return a `Caller` for an application's user, by default with the key's role. Raises `NotAllowed` or `UsageError`."""
         if not self.names_users:
             raise NotAllowed(
                 "this key or token may not name users",
@@ -172,7 +172,7 @@ def _named_user(caller: Caller, headers: Headers) -> Caller:
     if "aip-user" in headers:
         values = (headers.get(name, "") for name in ("aip-user", "aip-role", "aip-app"))
         return caller.as_user(*(value.encode("latin-1").decode(errors="surrogateescape") for value in values))
-    # A decision in the application's own name would pass `exclude_requester` for each of its users.
+    # If an application could decide in its own name, its users could bypass `exclude_requester` and approve their own requests.
     if caller.names_users and (caller.role is Role.APPROVER or "aip-role" in headers):
         raise NotAllowed(
             "this request must name the user who acts", hint="send AIP-User, or use the client's `as_user`"
@@ -238,7 +238,7 @@ class AuthMiddleware:
         await self._app(scope, receive, send)
 
     def _check_path(self, scope: Scope, caller: Caller) -> None:
-        """Raise `NotAllowed` if an end user requests anything but chat, or an approver anything but approvals."""
+        """Raise `NotAllowed` if an end user requests a non-chat path, or if an approver requests a non-approval path."""
         if not end_users.is_allowed(scope.get("method", ""), scope["path"], caller.role):
             identity = caller.name, caller.project.name, caller.person
             self._refusals.add(Refusal(NotAllowed.code, client_address(scope), *identity))
@@ -253,7 +253,7 @@ class AuthMiddleware:
             )
 
     def _stranger(self, address: str) -> Stranger:
-        """Count a request that may be paid for. Raises `TooOften`."""
+        """Count an anonymous request for a paid capability against its address's rate limit. Raises `TooOften`."""
         try:
             self._unauthenticated.check(address, "", time.monotonic())
         except AIPError as error:
@@ -331,8 +331,9 @@ class AuthMiddleware:
     def _member(
         self, person: str, headers: Headers, attributes: Mapping[str, Any], open_project: str = ""
     ) -> Caller:
-        """Return the person as a member of the requested project or of their only one, or else as an end user of
-        `open_project`.
+        """Return a `Caller` for the person, in the requested project or in their only project.
+
+        A non-member becomes an end user of `open_project`.
         """
         projects = [project for project in self._projects.page().all() if project.role_of(person) is not None]
         wanted = headers.get("aip-project")

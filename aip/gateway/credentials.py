@@ -29,10 +29,11 @@ from .claims import plain_claims
 from .rate_limits import TooOften
 from .settings import CredentialIssuer
 
-# The lifetime of a key, and so the longest that an agent can work after its credential is revoked.
+# The lifetime of a key. An agent can keep working for at most this long after its credential is revoked.
 KEY_S = 900.0
 REMEMBERED_S = 600.0  # Used presentations are remembered for longer than any presentation is valid.
-GIVEN_MAX = KEYS_MAX // 2  # The most such keys at a time. The rest is left for people's keys.
+# The maximum number of exchanged keys at a time. The other half is left for people's keys.
+GIVEN_MAX = KEYS_MAX // 2
 
 
 class CredentialExchange:
@@ -110,7 +111,7 @@ def give_once(projects: ProjectStore, key: AccessKey, record: Record, now: float
 
 
 def _allowed(by_issuer: object, here: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the capabilities that both the credential and gateway.yaml allow. A side that lists none sets no limit."""
+    """Return the capabilities that both the credential and gateway.yaml allow. If either lists none, it sets no limit."""
     if by_issuer is None:
         return here
     named: list[Any] = by_issuer if isinstance(by_issuer, list) else [by_issuer]

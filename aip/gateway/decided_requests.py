@@ -1,9 +1,9 @@
 """Finds the request behind a past decision in the records of its work. The audit log has only the request's digest.
 
-    work             record                                              kept
+    work             record                                              retention
     a task, a gate   the run's journal                                   as long as the run
     a message        its progress (`aip.messaging.states.Decided`)       up to seven days after its end
-                     then, for an approval, its transcripts              as its plan says
+                     after that, its transcripts (approvals only)        as set in its plan
 
 A request is matched by its digest, so that another call's arguments are never shown in its place. These functions block.
 """
@@ -29,7 +29,10 @@ from ..storage.settings import Home
 
 
 def of_run(home: Home, run: str, gate: str, digest: str, until_s: float) -> Decided | None:
-    """Return the gate's last decided request up to `until_s`. `digest` is empty for an answer, whose audit entry has none."""
+    """Return the last request that was decided at this gate no later than `until_s`.
+
+    `digest` is empty for an answered question, because its audit entry has no digest.
+    """
     request, decided = None, None
     with suppress(NotFound, FileNotFoundError):  # The run may have been removed meanwhile.
         for event in events_in(folder(home, run)):
@@ -39,7 +42,7 @@ def of_run(home: Home, run: str, gate: str, digest: str, until_s: float) -> Deci
                 hashed = hashlib.sha256(event.question.encode()).hexdigest()[:DIGEST_CHARS]
                 request = Asked(run="", digest=hashed, question=event.question, approvers=())
             elif isinstance(event, ev.GateDecided) and event.task == gate and event.at_s <= until_s:
-                # Otherwise it is a correction.
+                # `event.answer` is an answer only if the request has a schema. Otherwise it holds corrected arguments.
                 answer = event.answer if request and request.schema is not None else None
                 decided = (
                     Decided(request, answer or b"") if request and digest in ("", request.digest) else decided

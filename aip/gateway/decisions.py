@@ -38,7 +38,7 @@ from .auth import Caller
 LISTED = 50
 LISTED_MAX = 500
 EXAMINED = 1_000  # The number of audit entries read per search.
-# A page ends after this many entries even if it is not full. Its cursor continues there.
+# A page ends after this many audit entries were examined, even if it is not full. The next page continues from there.
 EXAMINED_MAX = 20_000
 ANSWERED = "run.decide"  # Approvals write this audit entry too, but they also have a more detailed one.
 OF_MESSAGE = "question.answered"

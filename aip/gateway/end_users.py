@@ -80,7 +80,7 @@ def is_allowed(method: str, path: str, role: Role = Role.USER) -> bool:
 
 
 def shown(caller: Member, value: Shown) -> Shown:
-    """Return a conversation, turn or event, without the details that end users may not see if the caller is one."""
+    """Return a conversation, turn or event. If the caller is an end user, remove the details that end users may not see."""
     return for_end_user(value) if caller.role is Role.USER else value
 
 

@@ -22,7 +22,7 @@ from .body import read_bytes
 from .rate_limits import client_address
 from .requests import json_response, service_of
 
-PUBLIC = {"/hooks/": 200.0}  # The most requests per second from one client address.
+PUBLIC = {"/hooks/": 200.0}  # The maximum number of requests per second from one client address.
 BODY_BYTES_MAX = 4 * 2**20
 
 
@@ -32,7 +32,7 @@ async def receive(request: Request) -> Response:
     named = tenant, path["service"], path["trigger"]
     _, trigger = find(await service.records(), *named)
     if not trigger.webhook:
-        raise NotFound(f"the trigger {trigger.name} is no webhook")
+        raise NotFound(f"the trigger {trigger.name} is not a webhook")
     body = await read_bytes(request, BODY_BYTES_MAX)
     try:
         key = await asyncio.to_thread(secret.resolve, trigger.secret, service.home)

@@ -32,13 +32,13 @@ from .openapi import Operation, Parameter
 from .requests import bool_parameter, caller_of, int_parameter, json_response, service_of
 
 OCTETS = "application/octet-stream"
-TEXT_CHARS_MAX = 100_000  # The most characters of a file's text to return for display.
-SEARCHED_MAX = 1_000  # The most pending approvals to search for a file if the request names no approval.
+TEXT_CHARS_MAX = 100_000  # The maximum number of characters of a file's text to return for display.
+SEARCHED_MAX = 1_000  # The maximum number of pending approvals to search for a file, if no approval is named.
 ID = Parameter("id", "The id of the wait, as `/approvals` lists it")
 
 
 def attachment(name: str, data: bytes) -> Response:
-    """Return a file as a download. Rendered as a page, its scripts would run in the console's origin and could read the key."""
+    """Return a file as a download. If a browser rendered it, its scripts could read the console's access key."""
     headers = {
         "Content-Disposition": f"attachment; filename*=UTF-8''{quote(name, safe='')}",
         "Content-Security-Policy": "sandbox; default-src 'none'",

@@ -54,7 +54,8 @@ if TYPE_CHECKING:
 
 PATH, SCOPE = "/mcp", "mcp"
 SESSION = "mcp-session-id"
-SESSIONS_MAX = 2_000  # The most sessions of older clients per replica. Each takes about 40 KiB.
+# The maximum number of sessions (of older clients) per replica. Each takes about 40 KiB.
+SESSIONS_MAX = 2_000
 SESSIONS_OPENING_MAX = 100  # Extra sessions allowed while idle ones are being evicted.
 SESSION_IDLE_S = 86_400.0  # Some clients never close their session, while others resume it the next day.
 INVALID_REQUEST = -32_600  # JSON-RPC 2.0, section 5.1.
@@ -129,7 +130,7 @@ async def lifespan(service: Service) -> AsyncIterator[ASGIApp]:
 
     protection = security(request_state_key(service.home), person_of)
     server = AgentServer(agents_of, service.updated, VERSION, protection).server
-    # No agent takes arguments from headers (`x-mcp-header`). Without this hook, the SDK lists all tools on each call to check.
+    # Without this hook, the SDK lists all tools on each call to look for header arguments (`x-mcp-header`), which no agent has.
     server.get_tool_input_schema = lambda name: None
 
     def manager(*, json_response: bool) -> StreamableHTTPSessionManager:

@@ -1,4 +1,4 @@
-"""The broker for one caller: `/v1`, ACP and A2A reach durable messages, queues and topics only through this.
+"""One caller's access to the broker. `/v1`, ACP and A2A use it for all durable messages, queues and topics.
 
 Each request is limited to the caller's project, and to what the caller may see of other people's conversations (`privacy.py`).
 """

@@ -49,7 +49,10 @@ def is_urgent(scope: Scope) -> bool:
 
 
 def capacity(limits: Limits) -> tuple[int, int]:
-    """Return the limits on concurrent requests and connections. Raises the open file limit, and lowers them if it falls short."""
+    """Return the limits on concurrent requests and connections.
+
+    This increases the process's open file limit, and reduces the returned limits if there are still too few file descriptors.
+    """
     wanted = limits.requests_at_once + SPARE_CONNECTIONS + OWN_FILES
     raise_open_files(wanted)
     files = min(wanted, open_files_max(os.getpid()) or wanted)

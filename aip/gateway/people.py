@@ -127,7 +127,7 @@ def _trusted(issuer: Issuer) -> Trusted:
 
 
 def _evidence(home: Home, page: Page) -> Evidence:
-    """Collect the people of a data directory from an earlier version. Past memberships and keys are only in its audit log."""
+    """Collect the people known to a data directory of an earlier version. Only its audit log has past memberships and keys."""
     members = {person for project in page.all() for person in project.members}
     named = {f"user:{getpass.getuser()}", *(key.person for key in page.keys.values() if not key.code)}
     sessions = [
@@ -153,7 +153,7 @@ def _evidence(home: Home, page: Page) -> Evidence:
             # If the key belongs to the platform's owner, the person is also in `named`.
             elif "role" in detail:
                 sessions.append(Session(person, project, Role.named(detail["role"])))
-        # Index 0 alone proves nothing, because a log that was lost also restarts at 0.
+        # A log that starts at index 0 may still be incomplete, because a lost log also restarts at 0.
         is_complete = (
             path.exists() and members <= granted and json.loads(next(lines(path), b"{}")).get("index") == 0
         )

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 Forward = Callable[["ProxyRequest", "HttpReply"], Awaitable[None]]
 
-# Not 429, which frameworks retry regardless of headers, although a spent budget does not recover.
+# The status for a spent budget. It is not 429, since frameworks always retry that, and a spent budget does not recover.
 SPENT = 402
 STATUS = {"model.unbounded": 400, "model.unpriced": 400, "payload.invalid": 400}
 # These are Anthropic's error types. OpenAI's clients choose the exception by the status alone.

@@ -39,7 +39,7 @@ class KeyProxies:
         self._settings = settings
         self._upstreams: dict[str, Upstream] = {}
         self._loading = asyncio.Lock()
-        self._proxies: dict[str, tuple[ModelProxy, float]] = {}  # By key id, with the last request's time.
+        self._proxies: dict[str, tuple[ModelProxy, float]] = {}  # Each key id's proxy and last request time.
         self._cell = GuardCell(home, KINDS, starts=False)
         self._cell.open()
         self._ending = asyncio.create_task(self._end_idle())

@@ -5,10 +5,10 @@ requests are refused without hashing a key or verifying a token. The holder of a
 or a proxy's) is not affected by the other clients there:
 
     credential of the request                  what is charged if it is invalid
-    the id of a key that exists                this id at this address
-    a token that was accepted before           this token at this address
+    the id of a key that exists                a bucket for this key id and address
+    a token that was accepted before           a bucket for this token and address
     anything else, or nothing                  the address, and the bucket of all unauthenticated clients
-    nothing, and a call that was paid for      nothing
+    none, but the call was paid for            nothing
 
 This module is pure: time is an argument. At most `NAMES_MAX` buckets are kept; the shared bucket stops a client that uses more
 addresses than that.
@@ -26,7 +26,7 @@ from ..runtime.token_bucket import TokenBucket, TokenBuckets
 from .problem import unhandled
 from .settings import Limits
 
-NAMES_MAX = 10_000  # The most callers or addresses tracked at a time: about 2 MB.
+NAMES_MAX = 10_000  # The maximum number of callers or addresses tracked at a time (about 2 MB).
 BURST_S = 30.0  # An unauthenticated client may send this many seconds' worth of requests in one burst.
 IPV6_NETWORK_BITS = 64  # A single IPv6 client usually controls a whole /64 network.
 
@@ -80,7 +80,7 @@ class UnauthenticatedLimits:
         self._all = TokenBucket(all_per_s, max(1.0, all_per_s * BURST_S), 0.0)
 
     def check(self, address: str, known: str, now: float) -> None:
-        """Raise `TooOften` if the request must be refused unchecked. `known` identifies its credential if that is a known one."""
+        """Raise `TooOften` to refuse a request before authentication. `known` is its credential's id, if recognised."""
         wait_s = self._each.wait_s(f"{address} {known}", now)
         if not known:
             wait_s = max(wait_s, self._all.wait_s(now))

@@ -41,7 +41,8 @@ _LINE_SEPARATORS = tuple((chr(code).encode(), b"\\u%04x" % code) for code in (0x
 
 LISTED_MAX = 10_000
 
-KEY_CHARS_MAX = 1_000  # The longest idempotency key. Stripe allows 255 characters; a UUID has 36.
+# The maximum length of an idempotency key. Stripe allows 255 characters; a UUID has 36.
+KEY_CHARS_MAX = 1_000
 
 M = TypeVar("M", bound=BaseModel)
 
@@ -83,7 +84,7 @@ async def read_body(request: Request, kind: type[M], most: int = 0) -> M:
 
 
 def not_json(request: Request, why: str) -> InvalidPayload:
-    """Return the error for a body that is not JSON. The content type matters only now, as `curl -d` labels JSON as a form."""
+    """Return the error for a body that is not JSON. Only this checks the content type, since `curl -d` labels JSON as a form."""
     media_type = _media_type(request)
     if media_type in ("", "application/json") or media_type.endswith("+json"):
         return Malformed(f"the body is not JSON: {why}")
@@ -133,7 +134,7 @@ class _ValueResponse(Response):
 
 def json_response(value: Any, status: int = 200) -> Response:
     """Return a response with the value as JSON, or as MessagePack if the client accepts that."""
-    # Encode errors as JSON right away, because a stream that has begun sends only their body.
+    # Encode errors as JSON immediately, because an event stream that has already begun reuses only the response body.
     if status >= 300:
         return Response(_encoded(value, False)[0], status, media_type="application/json")
     return _ValueResponse(value, status)

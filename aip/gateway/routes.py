@@ -61,7 +61,8 @@ from .transcript_routes import TRANSCRIPT_ROUTES
 
 IDENTITY_PATHS = ("/v1/keys", LIST_PATH, DOCUMENT_PATH)  # These paths need no key.
 
-WORDS_CHARS_MAX = 1_000  # The longest search query. It should describe the work briefly.
+# The maximum length of a search query, which should be a brief description of the work.
+WORDS_CHARS_MAX = 1_000
 
 
 class AnswersBody(RequestBody):
@@ -221,7 +222,7 @@ async def answer(request: Request) -> Response:
     if not idempotency_key(request):
         raise UsageError(
             "a repeated call needs its Idempotency-Key",
-            hint="the problem with the questions has it in `details`",
+            hint="the key is in the `details` of the response that asked the questions",
         )
     return await _call(request, body.arguments, body.answers)
 

@@ -87,7 +87,7 @@ class Resume(RunAction):
             and caller.project.quota.usd_a_day is not None
             and caller.role < Role.ADMIN
         ):
-            raise NotAllowed("more money for a run needs the role admin in a project with a daily quota")
+            raise NotAllowed("raising a run's budget needs the role admin in a project with a daily quota")
         platform.resume(run, self.budget, by=caller.person)
 
 

@@ -86,8 +86,8 @@ Json = dict[str, Any]
 
 THREADS = 16  # Threads for short, non-streaming requests. Most of them wait for another process.
 KNOWN_FOR_S = 1.0
-OWNERS_MAX = 100_000  # The most runs whose project is cached: about 10 MB.
-# The most cached lists of types, by project and name. Each is small compared with the manifests.
+OWNERS_MAX = 100_000  # The maximum number of runs whose project is cached (about 10 MB).
+# The maximum number of cached type lists, keyed by project and name. Each is small compared with the manifests.
 OFFERED_MAX = 1_000
 PING_S = 2.0
 _END: Any = object()
@@ -118,7 +118,7 @@ class Service:
         self._ready = (float("-inf"), PlatformUnavailable.code)
         self._revision = (float("-inf"), 0)
         self._records: dict[str, TypeRecord] = {}  # The deployed types by full name, oldest first.
-        # Valid for revision `_offered_at`.
+        # A cache of `offered` results, valid for revision `_offered_at`.
         self._offered: dict[tuple[str, str], Mapping[str, TypeRecord]] = {}
         self._offered_at = -1
         self.refusals = Refusals()
@@ -206,7 +206,7 @@ class Service:
         """Return whether an agent's capability streams its answer."""
         kind = type_of(await self.resolved(caller.project.tenant, target))
         await self._read_records()
-        if kind not in self._records:  # It may have been deployed within the last second.
+        if kind not in self._records:  # The type may have been deployed within the last second.
             self.forget_revision()
             await self._read_records()
         capabilities = self._records[kind].manifest["capabilities"] if kind in self._records else {}
@@ -260,7 +260,8 @@ class Service:
 
     async def sent(self, sale: str) -> None:
         """Notify the bank that an anonymous client has received the answer that it paid for."""
-        with suppress(AIPError):  # If this fails, the client can merely fetch the answer again.
+        # If this fails, the only consequence is that the client can fetch the answer again.
+        with suppress(AIPError):
             await self._bank.sent(sale)
 
     async def statement(self, caller: Caller, since: float, until: float) -> Statement:
@@ -520,7 +521,7 @@ class Service:
             with tempfile.TemporaryDirectory(prefix="aip-plan-") as place, contextlib.ExitStack() as stack:
                 folder = Path(place)
                 upload = Upload(plan, file, bundle, folder, self.home.code)
-                if caller.deploys:  # Audit the trusted code before any of it runs.
+                if caller.deploys:  # Write the audit entry before any of the trusted code runs.
                     stack.enter_context(removed_if_refused(self.home, upload.bundle()[0]))
                     detail = {"person": caller.person, "credential": caller.key, "code": upload.bundle()[0]}
                     self.record([("code.trusted", project.name, detail)])
@@ -555,7 +556,7 @@ class Service:
         return await self._in_thread(self._update if update else self._submit, caller, spec)
 
     def _update(self, caller: Caller, spec: RunSpec) -> str:
-        """Update a service. Only an admin may update another person's, because the new code can read the old state."""
+        """Update a service. Only an admin may update another person's service, because the new code can read the old state."""
         self._check_stored(caller)
         return self.platform.submit_spec(spec, update=True, of_others=caller.role >= Role.ADMIN)
 
@@ -584,7 +585,7 @@ class Service:
         return (line for line in self.platform.logs(run, task, follow) if privacy.reads_line(caller, line))
 
     async def last_lines(self, caller: Caller, run: str, task: str | None, most: int) -> list[LogLine]:
-        """Return those of the last `most` lines of a run's log that the caller may read."""
+        """Return the last `most` lines of a run's log, omitting any that the caller may not read."""
         lines = await self._in_thread(last_logs, self.home, run, task, most)
         return [line for line in lines if privacy.reads_line(caller, line)]
 
@@ -675,7 +676,7 @@ class Service:
 
 
 def unnamed_agent(caller: Caller, found: TypeRecord) -> str:
-    """Return the agent for a client that names only a type: the caller's own if it keeps a conversation, else the shared one."""
+    """Choose the agent for a bare type name: the caller's own if the type keeps conversations, else the shared agent."""
     is_personal = found.manifest.get("keeps_conversation")
     return f"{found.name}/{conversation_key(caller.person, '') if is_personal else ANY}"
 

@@ -23,7 +23,8 @@ from .requests import bool_parameter, caller_of, json_response, service_of
 
 Json = dict[str, Any]
 
-HEALTHS_MAX = 50  # Only this many services in a list get a health report, since each reads up to 200 files.
+# The maximum number of listed services that get a health report. Each reads up to 200 files.
+HEALTHS_MAX = 50
 
 
 async def services(request: Request) -> Response:

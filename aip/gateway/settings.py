@@ -22,11 +22,13 @@ from ..storage.settings.file import SettingsInvalid, read_whole
 FILE_NAME = "gateway.yaml"
 APP = "aip.gateway.app:replica"  # The factory of the app that each replica builds.
 FILE_BYTES_MAX = 2**20
-ATTRIBUTES_MAX = 32  # A person's attributes travel with every message that their call causes.
+# The limit is low because a person's attributes are sent with every message that their call causes.
+ATTRIBUTES_MAX = 32
 EARLIER_MAX = 1_000
-LISTED_MAX = 32  # The most audiences, and the most scopes, per issuer. The scopes are sent in a header.
-PUBLIC_MAX = 1_000  # The most public types. Each adds its own paths in every replica.
-ORIGINS_MAX = 100  # Every cross-origin request is compared with all of them.
+# The maximum number of audiences, and of scopes, per issuer. The scopes are sent in a header.
+LISTED_MAX = 32
+PUBLIC_MAX = 1_000  # The maximum number of public types. Each adds its own paths in every replica.
+ORIGINS_MAX = 100  # The maximum number of origins. Every cross-origin request is compared with all of them.
 # Claims that often hold email addresses.
 ADDRESS_CLAIMS = ("email", "preferred_username", "upn", "unique_name")
 
@@ -54,7 +56,9 @@ def _secret(text: str) -> str:
 
 def _issuer_name(text: str) -> str:
     if text in RESERVED:
-        raise ValueError(f"{text} is in the names of triggers or of applications' users: choose another name")
+        raise ValueError(
+            f"{text} is reserved for the names of triggers or of applications' users: choose another name"
+        )
     return text
 
 
@@ -73,7 +77,7 @@ Scopes = Annotated[
 
 
 class ConsoleClient(_Section):
-    """The console as an issuer's client, for single sign-on (`sign_on.py`)."""
+    """The console's client registration at an issuer, for single sign-on (`sign_on.py`)."""
 
     client_id: Annotated[str, Field(min_length=1)]
     client_secret: Annotated[str, AfterValidator(_secret)] = ""
@@ -94,7 +98,8 @@ class Issuer(_Section):
     # The issuer's people are named `user:NAME/SUBJECT`, or `user:SUBJECT` if this is "". Issuers with the same name share
     # people.
     name: Annotated[str, Field(pattern=f"^{ISSUER}$"), AfterValidator(_issuer_name)] | None = None
-    # Subjects whose unprefixed names from an earlier version belong to this issuer. Patterns match only undecided names.
+    # Earlier AIP versions named people without their issuer. This lists the subjects of such names that belong to this issuer.
+    # A pattern matches only names that are not yet assigned.
     earlier_people: Annotated[
         tuple[Annotated[str, Field(min_length=1)], ...], Field(max_length=EARLIER_MAX)
     ] = ()
@@ -158,7 +163,8 @@ class CredentialIssuer(_Section):
     """An issuer of credentials whose agents are admitted, with the rights that they get (`credentials.py`)."""
 
     issuer: Annotated[str, Field(pattern=r"^did:key:z6Mk[1-9A-HJ-NP-Za-km-z]{40,60}$")]
-    # The issuer's gateway, which serves its revocation list. Plain http is local only, as an attacker could replay an old list.
+    # The URL of the issuer's gateway, which serves its revocation list. Plain http is allowed only for localhost, since an
+    # attacker could replay an old list.
     url: Annotated[str, Field(pattern=r"^(https://|http://(127\.0\.0\.1|localhost|\[::1\])(:|$))[^/?#\s]*$")]
     project: Annotated[str, Field(min_length=1)]
     role: Literal["user", "viewer", "operator"] = "operator"
@@ -200,7 +206,8 @@ TOKENS = {
 class Payments(_Section):
     """Payments of anonymous clients for offers (docs/advanced/economy.md). Receiving them needs no wallet key."""
 
-    # The service that verifies and settles payments. Plain http is local only, as forged responses would allow free calls.
+    # The service that verifies and settles payments. Plain http is allowed only for localhost, since forged responses would
+    # allow free calls.
     facilitator: Annotated[
         str, Field(pattern=r"^(https://|http://(127\.0\.0\.1|localhost|\[::1\])(:|/|$))[^?#\s]*$")
     ]
@@ -266,13 +273,13 @@ class Limits(_Section):
     strangers_per_s: Annotated[float, Field(gt=0)] = 1.0
     all_strangers_per_s: Annotated[float, Field(gt=0)] = 50.0
     streams: Annotated[int, Field(ge=1, le=500)] = 100  # Each open stream occupies a thread.
-    # This includes open streams (`overload.py`).
+    # The limit on concurrent requests, including open streams (`overload.py`).
     requests_at_once: Annotated[int, Field(ge=1, le=1_000_000)] = 15_000
     chat_streams: Annotated[int, Field(ge=1)] = 12_000
     # The default depends on the person's role (`chat_load.py`).
     chat_streams_per_person: Annotated[int, Field(ge=1)] | None = None
     request_bytes: Annotated[int, Field(ge=1_024)] = 8 * 2**20  # The default is the size limit of a message.
-    call_s: Annotated[float, Field(gt=0)] = 300.0  # Longer work belongs in a run.
+    call_s: Annotated[float, Field(gt=0)] = 300.0  # The time limit of a call. Longer work belongs in a run.
 
 
 class GatewaySettings(_Section):

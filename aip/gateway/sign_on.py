@@ -161,14 +161,15 @@ async def _claims(request: Request, keys: KeySet, client: ConsoleClient, body: S
         try:
             more = await fetch_json("GET", provider.userinfo_endpoint, headers=bearer)
         except PlatformUnavailable as error:
-            # AD FS refuses tokens not meant for this endpoint, and has no claims there. Other failures may hide claims.
+            # AD FS answers 401 for tokens not meant for UserInfo, and has no claims there, so ignore that. Any other failure
+            # may mean that claims are missing.
             if error.details.get("status") != 401 or claim_in(claims, issuer.person) is None:
                 raise
             return claims
         if more.get("sub") != claims["sub"]:
             raise KeyRefused(f"the UserInfo endpoint of {issuer.issuer} does not confirm this person")
         if "email" in more and "email" in claims and not is_same(str(more["email"]), str(claims["email"])):
-            # These flags are about a different address.
+            # Drop the email verification flags, since they apply to a different email address.
             more = {name: value for name, value in more.items() if name not in OF_EMAIL}
         claims = more | claims
     return claims

@@ -52,9 +52,9 @@ if TYPE_CHECKING:
 
 FETCH_S = 5.0
 RENEWED_S = 60.0  # A new key is issued this long before the old one expires, so a client has time to use it.
-KEYS_MAX = 10_000  # The most DIDs whose issued keys a replica remembers.
-FRESH_S = 300.0  # The longest time for which a key is trusted after its removal from the DID document.
-DOCUMENTS_MAX = 1_000  # The most cached DID documents. Each is a few kilobytes.
+KEYS_MAX = 10_000  # The maximum number of DIDs whose issued keys a replica remembers.
+FRESH_S = 300.0  # How long a DID document is cached, and so how long a removed key may still be trusted.
+DOCUMENTS_MAX = 1_000  # The maximum number of cached DID documents. Each is a few kilobytes.
 # Maps the reasons of `ProofRefused` to the error names of ANP-02, 3.2.4.1.
 ERRORS = {
     "expired": "invalid_timestamp",
@@ -67,7 +67,7 @@ ERRORS = {
 }
 ACCEPTED = 'sig1=("@method" "@target-uri" "@authority" "content-digest");created;expires;nonce;keyid'
 
-# Fetches a document, and allows the given private ranges.
+# Fetches the document at a URL. The second argument lists the allowed private address ranges.
 Fetch = Callable[[str, Sequence[str]], Awaitable[Json]]
 # Records a signature by its name and time, and raises `ProofRefused` if it was used before.
 Once = Callable[[str, float], Awaitable[None]]
@@ -109,7 +109,7 @@ async def fetch_document(url: str, private: Sequence[str], home: Home | None = N
             f"{url[:300]} cannot be read: {error or type(error).__name__}", reason="did"
         ) from None
     if answer["status"] != 200 or answer["encoding"] != "text" or not answer["complete"]:
-        raise ProofRefused(f"{url[:300]} is no document: status {answer['status']}", reason="did")
+        raise ProofRefused(f"{url[:300]} did not return a document: status {answer['status']}", reason="did")
     return read_document(answer["body"].encode())
 
 
@@ -209,7 +209,7 @@ class SignatureMiddleware:
             lasts_s=KEY_S,
             scopes=self._scopes,
             may=rule.may,
-            # A key with a presentation is removed after it expires, like the keys issued for credentials.
+            # Setting `presentation` has the key removed after it expires, like the keys issued for credentials.
             presentation=secrets.token_hex(16),
         )
         await self._give(key)

@@ -50,7 +50,7 @@ def _viewer(request: Request) -> Viewer:
 
 
 def _counts(caller: Caller, plan: str) -> bool:
-    """Return whether the caller may rehearse turns that they cannot read. Their code sees those turns, so it must be trusted."""
+    """Return whether the caller may rehearse turns that they cannot read. The rehearsed code sees them, so it must be trusted."""
     return caller.deploys and caller.project.allows(f"rehearse:{plan}")
 
 

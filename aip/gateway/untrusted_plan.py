@@ -65,7 +65,7 @@ def violations(plan: Plan, project: Project, *, has_code: bool) -> list[Problem]
 
 
 def missing_secrets(plan: Plan, home: Home) -> Iterator[Problem]:
-    """Yield a problem for each secret that the plan's models or tools lack. This is the only check for a deploy key."""
+    """Yield a problem for each missing secret that the plan's models or tools need. Plans of deploy keys get only this check."""
     for agent in (spec for spec in plan.agents.values() if spec.use in OWN_AGENTS):
         at, used = agent.position, [agent.config.get(key) for key in ("api_key", "headers", "env")]
         for name in sorted({name for text in _texts(used) for name in _SECRET.findall(text)}):

@@ -3,7 +3,7 @@
     kind        signed                 the event's id
     standard    id.timestamp.body      `webhook-id`, or Svix's `svix-id`
     stripe      timestamp.body         `id` in the body
-    slack       v0:timestamp:body      `event_id`; of a message its channel and time, since a mention comes as two events
+    slack       v0:timestamp:body      `event_id`; for a message, its channel and time, since a mention comes as two events
     github      body                   the body's digest: `X-GitHub-Delivery` is not signed, so a replay could change it
 
 Slack and GitHub also notify an app of its own actions. An agent that answered such an *echo* would loop forever.
@@ -75,7 +75,7 @@ def is_news(kind: str, headers: Mapping[str, str], event: Mapping[str, Any]) -> 
 
 
 def shows_answer(kind: str, event: Mapping[str, Any]) -> bool:
-    """Return whether the sender shows our response body to a person, as Slack does for commands and forms unless it is empty."""
+    """Return whether the sender shows a non-empty response body to a person, as Slack does for commands and forms."""
     return kind == "slack" and "event" not in _mapping(event["data"])
 
 

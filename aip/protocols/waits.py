@@ -13,7 +13,8 @@ from ..runtime.waits import how_to_resolve
 
 Json = Mapping[str, Any]
 
-SLEEP_WAITED_S_MAX = 30.0  # The longest sleep that a request waits out. Many clients time out after a minute.
+# The maximum sleep that a blocking request waits for. Many clients time out after a minute.
+SLEEP_WAITED_S_MAX = 30.0
 
 
 def reason_of(message: Json) -> str:

@@ -158,7 +158,7 @@ async def test_an_answer_that_is_sent_twice_by_one_task_answers_one_question() -
 
 async def test_resuming_a_thread_that_is_not_waiting_is_refused() -> None:
     async with platform(Stepper) as p:
-        with pytest.raises(UsageError, match="does not wait"):
+        with pytest.raises(UsageError, match="is not waiting"):
             await p.call("stepper/a", "resume", thread="diary", answer="yes")
 
 

@@ -95,7 +95,8 @@ class Interface:
         """Parse the result of `send`. Raise `Unreadable` if it is malformed."""
         with _reading():
             if self.version == LEGACY and self.binding == JSONRPC:
-                if "messageId" not in result:  # Older servers leave `kind` out.
+                # Older servers omit `kind`, so identify a message by its `messageId`.
+                if "messageId" not in result:
                     return self.read_task(result)
                 return conversions.to_core_message(legacy_types.Message.model_validate(_protected(result)))
             if self.version == LEGACY:

@@ -38,7 +38,8 @@ from .integers import protected, restored
 
 OCTETS = "application/octet-stream"
 MEDIA = ("image", "audio")
-LEVELS_MAX = 24  # Each level of nesting uses three of protobuf's 100; the task and its events use a few more.
+# Protobuf allows 100 nesting levels. Each JSON level uses three, and the task uses a few more.
+LEVELS_MAX = 24
 ANSWER = "answer"  # The id and name of the artifact that holds the answer of an AIP task.
 UNCHUNKED = "aip.unchunked"
 # The members that AIP's part formats define.
@@ -66,7 +67,7 @@ def _content(part: Part) -> dict[str, Any]:
             if kind in MEDIA and not name:
                 return {"type": kind, **fields}
             return {"type": "blob", "uri": name, **fields} | ({"name": name} if "/" in name else {})
-    raise InvalidPayload("a part has no content", hint="it has one of: text, raw, url, data")
+    raise InvalidPayload("a part has no content", hint="give it one of: text, raw, url, data")
 
 
 def _described(name: str, mime: str, usual: str) -> dict[str, str]:
@@ -82,7 +83,7 @@ def value_of(value: Value | Struct) -> Any:
 
 
 def read_message_answer(parts: Sequence[Part]) -> Any:
-    """Convert an answer that is a message to a single text, a single value, or otherwise a list of parts."""
+    """Convert the parts of a reply message to a single text, a single value, or otherwise a list of parts."""
     return _plain([read_part(part) for part in parts if part.WhichOneof("content")])
 
 

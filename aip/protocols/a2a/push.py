@@ -21,7 +21,7 @@ from .legacy import task_json
 from .tasks import ENDED, status_of, task_of
 
 FORM = "a2a"  # The key under which `aip.actors.broker.webhooks.FORMS` lists `notification`.
-CHARS_MAX = 4_000  # The longest id, token or credentials. These are stored and sent as headers.
+CHARS_MAX = 4_000  # The maximum length of an id, token or credentials. These are stored and sent as headers.
 
 Json = Mapping[str, Any]
 

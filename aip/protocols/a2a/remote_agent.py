@@ -55,13 +55,14 @@ from .parts import parts_of, read_artifacts, read_message_answer
 CARD_BYTES_MAX = 64 * 2**10
 RESULT_BYTES_MAX = 2**20
 TIMEOUT_S = 300.0  # The default timeout is long, since an agent takes much longer than a tool.
-BODY_S_MAX = 600.0  # The most that `WebConfig` allows for one answer; a call may take longer.
+BODY_S_MAX = 600.0  # The maximum timeout that `WebConfig` allows for one response. A call may take longer.
 POLL = Backoff(initial_s=0.05, factor=1.5, max_s=5.0)
-LOST_MAX = 5  # The most consecutive failed polls. A single lost answer should not restart a long task.
-TEXT_CHARS_MAX = 2_000  # The most characters of an external agent's text quoted in an error or question.
-# The most calls that may wait for a person. An evicted call is sent again when its answer arrives.
+# The maximum number of consecutive failed polls. One lost response should not restart a long task.
+LOST_MAX = 5
+TEXT_CHARS_MAX = 2_000  # The maximum length of an external agent's text when quoted in an error or question.
+# The maximum number of calls kept while they wait for a person. An evicted call is sent again when its answer arrives.
 ASKING_MAX = 256
-KEY_CHARS_MAX = 200  # The longest message id.
+KEY_CHARS_MAX = 200  # The maximum length of a message id.
 T = TypeVar("T")
 _encode = msgspec.json.Encoder().encode
 STATES = {state: name for name, state in TaskState.items()}

@@ -71,7 +71,8 @@ from .tasks import (
     task_of,
 )
 
-CONTEXT_CHARS_MAX = 200  # The longest context id, which is stored with each message. A UUID has 36.
+# The maximum length of a context id, which is stored with each message. A UUID has 36.
+CONTEXT_CHARS_MAX = 200
 PAGE_DEFAULT, PAGE_MAX = 50, 100  # The page sizes of a task list (A2A 1.0, 3.1.4).
 SETTLED = (*ENDED, "asking")
 CAPABILITY = "capability"  # The metadata key with which a message or request selects a capability.
@@ -290,7 +291,7 @@ class Tasks(RequestHandler):
 
 
 def _is_answer(message: Json) -> bool:
-    """Return whether a blocking request should return this task. Unlike a stream, it does not wait for an approval."""
+    """Return whether a blocking request should return this task now. Unlike a stream, such a request does not await approvals."""
     return message["state"] in (*SETTLED, "held") or sleeps_long(message)
 
 
@@ -344,7 +345,7 @@ async def _go_on(message: Message, recipient: Recipient, webhook: WebhookView | 
         raise InvalidParamsError("The task belongs to another context")
     if task["state"] != "asking" and not questions_in(task):
         raise UnsupportedOperationError(
-            f"The task is {task['state']} and waits for no message: send one without a taskId"
+            f"The task is {task['state']} and is not waiting for a message: send one without a taskId"
         )
     reply = read_message(message, task["conversation"])
     answers = answers_in(questions_in(task), reply)
@@ -413,4 +414,4 @@ def _position(token: str) -> tuple[float, str] | None:
     try:
         return (float(at), id) if token else None
     except ValueError:
-        raise InvalidParamsError("the page token is not one of this server") from None
+        raise InvalidParamsError("the page token was not issued by this server") from None

@@ -2,10 +2,10 @@
 
 POST   /acp/messages                   {to, message, capability?, conversation?, key?}  send to an agent, a queue or a topic
 POST   /acp/messages                   a list of them                                 send them together
-GET    /acp/messages                   ?conversation=                                 what the client has sent in one
+GET    /acp/messages                   ?conversation=                                 the client's messages in a conversation
 GET    /acp/messages/ID                                                               the message, with its receipt
 POST   /acp/messages/take              {queue, count?, lease_s?, wait_s?}             take messages from a queue
-POST   /acp/messages/ID/settle         {lease, error?}                                one is done, or was not handled
+POST   /acp/messages/ID/settle         {lease, error?}                                mark a message as done or failed
 GET    /acp/messages/subscriptions     ?topic=
 POST   /acp/messages/subscriptions     {topic, to, capability?}
 DELETE /acp/messages/subscriptions     ?topic=&to=
@@ -26,7 +26,7 @@ from ...runtime.batcher import REQUESTS_MAX
 from ...runtime.codec import as_json, decode
 from ..message_bodies import Address, Draft, RequestBody, SettleBody, SubscribeBody, TakeBody
 
-# The receipt for each state of a message. The last five are final, and each message gets one of them.
+# Maps each message state to its receipt. The last five states are final, and every message ends in one of them.
 RECEIPTS = {
     "accepted": "accepted",
     "working": "delivered",
@@ -40,8 +40,8 @@ RECEIPTS = {
     "expired": "expired",
 }
 
-KEY_CHARS_MAX = 1_000  # The longest idempotency key, the same as in the `/v1` API.
-# The longest conversation name, which is stored with each message. A UUID has 36.
+KEY_CHARS_MAX = 1_000  # The maximum length of an idempotency key, the same as in the `/v1` API.
+# The maximum length of a conversation name, which is stored with each message. A UUID has 36.
 CONVERSATION_CHARS_MAX = 200
 
 Json = Mapping[str, Any]

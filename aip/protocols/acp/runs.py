@@ -4,7 +4,7 @@
     accepted                            created; in-progress after a failed attempt or an answer
     working                             in-progress
     asking                              awaiting, with the questions in `await_request`
-    held                                awaiting, with the approval in `await_request`; an approver ends that, not the client
+    held                                awaiting, with the approval in `await_request`; only an approver can end this wait
     scheduled                           in-progress
     done                                completed, with the answer in `output`
     failed, expired, refused            failed, with the error
@@ -147,7 +147,7 @@ def read_part(part: Json) -> dict[str, Any]:
     if part.get("content_url"):
         return {"type": "link", "uri": str(part["content_url"]), "name": name, "mime": mime}
     content = part.get("content") or ""
-    # Only the last segment of a URI becomes the name again, so keep a name that contains "/" separately.
+    # Converting back takes the name from the URI's last segment, so a name that contains "/" must be stored separately.
     file = {"uri": name, "mime": mime} | ({"name": name} if "/" in name else {})
     if part.get("content_encoding") == "base64":
         try:

@@ -189,7 +189,7 @@ async def resume(request: Request, run: str, body: RunResume) -> Response:
     if message["state"] == "held":
         raise UsageError("the run awaits an approval, which no message can give", hint=reason_of(message))
     if message["state"] != "asking":
-        raise UsageError(f"the run is {run_of(message)['status']}, and awaits nothing")
+        raise UsageError(f"the run is {run_of(message)['status']}, and is not waiting for input")
     reply = read_input([body.await_resume.message.model_dump()], message["conversation"])
     answers = answers_in(questions_in(message), reply)
     return await _follow(request, await host.answer(id, answers, [question_of(message), reply]), body.mode)

@@ -22,7 +22,7 @@ DESCRIPTION = "ad.json"
 VERSION = "1.0.0"  # `protocolVersion` of descriptions in ANP-07 1.2.
 OPENRPC = "1.3.2"
 PAGE_ITEMS = 100
-METHODS_MAX = 1_000  # The most methods accepted in an external agent's description.
+METHODS_MAX = 1_000  # The maximum number of methods in an external agent's description.
 _CONTEXT = {
     "@vocab": "https://schema.org/",
     "did": "https://w3id.org/did#",
@@ -154,7 +154,7 @@ def card_of(description: Mapping[str, Any], did: str) -> Card:
     if not isinstance(name, str) or not name or not isinstance(about, str):
         raise InvalidPayload("an agent description must have a name", hint="see ANP-07")
     if description.get("did", did) != did:
-        raise InvalidPayload(f"the description is of {str(description['did'])[:200]}, and {did} sent it")
+        raise InvalidPayload(f"the description is for {str(description['did'])[:200]}, but {did} sent it")
     url = description.get("url")
     interfaces = description.get("interfaces", [])
     methods = [

@@ -2,8 +2,8 @@
 
 | error | code |
 |---|---|
-| no JSON | -32700 |
-| not one request | -32600 |
+| invalid JSON | -32700 |
+| not a single request | -32600 |
 | no such method | -32601 |
 | arguments that do not fit | -32602 |
 | all others, such as refusals | -32000 |
@@ -60,7 +60,7 @@ def read(body: bytes) -> Request:
         request = msgspec.convert(plain, Request)
     except msgspec.ValidationError as error:
         raise UsageError(
-            f"not one request of JSON-RPC 2.0: {error}", hint="send one object at a time"
+            f"the body is not a single JSON-RPC 2.0 request: {error}", hint="send one object at a time"
         ) from None
     if request.jsonrpc != "2.0":
         raise UsageError(

@@ -47,7 +47,7 @@ from .host import (
 VERSION = "1.0"
 # The name of the custom event that lists content which did not reach the model.
 LEFT_OUT_EVENT = "aip.left_out"
-ENTRIES_MAX = 100  # The most entries in an input's `resume` or `context`.
+ENTRIES_MAX = 100  # The maximum number of entries in an input's `resume` or `context`.
 DECISION = {
     "type": "object",
     "properties": {
@@ -146,7 +146,7 @@ async def begin(host: Host, agent: str, given: RunInput) -> Sequence[Json]:
     if is_asking:
         if last.get("role") != "user":
             raise UsageError("the user's message is empty")
-        # An agent may ask a question before producing any output. The resume then still ends with that turn's own prompt.
+        # If an agent asked a question before producing any output, the resuming input still ends with that turn's own prompt.
         passed = seen & {turn["turn"] for turn in turns if turn.get("in_background") or turn.get("overtaken")}
         if not any(turn["prompt"] == last["content"] and turn["turn"] not in passed for turn in turns):
             turn = await _send(host, agent, given, dialog, history, last["content"])
@@ -175,7 +175,7 @@ async def _awaited(host: Host, agent: str, conversation: str, said: Sequence[Mes
 
 
 def _lacks_only_the_answer(said: Sequence[Message], turns: Sequence[Json]) -> bool:
-    """Return whether the client's messages end with all tool results of a finished turn, or with one of a replaced turn."""
+    """Return whether the client's messages end with all tool results of a finished turn, or any of a replaced turn."""
     held = {msg.id for msg in said}
     return said[-1].role == "tool" and all(
         turn["state"] == "done"
@@ -185,7 +185,7 @@ def _lacks_only_the_answer(said: Sequence[Message], turns: Sequence[Json]) -> bo
 
 
 def _history(said: Sequence[Message]) -> list[dict[str, str]]:
-    """Convert the client's messages to a history. If an answer mixes steps of several turns, only the last turn's count."""
+    """Convert the client's messages to a history. If an answer mixes steps of several turns, keep only the last turn's steps."""
     entries, answering = [], None
     for msg in reversed(said):
         named = turn_named(msg.id)

@@ -48,7 +48,8 @@ class Messages:
         self._turn, self._place = turn, f"{place_of(turn)}/"
         self._read: dict[str, int] = {}  # The text length read so far, by the id of each message of the turn.
         self._step, self._has_calls, self._has_results = 1, False, False
-        self._has_caught_up = False  # True once the client has nothing of this turn beyond what was read.
+        # True once reading has passed everything that the client has of this turn.
+        self._has_caught_up = False
 
     def take(self, event: Json) -> Iterator[Json]:
         match event["type"]:

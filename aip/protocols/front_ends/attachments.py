@@ -19,7 +19,7 @@ from ...errors import InvalidPayload, UsageError
 from ...file import FILES_MAX, SCHEME, File, from_base64, with_links
 from .host import Host, Json, Part, text_in
 
-ATTACHED_MAX = 200  # The most attachments processed per request, newest first.
+ATTACHED_MAX = 200  # The maximum number of attachments processed per request, newest first.
 NOTE = "[Left out of the attachments: "
 
 _NOTE = re.compile(rf"(?:\n\n)?{re.escape(NOTE)}[^\[\]\n]*\]")
@@ -29,7 +29,7 @@ _NO_MARKUP = str.maketrans(
 
 
 def note_of(end: Json) -> str:
-    """Return the note on omitted content for a turn's end event, or "". Non-text answers get none: programs parse them."""
+    """Return the note that lists a turn's omitted content, or "". Non-text answers get no note, since programs parse them."""
     if not end.get("left_out") or not isinstance(end["answer"], str):
         return ""
     return f"{NOTE}{' '.join(' '.join(end['left_out']).translate(_NO_MARKUP).split())}]"

@@ -206,7 +206,8 @@ async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: flo
     if asking := next((turn for turn in waited if turn["turn"] in questions), None):
         was_open = await _answer(host, asking, questions[asking["turn"]], text)
         if was_open or (history[-1]["role"] == "assistant" and asking["state"] in (*OPEN, "done")):
-            # The answered turn is this request's own turn, so outcomes that arrived in the meantime go before it.
+            # The turn whose question was answered counts as this request's turn, so outcomes that arrived meanwhile are sent
+            # before it.
             return Reply(
                 host,
                 sorted(waited, key=lambda turn: turn["state"] in OPEN) if marks[0].is_alone else waited,
@@ -226,7 +227,8 @@ async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: flo
     if (asked.stream or user) and not (key or is_retry or waited):
         options["run"] = digest(now_s)  # A person sent this, and may have pressed "regenerate".
     try:
-        # A bookmark belongs to one chat, so the same request maps to the same turn, and regenerating just checks it again.
+        # A bookmark is unique to one chat, so a repeated request with one maps to the same turn. Regenerating only polls that
+        # turn again.
         turn = await host.send(text, fresh=not (key or is_retry or waited), **options)
         is_old = is_retry and not waited and turn["at_s"] < now_s - RETRY_WITHIN_S
         if not key and (is_old or (waited and not is_retry and turn["state"] == "cancelled")):
@@ -237,7 +239,7 @@ async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: flo
     if turn["turn"] in ids:
         waited = waited[: ids.index(turn["turn"])]
     elif waited and turn["conversation"] != waited[0]["conversation"]:
-        waited = [] if waited[0]["state"] in OPEN else waited[:1]  # A fork does not wait for it.
+        waited = [] if waited[0]["state"] in OPEN else waited[:1]  # A fork does not wait for open turns.
     elif len(waited) > 1:  # The new turn may have replaced some of the waiting turns.
         waited = [
             other for other in await _marked(host, asked.model, marks, user) if other["turn"] != turn["turn"]

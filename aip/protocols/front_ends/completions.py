@@ -75,7 +75,7 @@ def read_request(body: bytes) -> Request:
     last = next((msg for msg in reversed(request.messages) if msg.role not in INSTRUCTING), None)
     has_files = last and isinstance(last.content, list) and any(p.type != "text" for p in last.content)
     if last is None or last.role != "user" or not (has_files or text_in(last.content).strip()):
-        raise UsageError("the last message must be a user's, with a text", param="messages")
+        raise UsageError("the last message must be a user message with text", param="messages")
     return request
 
 

@@ -21,8 +21,10 @@ from ...file import File
 Json = Mapping[str, Any]
 M = TypeVar("M", bound=BaseModel)
 
-MESSAGES_MAX = 10_000  # The most messages per request, since parsing blocks the gateway's event loop.
-RECENT_TURNS = 50  # The number of turns fetched; more than can be waiting in one conversation.
+# The maximum number of messages per request, since parsing blocks the gateway's event loop.
+MESSAGES_MAX = 10_000
+# The number of recent turns to fetch. It exceeds the number that can wait in one conversation.
+RECENT_TURNS = 50
 INSTRUCTING = ("system", "developer")
 IN_DOUBT = "This waits until an operator has checked whether an action took place."
 OPEN = ("accepted", "working", "asking", "held", "scheduled")

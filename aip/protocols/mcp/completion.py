@@ -9,8 +9,8 @@ from mcp_types import Completion
 
 from ...base.formats.json_schema import resolved
 
-VALUES_MAX = 100  # The most completions that MCP allows in one response.
-LEVELS_MAX = 4  # The deepest nesting of `anyOf` and `oneOf` to follow, since types can be recursive.
+VALUES_MAX = 100  # The maximum number of completions that MCP allows in one response.
+LEVELS_MAX = 4  # The maximum nesting of `anyOf` and `oneOf` to follow, since types can be recursive.
 
 
 def completion(takes: Mapping[str, Any], argument: str, typed: str) -> Completion:

@@ -119,7 +119,7 @@ class ServerConfig(BaseModel):
         try:
             for approval in approvals.values():
                 if unknown := approval.keys() - Approval.from_json(approval).as_json().keys():
-                    raise ValueError(f"an approval has no {min(unknown)!r}")
+                    raise ValueError(f"an approval has no field {min(unknown)!r}")
         except UsageError as error:
             raise ValueError(error.message) from None
         return approvals
@@ -164,7 +164,7 @@ class ServerConfig(BaseModel):
 
     @property
     def argv(self) -> list[str]:
-        """The command, with the platform's own interpreter where it says `python`."""
+        """The command's arguments, with `python` replaced by the platform's own interpreter."""
         first, *rest = self.command or []
         return [sys.executable if first in _INTERPRETER else first, *rest]
 

@@ -4,7 +4,7 @@ The SDK's session lives in task groups, which must be exited by the task that en
 stopped by three different tasks. So each connection has its own task, which enters everything, waits, and exits everything:
 
     opening      start the transport, agree on a version (2026-07-28, or an older handshake), and fetch all pages of tools
-    open         serve calls; list the tools again after a reported change or for an ask, at most once per `REFRESH_S`
+    open         serve calls; list the tools again after a reported change or on request, at most once per `REFRESH_S`
     forgotten    an HTTP server no longer knows the session: accept no new calls, and close after the last running call
     ended        closed by us, or lost: calls in flight fail with `ToolServerLost`, and the child's process group is gone
 
@@ -52,14 +52,16 @@ if TYPE_CHECKING:
     from .login import LoginStorage
 
 REFRESH_S = 1.0  # The tools are listed at most this often, even if a server keeps announcing changes.
-LIST_S_MAX = 2.0  # How long an ask waits for a fresh tool list. The server may be busy with another call.
+# How long `list_again` waits for a fresh tool list. The server may be busy with another call.
+LIST_S_MAX = 2.0
 REASON_S = 0.5  # How long a lost call waits to learn why the session ended.
-PAGES_MAX = 64  # The most pages of a tool list, in case pagination never ends.
+PAGES_MAX = 64  # The maximum number of pages in a tool list, in case pagination never ends.
 # The pause before listening for changes again, so that a server that closes the stream at once causes no busy loop.
 LISTEN_AGAIN_S = 5.0
-ROUNDS_MAX = 16  # The most times that one call may request input.
+ROUNDS_MAX = 16  # The maximum number of times that one call may request input.
 ASK_AGAIN_S = 0.25  # The pause before repeating a request when the server needs time but no input.
-ALONE_WITHIN_S = 5.0  # How long a server's question waits for all but one call to finish.
+# How long a server's question waits for other calls to end, so that its call can be identified.
+ALONE_WITHIN_S = 5.0
 ALONE_LOOK_S = 0.05
 REQUEST_S = 172_800.0  # The SDK's request timeout. The calling turn has a shorter one, a day at most.
 RESOURCE_NOT_FOUND = -32_002  # Used before version 2026-07-28, which reports `INVALID_PARAMS` instead.
@@ -176,8 +178,8 @@ class Connection:
             ) as client:
                 self._client = client
                 self.catalogue = await self._list_tools(client)
-                # A person's login may lack tools that `allow` names. But with '*', a misspelt name would leave a tool
-                # unguarded.
+                # Skip the check for a personal login, which may not see all configured tools. With `allow: '*'` it still runs,
+                # since a misspelt name would leave a tool unguarded.
                 if config.login != PERSONAL or ALL in config.allow:
                     self.catalogue.require("allow", config.allow)
                     self.catalogue.require("effects", config.effects)
@@ -212,7 +214,7 @@ class Connection:
     # Tools ----------------------------------------------------------------------------------------------------------
 
     def doubt_list(self) -> None:
-        """Make the next ask list the tools again, however recent the last list is."""
+        """Make the next `list_again` fetch the tools, however recent the last list is."""
         self._listed_s = -math.inf
 
     async def list_again(self) -> None:
@@ -460,7 +462,7 @@ class Connection:
         what = what or f"is gone: {self._transport.fault or 'it ended'}"
         last = stderr.splitlines()[-1] if stderr else ""
         detail = f"; it last said: {last}" if last else ""
-        if hint or not last:  # Otherwise the last line of stderr is the better reason.
+        if hint or not last:  # With no hint, stderr's last line is the better reason.
             detail += self._quoted(self._transport.stray())
         return kind(
             f"tool server {self._config.name} {what}{detail}",

@@ -64,11 +64,12 @@ LISTEN = "subscriptions/listen"
 # These methods are guarded but not charged, since clients send them automatically, as a person types or a task runs.
 FREE = frozenset({"completion/complete", "resources/subscribe", "tasks/get", "tasks/list", LISTEN})
 
-OPEN_MAX = 1_000  # The most unanswered client requests. A normal client has about ten at most.
+OPEN_MAX = 1_000  # The maximum number of unanswered client requests. A normal client has about ten at most.
 NAME_CHARS_MAX = 128  # The specification's own bound for tool names.
-CLIENT_CHARS_MAX = 100  # The longest name that a client may give itself.
+CLIENT_CHARS_MAX = 100  # The maximum length of the name that a client gives itself.
 SHOWN_CHARS_MAX = 200  # How much of a non-message line is logged; enough to find the `print` that wrote it.
-STRAYS_SHOWN_MAX = 20  # The most such lines logged, since a server that logs to stdout never stops.
+# The maximum number of non-message lines logged, since a server may write them endlessly.
+STRAYS_SHOWN_MAX = 20
 RESERVED = "aip."  # The prefix of the platform's own capabilities.
 
 PARSE_ERROR, INVALID_REQUEST, INVALID_PARAMS = -32_700, -32_600, -32_602  # JSON-RPC's standard error codes.
@@ -103,11 +104,14 @@ class Call:
     is_task: bool  # Whether the answer describes a task instead of the tool's result.
     given: msgspec.Raw = field(repr=False)
     is_sent: bool = False
-    is_held: bool = False  # Hold the answer until it is recorded for the rules (`Conversation.release`).
+    is_held: bool = False  # Whether to withhold the answer until it is recorded for policy rules.
     answer: bytes = field(default=b"", repr=False)  # The server's raw answer line.
 
     def result(self) -> Any:
-        """Return the call's result in the same form as a plan's MCP server does. Raise `AgentFailed` if it failed or has none."""
+        """Return the call's result in the form that `ToolServer` returns.
+
+        Raise `AgentFailed` if the call failed or has no result.
+        """
         try:
             answer = msgspec.json.decode(self.answer)["result"]
             texts = [part["text"] for part in answer.get("content", ()) if part.get("type") == "text"]
@@ -232,7 +236,7 @@ class Conversation:
         if id in self._open:
             raise _InvalidMessage(INVALID_REQUEST, f"the request {id!r} has no answer yet: take another id")
         if len(self._open) >= OPEN_MAX:
-            raise _InvalidMessage(INVALID_REQUEST, f"{OPEN_MAX} requests wait for an answer, the limit", id)
+            raise _InvalidMessage(INVALID_REQUEST, f"limit of {OPEN_MAX} unanswered requests reached", id)
         if method in UNGUARDED or (method == LISTEN and _is_for_lists(fields)):
             self._open[id] = None
             if method == "initialize":

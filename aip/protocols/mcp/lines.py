@@ -14,7 +14,8 @@ from typing import NamedTuple, TypeVar
 T = TypeVar("T")
 
 MESSAGE_BYTES_MAX = 16 * 2**20  # The platform's frame limit; a larger message could not be passed on.
-LINE_MESSAGES_MAX = 16  # The most messages to search for in a malformed line; each search may read all of it.
+# The maximum number of messages to find in a malformed line. Each search may read the full line.
+LINE_MESSAGES_MAX = 16
 EDGE_BYTES = 256  # The bytes kept from each end of a discarded line; enough to find its id.
 
 _ID = rb'"id"\s*:\s*(\d{1,15}|"[^"\\]{0,128}")\s*'

@@ -18,7 +18,8 @@ from .open_call import OpenCall
 if TYPE_CHECKING:
     from .login import LoginStorage
 
-RESTARTS_MAX = 5  # The most restarts within `RESTART_WINDOW_S`; a server that dies more often is broken.
+# The maximum number of restarts within `RESTART_WINDOW_S`. A server that dies more often is broken.
+RESTARTS_MAX = 5
 RESTART_WINDOW_S = 60.0
 BACKOFF = Backoff(initial_s=0.2, factor=2.0, max_s=10.0, jitter=0.0)
 
@@ -27,7 +28,8 @@ class ToolServerDown(AgentFailed):
     """The MCP server died more than five times in a minute, and is not started until that minute has passed."""
 
     code = "tool.server_down"
-    retryable = False  # Several starts have just failed, and no retry would wait long enough.
+    # Several starts have just failed, and a retry would come before the next start is allowed.
+    retryable = False
 
 
 class RestartBackoff:
@@ -72,7 +74,8 @@ class Link:
         self._reopening = False
         self.connection: Connection | None = None
         self.calls = 0
-        # The calls whose turns ended with a question, keyed by the message that will be redelivered and the call that it makes.
+        # The calls that wait for a person's answer. The key identifies the message that will be redelivered, and the call
+        # within it.
         self.asking: dict[tuple[str, str], OpenCall] = {}
 
     @property
@@ -118,7 +121,8 @@ class Link:
     async def _wait_to_restart(self) -> None:
         """Count a failure and wait until the server may be restarted. Raise `ToolServerDown` if it has failed too often."""
         clock = asyncio.get_running_loop().time
-        if not self._backoff.given_up(clock()):  # Otherwise frequent calls would keep it down forever.
+        # Do not count refused calls, or the server would stay down forever.
+        if not self._backoff.given_up(clock()):
             self._backoff.failed(clock())
         if self._backoff.given_up(clock()):
             raise ToolServerDown(

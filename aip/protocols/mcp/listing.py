@@ -75,7 +75,7 @@ def named(found: Sequence[tuple[str, str]]) -> dict[str, tuple[str, str]]:
     names: dict[str, tuple[str, str]] = {}
     # Assign short names first, so that a shortened name cannot take their place.
     for name, (agent, capability) in sorted(whole_names(found).items(), key=lambda item: len(item[0])):
-        # Shorten from the uncut name: the name for models is cut without a digest, so kill orders could not identify it.
+        # Shorten the full name. The name used for models is truncated without a digest, so kill orders could not identify it.
         uncut = (capability.replace(".", "_"), f"{agent}_{capability}".replace(".", "_"))
         short = shortened(next((full for full in uncut if full[:NAME_CHARS_MAX] == name), name))
         names[name if short in names else short] = (agent, capability)
@@ -123,5 +123,5 @@ def _key_in(cursor: str) -> str:
         return base64.b64decode(cursor.encode(), altchars=b"-_", validate=True).decode()
     except (binascii.Error, UnicodeError):
         raise InvalidPayload(
-            f"no list has given the cursor {clean(cursor, 100)!r}", hint="begin again without a cursor"
+            f"the cursor {clean(cursor, 100)!r} did not come from a list", hint="begin again without a cursor"
         ) from None

@@ -124,13 +124,16 @@ class LoginStorage:
         return file_of(self._name, self._home)
 
     def read(self) -> Login:
-        """Return the stored login, or an empty one if it is missing or for another server. Raise `Corrupt` for a non-login."""
+        """Return the stored login, or an empty one if there is none for this server.
+
+        Raise `Corrupt` if the secret is not a login.
+        """
         try:
             login = Login.model_validate_json(in_file(self._name, self._home) or "{}")
             return login if login.url == self._url else Login(url=self._url)
         except ValidationError:
             raise Corrupt(
-                f"{self.reference} is no login", hint="use the name that `aip mcp login` was given"
+                f"{self.reference} is not a login", hint="use the name that `aip mcp login` was given"
             ) from None
 
     def change(self, **parts: Any) -> None:
@@ -193,7 +196,8 @@ class StoredLogin(httpx2.Auth):
                 self._redaction.add([*hidden, (login.client and login.client.client_secret) or ""])
             response = yield request
             if not is_refusal(response):
-                # After a refusal the SDK also tries the older protocol, which fails in other ways.
+                # Keep the error until a request succeeds: after a refusal the SDK tries the older protocol, which fails with
+                # other errors.
                 self.needed = None if response.is_success else self.needed
                 return
             error: AIPError = login_needed(response, self._storage.reference)
@@ -322,7 +326,9 @@ async def log_in(
     if response.status_code == 401:
         raise LoginFailed(f"{url} refuses the new login")
     if storage.read().tokens is None:
-        raise LoginFailed(f"{url} asks for no login: it answers with the status {response.status_code}")
+        raise LoginFailed(
+            f"{url} does not ask for a login: it answers with the status {response.status_code}"
+        )
     if provider.context.oauth_metadata is not None:
         storage.change(
             server=provider.context.oauth_metadata, resource=provider.context.protected_resource_metadata
@@ -367,7 +373,7 @@ async def consent_page(
                 context.client_info.token_endpoint_auth_method = "client_secret_post"  # noqa: S105 - a name
         draft.change(server=server, resource=context.protected_resource_metadata)
         return reached.args[0], draft.read()
-    raise LoginFailed(f"{url} asks for no login")
+    raise LoginFailed(f"{url} does not ask for a login")
 
 
 def _provider(

@@ -29,7 +29,7 @@ class Wait(msgspec.Struct, frozen=True):
 
 
 def can_wait(takes: Mapping[str, Any]) -> bool:
-    """Return whether a plan's input schema leaves the name `ARGUMENT` free."""
+    """Return whether a plan's input schema has no input named like `ARGUMENT`, so that this argument can be added."""
     return ARGUMENT not in takes.get("properties", {})
 
 

@@ -110,7 +110,10 @@ class OpenCall:
                 self.cancel()
 
     async def _answer(self, respond: Respond) -> None:
-        """Answer all pending questions for people together, since they end the turn. Answer other questions one at a time."""
+        """Answer pending questions.
+
+        Questions for people are asked together, since asking ends the turn; others go one at a time.
+        """
         forms = [q for q in self._asked if isinstance(q.request, types.ElicitRequest)]
         batch = forms or self._asked[:1]
         answers = await asyncio.gather(*(respond(q.request) for q in batch))

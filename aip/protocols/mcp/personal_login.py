@@ -118,9 +118,9 @@ class PersonalStorage(LoginStorage):
         }
 
     async def ask(self, ctx: Context, project: str, config: ServerConfig, scope: str, since_s: float) -> None:
-        """Ask the person to log in, unless they have since `since_s`.
+        """Ask the person to log in, unless they have logged in since `since_s`.
 
-        Their answer is no proof of a login. Raises `InputNeeded` or `InputDeclined`.
+        An answer to the question does not prove that they logged in. Raises `InputNeeded` or `InputDeclined`.
         """
         make_folder(self.path.parent)
         async with self.locked():
@@ -218,7 +218,7 @@ def _folder(home: Home, person: str) -> Path:
 
 def _key_name(person: str) -> str:
     return (
-        # Separate from their audit log key, which has a single writer and is erased separately.
+        # This key is separate from the person's audit log key, which has a single writer and is erased separately.
         f"logins\0{person}"
     )
 

@@ -41,7 +41,7 @@ class Answers:
 
     key: str = ""
     given: dict[str, Any] = field(default_factory=dict)
-    # The client capabilities that questions needed but lacked.
+    # The capabilities that questions required but the client did not declare.
     lacking: set[str] = field(default_factory=set)
 
     @classmethod

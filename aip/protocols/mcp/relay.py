@@ -60,7 +60,7 @@ class Relay:
         if program is None:
             raise NotFound(
                 f"there is no program {self._command[0]!r}",
-                hint="correct the command behind `--`, or install it; a client may have another PATH than your shell",
+                hint="correct the command after `--`, or install it; a client may have another PATH than your shell",
             )
         self._stdout = os.dup(1)
         os.dup2(2, 1)

@@ -53,9 +53,11 @@ from .reports import LOG_LEVELS, Reports
 from .resources import AgentResources, contents
 from .tools import AgentTools, answer, failure
 
-SCOPES_MAX = 256  # The most cached tool lists, one per caller scope; each may take a few hundred kB.
+# The maximum number of cached tool lists, one per caller scope. Each may take a few hundred kB.
+SCOPES_MAX = 256
 SESSIONS_MAX = 2_000  # The number of sessions that one gateway replica allows for older clients.
-SUBSCRIBED_MAX = 1_000  # The most subscribed resources per session, since their URIs stay in memory.
+# The maximum number of subscribed resources per session, since their URIs stay in memory.
+SUBSCRIBED_MAX = 1_000
 
 LISTS: tuple[CacheableMethod, ...] = (
     "tools/list",
@@ -107,7 +109,7 @@ class StdioAgents(Agents, Protocol):
 
 @dataclass(slots=True)
 class _Session:
-    """The session settings of a client before 2026-07-28. Newer clients send these with each request."""
+    """The session settings of a client older than protocol 2026-07-28. Newer clients send these with each request."""
 
     log_level: int = 0
     resources: set[str] = field(default_factory=set)
@@ -304,7 +306,7 @@ class AgentServer:
         return types.EmptyResult()
 
     async def _tell_changes(self, request: Request, _: types.NotificationParams) -> None:
-        """Send change notifications to a client before 2026-07-28, until its connection ends."""
+        """Send change notifications to a client older than protocol 2026-07-28, until its connection ends."""
         session, pending = self._session(request), asyncio.Event()
         waiting: dict[ServerEvent, None] = {}
 

@@ -24,7 +24,7 @@ from ...errors import InputDeclined, UsageError
 from ...runtime.guard.question import TEXT_CHARS_MAX
 from .untrusted import ToolFailed, clean
 
-QUESTIONS_MAX = 64  # The most questions per call, so that a server that keeps asking cannot drain the budget.
+QUESTIONS_MAX = 64  # The maximum number of questions per call, so that a server cannot drain the budget.
 
 _STOPS = {"length": "maxTokens", "stop": "endTurn"}
 _log = logging.getLogger("aip.tools")

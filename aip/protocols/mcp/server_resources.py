@@ -30,7 +30,8 @@ from pydantic import TypeAdapter
 from .untrusted import DOC_CHARS_MAX, NAME_CHARS_MAX, Tool, ToolSchema, clean, part, refuse_large
 
 URI_CHARS_MAX = 8_192  # This allows data URIs and long queries; ordinary URIs are far shorter.
-LISTED_MAX = 10_000  # The most items in a listing. More means endless pagination, or a case for a search.
+# The maximum number of items in a listing. A longer one is endless, or should be searched instead.
+LISTED_MAX = 10_000
 
 Arguments = Mapping[str, Any]
 

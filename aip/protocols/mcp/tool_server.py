@@ -15,7 +15,7 @@ nothing. A call that definitely did not reach the tool is retried once, on a new
     dies, or breaks the protocol      calls in flight: `ToolServerLost`; the next call starts it again (`RestartBackoff`)
     dies more than 5 times a minute   `ToolServerDown` until the minute has passed
     forgot the session (HTTP)         a new one is opened, and the call repeated
-    changes its tools                 the next ask knows; a tool that is gone is `UnknownCapability`
+    changes its tools                 they are listed again; a removed tool raises `UnknownCapability`
     is not needed for a while         passivation stops it, the next message starts it
 
 Tools listed under `effects` are called through `ctx.effect`: the intent is made durable first, a retry gets the recorded
@@ -63,7 +63,7 @@ from .untrusted import Tool, clean, plain_result
 
 REASON_S = 0.1  # The part of a turn's time reserved for reporting why the server did not answer.
 PROGRESS_CHARS_MAX = 200
-# The most calls that may wait for a person. An evicted call is made again when its answer arrives.
+# The maximum number of calls kept while they wait for a person. An evicted call is made again when its answer arrives.
 ASKING_MAX = 256
 # For this long after a declined login, agents work without the server's tools and do not ask again.
 DECLINED_S = 3_600.0
@@ -117,7 +117,7 @@ class ToolServer(Agent):
         )
 
     async def describe(self) -> dict[str, Any]:  # type: ignore[override]
-        """Return the answer to `aip.describe`. Like a call, this restarts a server that has died, or fails."""
+        """Return the answer to `aip.describe`. Like a call, this restarts a dead server, and raises if that fails."""
         personal = {PERSONAL: True} if self._is_personal else {}
         if self._is_personal and (ctx := _current()).principal.kind == "trigger":
             ctx.log.warning(
@@ -178,7 +178,7 @@ class ToolServer(Agent):
     async def _linked(
         self, ctx: Context, work: Callable[[Link], Awaitable[T]], only_lists: bool = False
     ) -> T:
-        """Run `work` in the turn's session. Work that `only_lists` the tools does not ask again after a declined login."""
+        """Run `work` in the turn's session. With `only_lists`, do not ask the person to log in again after they have declined."""
         owner = self._owner(ctx)
         if not self._is_personal:
             async with self._sessions.use(
@@ -192,7 +192,7 @@ class ToolServer(Agent):
         person, project = ctx.principal.id, envelope.tenant or DEFAULT
         # `on_start` has no credential, so it acts for the platform's owner even in another person's conversation.
         if not person or any(is_of_another(agent, person) for agent in (envelope.sender, *envelope.chain)):
-            raise Denied(f"{self.config.name} takes personal logins, and this call is made for no person")
+            raise Denied(f"{self.config.name} takes personal logins, and this call is not made for a person")
         if ctx.principal.kind == "trigger":
             raise Denied(
                 f"{self.config.name} takes personal logins, and the trigger {person} cannot log in",

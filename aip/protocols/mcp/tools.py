@@ -42,7 +42,7 @@ from .listing import PAGE_BYTES_MAX, Call, Manifest, address, kind_of, named, of
 from .schemas import Output, as_json, published
 from .untrusted import RESULT_PARTS_MAX, clean
 
-FOUND_MAX = 20  # The most agents that `find_agents` returns, since a model reads them all.
+FOUND_MAX = 20  # The maximum number of agents that `find_agents` returns, since a model reads them all.
 _OPEN: dict[str, Any] = {"type": "object", "additionalProperties": True}
 # The keywords that make an output schema informative enough to publish.
 _TELLING = ("$ref", "enum", "const", "properties", "oneOf", "allOf")
@@ -102,7 +102,7 @@ class AgentTools:
                     inner = read_texts(arguments, SEARCH_TOOLS[0].input_schema).get("arguments") or {}
                     if not isinstance(inner, Mapping):
                         raise InvalidPayload(
-                            "call_agent: `arguments` is an object of the capability's arguments"
+                            "call_agent: `arguments` must be an object of the capability's arguments"
                         )
                     agent, capability = _word(arguments, "agent"), _word(arguments, "capability")
                     manifest = self._manifest(agent)
@@ -220,7 +220,7 @@ def _is_telling(schema: Any) -> bool:
 def _word(arguments: Mapping[str, Any], name: str) -> str:
     value = arguments.get(name)
     if not isinstance(value, str) or not value:
-        raise InvalidPayload(f"{name!r} is missing, or is no text", hint="find_agents lists the agents")
+        raise InvalidPayload(f"{name!r} is missing, or is not a text", hint="find_agents lists the agents")
     return value
 
 

@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from ...errors import AIPError
     from .login import LoginNeeded, StoredLogin
 
-REQUESTS_OPEN_MAX = 64  # The most requests from the server that may wait for our answer.
+REQUESTS_OPEN_MAX = 64  # The maximum number of unanswered requests from the server.
 STDERR_BYTES_MAX = 8 * 2**10  # How much of the end of the server's stderr is kept.
 # After this many consecutive non-message lines, the server evidently does not speak MCP.
 NOISE_LINES_MAX = 1_000
@@ -61,7 +61,7 @@ NOISE_LINES_MAX = 1_000
 STRAY_CHARS_MAX = 200
 STOP_WAIT_S = 2.0  # The wait between closing stdin and SIGTERM, and between SIGTERM and SIGKILL.
 CONNECT_S = 10.0
-READ_S = 300.0  # The longest silence on a stream; the SDK uses the same value for open streams.
+READ_S = 300.0  # The read timeout of a stream. The SDK uses the same value for open streams.
 
 # Our own codes, from the range that JSON-RPC leaves to implementations.
 OVERSIZED = -32_099  # The answer was too large to read.
@@ -97,7 +97,7 @@ class Transport:
         return ""
 
     def stray(self, since: int = 0) -> str:
-        """Quote non-message text from the server's stdout, if there was any after the first `since` such lines."""
+        """Quote the server's non-message output on stdout, if it has written more than `since` such lines."""
         return ""
 
     def lose(self, fault: str) -> None:

@@ -23,7 +23,7 @@ left out raises an error with the reason.
 **Results.**
 
     the server gave                      the caller gets
-    structuredContent                    that, held to the tool's output schema; a model also gets the blocks that do not
+    structuredContent                    that, checked against the output schema; a model also gets the blocks that do not
                                          repeat it, as parts under `_content`
     text only                            the text (several blocks joined by newlines)
     anything else among the content      a list of parts: {"type": "text", "text"}, {"type": "image" | "audio" | "blob", "mime",
@@ -70,13 +70,15 @@ from ...base.formats.spelling import normal_name
 from ...base.ids import capability_name
 from ...errors import AgentFailed, InvalidPayload, UnknownCapability, UserError
 
-TOOLS_MAX = 512  # The most tools accepted from a server. Models choose badly well below this number.
+# The maximum number of tools accepted from a server. Models choose badly well below this number.
+TOOLS_MAX = 512
 NAME_CHARS_MAX = 128  # The specification's own bound for tool names.
-NAMES_SHOWN_MAX = 40  # The most tool names listed in an error; enough to spot a typo.
-DOC_CHARS_MAX = 32_000  # The longest tool description, since models read it and every token costs.
-PROBLEM_CHARS_MAX = 400  # The longest description of one problem with a schema or value.
-REASON_CHARS_MAX = 300  # The longest explanation of why a tool was left out.
-ERROR_CHARS_MAX = 2_000  # The most characters quoted from a server's error text.
+NAMES_SHOWN_MAX = 40  # The maximum number of tool names listed in an error; enough to spot a typo.
+# The maximum length of a tool description, since models read it and every token costs money.
+DOC_CHARS_MAX = 32_000
+PROBLEM_CHARS_MAX = 400  # The maximum length of the description of one problem with a schema or value.
+REASON_CHARS_MAX = 300  # The maximum length of the explanation of why a tool was left out.
+ERROR_CHARS_MAX = 2_000  # The maximum number of characters quoted from a server's error text.
 # How much of a tool's own error is read. `AIPError` keeps its beginning and end.
 ERROR_READ_CHARS_MAX = 2**18
 RESULT_BYTES_MAX = 8 * 2**20  # The platform's `payload_bytes_max`; anything larger belongs in an artifact.
@@ -213,7 +215,7 @@ class Listings:
 def _fitted(tool: Any, listing: dict[str, Any], version: str) -> dict[str, Any]:
     """Return the tool repaired to conform to the protocol. Raise `ValueError` with the reason if that is impossible."""
     if not isinstance(tool, dict):
-        raise ValueError("it is no JSON object")
+        raise ValueError("it is not a JSON object")
     fitted: dict[str, Any] = {**tool, "inputSchema": _input_schema(tool.get("inputSchema"))}
     wrong = _protocol_problems(fitted, listing, version)
     for needed in _NEEDED:
@@ -234,7 +236,7 @@ def _input_schema(given: Any) -> Any:
 
 
 def _protocol_problems(tool: dict[str, Any], listing: dict[str, Any], version: str) -> dict[str, str]:
-    """Return a tool's protocol violations, by field. Both models that the SDK validates a listing with are checked."""
+    """Return a tool's protocol violations, by field. This checks both pydantic models with which the SDK validates a listing."""
     problems: dict[str, str] = {}
     for check in (
         lambda: validate_server_result(LIST_TOOLS, version, {**listing, "tools": [tool]}),
@@ -458,7 +460,10 @@ def plain_result(
 
 
 def _further_parts(result: CallToolResult) -> list[dict[str, Any]]:
-    """Return the blocks that do not repeat the structured content. The Python SDK repeats `result`, and lists item by item."""
+    """Return the content blocks that do not repeat the structured content.
+
+    The Python SDK repeats the value of `result` as a block, and repeats a list as one block per item.
+    """
     value = result.structured_content
     inner = value[next(iter(value))] if isinstance(value, dict) and len(value) == 1 else value
     items = inner if isinstance(inner, list) else []

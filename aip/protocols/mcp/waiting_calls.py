@@ -13,7 +13,7 @@ from typing import Any
 from ...errors import AIPError, ApprovalNeeded, EffectInDoubt, InvalidPayload, Sleeping
 
 ARGUMENT = "wait_for_call"
-KEY_CHARS_MAX = 1_000  # The longest idempotency key, the same as in the `/v1` API.
+KEY_CHARS_MAX = 1_000  # The maximum length of an idempotency key, the same as in the `/v1` API.
 _ARGUMENT_SCHEMA = {
     "type": "string",
     "description": "Leave this out for a new call. For the outcome of a call that waits: the value that it gave.",
@@ -34,7 +34,7 @@ def split(arguments: Mapping[str, Any], takes: Mapping[str, Any]) -> tuple[Mappi
         return arguments, ""
     key = arguments[ARGUMENT] or ""
     if not isinstance(key, str) or len(key) > KEY_CHARS_MAX:
-        raise InvalidPayload(f"{ARGUMENT} is no key of a call", hint="leave it out for a new call")
+        raise InvalidPayload(f"{ARGUMENT} is not the key of a call", hint="leave it out for a new call")
     return {name: value for name, value in arguments.items() if name != ARGUMENT}, key
 
 

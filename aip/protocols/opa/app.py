@@ -45,7 +45,7 @@ REQUEST_S_MAX = 10.0
 # The rate limit per client address, with or without the token: about ten times an engine's throughput, and too low to guess a
 # token.
 REQUESTS_PER_S_MAX = 5_000
-CLIENTS_MAX = 10_000  # The most addresses tracked by the rate limiter; about 2 MB.
+CLIENTS_MAX = 10_000  # The maximum number of addresses that the rate limiter tracks (about 2 MB).
 TOKEN_CHARS_MIN = 16
 
 NO_TRACE = "explain is not served: the engine keeps no trace; the reasons of a decision are in its value"

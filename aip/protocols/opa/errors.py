@@ -1,14 +1,14 @@
 """OPA's errors: their status, their code, and the shape of their body.
 
 400 invalid_parameter     the request is invalid; for modules and queries it lists each problem with its place
-401 unauthorized          no token, or another one
+401 unauthorized          the token is missing or wrong
 404 resource_not_found    no such policy or document
-404 resource_conflict     a document cannot be written where a plain value stands
-408 invalid_parameter     the body did not come in time
+404 resource_conflict     the path to be written goes through a non-object value
+408 invalid_parameter     the body did not arrive in time
 413 invalid_parameter     larger than a limit (OPA answers 400; a proxy understands this one)
-429 invalid_parameter     too many requests a second of one client (OPA has no such limit)
+429 invalid_parameter     one client exceeded the rate limit (OPA has no such limit)
 500 internal_error        the evaluation failed: a function's error, a conflict of rules
-503 internal_error        too many wait already, or the evaluation took too long
+503 internal_error        too many requests are queued, or the evaluation took too long
 """
 
 from __future__ import annotations

@@ -22,7 +22,8 @@ from ...governance.policy.decision import UNDEFINED
 from .errors import Problem, Rejected, invalid
 from .rules import Rules, Syntax, reference, rule_name, statements_of
 
-ALTERNATIVES_MAX = 256  # The most alternatives in a result, since each may become a database query.
+# The maximum number of alternatives in a result, since each may become a database query.
+ALTERNATIVES_MAX = 256
 DEPTH_MAX = 32
 OPERATORS = {"Eq": "eq", "Ne": "neq", "Lt": "lt", "Le": "lte", "Gt": "gt", "Ge": "gte"}
 SIGNS = {"eq": "==", "neq": "!=", "lt": "<", "lte": "<=", "gt": ">", "gte": ">="}
@@ -103,7 +104,7 @@ class PartialEvaluator:
             return NO
         if len(found) == 1 and len(found[0]) == 1:
             return (({**found[0][0], "negated": not found[0][0].get("negated", False)},),)
-        raise _refused("not before more than one unknown condition", node, module)
+        raise _refused("`not` before more than one unknown condition", node, module)
 
     def _expression(self, tree: Mapping[str, Any], module: Syntax, depth: int) -> tuple[Alternative, ...]:
         ((kind, node),) = tree.items()
@@ -116,7 +117,9 @@ class PartialEvaluator:
         return self._truth(tree, module, depth)
 
     def _rule_that_is_true(self, node: Mapping[str, Any], module: Syntax) -> Mapping[str, Any] | None:
-        """Return the rule in `rule == true` if it depends on an unknown. For a boolean rule, that means the same as `rule`."""
+        """If the node is `rule == true` and the rule depends on an unknown, return the rule, which is equivalent if it is
+        boolean.
+        """
         for side, other in (("lhs", "rhs"), ("rhs", "lhs")):
             term: Mapping[str, Any] = node[other]
             path = reference(term)

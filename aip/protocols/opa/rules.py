@@ -107,7 +107,7 @@ class Regorus:
         if path in self._rule_paths:  # Evaluating a rule directly is three times as fast as a query.
             rule = ".".join(("data", *path))
             text = self._attempt(EVALUATING, lambda: engine.eval_rule_as_json(rule))
-            # A rule's value may be this very text, so that case falls back to a query.
+            # A rule's real value could equal `UNDEFINED_TEXT`, so that case falls back to a query.
             if text != UNDEFINED_TEXT:
                 return json.loads(text)
         query = query_of(path)

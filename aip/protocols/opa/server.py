@@ -45,15 +45,16 @@ from .errors import INTERNAL, Problem, Rejected, invalid, not_found
 from .partial_evaluation import DEFAULT_UNKNOWNS, partial_result
 from .rules import Compile, Regorus, Rules, Syntax
 
-POLICIES_MAX = 1_000  # The most policies that clients may add, besides the bundle's.
+POLICIES_MAX = 1_000  # The maximum number of policies that clients may add, besides the bundle's.
 QUERY_CHARS_MAX = 2**20  # The limit is high, since a bulk query contains its inputs as text.
 ID_CHARS_MAX = 512
 UNKNOWNS_MAX = 100
 API_USAGE = "api_usage_warning"
 # The time limit of a request, including queueing. A decision takes a millisecond, a compilation a second.
 DEADLINE_S = 10.0
-PENDING_MAX = 256  # The most requests queued for the engine's thread; more would only time out.
-# Cells poll ten times as often, since every message depends on them. Here a response can name its revision.
+PENDING_MAX = 256  # The maximum number of requests queued for the engine's thread. More would only time out.
+# The interval between polls for a new policy. Cells poll ten times as often, since every message depends on their policy. Here
+# a response can name the revision that it used.
 LOOK_EVERY_S = 1.0
 
 OnDecision = Callable[[dict[str, Any]], Awaitable[None]]
@@ -281,7 +282,8 @@ class EngineThread:
             return None, to_rejected(error)
 
     def _done(self, _: object) -> None:
-        self.pending -= 1  # Not at the deadline, since a timed-out evaluation still occupies the thread.
+        # Decrement here and not at the deadline, since a timed-out evaluation still uses the thread.
+        self.pending -= 1
 
     async def close(self) -> None:
         """Free the engine in the thread that made it."""
@@ -342,7 +344,7 @@ class PolicyFollower:
             bundle, certificate = rollout.load_bundle(place, version, rollout.trusted_keys(self._home))
         if certificate is None or not certificate.covers(bundle, RegorusEngine().name, reference_name()):
             raise BundleRejected(
-                f"{bundle.revision} is not certified for the fast engine, which OPA's API asks",
+                f"{bundle.revision} is not certified for the fast engine, which OPA's API uses",
                 hint="`aip policy check` says why; `aip policy reload` compares the engines again",
             )
         return bundle

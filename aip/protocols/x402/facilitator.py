@@ -30,7 +30,7 @@ WORD_CHARS_MAX = 200
 LOGIN_STATUSES = frozenset({401, 403})
 # The excluded statuses mean "not now", and 409 may mean that this very payment is being settled.
 REFUSAL_STATUSES = frozenset(range(400, 500)) - {408, 409, 425, 429}
-# Sent to the chain but unconfirmed. The official facilitator expects a repeat request.
+# The reason given when a payment is sent to the chain but unconfirmed. The official facilitator then expects a repeat request.
 PENDING = "settlement_pending"
 
 
@@ -59,7 +59,7 @@ class _Refusal(msgspec.Struct, rename="camel"):
 
     @property
     def is_clear(self) -> bool:
-        """Whether this is a definite refusal that names no transaction, which could still be confirmed."""
+        """Whether this is a definite refusal. A response that names a transaction is not, since that could still be confirmed."""
         return {self.is_valid, self.success} - {None} == {False} and not self.transaction
 
     @property
@@ -156,7 +156,7 @@ class Facilitator:
             ):
                 return refusal
         if status == 200:
-            raise FacilitatorFailed(f"{url} answers something else than x402 says")
+            raise FacilitatorFailed(f"{url} sent a response that is not valid x402")
         raise FacilitatorFailed(f"{url} answers with status {status}")
 
     async def _post(self, url: str, request: bytes) -> tuple[int, bytes]:

@@ -26,7 +26,7 @@ SEED_BYTES = 32
 
 
 def login_headers(settings: FacilitatorSettings, vault: Vault, url: str, now: float) -> dict[str, str]:
-    """Return the headers for a POST to `url`, or none if it belongs to another facilitator. Errors never contain secrets."""
+    """Return the headers for a POST to `url`, or {} if `url` is not the configured facilitator's. Errors contain no secrets."""
     if url.rpartition("/")[0] != settings.url:
         return {}
     try:  # Check here, since the HTTP client's own error would quote the secret.

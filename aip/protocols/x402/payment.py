@@ -58,12 +58,15 @@ class Payment(msgspec.Struct, frozen=True):
     request: bytes  # The body of both requests to the facilitator.
 
     def left_s(self, now: float, settle_s: float) -> float:
-        """Return the seconds left for a call if the payment must stay valid for `settle_s` after it, or raise `PaymentNeeded`."""
+        """Return the seconds available for a call, leaving `settle_s` of the payment's validity to settle.
+
+        Raises `PaymentNeeded`.
+        """
         if self.begins_at > now:
             raise PaymentNeeded("the payment is not valid yet", hint="check your clock", reason="early")
         if self.ends_at - settle_s <= now:
             raise PaymentNeeded(
-                f"the payment has expired, or does within {settle_s:g} s",
+                f"the payment has expired, or expires within {settle_s:g} s",
                 hint="sign a new one, for the time that PAYMENT-REQUIRED says",
                 reason="expired",
             )
@@ -110,12 +113,12 @@ def read(header: str, terms: Terms) -> Payment:
         fields = {name: decoded["payload"]["authorization"][name] for name in _FORMS}
     except (msgspec.ValidationError, KeyError, TypeError) as error:
         raise PaymentMalformed(
-            f"the payment lacks something: {error}", hint="it has `accepted`, and a `payload` by EIP-3009"
+            f"the payment is incomplete: {error}", hint="it needs `accepted`, and an EIP-3009 `payload`"
         ) from None
     for name, form in {"signature": _SIGNATURE, **_FORMS}.items():
         value = signature if name == "signature" else fields[name]
         if not isinstance(value, str) or not re.fullmatch(form, value):
-            raise PaymentMalformed(f"`{name}` of the payment has another form")
+            raise PaymentMalformed(f"`{name}` of the payment has the wrong format")
     _check_accepted(accepted, terms)
     _check_signed(fields, terms)
     payer = fields["from"].lower()
@@ -180,9 +183,9 @@ def _decoded(header: str) -> dict[str, Any]:
     try:
         payment = msgspec.json.decode(base64.b64decode(header.encode(), validate=True))
     except (binascii.Error, UnicodeEncodeError):
-        raise PaymentMalformed("the payment is no base64") from None
+        raise PaymentMalformed("the payment is not base64") from None
     except (msgspec.DecodeError, RecursionError):
         raise PaymentMalformed("the payment is not JSON") from None
     if not isinstance(payment, dict):
-        raise PaymentMalformed("the payment is no JSON object")
+        raise PaymentMalformed("the payment is not a JSON object")
     return payment

@@ -331,7 +331,7 @@ class Eager(aip.Agent):
 async def test_the_start_of_a_conversation_does_not_get_the_owner_s_login() -> None:
     async with served(Eager) as notes:
         await notes.log_in(CREDENTIALS.owner)
-        assert "for no person" in await notes.call(BOB, to=f"eager/{conversation_key(BOB, 'c')}")
+        assert "not made for a" in await notes.call(BOB, to=f"eager/{conversation_key(BOB, 'c')}")
 
 
 class Host(aip.LLMAgent):

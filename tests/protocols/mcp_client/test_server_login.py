@@ -254,12 +254,12 @@ async def test_a_login_that_fails_says_why() -> None:
     with pytest.raises(LoginFailed, match="does not answer"):
         await person_logs_in(url)
     async with listening(MCPServer("open").streamable_http_app()) as url:
-        with pytest.raises(LoginFailed, match="asks for no login"):
+        with pytest.raises(LoginFailed, match="does not ask for a login"):
             await person_logs_in(url)
 
 
 async def test_secret_that_is_not_a_login_is_refused_and_not_echoed() -> None:
     keep_in_file("NOTES", "a password")
-    with pytest.raises(Corrupt, match="secret:NOTES is no login") as caught:
+    with pytest.raises(Corrupt, match="secret:NOTES is not a login") as caught:
         LoginStorage("http://127.0.0.1/mcp", LOGIN).read()
     assert "password" not in str(caught.value)
