@@ -102,9 +102,9 @@ FOUND_COLUMNS = (
     help="The maximum number of agents to show.",
 )
 def find(session: Session, words: tuple[str, ...], capability: str, limit: int) -> None:
-    """Find agents by what they do, also those of other platforms that were announced here.
+    """Find agents by what they do, including other platforms' agents that were announced here.
 
-    The score is words × reputation × liveness (docs/advanced/acp-anp.md).
+    An agent's score is the product of its match with WORDS, its reputation and its liveness (docs/advanced/acp-anp.md).
     """
     with session.platform() as platform:
         matches = platform.find_agents(" ".join(words), capability, limit)
@@ -228,7 +228,7 @@ def call(
     answers: tuple[tuple[str, str], ...],
     timeout: float,
 ) -> None:
-    """Call an agent and print its answer; a streamed answer is printed one part a line.
+    """Call an agent and print its answer. Each part of a streamed answer is printed on its own line.
 
     TARGET is an address such as greeter/ada, or module:Class in the current folder, which is deployed first.
     """
@@ -300,7 +300,7 @@ def erase(session: Session, whom: str, project: str) -> None:
 def manifest_of_class(session: Session, target: str) -> Mapping[str, Any]:
     """Return the manifest of `module:Class[/key]` in the current folder, or {} if the target is an agent's address.
 
-    The key in an address may contain a colon too.
+    A colon alone does not identify a class, since the key in an address may contain a colon too.
     """
     entry = target.partition("/")[0]
     return session.client.inspect_code(Path.cwd(), [entry])[entry] if ":" in entry else {}
@@ -329,8 +329,8 @@ def type_of(platform: PlatformAPI, address: str) -> Mapping[str, Any]:
 def split_target(target: str, capability: str | None) -> tuple[str, str]:
     """Split `agents:Greeter.web.search` or `greeter/ada.greet` into target and capability, at the first dot after `:` or `/`.
 
-    Earlier dots belong to the module and later dots to the capability. If an agent's key contains dots, the capability must be
-    given as a separate argument.
+    Dots before that split belong to the module, and dots after it belong to the capability. If an agent's key contains dots,
+    the capability must be given as a separate argument.
     """
     if capability:
         return target, capability
@@ -346,7 +346,7 @@ def split_target(target: str, capability: str | None) -> tuple[str, str]:
 
 
 def input_schema(target: str, capability: str, manifest: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return a capability's input schema, or {} if the agent lists only names. Raises `UnknownCapability`."""
+    """Return a capability's input schema, or {} if the agent declares no schemas. Raises `UnknownCapability`."""
     capabilities = manifest.get("capabilities") or {}
     if capabilities and capability not in capabilities:
         raise UnknownCapability(
@@ -366,7 +366,7 @@ UPGRADE_COLUMNS = (
 
 
 def _let_target_be_missing(ctx: click.Context, _: click.Parameter, source: str | None) -> str | None:
-    """Make the target optional with `--from`, where omitting it selects all classes of the release."""
+    """Make the target argument optional when `--from` is given. Omitting the target selects all classes of the release."""
     if source is not None:
         ctx.default_map = {**(ctx.default_map or {}), "target": ""}
     return source

@@ -52,7 +52,7 @@ def backup(session: Session, file: str, without_keys: bool, without_data: bool, 
     is_stream = file == "-"
     if is_stream and (session.machine or sys.stdout.isatty()):
         raise UsageError(
-            "the backup needs standard output for itself, and not on a terminal",
+            "the backup cannot go to standard output if that is a terminal or is used for JSON output",
             hint="name a file; or use a pipe, without -o",
         )
     with _interrupted_by_sigterm():
@@ -89,8 +89,8 @@ def restore(
     """Restore a backup into a new data directory.
 
     The whole file is verified first, and a damaged file is refused with exit code 8. Existing data is never replaced. If the
-    platform was running when it was backed up, its unfinished work is held until you decide on it with `aip restored`. If it
-    was stopped, the work resumes. FILE may be - for standard input.
+    platform was running when it was backed up, its unfinished work is held until you release, resolve or cancel it with `aip
+    restored`. If the platform was stopped, the work resumes. FILE may be - for standard input.
     """
     from ..operations.backup.restore import restore as restore_home
 
@@ -159,7 +159,7 @@ def _drill(session: Session, file: Path) -> None:
 def _as_file(session: Session, file: Path) -> Iterator[Path]:
     """Yield the path of the backup file. Standard input is copied to a temporary file, since a restore reads it twice.
 
-    The copy is placed next to the data directory if possible, because a pod has its volume there.
+    The copy is placed next to the data directory if possible, because in a Kubernetes pod the volume is mounted there.
     """
     if str(file) != "-":
         yield file

@@ -152,7 +152,7 @@ def statement(session: Session, project: str, since: float, until: float) -> Non
     help="Resolve a settlement in doubt, after checking the payer's address on the chain.",
 )
 def doubts(session: Session, settlement: str, is_paid: bool | None) -> None:
-    """List anonymous clients' payments that the x402 facilitator has not confirmed as settled, and query it again."""
+    """List anonymous clients' payments whose settlement is unconfirmed, and query the x402 facilitator about them again."""
     if bool(settlement) != (is_paid is not None):
         raise UsageError("a settlement needs --paid or --unpaid", hint="aip bank doubts SETTLEMENT --paid")
     with session.local_platform() as platform:
@@ -178,7 +178,7 @@ def _account(project: str) -> str:
     from ..governance.projects import ProjectStore
 
     if project.startswith(SLOTS):
-        # This is not a project, but the account into which runs pay for slots on one kind of node.
+        # This name is not a project's. It names the account that receives runs' payments for slots on one kind of node.
         return project
     return account_of(ProjectStore(current_session().home).page().project(project).name)
 

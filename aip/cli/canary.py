@@ -13,13 +13,13 @@ from .framework.session import Json, Session
 if TYPE_CHECKING:
     from ..client import Platform
 
-POLL_EVERY_S = 1.0  # The platform counts turns at the same interval.
+POLL_EVERY_S = 1.0  # The platform updates its counts of turns at the same interval.
 LINES = 10  # The number of progress lines printed during one watch.
 CODES = {"all": ExitCode.OK, "back": ExitCode.FAILED, "stays": ExitCode.DENIED_OR_HELD}
 
 
 def follow(session: Session, platform: Platform, rows: Sequence[dict[str, Any]]) -> ExitCode:
-    """Print the progress of an upgrade's canaries, and store each outcome in its row under `trial`.
+    """Print the progress of an upgrade's canaries, and store each canary's outcome in its row, under the key `trial`.
 
     Return exit code 1 if a version was rolled back, otherwise 4 if a version remains a canary, otherwise 0.
     """

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 ENDED = frozenset({"done", "failed", "refused", "cancelled", "expired"})
 RECALLED = 3  # The number of finished turns that `--continue` prints again.
-READ_MAX = 30  # The number of turns fetched: enough for the reprinted turns and all that can be pending.
+READ_MAX = 30  # The number of turns fetched: enough for those printed again and all pending turns.
 INPUT_CHARS_MAX = 2**20  # The size limit of one piped message. The platform has its own limit.
 POLL_S = 1.0  # How often the prompt checks whether a background turn has progressed.
 LEAVING = ("/exit", "/quit")
@@ -165,7 +165,7 @@ class Talk:
         self._conversation = ""
         self._is_attended = can_ask(session)
         self._followed: list[str] = []
-        self._open: list[Json] = []  # Unfinished turns from before this command started.
+        self._open: list[Json] = []  # The turns that were still unfinished when this command started.
         self._is_conversing = False
         self._background: dict[str, Json] = {}  # Turns that await other approvers, each with its last event.
         self.attached: list[str] = []  # Links to the files attached to the next message.
@@ -267,7 +267,7 @@ class Talk:
         try:
             turn = send()
         except KeyboardInterrupt:
-            # The message may have arrived; resending finds its turn.
+            # The message may already have arrived. Resending it under the same key returns its turn, which can then be stopped.
             self._stop(send(), TurnView(self._session))
             raise
         self._follow(turn)
@@ -333,7 +333,7 @@ class Talk:
             view.note("  stopped")
 
     def _error_of(self, end: Json) -> AIPError | None:
-        """Return the error for a turn that failed or is waiting with no user to prompt; None if the turn succeeded."""
+        """Return the error of a turn that failed, or that needs input while no user can be prompted. None means success."""
         from ..client.chat import error_of
 
         if end["state"] == "done":
@@ -386,7 +386,7 @@ class Talk:
             InvalidPayload,
             Denied,
         ) as error:  # If the request is still pending, the user is prompted again.
-            # A login request was already answered by the login itself.
+            # Do not report the error for a login request, since completing the login has already answered that request.
             if LOGIN_FIELD not in (interrupt["schema"] or {}):
                 report_error(self._session, error)
         return True
@@ -427,7 +427,10 @@ def _call_of(interrupt: Json) -> str:
 
 
 def _typed(has_news: Callable[[], bool] | None) -> str | None:
-    """Read a line from the terminal; None on Ctrl-D or Ctrl-C. Raises `_BackgroundUpdate` if `has_news` fires first."""
+    """Read a line from the terminal, or return None on Ctrl-D or Ctrl-C.
+
+    Raises `_BackgroundUpdate` if `has_news()` becomes true before a line is entered.
+    """
     try:
         if has_news:  # `input` cannot be interrupted, so poll stdin and leave line editing to the terminal.
             click.echo("you> ", nl=False, err=True)

@@ -89,7 +89,7 @@ def cost(usage: Mapping[str, int]) -> str:
 
 
 def by_answer(conversation: Json) -> list[Json]:
-    """Return the turns in the order of their answers. The gateway of an earlier release sends no `messages`."""
+    """Return a conversation's turns in the order in which they were answered. An older gateway omits the key `messages`."""
     places = {message["turn"]: place for place, message in enumerate(conversation.get("messages", ()))}
     return sorted(conversation["turns"], key=lambda turn: places.get(turn["turn"], 0))
 

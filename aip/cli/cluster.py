@@ -306,7 +306,7 @@ def make_secrets(session: Session, folder: Path, spec: ClusterSpec) -> None:
 
 
 def ray_up(manifest: Path, folder: Path, *, yes: bool) -> int:
-    """Run `ray up` of this installation, with its output on stderr. It asks for confirmation before it starts machines."""
+    """Run this installation's `ray up`, with its output on stderr. Ray asks for confirmation before it starts machines."""
     command = [sys.executable, "-P", "-m", "ray.scripts.scripts", "up", str(manifest), "--no-config-cache"]
     environment = {
         **os.environ,

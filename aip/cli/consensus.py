@@ -21,7 +21,8 @@ if TYPE_CHECKING:
     from ..results.platform import ConsensusStatus
 
 LOOK_EVERY_S = 0.5
-NO_MAJORITY_LOOKS = 20  # Polls without a majority before the command fails. A leader change takes one or two.
+# The command fails after this many polls without a majority. A leader change lasts one or two polls.
+NO_MAJORITY_LOOKS = 20
 ONE_REPLICA = "this data directory has one replica, on the disk of its control node"
 MORE_REPLICAS = "for three: aip down; aip up --replicas 3"
 
@@ -57,7 +58,7 @@ def consensus() -> None:
 
 @consensus.command("status", examples="aip consensus status -o json")
 def status(session: Session) -> None:
-    """Show whether the replicas have a majority, each member, and the next change.
+    """Show whether a majority of the replicas responds, the state of each member, and the next planned change.
 
     BEHIND is the member's lag in log entries; DISK is the duration of its last fsync. Exit code 7 if durable work has to wait.
     """

@@ -1,4 +1,4 @@
-"""`aip council`: manages councils, groups of projects that vote on gates together (docs/advanced/councils.md)."""
+"""`aip council`: manages councils, which are groups of projects that vote on approval gates (docs/advanced/councils.md)."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ QUESTIONS = (
     """,
 )
 def council() -> None:
-    """Let projects that do not trust each other decide gates: make, list, show, vote, export, verify.
+    """Let projects that do not trust each other vote on approvals: make, list, show, vote, export, verify.
 
     A plan requests a council's approval with `approvers: ["council:NAME"]`. Each member has a replica with its own key, and the
     replicas reach consensus by PBFT.
@@ -140,7 +140,7 @@ def vote(session: Session, name: str, number: int, deny: bool, comment: str, mem
     if any("\ud800" <= letter <= "\udfff" for letter in name + member + comment):
         raise UsageError("the vote has bytes that are not UTF-8", hint="check the encoding of your terminal")
     if not member and not isinstance(session.client, GatewayClient):
-        raise UsageError("a vote on this machine needs its project", hint="name it with --member")
+        raise UsageError("a vote on this machine must name the voting project", hint="name it with --member")
     with session.started_platform(lambda: _council(session, name)) as platform:
         question = platform.council_vote(name, number, not deny, comment=comment, member=member)
     _show_question(session, question)
@@ -173,7 +173,7 @@ def export(session: Session, name: str, number: int | None) -> None:
     help="The council's public keys (default: those that the platform has).",
 )
 def verify(session: Session, file: str, keys: str | None) -> None:
-    """Verify the signatures of a decision or an equivocation. With --council this needs no platform."""
+    """Verify the signatures of a decision, or of evidence of an equivocation. With --council this needs no platform."""
     from ..consensus.council.proofs import Decision, read_council, read_proof
 
     proof = read_proof(_read(file))
@@ -219,7 +219,7 @@ def _council(session: Session, name: str) -> Json:
 
 
 def _indented(question: str) -> str:
-    """Quote another project's question in full, with a prefix on each line so that no line can pass for a vote."""
+    """Quote another project's question in full, prefixing each line so that no line can be mistaken for a vote."""
     return "\n".join(f"  > {line}" for line in text.block(question, len(question) + 1).splitlines())
 
 

@@ -67,16 +67,18 @@ PYTHONS = ((3, 11), (3, 14))  # The oldest and newest supported versions, as in 
 RAY_VERSION = "2.61"  # Pinned, because ray_head.py depends on this version's session folder and start hook.
 RAY_IMPORT_WARN_S = 1.2  # Every actor imports Ray once, which takes about 0.4 s on a machine from 2020.
 RAY_IMPORT_TIMEOUT_S = 60.0
-# This module compiles a grammar (1 s of CPU) in each process that imports jsonschema, as Ray does.
+# The module listed here compiles a grammar (1 s of CPU) in each process that imports jsonschema, which Ray imports.
 SLOW_IMPORTS = ("rfc3987_syntax",)
 # An idle Ray takes 0.3 GiB, and each cell 50 MB. With less memory than this, Ray's memory monitor kills workers early.
 MEMORY_BYTES_MIN = 2 * 2**30
 # Journals and artifacts need disk space, and the raylet accepts no work when the disk is 95 % full.
 DISK_BYTES_MIN = 1 * 2**30
 FULL_WARN_DAYS = 30  # Warn this many days before the disk is full, which leaves time to get a larger one.
-SHM_BYTES_MIN = 128 * 2**20  # With less, Ray's object store is on disk. Containers often have only 64 MiB.
+# With less shared memory, Ray keeps its object store on disk. Containers often have 64 MiB.
+SHM_BYTES_MIN = 128 * 2**20
 OPEN_FILES_MIN = 4_096  # Each worker needs three descriptors in the raylet and two in Ray's control store.
-UNGOVERNED_DAYS = 7  # Long enough to catch a weekly job, short enough that a fixed agent's warning expires.
+# How long a request that bypassed the guard is reported: long enough to catch a weekly job, but not forever after a fix.
+UNGOVERNED_DAYS = 7
 UNGOVERNED_SHOWN = 5
 PARTS_SHOWN = 8  # How many of the fastest-growing stores are listed.
 # File system types that other machines can write to, named as in the kernel's mount table.
@@ -250,7 +252,7 @@ def _sockets(facts: Facts) -> Finding:
 
 
 def _permissions(facts: Facts) -> Finding:
-    """Check that no other account can read the token, which allows running code as this user."""
+    """Check that no other account can read the token, since anyone who has it can run code as this user."""
     for name, mode, path in (
         ("platform folder", facts.platform_mode, f"{facts.home}/platform"),
         ("token", facts.token_mode, f"{facts.home}/platform/token"),
@@ -423,7 +425,10 @@ def _at_rest(facts: Facts) -> Finding:
 
 
 def _clock(facts: Facts) -> Finding:
-    """Check the clock, on which ids, deadlines and other nodes rely (N8). A time before AIP's installation is wrong."""
+    """Check the system clock, on which ids, deadlines and other nodes rely (N8).
+
+    A clock that shows a time before AIP was installed is wrong.
+    """
     if facts.now_s < facts.installed_at_s:
         days = (facts.installed_at_s - facts.now_s) / 86_400
         text = f"the clock is {days:.1f} days before AIP was installed"
@@ -445,7 +450,10 @@ def _other_rays(facts: Facts) -> Finding:
 
 
 def _sandbox(facts: Facts) -> Finding:
-    """Report the features that confine sandboxes and workspaces. If a required one is missing, only those are refused."""
+    """Report the host features that confine sandboxes and workspaces.
+
+    If a required feature is missing, only plans that use a sandbox or a workspace are refused.
+    """
     if not facts.is_linux:
         hint = "plans with a `workspace`, `isolation: container` or an `image` are refused here: see docs/operate/install.md"
         return Finding("sandbox", Status.WARN, "sandboxes need Linux, and so do workspaces", hint)
@@ -631,7 +639,7 @@ def _sealing(home: Home) -> tuple[str, str]:
             wanted = key_name(home)
             problem = f"aip.yaml has a key, {wanted}, but this data directory is not encrypted yet"
             return "", problem if wanted else ""
-        # A `NODES` key is absent by design while no platform runs.
+        # A key of the kind `NODES` is held by the nodes, so it is expected to be absent while no platform runs.
         if sealing.key != NODES or launcher.find(home) is not None:
             seal_of(home, sealing)
         plaintext = lying_open(home) + open_journals(home)

@@ -215,7 +215,7 @@ def resolve(
         value = None if result is None else msgspec.json.decode(result)
     except (ValueError, msgspec.DecodeError, RecursionError) as error:
         raise UsageError(
-            f"invalid --result: {error}", hint="a text needs quotes: --result '\"paid\"'"
+            f"invalid --result: {error}", hint="a string needs quotes: --result '\"paid\"'"
         ) from None
     with session.platform() as platform:
         resolution = platform.resolve_effect(id, happened, value, comment=comment)
@@ -238,7 +238,7 @@ def file_of(session: Session) -> Path:
 
 
 def read_config(path: Path) -> EffectsConfig:
-    """Read a file of connectors. Raises `EffectsInvalid`, or `UsageError` if it cannot be read."""
+    """Read a file of connectors. Raises `EffectsInvalid` if the file is invalid, or `UsageError` if it cannot be read."""
     from ..governance.effects.configuration import FILE_BYTES_MAX, parse_yaml
 
     try:

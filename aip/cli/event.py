@@ -39,7 +39,7 @@ def event(
     try:
         payload = collect_inputs(inputs) or None if data is None else json.loads(data)
     except (ValueError, RecursionError) as error:
-        raise UsageError(f"--data is not JSON: {error}", hint="write a text in double quotes") from None
+        raise UsageError(f"--data is not JSON: {error}", hint="put a string in double quotes") from None
     with session.started_platform() as platform:
         id = platform.send_event(name, payload, idempotency_key=key)
     show_value(session, {"message": id}, lambda: session.write(id))

@@ -1,12 +1,12 @@
 """`aip up --foreground`: one process that lives as long as the platform, for systemd, a container or a terminal.
 
-    event                                        the platform                 exit code
-    SIGTERM, SIGINT, SIGHUP                      is drained and stopped       0
-    `aip down`                                   has stopped                  0
-    Ray's head, control store or raylet ends     its other processes end      7
-    the control store or raylet stays frozen     is stopped without a drain   7
-    the orchestrator is silent for `SILENT_S`    is stopped without a drain   7
-    the start or the gateway fails               is stopped                   that of the error
+    event                                        what happens                 exit code
+    SIGTERM, SIGINT, SIGHUP                      drain, then stop             0
+    `aip down`                                   the platform has stopped     0
+    Ray's head, control store or raylet ends     the other processes end      7
+    the control store or raylet stays frozen     stop without a drain         7
+    the orchestrator is silent for `SILENT_S`    stop without a drain         7
+    the start or the gateway fails               stop                         the error's exit code
 
 The platform never stops for being idle. It survives a SIGKILL of this process, and the next `aip up --foreground` adopts it.
 Restarts are left to the process manager. Sources: sd_notify(3), pid_namespaces(7).
@@ -126,13 +126,13 @@ def _only_foreground(home: Home) -> Iterator[None]:
         if not try_lock(lock):
             raise UsageError(
                 f"another `aip up --foreground` runs the platform of {home.root}",
-                hint="stop that one, or give this one its own data directory with --home",
+                hint="stop the other command, or give this command its own data directory with --home",
             )
         yield
 
 
 def _start(home: Home, options: LaunchOptions, say: Callable[[str], None]) -> Platform:
-    """Start a platform with no idle timeout, or adopt the running platform if it responds and has none."""
+    """Start a platform that never stops when idle. Adopt the running platform instead if it responds and has no idle timeout."""
     if (running := find(home)) is not None:
         launcher.refuse_embedded(running)
         with closing(Platform(home, running)) as platform:
@@ -197,7 +197,7 @@ class _Signals:
 
     def __enter__(self) -> _Signals:
         numbers = [signal.SIGTERM, signal.SIGINT]
-        # nohup(1) ignores SIGHUP, and that must stay so.
+        # Under nohup(1) SIGHUP is ignored, and it must stay ignored.
         if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
             numbers.append(signal.SIGHUP)
         self._former = {number: signal.signal(number, self._handle) for number in numbers}
@@ -256,7 +256,7 @@ class _HealthMonitor:
         if running is None or running.platform_id != self._platform.record.platform_id:
             return "Ray's head has ended"
         now = time.monotonic()
-        # The gap is capped, since the whole machine may have been paused.
+        # Cap the time counted since the last check, since the whole machine may have been paused.
         gap_s, self._looked_at = min(now - self._looked_at, GAP_S_MAX), now
         stopped = [name for process, name in self._vital if _is_stopped(process)]
         self._stopped_s = self._stopped_s + gap_s if stopped else 0.0
@@ -273,7 +273,10 @@ def _is_stopped(process: psutil.Process) -> bool:
 
 
 def _vital_processes(record: PlatformRecord) -> list[tuple[psutil.Process, str]]:
-    """Return the head's processes that Ray cannot run without; none for a joined Ray, which may restart its own."""
+    """Return the head node's processes that Ray cannot run without.
+
+    Return none if the platform joined an existing Ray cluster, which may restart its own processes.
+    """
     vital = []
     for process in [] if record.is_guest else owned_processes(record):
         with suppress(psutil.Error):

@@ -117,7 +117,7 @@ def down(session: Session) -> None:
 def unbind(session: Session, person: str) -> None:
     """Unlink a person from their account at a token issuer, for example after that account was recreated.
 
-    The next account that signs in with this name gets the person's roles and conversations. To give an address to a different
+    The next account that signs in with this name gets the person's roles and conversations. To reassign the name to a different
     person, revoke its roles and use `aip erase` instead.
     """
     from ..governance.projects.names import names_file
@@ -128,7 +128,7 @@ def unbind(session: Session, person: str) -> None:
         if not (issuers := names.unbind(person)):
             raise NotFound(
                 f"{person[:200]} is bound to no account",
-                hint="write the name as the refusal has it, with user:",
+                hint="write the name as it appears in the refusal, including user:",
             )
         recorder(session)([ProjectChange("credential.unbound", person, {"issuers": issuers})])
     line = f"{person} is no longer bound to an account of {', '.join(issuers)}"

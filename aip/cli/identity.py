@@ -272,7 +272,7 @@ def _is_revoked(session: Session, found: Verified, issuers: Issuers, path: Path 
     from ..identity.status import is_revoked
 
     local = _own_issuer(session) if path is None and found.statuses else None
-    # Skip the signed list, since signing may need a platform.
+    # Read this platform's own records instead of its signed status list, since signing may need a running platform.
     if local is not None and local.did == found.issuer:
         revoked = set(map(str, local.revoked()))
         return any(entry.get("statusListIndex") in revoked for entry in found.statuses)

@@ -16,7 +16,7 @@ from .framework.session import Session
 FILES = ("plan.yaml", "agents.py", "test_agents.py")
 # The command to suggest next, by template.
 NEXT = {"hello": "submit", "assistant": "dev", "pipeline": "submit", "team": "dev"}
-# The default is the first model whose key is set, or else the first.
+# The default is the first of these models whose API key is set. If no key is set, it is the first model.
 MODELS = ("anthropic:claude-sonnet-5-5", "openai:gpt-6-sol")
 # Allows only names that need no quoting in YAML.
 MODEL_FORM = re.compile(r"[a-z]+:[\w./:@-]{0,200}\w", re.ASCII)

@@ -1,4 +1,4 @@
-"""`aip keys`: lists the platform's keys, secret-shares them among nodes, recovers them, and encrypts files at rest."""
+"""`aip keys`: lists the platform's keys, splits them into shares for nodes, recovers them, and encrypts files at rest."""
 
 from __future__ import annotations
 
@@ -142,7 +142,7 @@ def _deal(
 )
 @click.option("--yes", is_flag=True, help="Replace the shares that were dealt before.")
 def recovery(session: Session, people: tuple[str, ...], need: int, out: Path, yes: bool) -> None:
-    """Give people recovery shares, which together restore the key for encryption at rest and the keys that nodes hold."""
+    """Give people recovery shares. Together they restore the key for encryption at rest, and the keys that nodes hold."""
     from aip.actors.keys.recovery import deal_shares
     from aip.actors.records.running import find
 

@@ -46,7 +46,7 @@ class ServingGroup(CommandGroup):
     """,
 )
 def mcp() -> None:
-    """Connect MCP clients, such as chat applications and editors. Without a command: serve."""
+    """Connect MCP clients, such as chat applications and editors. The default subcommand is serve."""
 
 
 @mcp.command(
@@ -215,7 +215,8 @@ def guard(name: str | None, budget: tuple[tuple[str, int], ...], command: tuple[
     """Run an MCP server behind AIP's guard, for the MCP client that starts this command.
 
     In the client's configuration, put `aip mcp guard --` before the server's own command. The client sees the same tools,
-    resources and prompts. Each call first passes the policy, budget, kill switch and audit log.
+    resources and prompts. Each call is first checked against the policy, the budget and the kill switch, and recorded in the
+    audit log.
     """
     import uvloop  # uvloop needs half the CPU time of asyncio's loop for the relay's many short steps.
 
@@ -239,7 +240,8 @@ async def _guard(session: Session, name: str, budget: Mapping[str, int], command
     await relay.start()
 
     def make_server() -> GuardedServer:
-        # This import takes half a second, so it overlaps with the server's startup and its first replies to the client.
+        # Import here, since this takes half a second and can overlap with the server's startup and its first replies to the
+        # client.
         from aip.actors.serving.guarded_server import GuardedServer
 
         return GuardedServer(session.home, name, budget, relay.exchange)

@@ -21,7 +21,7 @@ from .framework.session import Json, Session, current_session
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-PAGE = 1_000  # The items requested per call, which is the most that one answer can hold.
+PAGE = 1_000  # The number of items requested per call: the maximum that one answer can hold.
 ANY = "any"  # A placeholder name: any memory agent can list all the others.
 
 

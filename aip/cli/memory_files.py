@@ -51,7 +51,7 @@ def read_file(session: Session, file: Path, encoding: str, options: importing.Op
 
 
 def store(session: Session, found: importing.Import, call: Callable[..., Any]) -> dict[str, int]:
-    """Send a validated import to the memory. Return how many entries were added, and how many forgotten to make room."""
+    """Send a validated import to the memory. Return the number of entries added, and the number evicted to make room."""
     before, done, total = call("about"), 0, found.steps
     try:
         with progress_bar(session, "importing") as show:

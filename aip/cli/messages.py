@@ -110,8 +110,8 @@ def send(
 ) -> None:
     """Send a message to an agent and print its id. The message is then on disk, and is delivered even after a crash.
 
-    TARGET is an address such as greeter/ada. All of it after the slash is the agent's key, also dots: name the capability with
-    --capability.
+    TARGET is an address such as greeter/ada. Everything after the slash is the agent's key, including any dots, so name the
+    capability with --capability.
     """
     if words is not None and inputs:
         raise UsageError("TEXT and -i exclude each other", hint="leave out TEXT or -i")
@@ -308,7 +308,7 @@ def dismiss(session: Session, message: str | None, of_all: bool, **chosen: Any) 
         count = platform.dismiss_messages(message or "", **chosen)
     if message and not count:
         raise UsageError(
-            f"message {message} is no dead letter of yours", hint=f"see aip messages show {message}"
+            f"message {message} is not one of your dead letters", hint=f"see aip messages show {message}"
         )
     show_value(session, {"dismissed": count}, lambda: session.say(f"{count:,} dismissed"))
 
@@ -324,7 +324,7 @@ def dismiss(session: Session, message: str | None, of_all: bool, **chosen: Any) 
 @click.option("--count", type=click.IntRange(1), default=1, help="The maximum number of messages to take.")
 @click.option("--lease", type=DURATION, default="1m", help="The lease: how long they are reserved for you.")
 def take(session: Session, queue: str, count: int, lease: float) -> None:
-    """Take messages from a queue. Settle each within its lease, or another consumer gets it."""
+    """Take messages from a queue. Settle each message before its lease expires, or another consumer gets it."""
     with session.platform() as platform:
         rows = platform.take_messages(queue, count, lease)
     show_rows(session, rows, TAKEN, nothing=f"nothing waits in {queue}")

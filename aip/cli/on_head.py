@@ -100,7 +100,7 @@ def send_error(error: AIPError) -> None:
 
 
 def compare_versions(theirs: dict[str, str], ours: dict[str, str]) -> list[str]:
-    """Return notes on harmless version differences between client and cluster. Raises `OtherVersion` if AIP's differ."""
+    """Describe harmless version differences between client and cluster. Raises `OtherVersion` if their AIP versions differ."""
     if theirs["AIP"] != ours["AIP"]:
         raise OtherVersion(
             f"the cluster has AIP {ours['AIP']} and you have {theirs['AIP']}",

@@ -128,9 +128,7 @@ def up(
             "--node-idle and --upscaling-speed need a range of nodes, such as --nodes 0..5"
         )
     if foreground and idle_stop is not None:
-        raise click.UsageError(
-            "with --foreground the platform never ends from idleness: leave out --idle-stop"
-        )
+        raise click.UsageError("with --foreground the platform never stops when idle: leave out --idle-stop")
     if drain is not None and not foreground:
         raise click.UsageError("--drain needs --foreground; `aip down --drain` ends other platforms")
     opening = None if gateway is None else _opening(session, gateway)

@@ -363,7 +363,7 @@ def key(
         raise UsageError("a deploy key must be able to submit", hint="leave out --role, --scope and --budget")
     if role == "user" and not whom:
         raise UsageError(
-            "an end user's key needs a person, or it would open your own conversations",
+            "an end user's key needs a person, or it would give access to your own conversations",
             hint="add --for user:NAME",
         )
     if role == "approver" and not whom:

@@ -42,8 +42,8 @@ if TYPE_CHECKING:
     from ..results.rehearsal_report import RehearsalReport
 
 Pairs = tuple[tuple[str, str], ...]
-POLL_S, POLLS_MAX = 0.2, 300  # These bound the wait for turns that were still running at a pause.
-LINES_MAX = 10  # The most lines printed per kind of change or for skipped turns; `-o json` has all.
+POLL_S, POLLS_MAX = 0.2, 300  # The interval and number of polls for turns that were still running at a pause.
+LINES_MAX = 10  # The maximum number of lines per kind of change, and for skipped turns. `-o json` has all.
 
 
 @click.command(
@@ -113,7 +113,8 @@ def rehearse(
     with session.started_platform() as platform:
         if earlier:
             run = _find(platform, earlier)
-            # Wait for running turns: one that the old budget refused would pause the run again if it ended after the resume.
+            # Wait for running turns first. A turn that the old budget refused would pause the run again if it ended after the
+            # resume.
             for _ in range(POLLS_MAX):
                 view = read(platform.run(run))
                 if show or view.state != "paused" or view.at_rest:

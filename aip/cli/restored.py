@@ -33,7 +33,7 @@ HELD_SHOWN_MAX = 20
     """,
 )
 def restored() -> None:
-    """Decide on the work that is held after a restore: list, settle, release, resolve, cancel."""
+    """Handle the work that is held after a restore: list, settle, release, resolve, cancel."""
 
 
 @restored.command(
@@ -115,7 +115,7 @@ _decision("cancel", "Cancel restored work. Its clean-ups and compensations run, 
 )
 @click.option("--dry-run", is_flag=True, help="Only print what would become of the held work.")
 def settle(session: Session, log: Path, complete: bool, dry_run: bool) -> None:
-    """Decide on the held work using the original platform's newer audit log.
+    """Settle the held work from the original platform's audit log, which is newer than the backup.
 
     LOG is the old data directory, a copy of its folder audit/, or an export. The log is verified first. Its kill orders, key
     revocations, erasures and spending are applied again, and its effects are not repeated. Starts the platform if none is

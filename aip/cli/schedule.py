@@ -126,7 +126,7 @@ def create(
     """,
 )
 def list_schedules(session: Session) -> None:
-    """List schedules, with their next time and the number of earlier runs."""
+    """List schedules, each with its next run time and the number of its past runs."""
     with session.local_platform() as platform:  # A remote platform has `schedules` too.
         rows = platform.schedules()
     nothing = 'no schedules; create one: aip schedule create plan.yaml --cron "0 9 * * *"'
@@ -142,7 +142,7 @@ def list_schedules(session: Session) -> None:
 )
 @click.argument("name")
 def show(session: Session, name: str) -> None:
-    """Show a schedule and its next five times."""
+    """Show a schedule and its next five run times."""
     with session.local_platform() as platform:
         _show(session, platform.schedule(name))
 
@@ -159,7 +159,7 @@ def pause(session: Session, name: str) -> None:
 @schedule.command("resume", examples="aip schedule resume report")
 @click.argument("name")
 def resume(session: Session, name: str) -> None:
-    """Resume a schedule at its next time. Times missed during the pause are not caught up."""
+    """Resume a schedule at its next run time. Runs missed during the pause are skipped."""
     with session.local_platform() as platform:
         row = platform.resume_schedule(name)
     show_value(
@@ -195,7 +195,7 @@ def _show(session: Session, made: Json) -> None:
 
 
 def lines(made: Json) -> Iterator[str]:
-    """Yield lines that describe a schedule: its rules, its next times and its earlier runs."""
+    """Yield lines that describe a schedule: its rules, its next run times and its past runs."""
     rules = [f"overlap {made['overlap']}", f"catch-up {made['catch_up']}"]
     rules += [f"jitter {text.duration(made['jitter_s'])}"] if made["jitter_s"] else []
     fields: list[tuple[str, Any]] = [

@@ -39,7 +39,8 @@ if TYPE_CHECKING:
     from ..client.interface import PlatformAPI
     from ..results.runs import LogLine, RunEvent, RunView
 
-FOREIGN_LINES_MAX = 20  # The last lines kept of a job's non-record output, which may explain a crash.
+# How many of a job's last plain output lines are kept, since they may explain a crash.
+FOREIGN_LINES_MAX = 20
 # The range of the delay before each kill: early enough for a short run, late enough to hit work in progress.
 CHAOS_DELAY_S = (0.1, 0.8)
 CHAOS_POLL_S = 0.05
@@ -144,7 +145,8 @@ def submit(
 
         if not (rehearsal and update) or address:
             raise UsageError(
-                "a gate needs --update and --rehearsal RUN, without --address", hint="see `aip rehearse -h`"
+                "a rehearsal gate needs --update and --rehearsal RUN, without --address",
+                hint="see `aip rehearse -h`",
             )
         gate = Gate(**thresholds)
     parsed = parse_file(plan)
@@ -284,7 +286,7 @@ class JobPlatform:
             for record in read_records(self._job.output()):
                 self._received.put(record)
             self._received.put(None)
-        except Exception as error:  # noqa: BLE001  # Raised by `_records`, in the thread that waits.
+        except Exception as error:  # noqa: BLE001  # `_records` re-raises it in the waiting thread.
             self._received.put(error)
 
     def _records(self) -> Iterator[tuple[str, Any]]:

@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 
 INTERVAL_S = 2.0
 INTERVAL_S_MIN = 0.2  # At shorter intervals, sampling itself would use too much CPU.
-RUNS_SHOWN_MAX = 20  # Each run shown costs one request to its process.
-AGENTS_SHOWN_MAX = 40  # `-o json` lists all agents.
+RUNS_SHOWN_MAX = 20  # The maximum number of runs shown. Each costs one request to its process.
+AGENTS_SHOWN_MAX = 40  # The maximum number of agents shown as text. `-o json` lists all agents.
 MARGIN_LINES = 10  # Lines reserved for titles, headers and the cursor.
 
 

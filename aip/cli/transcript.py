@@ -19,7 +19,7 @@ from .transcript_test import save_test
 
 INDENT = "     "
 PROMPT_CHARS_MIN = 20
-SHOWN_CHARS_MAX = 2_000  # The most characters shown of one text, without `--whole`.
+SHOWN_CHARS_MAX = 2_000  # The maximum number of characters shown of one text, unless `--whole` is given.
 
 
 @click.group(
@@ -138,7 +138,7 @@ def show(session: Session, id: str, whole: bool) -> None:
 
 
 class _Page:
-    """Formats a transcript for a terminal. Recorded text is indented, so that none of its lines can pass for a step."""
+    """Formats a transcript for a terminal. Recorded text is indented, so that none of its lines can be mistaken for a step."""
 
     def __init__(self, chars_max: int) -> None:
         self._chars_max = chars_max

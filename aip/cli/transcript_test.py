@@ -69,10 +69,13 @@ def save_test(session: Session, id: str, name: str, entry: str, into: Path) -> N
         saved = source.transcript(find_transcript(source, id), whole=True)
     if is_guarded(saved["address"]):
         raise UsageError(
-            f"{saved['id']} is of a guarded program, which AIP cannot replay", hint="take one of an agent"
+            f"{saved['id']} is the transcript of a guarded program, which AIP cannot replay",
+            hint="choose an agent's transcript",
         )
     if saved["state"] not in ("succeeded", "failed"):
-        raise UsageError(f"the work of {saved['id']} is {saved['state']}", hint="take one that has ended")
+        raise UsageError(
+            f"the work of {saved['id']} is {saved['state']}", hint="choose a transcript whose work has ended"
+        )
     planned, config = _of_plan(session, saved)
     match = ENTRY.match(entry or planned)
     if match is None:
@@ -82,7 +85,7 @@ def save_test(session: Session, id: str, name: str, entry: str, into: Path) -> N
         )
     name = name or f"{re.sub(r'[^a-z0-9]+', '_', saved['agent'])[:40]}_{saved['id'][2:8]}"
     if not NAME.match(name):
-        raise UsageError(f"--name {name!r}: write up to 64 small letters, digits and underscores")
+        raise UsageError(f"--name {name!r}: write up to 64 lowercase letters, digits and underscores")
     test, data = into / f"test_{name}.py", into / f"test_{name}.json"
     if taken := next((path for path in (test, data) if path.exists()), None):
         raise UsageError(f"{taken} exists already", hint="give another --name")

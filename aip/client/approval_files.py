@@ -1,4 +1,4 @@
-"""Gives an approver access to the files that the arguments of an approval link to.
+"""Gives an approver access to the files that are linked in the arguments of the call to approve.
 
 A file is looked up as the waiting call would look it up: among the files of the call's person and conversation. A link that a
 model has invented therefore cannot open any other file.
@@ -39,7 +39,7 @@ async def read(
     elif wait["task"]:
         person, chat = await asyncio.to_thread(_person_of_run, home, wait["run"]), ""
     else:
-        raise NotFound(f"no work waits for {wait['id']}, so its files cannot be opened")
+        raise NotFound(f"no work is waiting for {wait['id']}, so its files cannot be opened")
     try:
         return await broker.open_file(Who(tenant, person, ""), link.link, chat, as_text)
     except NotFound:

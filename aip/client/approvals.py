@@ -1,4 +1,6 @@
-"""Lists all waiting work from runs, broker, shard and ledger (`aip/runtime/guard/waiting.py`), and applies people's decisions.
+"""Lists all work that waits for people (`aip/runtime/guard/waiting.py`), and applies their decisions.
+
+The work comes from the runs, the broker, the checkpoint shard and the ledger.
 
 An id names exactly one approval, never a later approval of the same work, so a late or repeated decision has no effect. The run
 or the broker checks the person's role when it applies a decision; the `mine` field of a row follows the same rule.
@@ -230,7 +232,7 @@ def how_to_retry(failure: Mapping[str, Any]) -> str:
 
 
 def _approver_check(home: Home, by: str, role: str) -> IsApprover:
-    """Return a function that tests whether the person `by` may approve a gate. Roles are loaded only if the gate names a role."""
+    """Return a function that tests whether `by` is one of a gate's approvers. Roles are loaded only if the gate names one."""
 
     @cache
     def is_approver(project: str, approvers: Sequence[str], is_of_call: bool) -> bool:
@@ -326,7 +328,7 @@ def resolve(
         raise UsageError(f"`happened` must be True or False, not {happened!r:.80}")
     result = codec.decode(codec.encode(result))
     if isinstance(result, dict) and any(isinstance(key, bytes) for key in result):
-        # Bytes keys mark a record that names classes to import (`typed_values.py`).
+        # Refuse keys of type bytes, because they mark a record that names classes to import (`typed_values.py`).
         raise UsageError("the result of an effect cannot have bytes as keys", hint="use text")
     if not id or not (doubts := platform.get(platform.shard.doubts(project, id))):
         raise not_in_doubt(id)

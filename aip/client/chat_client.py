@@ -73,7 +73,7 @@ class ChatClient:
         **how: Unpack[How],
     ) -> TurnView:
         if not isinstance(text, str):
-            raise InvalidPayload(f"a message is a text, not {type(text).__name__}")
+            raise InvalidPayload(f"a message must be a string, not {type(text).__name__}")
         text = with_links(text, [await self.upload(file) for file in opened(files)])
         id = new_id("m", time.time(), random.SystemRandom()) if how.get("fresh") or how.get("run") else ""
         message = self._cell.new_message("", text, by=self._who.person, key=key, id=id, **self._rights)

@@ -1,7 +1,7 @@
 """Reads a turn's events from the broker, and its newest text directly from the agent's cell (`delivery/live_text.py`).
 
-A long poll is always pending at the broker, which eventually has every event. Text from the cell merely arrives sooner. It uses
-the same cursors, and is removed from the broker's response so that the reader gets it once.
+A long poll is always pending at the broker, which eventually has every event. Text from the cell merely arrives sooner. That
+text uses the same cursors, and is removed from the broker's response so that the reader does not get it twice.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ class Passage:
         self._end = start  # The cursor at the end of the text taken so far.
 
     def after(self, cursor: Cursor) -> str | None:
-        """Return the text that has arrived after `cursor`, or None if the reader's earlier text differs from this passage."""
+        """Return the text that has arrived after `cursor`, or None if the text that the reader already has differs from this
+        passage.
+        """
         text, known = self._follower.take(), cursor.position - self._end.position
         before = self._end.behind(Event("text", text[:known])) if known else self._end
         self._end = before.behind(Event("text", text[known:]))
@@ -90,7 +92,8 @@ def _begun(request: Awaitable[ChatNews], wake: asyncio.Event) -> asyncio.Future[
     def ended(asked: asyncio.Future[ChatNews]) -> None:
         wake.set()
         if not asked.cancelled():
-            asked.exception()  # Retrieve the exception, or asyncio logs it when the reader is gone.
+            # Retrieve the exception, or asyncio logs it as unhandled once the reader is gone.
+            asked.exception()
 
     future = asyncio.ensure_future(request)
     future.add_done_callback(ended)

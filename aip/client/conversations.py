@@ -27,7 +27,10 @@ def tenants_with_messages(home: Home) -> list[str]:
 
 
 def spellings_of(platform: Platform, person: str) -> list[str]:
-    """Return the names under which a person may have data. Data from older versions keeps the capitals of an e-mail address."""
+    """Return the spellings of a person's name under which they may have data.
+
+    Older versions of AIP stored e-mail addresses without converting them to lower case.
+    """
     if not is_address(person):
         return [person]
     page = ProjectStore(platform.home).page()

@@ -153,7 +153,8 @@ class Erasure:
         store = ArtifactStore(home.artifacts)
         for run in self.runs:
             with self._trying(f"run {run}"):
-                # Wait out the grace period of recent artifacts, or they would outlast their run.
+                # Wait until the grace period of recently used artifacts has ended. Otherwise they would survive the removal of
+                # their run.
                 touched_s = max(map(store.touched_s, store.held_by(run) | store.dropped_by(run)), default=0.0)
                 time.sleep(min(GRACE_S, max(0.0, touched_s + GRACE_S - time.time())))
                 self.erased["runs"] += len(platform.get(platform.orchestrator.remove_run(run, by)))

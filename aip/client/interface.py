@@ -1,12 +1,12 @@
 """The interface of a platform, whether it runs on this machine or behind a gateway.
 
-    interface       for                  implemented by
-    RunReader       records of runs      the others
-    TaskReader      their tasks too      `local_runs.StoredRuns`, which reads files, and every platform
-    TranscriptSource  transcripts       the same, and `aip.orchestration.stored_runs.transcript_reader`
-    RunWatcher      runs at work         every platform, and `aip submit --address` for the run of a Ray job
-    PlatformAPI     a running platform   `local.Platform`, `remote.RemotePlatform`
-    KillSwitch      kill orders          `aip.actors.kill.service.KillService`, which works on files, and `remote.RemotePlatform`
+    interface         purpose               implemented by
+    RunReader         reads runs            every `TaskReader` and `RunWatcher`
+    TaskReader        reads runs and tasks  `local_runs.StoredRuns`, which reads files, and every platform
+    TranscriptSource  reads transcripts     `StoredRuns`, every platform, and `aip.orchestration.stored_runs.transcript_reader`
+    RunWatcher        follows active runs   every platform, and `aip submit --address` for the run of a Ray job
+    PlatformAPI       controls a platform   `local.Platform`, `remote.RemotePlatform`
+    KillSwitch        manages kill orders   `aip.actors.kill.service.KillService` (on files) and `remote.RemotePlatform`
 
 The command line and the gateway are written against these interfaces. `AsyncPlatform` takes its signatures from them.
 """
@@ -60,7 +60,7 @@ if TYPE_CHECKING:
 
     R = typing_extensions.TypeVar("R", default=Any)
 
-EFFECT_LINES_MAX = 20  # The most effects that a warning or a prompt lists. `retry_effects` returns more.
+EFFECT_LINES_MAX = 20  # The maximum number of effects in a warning or a prompt. `retry_effects` returns more.
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -69,7 +69,10 @@ OnQuestion = Callable[["Question"], Any]
 
 
 class Place(msgspec.Struct, frozen=True):
-    """The address of a gateway, and the credentials to present to it. Files are PEM; `ca` verifies its certificate."""
+    """A gateway's address, and the credentials to present to it.
+
+    The files are in PEM format, and `ca` verifies the gateway's certificate.
+    """
 
     url: str
     key: str
@@ -211,7 +214,7 @@ class RunWatcher(RunReader, Protocol):
     """Follows active runs, and cancels them."""
 
     def watch(self, run_id: str) -> Iterator[RunView]:
-        """Yield a view for each change, until the run ends, waits for a person, pauses or serves."""
+        """Yield the run's view after each change, until the run ends, waits for a person, pauses, or starts serving calls."""
 
     def cancel(self, run_id: str, reason: str = "", by: str = "") -> None: ...
 
@@ -348,7 +351,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         Raises:
             Refused: The run waits for a person.
             Cancelled: The run was cancelled.
-            AgentFailed: The run is paused or serves, so it has no outputs.
+            AgentFailed: The run is paused or is a service, so it has no outputs.
             InvalidPayload: The outputs do not fit `result_type`. They are in `details["result"]`.
         """
         convert = converter(result_type, f"run {run_id}", is_json=True)
@@ -380,7 +383,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     def decide(
         self, run_id: str, task: str, approve: bool, by: str = "", comment: str = "", *, answer: Any = None
     ) -> None:
-        """Decide a gate, or give the `answer` to a question of an agent."""
+        """Approve or deny a run's approval gate, or give the `answer` to an agent's question."""
 
     def approvals(
         self,
@@ -409,12 +412,12 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     def decide_restored(
         self, action: str, ids: Sequence[str] = (), *, all: bool = False, comment: str = ""
     ) -> HoldsEnded:
-        """Decide on work that is held after a restore, which `approvals(kinds=["restored"])` lists.
+        """Release, resolve or cancel work that is held after a restore. `approvals(kinds=["restored"])` lists that work.
 
         Args:
             action: `release` resumes the work, `resolve` ends it as done by the original platform, and `cancel` cancels it.
             ids: The ids of its rows, messages or runs.
-            all: Whether to decide on all such work, in place of `ids`.
+            all: Apply the action to all held work, instead of to `ids`.
             comment: A comment, for the audit log.
         """
 
@@ -433,8 +436,8 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         Args:
             id: The `id` of a row of `approvals`.
             arguments: Corrected arguments. The call is approved with these in place of all its original arguments.
-            totals: The `totals` of the row that the person saw. The call asks again if a sum has grown beyond these.
-                Without them, it does so if a sum that `is_binding` has grown since the call has asked.
+            totals: The `totals` of the row that the person saw. Approval is requested again if a sum has grown beyond these.
+                Without `totals`, that happens if a sum with `is_binding` has grown since approval was first requested.
 
         Raises:
             InvalidPayload: The `arguments` are invalid. The approval stays open.
@@ -466,16 +469,16 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     ) -> RetryEffects:
         """Run a task again, with all tasks that depend on it.
 
-        Returns the effects that the retry repeats or, with `keep`, keeps.
+        Returns the effects that the retry repeats. With `keep`, returns the effects that it keeps instead.
 
-        Under `aip/v2` only `fresh` repeats an effect. Under `aip/v1` a retry without `keep` does, and the logger `aip.retry`
-        gets a warning that lists the effects.
+        Under `aip/v2`, effects are repeated only with `fresh`. Under `aip/v1`, they are repeated unless `keep` is set, and the
+        logger `aip.retry` gets a warning that lists them.
 
         Args:
             task: The task's name in the plan.
             all: Run every item of a `for_each` again. Without it only unfinished items run, or every item if all have finished.
             current_code: Let the agents use the code that is in the plan's folder now. A gateway refuses this.
-            fresh: Repeat the effects, also of work that has failed with `steps.diverged`, which otherwise keeps its records.
+            fresh: Repeat the effects, even those of work that failed with `steps.diverged`, which otherwise keeps its records.
             keep: Let the task continue from its records, with its keys and approvals, so that it repeats no effect.
 
         Raises:
@@ -634,7 +637,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     def send_event(self, name: str, data: Any = None, *, idempotency_key: str = "") -> str:
         """Deliver an external event to one `ctx.wait_for_event` call, and return the event's id once it is on disk.
 
-        The wait may also begin within the next seven days (docs/guides/durable.md).
+        The event is kept for seven days, so a wait that begins later still receives it (docs/guides/durable.md).
 
         Args:
             idempotency_key: A repeated send with this key returns the first event's id, and delivers nothing.
@@ -680,7 +683,10 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     def retry_messages(
         self, *, cause: str = "", agent: str = "", since_s: float = 0.0, until_s: float = 0.0
     ) -> Retried:
-        """Retry the dead letters that `failed_messages` selects from their recorded steps, and wake the stalled messages."""
+        """Retry the dead letters that `failed_messages` selects, and wake the stalled messages.
+
+        Work resumes from its recorded steps.
+        """
 
     def dismiss_messages(
         self, id: str = "", *, cause: str = "", agent: str = "", since_s: float = 0.0, until_s: float = 0.0
@@ -803,7 +809,10 @@ def effect_lines(made: RetryEffects) -> list[str]:
 
 
 def is_kept_by_default(made: RetryEffects, fresh: bool) -> bool:
-    """Return whether a retry keeps its records even without `keep`. A retry with no effect to repeat may start fresh."""
+    """Return whether a retry keeps its records even without `keep`.
+
+    If the records cannot be kept and there is no effect to repeat, the retry starts fresh instead.
+    """
     return (
         made.get("keeps_by_default", False) and not fresh and bool(made["total"] or not made["why_not_kept"])
     )

@@ -20,7 +20,7 @@ from weakref import WeakSet
 
 from ..errors import DeadlineExceeded
 
-# The platform reports a missed deadline with more detail, so the client waits this much longer for that report.
+# The client waits this long past a deadline, because the platform's own report of the missed deadline has more detail.
 GRACE_S = 3.0
 HEARTBEAT_S = 15.0  # An idle stream still gets a heartbeat this often.
 

@@ -8,7 +8,7 @@ does not import Ray. Most methods are a single request, and `PlatformAPI` docume
     local_calls       calls agents and sends messages, from a cell of its own
     monitoring        queries all cells, or all nodes
 
-Every command waits for this module's imports, so a module that only one method needs is imported inside that method.
+Importing this module delays every command, so a module that only one method needs is imported inside that method.
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ def connect(
         start: Start a platform if none runs.
         on_progress: Gets a line of text for each step of a start.
         options: The options of `aip up`, for a start.
-        idle_stop_s: Seconds without work after which a platform that this call starts ends; 0 for never. By default
+        idle_stop_s: If this call starts a platform, the idle seconds after which it stops; 0 for never. By default
             `limits.idle_stop_s` (1,800), or never on a Ray that another program started.
         lazy: Connect with the first request, so that an application can start while the platform is down.
 
@@ -293,7 +293,7 @@ class Platform(LocalConnection, PlatformAPI):
     def types(self, *, schemas: bool = False) -> list[TypeRow]:
         return self.get(self.registry.types(schemas=schemas))
 
-    # A gateway passes the `project` and `person` on whose behalf it asks. The default is the platform's owner.
+    # A gateway passes the `project` and `person` on whose behalf it makes the request. The default is the platform's owner.
 
     def reputations(self, project: str = "", person: str = "") -> list[ReputationRow]:
         return self.get(self.registry.reputations(project=project, person=person))
@@ -418,7 +418,7 @@ class Platform(LocalConnection, PlatformAPI):
         return self._runs.runs(only)
 
     def views(self, run_id: str) -> Iterator[RunView | None]:
-        """Yield views of a run like `watch`, but without end, since the run may wait for a person, or finish and be retried.
+        """Yield views of a run like `watch`, but never stop, since the run may wait for a person, or finish and be retried.
 
         Yields None after a while without changes, so that the reader can stop.
         """
@@ -445,7 +445,7 @@ class Platform(LocalConnection, PlatformAPI):
         *,
         answer: Any = None,
     ) -> None:
-        """Decide a gate of a run, or answer its question.
+        """Approve or deny a run's approval gate, or answer an agent's question.
 
         Args:
             task: The `task` of one of the run's `gates`.
@@ -681,7 +681,7 @@ class Platform(LocalConnection, PlatformAPI):
     ) -> list[WaitingMessage]:
         """List the approvals and questions that messages and calls wait for, oldest first.
 
-        `mine` marks those put to this person.
+        `mine` is true for the items that this person may decide or answer.
         """
         if not stores.has_messages(self.home):
             return []

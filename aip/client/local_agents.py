@@ -1,12 +1,12 @@
 """Offers the agents of this machine's platform to an MCP server in this process. Calls are made as the account that runs it.
 
-    the platform      lists                       calls
-    runs              from the registry           at once
-    does not run      from the registry's files   start one, and wait for it
-    was restarted     as before                   join the new one
+    platform state    source of the agent list    what a call does
+    running           the registry                goes ahead at once
+    not running       the registry's files        starts a platform, and waits for it
+    restarted         the registry                joins the new platform
 
-The platform does not stop for idleness while this process is connected. It is started at once, not by the first call. If it is
-stopped later, only the next call starts it again.
+The platform does not stop when idle while this process is connected. The platform is started at once, not by the first call. If
+it is stopped later, only the next call starts it again.
 """
 
 from __future__ import annotations
@@ -150,7 +150,7 @@ class LocalAgents:
     # The platform ---------------------------------------------------------------------------------------------------
 
     def _joined(self) -> ClientCell | None:
-        """Return this process's cell, or None unless the platform that it joined is still running."""
+        """Return this process's cell if the platform that it joined is still running, or else None."""
         if self._cell is None or self._record is None:
             return None
         running = launcher.find(self._home)

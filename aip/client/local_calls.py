@@ -1,6 +1,6 @@
 """Sends a program's calls and messages.
 
-They come from the program's own cell, as `client/…`, and pass the guard like an agent's.
+They are sent from the program's own cell, as `client/…`, and the guard checks them as it checks an agent's messages.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ async def join_cell(home: Home, record: PlatformRecord, prefix: str = "client") 
 
 
 class Caller:
-    """Calls agents during one start of the platform. Its cell joins the platform when the first message is sent."""
+    """Calls agents until the platform stops or restarts. The caller's cell joins the platform when the first message is sent."""
 
     def __init__(self, platform: Connection, record: PlatformRecord) -> None:
         self._platform = platform

@@ -72,7 +72,7 @@ def has_ended(home: Home) -> PlatformUnavailable:
 
 @dataclass(slots=True)
 class Start:
-    """A client's state for one start of the platform. `parts` has the values of the `per_start` properties."""
+    """A client's state from one start of the platform until the next. `parts` has the values of the `per_start` properties."""
 
     record: PlatformRecord
     peers: Peers
@@ -124,7 +124,7 @@ class LocalConnection:
 
     @property
     def home(self) -> Home:
-        """The data directory. A lazy client created without one uses the directory of `aip.embed`, even of a later call."""
+        """The data directory. A lazy client created without one uses that of `aip.embed`, even if `aip.embed` is called later."""
         return self.test_home or (Home.embedded if self._is_of_default_home else None) or self._home
 
     @home.setter
@@ -173,7 +173,10 @@ class LocalConnection:
             time.sleep(TAKEOVER_LOOK_S)
 
     def _across_takeover(self, repeatable: Callable[[], T]) -> T:
-        """Make a request that is safe to repeat. In an embedding application, repeat it if the holding worker exits meanwhile."""
+        """Make a request that is safe to repeat.
+
+        With an embedded platform, repeat it if the worker that hosts the platform exits.
+        """
         self._await_takeover()
         try:
             return repeatable()

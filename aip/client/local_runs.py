@@ -40,7 +40,7 @@ LONG_POLL_S = 10.0
 FOLLOW_EVERY_S = 0.2
 STARTING_POLL_S = 0.02  # The poll interval until a run's process has a socket. Each poll checks two files.
 CHANGES_PAUSE_S = 0.25  # The pause between two updates, since a person cannot read them faster.
-LEAVE_S = 1.0  # The longest time until `views` notices that its reader has disconnected.
+LEAVE_S = 1.0  # The maximum time until `views` notices that its reader has disconnected.
 # In these states a run waits for a person or for calls, and its process exits after a while.
 WAITING = frozenset({"held", "paused", "serving"})
 
@@ -131,7 +131,7 @@ class LiveRuns(StoredRuns):
             return view
         from aip.actors.records.run_spec import ownership
 
-        # Request slots only for the few runs that wait or pay for nodes of a specific kind.
+        # Query the slots only for the few runs that wait for, or pay for, nodes of a specific kind.
         kinds = ownership(self._home, run_id).demand.kinds
         slots = self._get(self._orchestrator.slots_of(run_id)) if kinds else None
         return {**view, "slots": slots} if slots else view

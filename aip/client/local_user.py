@@ -55,7 +55,7 @@ class LocalUser:
         return approvals.listed(self._platform, self._reader, limit, **wanted)
 
     def decide_approval(self, id: str, approve: bool, **details: Any) -> Decided:
-        # Wait for the next worker first, because a decision cannot be repeated.
+        # Wait until any handover to the next worker is complete, because a decision cannot be repeated.
         self._platform._await_takeover(of_draining=True)
         self._wait(id, all=True)
         return approvals.decide(

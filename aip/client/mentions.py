@@ -39,7 +39,7 @@ from .conversations import tenants_with_messages
 if TYPE_CHECKING:
     from .local import Platform
 
-NAMED_MAX = 5  # The most ids that one line of a report lists.
+NAMED_MAX = 5  # The maximum number of ids in one line of a report.
 # Matches the key of the agent that a trigger creates for one event.
 _EVENT_KEY = re.compile(r"[/:](event-[0-9a-f]{24})\Z")
 
@@ -120,7 +120,10 @@ class Mentioned:
                 yield f"lines of others in the log of {run} that name them ({count})", erase
 
     def erase(self, by: str) -> Counter[str]:
-        """Erase the records of finished work. Records that lead to others go last, so that a retry can finish the job."""
+        """Erase the records of finished work.
+
+        Records through which other records are found are erased last, so that a retry can finish the job.
+        """
         platform, erased = self._platform, Counter[str]()
         work = [*(item for _, item in self._messages), *self._transcripts]
         busy = {item.recipient.rpartition("event-")[2] for item in work if item.is_open}
@@ -189,7 +192,7 @@ def in_audit_log(
         if (personal := vault.opened(entry, PERSONAL)) and mentions.are_in(personal["values"]):
             counts[personal["of"]] += 1
     for index, line in cut:
-        # If the line has changed since, it was merely being written.
+        # Report a truncated line only if it is unchanged. If it has changed since the first read, it was merely being written.
         if line in lines(log, max(0, index - 1)):
             yield (
                 f"the audit entry {index}, which is cut off, was not searched and may name them",

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 CELL_TIMEOUT_S = 2.0
-# Long enough for a busy node to answer, and the longest that a frozen or unreachable node delays a report.
+# Long enough for a busy node to answer. A frozen or unreachable node delays a report by at most this time.
 NODE_TIMEOUT_S = 5.0
 
 
@@ -85,7 +85,7 @@ class Monitor:
 
         pools = self._get(self._orchestrator.membership()).pools
         members = [cell.cell_id for pool in pools.values() for cell in pool]
-        # Skip the members that are runs serving calls.
+        # Skip the members that are not cells, but runs that serve calls.
         cells = [name for name in members if name.startswith("cell-")]
         for name in (*cells, *self._get(self._orchestrator.client_cells())):
             with suppress(PlatformUnavailable):

@@ -45,8 +45,9 @@ def known_people(home: Home, platform: Platform | None) -> Iterator[str]:
 
 
 def namesakes_of(home: Home, person: str, known: Iterable[str]) -> list[str]:
-    """Return the other people whose data an erasure of `person` would remove; none if only one person has that name in any
-    case.
+    """Return the other people whose data an erasure of `person` would remove.
+
+    The list is empty if only one person has that name, ignoring letter case.
     """
     names = {*known, *TranscriptReader(home.state).people_like(person)}
     alike = {_id(name) for name in names if person_name(name) == person_name(person)}

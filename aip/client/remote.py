@@ -71,7 +71,8 @@ AGAIN_S = 20.0
 PAUSE_S = 0.5
 EVENTS = "text/event-stream"
 CUT_OFF = "it has closed the stream before its end"
-PART_BYTES_MAX = 64 * 2**20  # A part has up to 8 MiB, and JSON may escape one byte as six.
+# One part of a streamed answer has up to 8 MiB, and JSON may escape one byte as six.
+PART_BYTES_MAX = 64 * 2**20
 # The size of one batch of messages. A gateway accepts 8 MiB unless its owner sets another limit.
 PORTION_BYTES = 2**20
 
@@ -286,7 +287,7 @@ class RemotePlatform(PlatformAPI):
         return self._get(f"/agents/{_path(address)}/card")
 
     def exchange(self, presentation: Mapping[str, Any]) -> IssuedKey:
-        """Exchange the presentation of a credential for a short-lived key. This request needs no key."""
+        """Exchange a signed presentation of a credential for a short-lived access key. This request itself needs no key."""
         return self._post("/keys", presentation)
 
     def set_secret(self, name: str, value: str) -> None:

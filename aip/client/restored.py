@@ -1,4 +1,4 @@
-"""Lists the runs and schedule firings that are held after a restore, and ends holds on any work (`restore_note.py`).
+"""Lists the runs and schedule firings that are held after a restore, and ends the hold on any kind of work (`restore_note.py`).
 
 The rows are part of the list of waiting work (`approvals.py`). The broker adds the rows for held messages.
 """
@@ -28,7 +28,7 @@ MESSAGES_AT_ONCE = 1_000  # The ids of this many messages fit into one audit ent
 
 
 class HoldSource(Protocol):
-    """The part of `Platform` (`local.py`) that is needed to list restored work and decide on it."""
+    """The part of `Platform` (`local.py`) that is needed to list restored work, and to release, resolve or cancel it."""
 
     home: Home
 
@@ -95,7 +95,7 @@ def checked(action: str, ids: Sequence[str], is_all: bool) -> Action:
     """Validate a request about restored work and return its action. Raises `UsageError`."""
     if isinstance(ids, str) or bool(ids) == is_all:
         raise UsageError(
-            "name the restored work by a list of ids, or all of it, and not both",
+            "select the restored work either by a list of ids or as a whole, but not both",
             hint="`aip restored list` has the ids",
         )
     for valid in ACTIONS:

@@ -25,7 +25,7 @@ from ..orchestration.task_detail import task_of
 from ..results.runs import MadeEffect, RetryEffects
 from ..storage.settings import Home
 
-LISTED_MAX = 1_000  # The most effects that are listed. `total` counts all of them.
+LISTED_MAX = 1_000  # The maximum number of effects listed. `total` counts all of them.
 # Matches a message id (`Cell.new_id`). A call without an idempotency key uses this id, which differs in each attempt.
 _MESSAGE_ID = re.compile(r"\.[0-9]+\.[0-9a-f]{10}\.[0-9a-f]+")
 

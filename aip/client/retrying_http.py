@@ -17,7 +17,7 @@ from .http_values import UNHANDLED
 from .lifetime import survive_forks
 
 CONNECTIONS_MAX = 1_000  # Requests beyond this limit wait for a free connection.
-WAIT_S_MAX = 120.0  # The longest total wait for one request, after which the caller gets the refusal.
+WAIT_S_MAX = 120.0  # The maximum total wait for one request, after which the caller gets the refusal.
 WITHIN_S = "aip_within_s"  # The request extension that sets a shorter limit, such as the timeout of a call.
 
 

@@ -30,11 +30,13 @@ class Asked(TypedDict):
 
 
 class TotalRow(TypedDict):
-    """A `rule`'s running sum, including a call's `amount`: `total` is current, `asked_total` is from when the call asked.
+    """The running sum that a `rule` limits, including this call's `amount`.
 
-    `waiting_calls` other calls are waiting for approval to add `waiting_amount`. Both are None if `total` has not been updated,
-    as in the view of a run. `key` and `period` identify the sum. If `is_binding` is true, an approval that names no totals is
-    valid only up to `asked_total`.
+    `total` is the current sum, and `asked_total` is the sum at the time when the call requested approval.
+
+    `waiting_calls` is the number of other calls that await approval, and `waiting_amount` is the amount that they would add.
+    Both are None if `total` has not been updated, as in the view of a run. `key` and `period` identify the sum. If `is_binding`
+    is true, an approval that names no totals is valid only up to `asked_total`.
     """
 
     rule: str
@@ -70,7 +72,7 @@ class ApprovalRow(Asked):
     sender: str
     is_private: bool
     rule: str
-    condition: str  # The `when` condition of the approval that the tool itself declares.
+    condition: str  # The `when` condition, if the tool itself declares that it needs approval.
     description: str
     takes: Any
     correctable: bool

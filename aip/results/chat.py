@@ -70,7 +70,7 @@ class TurnEvent(TypedDict, total=False):
     in_background: bool
     overtaken: bool
     notice: str
-    repeated: list[str]  # The tools with an effect that a regenerated answer has called again.
+    repeated: list[str]  # The tools with side effects that were called again when the answer was regenerated.
 
 
 class TurnView(TurnOutcome):

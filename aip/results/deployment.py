@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any, TypedDict
 
-# The upgrade or rollback of one class: its old and new types, the percentage of agents that `to` gets, and counts of agents.
+# The result of upgrading or rolling back one class: its old and new types, the percentage of agents that move to the new type
+# (`to`), and counts of agents.
 UpgradeRow = TypedDict(
     "UpgradeRow",
     {"agent": str, "from": list[str], "to": str, "share": int, "moved": int, "kept": int, "at_work": int},

@@ -27,8 +27,8 @@ class OrderView(TypedDict):
 class Reach(TypedDict):
     """The processes and nodes that a new kill order cannot reach, and the target's effects in doubt.
 
-    `near` is None if the target exists, and otherwise lists similar known names. `unread` and `names_unread` name files that
-    could not be read.
+    `near` is None if the target exists; otherwise it lists known names that resemble the target. `unread` and `names_unread`
+    name files that could not be read.
     """
 
     unreachable: list[str]
@@ -41,8 +41,8 @@ class Reach(TypedDict):
 class Enforced(TypedDict):
     """How far a kill order has been enforced.
 
-    Each effect gateway in `unsettled` may commit one more effect. `killed` and `left` list the processes that a local kill
-    ended and did not end.
+    Each effect gateway in `unsettled` may commit one more effect. `killed` lists the processes that a local kill ended, and
+    `left` lists those that it did not end.
     """
 
     unsettled: list[str]

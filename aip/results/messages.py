@@ -45,7 +45,11 @@ class FailureRow(TypedDict):
 
 
 class Retried(TypedDict):
-    """The result of a retry: counts of resent dead letters, woken messages, and dead letters `left` because of `problem`."""
+    """The result of retrying failed messages.
+
+    It counts the dead letters that were resent, the stalled messages that were woken, and the dead letters that are `left`
+    because of `problem`.
+    """
 
     retried: int
     woken: int
@@ -72,7 +76,7 @@ class MessageView(MessageRow):
     answer: Any
     error: dict[str, Any] | None
     approval: WaitingMessage | None
-    # Everything that the message needs from people. `approval` is the first item that blocks it.
+    # All approvals and questions that the message waits for. `approval` is the first one that blocks it.
     waits: list[WaitingMessage]
     clean_up: NotRequired[CleanUpView]
     # Sentences that describe the parts of the message's files that the model did not get.

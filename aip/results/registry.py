@@ -19,7 +19,7 @@ class TypeRow(TypedDict):
 
 
 class ScoreView(TypedDict):
-    """A reputation score: the expected share of good work from 0 to 1, with its 10th and 90th percentiles."""
+    """A reputation score: the expected fraction of work that is good, from 0 to 1, with its 10th and 90th percentiles."""
 
     mean: float
     lower: float

@@ -8,7 +8,7 @@ class RehearsalChange(TypedDict):
 
     transcripts: list[str]  # The transcript ids of the turns with this difference.
     noise: int  # The number of turns in the unchanged control sample that also have this difference.
-    # The number of turns whose difference noise does not explain. Thresholds apply to this number.
+    # The number of turns whose difference is not explained by random variation. Thresholds apply to this number.
     beyond_noise: int
     lines: list[str]  # Summary lines, such as `refund: 3 calls are no longer made, 1 is new`.
 
@@ -16,8 +16,8 @@ class RehearsalChange(TypedDict):
 class RehearsalReport(TypedDict):
     """The summary of a rehearsal.
 
-    `usage` and `scores` have a value for each side: `recorded` and `rehearsed`, and for the unchanged sample `sample` (as
-    recorded) and `control` (as run again).
+    `usage` and `scores` have a value under each of four keys. `recorded` and `rehearsed` cover the rehearsed turns. `sample`
+    (as recorded) and `control` (as run again) cover the sample that was rerun with the unchanged version.
     """
 
     cases: int

@@ -12,7 +12,7 @@ class RehearsedCall(TypedDict):
     verdict: Literal["allowed", "approval", "refused"]
     rule: str  # The rule that caused the verdict, if any.
     is_on_record: bool  # True if the recorded turn has an answer for this call.
-    is_approximate: bool  # True if the recorded answer is for a call whose free text differs.
+    is_approximate: bool  # True if the recorded answer belongs to a call that differs in its free text.
 
 
 class RehearsalSide(TypedDict):
@@ -35,6 +35,6 @@ class RehearsalCase(TypedDict):
     rehearsed: RehearsalSide | None
     control: RehearsalSide | None  # A rerun with the unchanged version, only for turns in the sample.
     facts: list[str]  # The ids, numbers and names in the recorded calls that came from a person or a tool.
-    # Present only if the caller may count this turn but not read it: the differences of `rehearsed` and `control`, whose
-    # content is removed.
+    # Present only if the caller may see statistics about this turn but may not read it. It holds the differences found in
+    # `rehearsed` and `control`, whose content is removed.
     differences: NotRequired[dict[str, list[list[Any]]]]

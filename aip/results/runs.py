@@ -33,7 +33,10 @@ class TaskView(TypedDict):
 
 
 class GateView(TypedDict):
-    """A gate that waits for a person. With `schema` it is an agent's question; with `for_task`, an approval for that task."""
+    """A point at which a run waits for a person.
+
+    With `schema` it is an agent's question. With `for_task` it is an approval for that task.
+    """
 
     task: str
     question: str
@@ -190,7 +193,11 @@ class MadeEffect(TypedDict):
 
 
 class RetryEffects(TypedDict):
-    """The effects that a retry may repeat: the first 1,000 of `total`. `why_not_kept` is "" if the retry can avoid that."""
+    """The effects that a retry may repeat.
+
+    The first 1,000 are listed, and `total` counts all. `why_not_kept` is the reason why the retry cannot avoid repeating them,
+    or "" if it can.
+    """
 
     effects: list[MadeEffect]
     total: int

@@ -47,7 +47,7 @@ class TranscriptPage(TypedDict):
 
 class StepView(TypedDict):
     number: int
-    parent: int | None  # The number of the step whose function made this step, if any.
+    parent: int | None  # The number of the enclosing step, whose function started this step, if any.
     kind: str
     name: str
     agent: str

@@ -43,7 +43,7 @@ def deployed(monkeypatch: pytest.MonkeyPatch) -> list[serving.Deployment]:
 @pytest.mark.parametrize(
     ("words", "fault"),
     [
-        ("--foreground --idle-stop 2h", "never ends from idleness"),
+        ("--foreground --idle-stop 2h", "never stops when idle"),
         ("--drain 1m", "needs --foreground"),
         *((f"--gateway {one}", "HOST:PORT") for one in ("8000", ":8000", "host:0", "host:65536", "::1:80")),
     ],

@@ -136,7 +136,7 @@ def _personal_writer(session: Session, log: Path, out: BinaryIO) -> Callable[[di
     help="The number of trusted witnesses that must have cosigned.",
 )
 def verify_export(session: Session, file: Path, keys: tuple[str, ...], witnesses: int) -> None:
-    """Verify an export, a receipt or the proof of one entry, with a key and no platform. Exit code 8 if that fails."""
+    """Verify an export, a receipt or the proof of one entry, using only the log's public key. Exit code 8 if that fails."""
     from ...governance.audit_export import receipt as receipts
     from ...governance.audit_export.entry_proof import SUFFIX
 
@@ -273,7 +273,7 @@ def prove(
 )
 @click.option("--force", is_flag=True, help="Replace an existing file.")
 def receipt(session: Session, id: str, out: Path | None, force: bool) -> None:
-    """Prove an action's requester, rule, approvers and outcome.
+    """Write a receipt that proves who requested an action, which rule applied, who approved it, and how it ended.
 
     ID identifies the action's approval, or a message or run that has exactly one approved action.
     """
@@ -282,7 +282,8 @@ def receipt(session: Session, id: str, out: Path | None, force: bool) -> None:
 
     if out is not None and out.suffix != receipts.SUFFIX:
         raise UsageError(
-            f"--out: {out} does not end in {receipts.SUFFIX}", hint="verify-export goes by the ending"
+            f"--out: {out} does not end in {receipts.SUFFIX}",
+            hint="verify-export detects the format by the file extension",
         )
     log, (work, _, name) = log_of(session, None), id.partition("/")
     if not work.startswith("m-") and not WHOLE_ID.match(work):
@@ -361,12 +362,14 @@ def report(
     until: float | None,
     keys: tuple[str, ...],
 ) -> None:
-    """Report what the log shows for each clause of a law or standard, how to verify it, and what it does not show."""
+    """Report, for each clause of a law or standard, what the log proves, how to verify that, and what it cannot prove."""
     from ...governance.audit_export import compliance_report
     from ...governance.audit_export.compliance_clauses import FRAMEWORKS as KNOWN
 
     if out is not None and out.suffix not in (".md", ".html"):
-        raise UsageError(f"--out: {out.name} is neither .md nor .html", hint="the ending selects the format")
+        raise UsageError(
+            f"--out: {out.name} is neither .md nor .html", hint="the file extension selects the format"
+        )
     selection = selection_of({"since": since, "until": until})
     log = log_of(session, path)
     log_state = _verified_state(log, verifiers_of(keys))

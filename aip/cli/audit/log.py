@@ -134,7 +134,7 @@ class LogReader:
 
     def __init__(self, path: Path, first: int = 0) -> None:
         self._path = path
-        # The index of the entry to start at; later, that of the current segment's first entry.
+        # The index of the first entry to read. Once reading has begun, the index of the current segment's first entry.
         self._first = first
         self._first_line = b""
         self._inode = 0  # The inode of the current segment while it is the active file.

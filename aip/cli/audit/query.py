@@ -1,4 +1,4 @@
-"""`aip audit tail | query | trace`: prints entries of the audit log, or the messages behind them."""
+"""`aip audit tail | query | trace`: prints entries of the audit log, or the messages that those entries record."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 
 POLL_EVERY_S = 0.3  # The polling interval of `tail -f`. Each poll reads one line of a file.
 TAIL_ENTRIES = 2_000  # `tail` scans this many recent entries first, and older entries only if too few match.
-ROWS_MAX = 100_000  # The most rows in one result, which is held in memory before the table is printed.
-FLUSHES_MAX = 10_000  # The most `flush` entries that a query for messages reads, newest first.
+ROWS_MAX = 100_000  # The maximum number of rows in a result, since all are held in memory.
+FLUSHES_MAX = 10_000  # The maximum number of `flush` entries read to find messages, newest first.
 
 ENTRY_COLUMNS = (
     Column("ENTRY", lambda row: row.get("index", ""), right=True),
@@ -141,7 +141,7 @@ def query(session: Session, path: Path | None, limit: int, messages: bool, **opt
 )
 @click.argument("address", metavar="RUN", type=RUN)
 def trace(session: Session, address: RunAddress) -> None:
-    """Print all entries about a run, including kill orders; `aip run trace` shows causes and effects."""
+    """Print all audit entries about a run, including kill orders. For causes and effects, use `aip run trace`."""
     from ...governance.audit.entry_fields import Selection
     from ...governance.audit.lookup import about_run
 
@@ -183,7 +183,7 @@ def _find_in_index(log: Path, selection: Selection, limit: int) -> list[dict[str
         raise _NotIndexed("the index does not contain every agent that an entry names")
     if limit > LIMIT_MAX:
         raise _NotIndexed(f"the index returns at most {LIMIT_MAX:,} entries")
-    # Building an index takes longer than reading the log once, and a copy of a log must not be changed.
+    # Never build a missing index: that takes longer than reading the log once, and a copy of a log must not be changed.
     if log != log_path(log.parent) or not index_path(log).is_file():
         raise _NotIndexed("it has no index, which a running platform maintains")
     question = Query(
@@ -228,7 +228,8 @@ def find_messages(session: Session, log: Path, selection: Selection, limit: int)
     results: list[Json] = []
     records, gone, salt = MessageRecords(log), 0, None
     if log.parent == session.home.audit and (session.home.platform / KEY_FILE).exists():
-        with suppress(AIPError):  # The log must stay readable without the key of an encrypted data directory.
+        # Ignore a missing encryption key for the data directory, since the log must stay readable without it.
+        with suppress(AIPError):
             salt = credentials_of(session.home).salt
     for entry in reversed(flushes):
         raw = records.raw(entry)

@@ -78,7 +78,7 @@ def erase(session: Session, name: str, reason: str, namesakes: bool, dry_run: bo
             if not namesakes:
                 raise Corrupt(
                     f"nothing was erased, since the search for namesakes failed: {error.message}",
-                    hint="see `aip doctor`, or add --namesakes to erase the name in all capitals",
+                    hint="see `aip doctor`, or add --namesakes to erase the name in every letter case",
                 ) from error
             alike = []
     shared = text.line(f"the transcripts and audit content of {', '.join(alike)}")

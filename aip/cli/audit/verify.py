@@ -51,8 +51,9 @@ NOTE_BYTES_MAX = 64 * 2**10
 def verify(session: Session, path: Path | None, keys: tuple[str, ...], checkpoints: tuple[Path, ...]) -> None:
     """Verify the whole log: hash chain, Merkle tree and signed checkpoint.
 
-    With --trust the log's checkpoint must be signed with that key; by default the key beside the log is used, which proves less.
-    With --checkpoint a truncated, restored or rewritten log is detected too. Exit code 8 if the verification fails.
+    With --trust the log's checkpoint must be signed with that key; by default the key stored next to the log is used, which
+    proves less. With --checkpoint a truncated, restored or rewritten log is detected too. Exit code 8 if the verification
+    fails.
     """
     log = log_of(session, path)
     report = verify_log(log, verifiers_of(keys), checkpoints)
@@ -162,7 +163,7 @@ def key(session: Session, path: Path | None, witnesses: bool) -> None:
 )
 @trust
 def witness(session: Session, path: Path | None, memory: Path, keys: tuple[str, ...]) -> None:
-    """Check that the log continues the checkpoint that this witness saw last, and cosign the new one.
+    """Check that the log extends the last checkpoint that this witness saw, and cosign the log's new checkpoint.
 
     Run it regularly, preferably on another machine with a copy of the log. A log that was truncated, restored or rewritten since
     then is refused with exit code 8, and both checkpoints are kept as evidence. Without --trust the witness accepts the key
@@ -182,7 +183,7 @@ def witness(session: Session, path: Path | None, memory: Path, keys: tuple[str, 
     log_key = next((key for key in trusted or verifiers(log_file) if key.name == log.origin), None)
     if log_key is not None and not trusted and folder.trusted(log_key) != log_key:
         raise Corrupt(
-            f"{log.origin} has another key than before", hint="if it is the same log, add --trust KEY"
+            f"{log.origin} has a different key than before", hint="if it is the same log, add --trust KEY"
         )
     previous = folder.kept(log.origin)
     before = signed_note.parse(previous).size if previous is not None else 0

@@ -29,7 +29,7 @@ from ..framework.session import Format, Session, current_session
 if TYPE_CHECKING:
     from ...client import Platform
 
-# Every `aip dev` holds a shared lock on this file, so that none stops a platform that another uses.
+# Every `aip dev` process holds a shared lock on this file, so that it never stops a platform that another one uses.
 LOCK_FILE = "dev.lock"
 PLAN_HEAD_BYTES = 65_536
 _KIND_PLAN = re.compile(rb"""^["']?kind["']?\s*:\s*["']?Plan\b""", re.MULTILINE)
@@ -128,7 +128,7 @@ def _ended_by_signals() -> Iterator[None]:
 
 
 class _OwnPlatform:
-    """Connects to the local platform or starts it. A platform that it started is stopped on exit, unless in use."""
+    """Connects to the local platform or starts one. On exit it stops a platform that it started, unless that is still in use."""
 
     platform: Platform
 
@@ -161,7 +161,7 @@ class _OwnPlatform:
         self._stack.close()
 
     def decide_end(self, run: str) -> bool:
-        """Decide and return whether the platform stops with this command. `run` is this command's own run."""
+        """Decide whether the platform stops when this command exits, and return that. `run` is this command's own run."""
         from aip.actors.records.run_spec import read_spec
         from aip.actors.serving import deployment as serving
 

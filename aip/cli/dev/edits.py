@@ -20,7 +20,8 @@ from ...errors import UsageError
 LOOK_EVERY_S = 0.1
 # The folder must be unchanged for this long, since one save can touch several files or take several steps.
 QUIET_S = 0.05
-BURST_S_MAX = 2.0  # The longest wait for quiet, so that a constantly changing file cannot block other edits.
+# The maximum wait for edits to settle, so that a constantly changing file cannot block other edits.
+BURST_S_MAX = 2.0
 PAUSE_TIMES = 5  # In a large folder, the pause between scans is this multiple of the last scan's CPU time.
 
 # Matches the scratch files of Vim (4913 is its write test), Emacs, JetBrains, Kate, sed and other editors, and files that

@@ -22,7 +22,7 @@ END_S = 10.0
 
 @contextmanager
 def gateway(session: Session, port: int | None) -> Iterator[str]:
-    """Yield the URL of the running gateway, or start a gateway in a thread, since Ray Serve starts much more slowly."""
+    """Yield the URL of the running gateway. If none runs, start one in a thread, which is much faster than using Ray Serve."""
     if port is None and (url := gateway_url(session)):
         yield url
         return

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from ...client import Platform
     from ...orchestration.plan import Plan
 
-FILES_NAMED_MAX = 3  # The most file names printed in the message about a reload.
+FILES_NAMED_MAX = 3  # The maximum number of file names in the message about a reload.
 VIEW_EVERY_S = 0.3
 SERVICE_VIEW_EVERY_S = 2.0
 ENDING_S = 30.0  # How long to wait for a cancelled run to finish its `finally` tasks.

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 
 COMPLETIONS_MAX = 50
-VALUES_MAX = 1_000  # The most inputs on one command line; larger inputs must come from a file.
+VALUES_MAX = 1_000  # The maximum number of inputs on a command line. More must come from a file.
 FILE_MARK = "@"
 FILE_BYTES_MAX = DEFAULT_LIMITS.payload_bytes_max  # An input file must fit into one message.
 YAML_ENDINGS = (".yaml", ".yml")
@@ -329,7 +329,7 @@ def _parse_json(name: str, path: Path, content: str) -> Any:
         remedy = "correct it" if stray is None else stray.hint
         raise UsageError(
             f"{name}: {path}:{error.lineno}:{column}: {error.msg}{what}",
-            hint=f"{remedy}, or pass the file as text by giving it another ending",
+            hint=f"{remedy}, or pass the file as text by giving it another file extension",
             input=name,
         ) from None
     # The JSON is nested too deeply, or has an integer with thousands of digits.

@@ -32,7 +32,7 @@ from .session import Format, Session
 
 FORMATS = tuple(fmt.value for fmt in Format)
 CHOSEN_OUTPUT = "aip.output"  # The `ctx.meta` key for a command-specific value of `-o`.
-SHORT_HELP_CHARS_MAX = 120  # The longest summary of a command in a help listing.
+SHORT_HELP_CHARS_MAX = 120  # The maximum length of a command's summary in a help listing.
 
 NOUNS = {
     "agent": "agents",
@@ -147,7 +147,7 @@ class OutputType(click.ParamType):  # type: ignore[type-arg]  # Generic in newer
 def shared_options(output: click.ParamType | None = None, output_help: str = "") -> list[click.Parameter]:  # type: ignore[type-arg]
     """Return the options accepted both before and after a command's name.
 
-    They are eager, because shell completion of run ids needs `--home`.
+    Click processes these options eagerly, because shell completion of run ids needs the value of `--home`.
     """
     common: dict[str, Any] = {"expose_value": False, "is_eager": True}
     return [

@@ -1,4 +1,6 @@
-"""Refuses commands that, in an `aip cluster pod` pod, would use the wrong data directory or bypass the pod's supervisor."""
+"""Refuses commands that are unsafe in a pod of `aip cluster pod`: they would use the wrong data directory or bypass its
+supervisor.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,7 @@ def refuse_in_pod(words: Sequence[str], home: Home, lease: str) -> None:
         if (home.platform / AWAITING).exists():
             return
         raise UsageError(
-            "this pod does not wait for a backup, and a restore replaces nothing",
+            "this pod is not waiting for a backup, and a restore never replaces existing data",
             hint='restore into a new deployment with AIP_AWAIT_RESTORE set to "yes": see docs/operate/kubernetes.md',
         )
     if words[0] in OF_SUPERVISOR:

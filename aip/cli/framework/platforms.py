@@ -94,7 +94,7 @@ WITHOUT_PLATFORM = frozenset(
         "kill reset show",
     }
 )
-"""Commands that need no platform, and work in every context. All others work on the platform's own machine only."""
+"""Commands that need no platform, and so work in every context. Commands in neither list work only on the platform's machine."""
 
 
 class Contexts(msgspec.Struct):
@@ -177,7 +177,7 @@ class LocalClient:
         from ...compute.bundle import digest_of, files_of
 
         if not self._home.code.is_dir() or any(entry.startswith(OWN_CODE) for entry in entries):
-            # No plan was submitted here yet, or the agents are built in and not part of this folder.
+            # There is no cache file: no plan was submitted here yet, or the agents are built in and not part of this folder.
             return None
         try:
             return self._home.code / f"{digest_of(folder, files_of(folder))}.manifests.json"

@@ -185,7 +185,7 @@ class Session:
 
     @contextmanager
     def local_platform(self) -> Iterator[Platform]:
-        """Yield the running local platform. Only for commands that `Command.invoke` refuses in remote contexts."""
+        """Yield the running local platform. Use this only in commands that are refused when the context is remote."""
         with self.platform() as platform:
             yield cast("Platform", platform)
 

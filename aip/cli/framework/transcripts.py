@@ -44,7 +44,7 @@ def views_of_run(source: TranscriptSource, run: str) -> Iterator[Json]:
     """Yield every transcript of a run that the user may read."""
     for row in transcript_rows(source, sys.maxsize, run=run):
         if row["readable"]:
-            # Since the listing, it may have expired, or its work ended under `transcripts: off`.
+            # The transcript may be gone since it was listed: it expired, or its work ended under `transcripts: off`.
             with suppress(NotFound):
                 yield source.transcript(row["id"])
 

@@ -85,7 +85,7 @@ def guard(
     if account and not limits:
         raise UsageError("an account keeps its spending, but not its limit", hint="add --budget")
     if shutil.which(command[0]) is None:
-        raise NotFound(f"there is no program {command[0]!r}", hint="correct the command behind `--`")
+        raise NotFound(f"there is no program {command[0]!r}", hint="correct the command after `--`")
     listed = {model: _prices(model, rates) for model, rates in prices}
 
     import uvloop

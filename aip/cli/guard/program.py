@@ -44,7 +44,7 @@ from .vendors import Vendors
 CONNECTIONS_MAX = 4_000
 KEEP_ALIVE_S = 75  # Longer than the time for which clients keep idle connections.
 END_S = 5.0  # The timeout for each of the final writes to the platform.
-# A killed command's account is dropped after this long, longer than any program runs.
+# If this command is killed, its budget account is dropped after this long, which is longer than any program runs.
 KEPT_S = 3_660 * 86_400
 UNPRICED_SHOWN_MAX = 10
 FROM_KEYBOARD = (signal.SIGINT, signal.SIGQUIT)
@@ -193,7 +193,7 @@ async def run_child(command: Sequence[str], environment: Mapping[str, str]) -> i
     """Run the command, forwarding signals to it, and return its exit code (128 + N if signal N killed it)."""
 
     def pass_on(number: int) -> None:
-        # A terminal already signals the whole group.
+        # Do not forward a keyboard signal in the foreground: the terminal already sends it to the whole process group.
         if number not in FROM_KEYBOARD or not _is_in_foreground():
             child.send_signal(number)
 
@@ -205,7 +205,7 @@ async def run_child(command: Sequence[str], environment: Mapping[str, str]) -> i
         child = subprocess.Popen(command, env=environment, close_fds=False)  # noqa: ASYNC220, S603 - the user's command
     except OSError as error:
         raise UsageError(
-            f"cannot start {command[0]}: {error.strerror}", hint="name its interpreter before it"
+            f"cannot start {command[0]}: {error.strerror}", hint="put the script's interpreter in front of it"
         ) from None
     code = await asyncio.to_thread(child.wait)
     return code if code >= 0 else 128 - code

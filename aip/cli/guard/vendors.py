@@ -64,7 +64,7 @@ class Vendors:
             if not keys:
                 with suppress(NotFound):
                     keys[usual.key] = secret.resolve(secret.PREFIX + usual.key, home)
-            # The base URL for each key. A URL from a file gets only that file's keys.
+            # Maps each API key to its base URL. A URL from a `.env` file is used only with the keys from that same file.
             urls = dict.fromkeys(keys.values(), url)
             for path, variables in self._files.items():
                 written = _keys(vendor, variables)
@@ -82,7 +82,7 @@ class Vendors:
                         vendor, address or usual.base_url, ApiKey.fixed(key), prices, output_tokens_max
                     )
                     self.upstreams.setdefault((vendor, None), upstream)
-                    # A short placeholder key could be guessed by other local users.
+                    # Skip short keys, which are probably placeholders that other local users could guess.
                     if len(key) >= KEY_CHARS_MIN:
                         self.upstreams[vendor, key] = upstream
         if not self.upstreams:
@@ -137,7 +137,7 @@ class Vendors:
         direct = env.get("no_proxy") or env.get("NO_PROXY") or ""
         if direct != "*":
             env |= dict.fromkeys(("no_proxy", "NO_PROXY"), f"{direct},{LOOPBACK}".lstrip(","))
-        # OpenAI's Agents SDK would send the prompts to OpenAI itself, with a key that is not valid there.
+        # Otherwise OpenAI's Agents SDK would send traces of the prompts directly to OpenAI, with a key that is not valid there.
         env.setdefault("OPENAI_AGENTS_DISABLE_TRACING", "1")
         return env
 

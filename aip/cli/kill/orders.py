@@ -104,7 +104,7 @@ def raise_order(
         # MCP servers' tools are not recorded on disk, so the name cannot be checked.
         state = f"{state}, if an MCP server has this tool; no deployed agent declares it"
     elif order["near"] is not None and target.startswith((GUARDED, "models.openai", "models.anthropic")):
-        # These names are not on disk either.
+        # The names of guarded programs and of keys are not recorded on disk, so they cannot be checked.
         state = f"{state}, for each guarded program or key that has this name"
     elif order["near"] is not None:
         state = "nothing has this name now; the order applies if it appears"

@@ -74,7 +74,8 @@ def check_file(path: Path, client: Client, outer: Setup | None = None) -> Plan:
         raise refusal(path, "does not match its agents", problems)
     check_rules(plan, path, by_agent)
     for file in (path.with_name(schedule.plan) for schedule, _ in plan.schedules):
-        if not parse_file(file).serves:  # Skip services: submission rejects them, and this one could recurse.
+        # Skip a sub-plan that is a service: submission rejects it, and checking it could recurse.
+        if not parse_file(file).serves:
             check_file(file, client, setup)
     return plan
 
@@ -212,8 +213,8 @@ def manifests(
 def check(session: Session, path: Path, no_code: bool, clean_env: bool = False) -> None:
     """Check a plan and every call in it, and show its models with their prices.
 
-    Warnings, such as a task that may receive null, a model's key that is not set, or a trigger that is an operator by default,
-    do not change the exit code.
+    Warnings do not change the exit code. Examples are a task that may receive null, a model whose key is not set, and a trigger
+    that gets the operator role by default.
     """
     from ...client.deployment.plan_rules import unused_rules
     from ...orchestration.graph import critical_path, first_ready

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from ...orchestration.plan import Plan
     from ...orchestration.planner import Difference
 
-TASKS_SHOWN_MAX = 20  # `-o json` lists all tasks.
+TASKS_SHOWN_MAX = 20  # The maximum number of tasks shown as text. `-o json` lists all tasks.
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 AGENTS_FILE = "agents.py"
 METHODS_FILE = "methods.yaml"
-SOURCE_BYTES_MAX = 4 * 2**20  # The most bytes read from a file of agents or methods.
+SOURCE_BYTES_MAX = 4 * 2**20  # The maximum number of bytes read from a file of agents or methods.
 AGENT_BASES = ("Agent", "LLMAgent")
 MODEL_TOKENS_MAX = 8_000
 

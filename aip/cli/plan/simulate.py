@@ -68,8 +68,8 @@ def simulate(
 ) -> None:
     """Forecast how long a plan takes and what it costs.
 
-    Runs are simulated on a virtual clock, with the durations and costs that agents had in earlier runs of the plan.
-    Values without a measurement are assumed, and listed. Failures are not simulated.
+    Runs are simulated on a virtual clock, with the durations and costs that agents had in earlier runs of the plan. Where there
+    is no measurement, a value is assumed, and the output lists these assumptions. Failures are not simulated.
     """
     from ...orchestration.planner import weights
     from ...orchestration.planner.simulate import forecast

@@ -1,4 +1,4 @@
-"""`aip plan upgrade`: migrates a plan to `aip/v2`, and lists the code lines that rely on guesses made by `aip/v1`."""
+"""`aip plan upgrade`: migrates a plan to `aip/v2`, and lists the lines of code whose meaning `aip/v1` had to guess."""
 
 from __future__ import annotations
 

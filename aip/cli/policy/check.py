@@ -117,7 +117,7 @@ def logged(mode: str) -> str:
 
 
 def warn_of_names(session: Session, bundle: Bundle, plans: Sequence[Path] = ()) -> list[str]:
-    """Return warnings about unknown names in the rules, compared with the plans' tools or else the deployed agents."""
+    """Return a warning for each name in the rules that matches no tool of the plans or, without plans, no deployed agent."""
     from ...governance.policy.rules import RuleBook
 
     if (book := RuleBook(bundle.data)).is_empty:
@@ -172,7 +172,7 @@ def refuse_unknown_names(warnings: Sequence[str], plans: Sequence[Path]) -> None
 
 @contextmanager
 def rejections_shown(session: Session) -> Iterator[None]:
-    """Print the remaining problems if a policy is rejected in this block. The error itself names only the first."""
+    """If a policy is rejected inside this block, print its further problems, since the error names only the first."""
     from ...governance.policy.decision import BundleRejected
 
     try:
@@ -247,8 +247,9 @@ def _load_engine(bundle: Bundle, *, tests: bool) -> LocalEngine:
 def _prepare(session: Session, bundle: Bundle, *, compare: bool) -> Prepared:
     """Run a policy through the checks that precede its activation, on the engines that aip.yaml selects.
 
-    Comparing the two engines takes most of the time. If the policy only adds rules to AIP's default Rego, which the reference
-    engine is known to compile, the comparison only selects the engine, so it is left to `aip policy reload`.
+    Comparing the two engines takes most of the time, so it is skipped if the policy only adds rules to AIP's default Rego. The
+    reference engine is known to compile that Rego, so the comparison would only select an engine, which `aip policy reload`
+    does later.
     """
     from ...governance.policy import rollout
     from ...governance.policy.engine import RegorusEngine
@@ -460,7 +461,7 @@ def _recorded_input(session: Session, wanted: str) -> Any:
         if not isinstance(detail.get("input"), dict):
             raise NotFound(
                 f"audit entry {entry.get('index')} ({entry.get('kind')}) has no input of a decision",
-                hint="`aip audit tail --kind message.refused` lists refusals; those by a policy have one until it is erased",
+                hint="`aip audit tail --kind message.refused` lists refusals; those by a policy have an input until erasure",
             )
         return detail["input"]
     raise NotFound(f"no audit entry or decision {wanted}", hint="see `aip audit tail --kind message.refused`")

@@ -4,7 +4,8 @@ A textual diff does not help: moving a rule changes nothing, while changing one 
 evaluated on the same inputs, either recorded or generated from values that the policies mention. Finding no difference is
 evidence, not proof, so the number of inputs is printed.
 
-Inputs contain the results of conditions but not the call's arguments, so rules on arguments are compared as written.
+The inputs contain the results of the rules' conditions, but not a call's arguments. Rules on arguments are therefore compared
+by their text.
 """
 
 from __future__ import annotations
@@ -27,10 +28,10 @@ from ..framework.session import Session
 from .check import INPUT_BYTES_MAX, PATH, load, logged, read_bundle, remembered
 
 INPUTS_MAX = 100_000  # An engine needs minutes for this many inputs.
-CHANGES_KEPT_MAX = 1_000  # The most changes kept with their inputs. The counts include all changes.
+CHANGES_KEPT_MAX = 1_000  # The maximum number of changes kept with their inputs. All changes are counted.
 # The kinds of change, most severe first.
 SEVERITY = ("opened", "closed", "obliges_otherwise", "says_otherwise")
-SHOWN_MAX = 10  # `-o json` prints all changes that were kept.
+SHOWN_MAX = 10  # The maximum number of changes shown as text. `-o json` prints all that were kept.
 
 
 @click.command(
@@ -168,7 +169,7 @@ def _document(line: bytes, place: str) -> Any:
     try:
         return plain(read_input(json.loads(line)))
     except (ValueError, RecursionError) as error:
-        raise UsageError(f"{place}: not JSON: {error}", hint="one input document a line") from None
+        raise UsageError(f"{place}: not JSON: {error}", hint="write one input document per line") from None
     except InvalidPayload as error:
         raise UsageError(f"{place}: {error.message}", hint=error.hint) from None
 

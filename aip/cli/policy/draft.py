@@ -124,7 +124,7 @@ def _role(name: str) -> str:
 
 
 def _word(name: str) -> str:
-    """Quote a name if necessary, so that whatever an MCP server has chosen stays a single YAML string."""
+    """Quote a name if necessary, so that any name chosen by an MCP server stays a single YAML string."""
     is_plain = _PLAIN.match(name) and name.lower() not in (
         "y",
         "n",

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 ROWS_SHOWN = 100
-IDS_SHOWN = 5  # The most ids printed for a group of failed messages.
+IDS_SHOWN = 5  # The maximum number of ids printed for a group of failed messages.
 
 
 @click.command(
@@ -185,7 +185,7 @@ def _decide(
     if typed is not None and not takes_answer:
         raise UsageError(f"{name} asks for a decision", hint="leave out --answer")
     more: dict[str, Any] = {"arguments": corrected(row["arguments"], changes)} if changes else {}
-    # A run's view has the totals as first requested, so fetch the current totals.
+    # A run's view has the totals from when the approval was requested, so fetch the current totals.
     if row.get("totals") and not row["message"]:
         row = next(iter(platform.approvals(all=True, id=row["id"])), row)
     is_news = _has_grown(session, row, totals, deny)
@@ -209,7 +209,8 @@ def _decide(
 def _has_grown(session: Session, row: Json, seen: Sequence[float], deny: bool) -> bool:
     """Return whether a rule's running total has grown beyond what the approver saw, so that they must confirm again.
 
-    Without a terminal, raise `UsageError` instead, or only warn if no total is binding and `--total` was not given.
+    Without a terminal the approver cannot confirm, so raise `UsageError`. If no total is binding and `--total` was not given,
+    only print a warning.
     """
     from ..framework.question import can_ask
 
@@ -265,11 +266,11 @@ def _find(session: Session, platform: PlatformAPI, address: RunAddress) -> Json:
                 return row
         names = ", ".join(row["task"] for row in rows)
         hint = f"these do: {names}" if rows else f"no task does; see aip run show {run}"
-        raise UsageError(f"{address.task} does not wait for an answer", hint=hint)
+        raise UsageError(f"{address.task} is not waiting for an answer", hint=hint)
     if view.get("serves") or not rows:
         rows += [row for row in platform.approvals(all=True) if row["message"] and row["run"] == run]
     if not rows:
-        raise UsageError(f"run {run} does not wait for an answer", hint=f"see aip run show {run}")
+        raise UsageError(f"run {run} is not waiting for an answer", hint=f"see aip run show {run}")
     return _only(session, f"run {run}", rows)
 
 

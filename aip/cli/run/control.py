@@ -180,7 +180,7 @@ def _show_effects(session: Session, made: RetryEffects) -> None:
 
 
 def _asks_to_keep(session: Session, made: RetryEffects) -> bool:
-    """Prompt the user: return True to keep the recorded effects, or False to repeat them. Raises `click.Abort` on stop."""
+    """Ask the user whether to keep the recorded effects (True) or repeat them (False). Raises `click.Abort` if they quit."""
     _show_effects(session, made)
     if made["why_not_kept"]:
         click.confirm("Repeat these effects?", abort=True, err=True)

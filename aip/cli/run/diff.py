@@ -28,7 +28,7 @@ from ..framework.exit_code import ExitCode
 from ..framework.output import Column, Row, show_rows, show_value
 from ..framework.session import Json, Session
 
-DIFFERENCES_MAX = 20  # The most differences reported for one value.
+DIFFERENCES_MAX = 20  # The maximum number of differences reported for one value.
 DEPTH_MAX = 64  # The nesting limit of a payload (`Limits.payload_depth_max`).
 CELL_CHARS_MAX = 120
 
@@ -126,7 +126,7 @@ class RunRecord:
 def fold(run_id: str, events: Iterable[Json]) -> RunRecord:
     """Apply all events of a run's journal, and return the resulting state."""
     record = RunRecord(run_id)
-    # Spending already counted, by task, which later attempt reports will include again.
+    # The spending already counted for each task. Later reports of attempts include it again.
     charged_ahead: dict[str, Counter[str]] = defaultdict(Counter)
     running: dict[int, tuple[str, int]] = {}  # The task and unit of each running attempt, by lease.
     for event in events:
@@ -145,7 +145,7 @@ def fold(run_id: str, events: Iterable[Json]) -> RunRecord:
             case "task_ready" | "map_expanded":
                 record.tasks[event["task"]] = TaskRecord("ready")  # Replaces an earlier generation.
             case "run_retried" if event.get("only_failed"):
-                # Finished items are kept; results of the others are overwritten.
+                # Keep the results of finished items. The results of the other items are overwritten.
                 old = record.tasks[event["task"]]
                 new = TaskRecord("ready", arguments=old.arguments, values=old.values, tallies=old.tallies)
                 record.tasks[event["task"]] = new
@@ -231,8 +231,8 @@ def _task(name: str, a: TaskRecord | None, b: TaskRecord | None, opened: Open) -
 def _first_divergence(a: RunRecord, b: RunRecord, tasks: list[dict[str, Any]]) -> dict[str, Any] | None:
     """Return the first task whose outcome differs, in the order in which A's tasks ended, with the likely reason.
 
-    That task's dependencies had equal outcomes, so the cause lies in the task: in the agent if the arguments were equal, and
-    otherwise in the plan, its inputs or its expressions.
+    That task's dependencies had equal outcomes, so the cause lies in the task itself. If its arguments were equal, the cause is
+    the agent. Otherwise it is the plan, the plan's inputs or its expressions.
     """
     for task in tasks:
         if task["same"]:

@@ -36,9 +36,9 @@ if TYPE_CHECKING:
 
 FRAMES_PER_S = 8
 TAIL_LINES = 8  # The number of log lines shown for a failed task; `aip logs` prints all.
-FAILED_TASKS_SHOWN_MAX = 3  # Failed tasks usually share one cause; `aip run show` lists them all.
+FAILED_TASKS_SHOWN_MAX = 3  # The maximum number of failed tasks shown. They usually share one cause.
 POLL_EVERY_S = 1.0  # Starting a process takes about a second.
-WARNINGS_MAX = 20  # The most warnings printed about distinct start failures.
+WARNINGS_MAX = 20  # The maximum number of warnings about distinct start failures.
 # Matches ids, addresses and times, which differ between repeats of the same failure.
 _CHANGING = re.compile(r"\b[0-9a-f]{8,}\b|\d+")
 
@@ -249,7 +249,7 @@ def _attempts(task: TaskView, details: Mapping[str, Any]) -> str:
 
 
 class StartFailures:
-    """Selects the failed process starts in the audit log that deserve a warning: those of this run that repeat."""
+    """Selects the audit entries that deserve a warning: repeated failures to start one of this run's processes."""
 
     def __init__(self, run_id: str, pools: Iterable[str]) -> None:
         names = "|".join(re.escape(pool) for pool in sorted(pools))

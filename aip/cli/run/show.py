@@ -18,7 +18,8 @@ from ..framework.output import Column, Row, show_rows, show_value
 from ..framework.session import Format, Session
 from .view import check_task, log_line
 
-VALUE_CHARS_MAX = 4_000  # The most characters shown of an input or output; `-o json` prints more.
+# The maximum number of characters shown of an input or output. `-o json` prints more.
+VALUE_CHARS_MAX = 4_000
 STATES = tuple(state.value for state in RunState)
 
 

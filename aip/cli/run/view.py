@@ -64,7 +64,7 @@ class GateView:
         return council_of(self.approvers)
 
     def command(self, run_id: str) -> str:
-        """Return the command that a person should run to unblock this gate."""
+        """Return the command with which a person can unblock the task that waits at this gate."""
         if self.doubt:
             from ...runtime.waits import how_to_resolve
 
@@ -139,7 +139,7 @@ class RunView:
 
     @property
     def lacking_unit(self) -> str:
-        """The budget unit that needs raising: the unit named in the pause reason, or else the first."""
+        """The budget unit whose limit must be raised: the unit named in the pause reason, or else the first budget's unit."""
         units = [text.unit_name(budget.unit) for budget in self.budget]
         named = [text.unit_name(word) for word in self.reason.split()]
         return next((unit for unit in units if unit in named), units[0] if units else "UNIT")

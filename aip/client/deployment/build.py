@@ -4,9 +4,9 @@ Agents share a pool, and therefore processes, if they share code, environment, i
 folder that contains the plan) never shares a pool with AIP's built-in agents (`use: aip.…`: models, tool servers). Only the
 processes of built-in agents resolve secrets.
 
-    isolation    capabilities are read     the pool's processes import      the type's class           its configuration
-    cell         in a process of its own   the plan's code                  the one in `use:`          `config:`
-    process      as cell                   as cell                          as cell                    as cell
+    isolation    where code is inspected   code that the pool imports       the type's class           its configuration
+    cell         in a separate process     the plan's code                  the class in `use:`        `config:`
+    process      in a separate process     the plan's code                  the class in `use:`        `config:`
     container    in a sandbox              AIP only: `code_root` is ""      `aip.actors.sandboxed`     the sandbox's contents
 
 Code with `isolation: container` is never imported outside a sandbox. A machine that cannot run sandboxes refuses the plan
@@ -74,7 +74,7 @@ PUBLISHED_PLAN = "aip.actors.published_plan:PublishedPlan"
 AT_CONTROL = agents.MODEL_AGENTS | agents.OUTSIDE | {RECORDS, OFFER, PUBLISHED_PLAN}
 
 Rule = Callable[[Plan], Iterable[Problem]]
-"""Returns the problems that a project forbids in its plans. It runs before any code of the plan is inspected."""
+"""Returns a problem for each thing in a plan that its project forbids. It runs before any of the plan's code is inspected."""
 
 Inspect = Callable[[str, list[str], dict[str, Any]], dict[str, Any]]
 """Takes a bundle's digest, a list of classes and a runtime environment, and returns the manifests of the classes."""
@@ -275,7 +275,7 @@ def prepare(
 
 
 class Owner(NamedTuple):
-    """The project that owns a plan, and the limits that apply to the plan as a result."""
+    """The project that owns a plan, and the limits that the project places on the plan."""
 
     project: str
     rule: Rule
@@ -304,7 +304,7 @@ def prepare_schedule(
 def _admitted(
     home: Home, plan: Plan, file: str, folder: Path, code: Code, rule: Rule, is_local: bool
 ) -> Code:
-    """Check the plan against `rule`, and return `code` with the plan's environment, or else with that of the outer plan."""
+    """Check the plan against `rule`. Return `code` with the plan's environment or, if it has none, the outer plan's."""
     if refused := list(rule(plan)):
         raise invalid(file, refused)
     path = str(folder / Path(file).name) if is_local else file
@@ -435,7 +435,7 @@ def _check_once(plan: Plan, manifests: Mapping[str, dict[str, Any]]) -> list[Pro
 
 
 def _with_prices(plan: Plan, earlier: RunSpec | None) -> tuple[Plan, list[Problem]]:
-    """Return the plan with its models' prices pinned. A model that is defined as it was in `earlier` keeps its settings."""
+    """Return the plan with its models' prices pinned. A model whose definition is the same in `earlier` keeps those settings."""
     models = agents.models_of(plan.agents.values())
     if not models:
         return plan, []
@@ -742,8 +742,8 @@ def _kind(agent: AgentSpec, base: str, pool: str, code: Code) -> str:
     if not is_contained(agent):
         config = agent.config
         if agent.use == agents.TOOL_SERVER:
-            # Editing a file beside the plan, or spelling out a default, must not change the type: the server would lose its
-            # recorded effects.
+            # The agent type must not change when a file next to the plan is edited, or a default is written out. Otherwise the
+            # tool server would lose its recorded effects.
             config = {
                 key: value
                 for key, value in config.items()
@@ -753,7 +753,7 @@ def _kind(agent: AgentSpec, base: str, pool: str, code: Code) -> str:
         kind = f"{base}{configured}@{pool}"
         if code.claim(kind, agent.use):
             return kind
-    # Contained code always gets a digest in its name, because its untrusted manifest must not give it another class's type.
+    # Sandboxed code always gets a digest in its type name, so that its untrusted manifest cannot claim another class's type.
     return f"{base}.{_digest([agent.use, agent.config, *filter(None, [agent.image])])[:8]}@{pool}"
 
 
@@ -828,7 +828,7 @@ def _digest(value: Any) -> str:
 
 
 def _warm(agent: AgentSpec, kind: str, run: str) -> list[str]:
-    """Return the addresses of the agents that start with the run. An agent that runs share starts on its first message."""
+    """Return the addresses of the agents that start with the run. An agent shared between runs starts on its first message."""
     replicas = range(agent.replicas_min) if agent.key is None else ()
     return [address_of(kind, run, agent.name, replica) for replica in replicas]
 

@@ -39,7 +39,7 @@ def with_dependencies(plan: Plan, folder: Path) -> Plan:
 
 
 def to_install(file: Path) -> list[str]:
-    """Return all of a project's requirements, or an empty list if they are all installed. Raises `PlanInvalid`."""
+    """Return all of a project's requirements if any is missing, or else an empty list. Raises `PlanInvalid`."""
     try:
         pyproject = tomllib.loads(file.read_text("utf-8-sig")) if file.is_file() else {}
         project, sources = (
@@ -50,7 +50,9 @@ def to_install(file: Path) -> list[str]:
         wanted = [needed for needed in listed if canonicalize_name(needed.name) != PLATFORM]
         missing = {canonicalize_name(needed.name) for needed in wanted if not _is_met(needed)}
         if private := missing.intersection(map(canonicalize_name, sources)):
-            raise ValueError(f"pip does not read tool.uv.sources, and would fetch another {min(private)}")
+            raise ValueError(
+                f"pip does not read tool.uv.sources, and would fetch a different package named {min(private)}"
+            )
     except (ValueError, TypeError, AttributeError, RecursionError, msgspec.ValidationError) as error:
         raise PlanInvalid(
             f"cannot install the dependencies of {file.name}: {error}",

@@ -1,7 +1,7 @@
 """Adds the agents that serve `knowledge` and `skills` to a plan (`aip/agent/folders.py`).
 
-A folder beside the plan is read from the bundle, so each version of a service has its own documents. Any other folder is read
-in place, but only for a plan submitted on this machine, and never because sandboxed code names it.
+A folder next to the plan is read from the bundle, so each version of a service has its own documents. Any other folder is read
+in place. That is allowed only for a plan submitted on this machine, and never for a folder that sandboxed code names.
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ class KeyReused(UserError):
 
 
 def first_run(home: Home, wanted: RunSpec, run: str) -> str:
-    """Return `run`, the orchestrator's answer to a submission. Raises `KeyReused` if a different submission created that run."""
+    """Return `run`, the run id that the orchestrator returned. Raises `KeyReused` if a different submission created that run."""
     if run == wanted.run:
         return run
     try:

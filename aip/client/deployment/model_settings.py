@@ -45,7 +45,7 @@ def with_prices(
 
 
 def _refused(model: AgentSpec) -> list[Problem]:
-    """Return a problem if the model's agent would reject its settings at start, for a reason that JSON Schema misses."""
+    """Return a problem if the model's agent would reject its settings at startup, although they match the JSON Schema."""
     if not _EXTRA.intersection(model.config):
         return []  # Skip the import below, which takes most of a second.
     from pydantic import ValidationError

@@ -1,4 +1,4 @@
-"""Preserves the state of keyed built-in agents, such as an `LLMAgent`, when AIP is updated.
+"""Preserves the state of built-in agents that have a `key`, such as an `LLMAgent`, when AIP is updated.
 
 The type of such an agent contains the digest of AIP's code, so an update creates a new type, and `aip upgrade` moves only
 users' classes. The first plan that uses the new type therefore makes it the successor of all types that differ only in AIP's
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 def continue_own_agents(platform: Platform, spec: RunSpec) -> None:
-    """Before a run is submitted, make its keyed built-in agents the successors of those from earlier versions of AIP."""
+    """Before a run is submitted, let its built-in agents with a `key` take over from those of earlier AIP versions."""
     keyed = list(_keyed(spec))
     if not keyed:
         return

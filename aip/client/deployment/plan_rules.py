@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from ...governance.policy.plan_rules import PlanRules
     from ...governance.policy.rules_file import RulesFile
 
-# A plan must use or explicitly decline a file of such a name in its folder.
+# If a plan's folder has a file with one of these names, the plan must use it or explicitly decline it.
 BESIDE = ("rules.yaml", "rules.yml")
 CODE = "plan.rule"
 UNKNOWN_HINT = (

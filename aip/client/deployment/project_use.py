@@ -23,7 +23,7 @@ from ...storage import stores
 from ...storage.settings import Home
 from ...storage.stores.store import Quota
 
-# The average number of files measured per second is capped at this rate, which costs a few percent of a core.
+# The maximum average number of files measured per second. This rate costs a few percent of a core.
 FILES_PER_S = 600
 
 
@@ -38,8 +38,8 @@ def use_of(home: Home, tenant: str, now: float) -> Use:
 class StoredBytes:
     """Measures the bytes that projects store, for a process that needs the figure on every request.
 
-    Each memory has a folder, and each conversation may have a memory, so the size of a store with many files is cached for a
-    while.
+    The size of a store with many files is cached for a while. Stores can be large, since each memory has a folder and each
+    conversation may have a memory.
     """
 
     def __init__(self, home: Home, clock: Callable[[], float] = time.monotonic) -> None:

@@ -155,7 +155,9 @@ def _grant_hint(project: str, plan: str) -> str:
 
 
 def _budget(plan: Plan, given: dict[str, int | float]) -> dict[str, int | float]:
-    """Return the given limits plus, for every other unit, the plan's strictest limit that is not per person."""
+    """Return the rehearsal's budget: the given limits and, for every other unit, the plan's strictest limit that is not per
+    person.
+    """
     limits: dict[str, int | float] = {}
     for name, amount in plan.limits.budget.items():
         period, _, unit = name.rpartition(".")
@@ -165,7 +167,7 @@ def _budget(plan: Plan, given: dict[str, int | float]) -> dict[str, int | float]
 
 
 def _changed_programs(plan: Plan, before: RunSpec) -> list[str]:
-    """List the changes to tool servers after which their recorded tools may be out of date."""
+    """List the changes to tool servers that may have made their recorded tools out of date."""
     old = agents.programs_of(parse(before.plan_source, before.plan_file).agents.values())
     return [
         f"the {key} of {name}"

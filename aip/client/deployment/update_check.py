@@ -1,11 +1,12 @@
 """Replays a service's waiting work against the code of an update, before the update is submitted to the platform.
 
-    with the new code    with the running code    the update
-    it reaches its wait                           goes on
-    it fails             it reaches its wait      is refused
-    it fails             it fails too             goes on, with a warning: a playback has no network, and no other agent's answers
+    replay with new code    replay with running code    outcome
+    reaches the wait        not needed                  The update proceeds.
+    fails                   reaches the wait            The update is refused.
+    fails                   fails too                   The update proceeds with a warning.
 
-Each version runs in a process of its own (`cli/run/replay/waiting.py`).
+Both replays may fail only because a replay has no network and gets no answers from other agents. Each version runs in a process
+of its own (`cli/run/replay/waiting.py`).
 """
 
 from __future__ import annotations

@@ -6,8 +6,8 @@
     2  the checkpoint shard journals the new version as the successor         messages go to the new one; old turns finish
     3  the registry learns of the new version                                 names without a digest resolve to it
 
-One of the two versions is always in charge. An upgrade that stops half-way is completed by running it again: before step 2 no
-name leads to the new version, and from then on the shard redirects requests for an old one.
+One of the two versions always handles messages. An upgrade that stops half-way is completed by running it again: before step 2
+no name resolves to the new version, and from then on the shard redirects requests for an old version.
 
 With a *share* below 100 %, the new version is a canary. It gets the agents that `aip/runtime/state/version_routing.py` chooses,
 names without a digest still resolve to the old version, and the shard redirects requests for either version. A *rollback*
@@ -58,8 +58,8 @@ from .build import invalid, prepare, read_plan, single
 START_WITHIN_S = 120.0
 POLL_EVERY_S = 0.2
 WATCHED_SHARE = 10  # The canary's share in percent, if a watch is requested without a share.
-IDLE_GONE_S = 1.0  # Idle agents move within this time, so any agent that remains is in a turn.
-EDITS_NAMED_MAX = 10  # The most edited keys that one error message lists.
+IDLE_GONE_S = 1.0  # Idle agents move to the new version within this time, so any others are in a turn.
+EDITS_NAMED_MAX = 10  # The maximum number of edited keys that one error message lists.
 ENDING = frozenset({RunState.COMPENSATING, RunState.CLOSING})
 # The JSON Schema keywords that do not affect validation.
 ANNOTATIONS = ("title", "description", "default", "examples")
@@ -243,7 +243,8 @@ def _version(
     deployed = [(kind, pool) for pool in pools for kind, use in _entries(pool).items() if use == entry]
     kind, like = next(((kind, pool) for kind, pool in reversed(deployed) if kind in standing), ("", None))
     if like is None and project:
-        # Without a version deployed by one of the project's plans, it is unknown whether the code must be sandboxed.
+        # Refuse unless one of the project's plans has deployed a version, since only that shows whether the code must be
+        # sandboxed.
         raise _not_deployed(entry, f"a plan of {project} deploys it: give the agent a key")
     last = like or (deployed[-1][1] if deployed else None)
     isolation = Isolation(last.isolation) if last else Isolation.CELL
@@ -423,7 +424,7 @@ def _refuse_edits(remaining: Mapping[str, TaskView], plan: Plan, submitted: byte
         budget = "; `aip resume --budget` changes its budget" if has_limits else ""
         raise UsageError(
             f"{file.name} was edited since the run was submitted: {', '.join(edits[:EDITS_NAMED_MAX])}{more}",
-            hint=f"take the plan too: aip submit {file} --update"
+            hint=f"update the plan too: aip submit {file} --update"
             if plan.serves
             else f"a run keeps its plan: undo these edits, or submit the plan as it is now{budget}",
         )

@@ -67,7 +67,7 @@ class Application:
         return self.home.code / f"{digest}.embedded-{parse(self.source, self.file).name}"
 
     def host(self, host_type: HostType, site: NodePaths, code: ImportedCode) -> EmbeddedHost:
-        """Create the host, and give it the application's earlier bundles before the orchestrator catches up on schedules."""
+        """Create the host, and register the application's older bundles with it before the orchestrator runs missed schedules."""
         bundles = self.earlier_bundles()
         self._mark(code.digest).touch(0o600)
         host = host_type(site, code)
@@ -110,7 +110,7 @@ class Application:
         return bundles
 
     def deploy(self, record: PlatformRecord) -> None:
-        """Start or update the service. The update is neither replayed nor watched for rollback, since the old code is gone."""
+        """Start or update the service. The old code is gone, so an update gets no replay check and no automatic rollback."""
         with Platform(self.home, record) as platform:
             platform.get(platform.orchestrator.audited())
             if (spec := self.spec(record.in_force.density)).serves:
@@ -163,7 +163,7 @@ def _refuse_unguarded_tools() -> None:
     watch_imports()
     if EARLIER_TOOLS:
         raise UsageError(
-            f"LangChain's tool {EARLIER_TOOLS[0]!r} was made before AIP's hooks, so a call of its function could pass the guard",
+            f"LangChain's tool {EARLIER_TOOLS[0]!r} was made before AIP's hooks, so calling its function could bypass the guard",
             hint="write `import aip.adapters.hooks` at the top of your program, before it makes any tool",
         )
 

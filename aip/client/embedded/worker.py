@@ -1,4 +1,6 @@
-"""One worker of an application that embeds the platform. It holds the data directory, or stands by as a client of the holder.
+"""One worker process of an application that embeds the platform.
+
+A worker either holds the data directory and runs the platform, or stands by as a client of the worker that holds it.
 
 Each worker has a thread that watches the holder. When the holder exits, the first worker to get the directory's lock starts the
 platform from its journals, and deploys the code that it has imported. A forked child of a worker is only a client.
@@ -111,7 +113,7 @@ class Worker:
                     renewed_at_s = time.monotonic()
 
     def _can_join(self) -> bool:
-        """Return whether the holder is still running. Raises `Unavailable` if the holder is a platform on Ray."""
+        """Return whether the data directory's holder is still running. Raises `Unavailable` if it is a platform on Ray."""
         if (record := find(self.home)) is not None and not record.is_embedded:
             raise Unavailable(
                 f"the platform of {self.home.root} runs on Ray",

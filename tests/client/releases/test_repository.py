@@ -135,7 +135,7 @@ def test_offline_keys_of_the_root_sign_once_a_year_and_a_job_publishes(team: Tea
     )  # fmt: skip
     team.root("safe1", "safe2", change=change)
     team.make("ada")
-    with pytest.raises(Denied, match="these do: ci:"):
+    with pytest.raises(Denied, match="the publishers are: ci:"):
         team.publish("ada")
     team.publish("ci")
     team.trust()
@@ -254,7 +254,7 @@ def test_a_draft_whose_code_was_exchanged_is_not_published(team: Team) -> None:
     team.make("ada")
     [archive] = (team.folder / "targets").iterdir()
     archive.write_bytes(archive.read_bytes() + b"!")
-    with pytest.raises(ReleaseAltered, match="is missing, or is another"):
+    with pytest.raises(ReleaseAltered, match="is missing, or does not match"):
         team.publish("ada")
 
 

@@ -6,9 +6,9 @@ address and idempotency key. Effects return the results recorded in the checkpoi
 outside systems and so refuse every call. Durable work instead gets the answers of models, tools and other agents from its
 transcript, if that still exists; the agent's own capabilities run again.
 
-The code runs in a sandboxed thread, which blocks I/O outside of `ctx.effect` (`confined`). A replay does not restore the
-agent's state (it starts from its last checkpoint, which may be newer than the attempt), the time of day, the budget, or,
-without a transcript, the original answers of other agents.
+The code runs in a sandboxed thread, which blocks I/O outside of `ctx.effect` (`confined`). A replay does not restore the time
+of day, the budget or the agent's state: the agent starts from its last checkpoint, which may be newer than the attempt. Without
+a transcript, it does not restore the original answers of other agents either.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ from .journal import StoredRun, arguments_hash, recorded_effects
 # The entry prefix of built-in agents, such as models and tool servers, which contact outside systems.
 AIP_PREFIX = "aip."
 CALL_TIMEOUT_S = 3_600.0  # Applies to an attempt that has no timeout of its own.
-COPIED_BYTES_MAX = 2**30  # The largest agent data folder that a replay copies.
+COPIED_BYTES_MAX = 2**30  # The maximum size of an agent's data folder that a replay copies.
 DEBUG_TIMEOUT_S = 24 * 3_600.0
 
 
@@ -244,7 +244,8 @@ class RecordedEffects:
     def __init__(self, inner: Checkpoints, recorded: CheckpointTable, aliases: Mapping[str, str]) -> None:
         self._inner = inner
         self._recorded = recorded
-        self._aliases = aliases  # Maps a plan name's address to the address that the agent had in the run.
+        # Maps an agent's address under its name in the plan to its address in the run.
+        self._aliases = aliases
         self.answered: list[str] = []
         self.refused: list[str] = []
 
@@ -271,7 +272,7 @@ class RecordedEffects:
                 self.answered.append(key)
                 return grant
         self.refused.append(key)
-        raise NotReplayed(f"effect {key!r} is not on record, and a replay performs no effects")
+        raise NotReplayed(f"effect {key!r} was not recorded, and a replay performs no effects")
 
     async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None:
         raise AssertionError("a replay must never begin an effect")
@@ -326,7 +327,7 @@ def _copied_data(stored: StoredRun, kind: str, scratch: Path) -> Callable[[], Pa
     if not copy.exists():
         if sum(path.lstat().st_size for path in folder.rglob("*")) > COPIED_BYTES_MAX:
             raise UsageError(
-                f"{folder} has more than {COPIED_BYTES_MAX >> 30} GiB, the most that a replay copies",
+                f"{folder} has more than {COPIED_BYTES_MAX >> 30} GiB, the maximum that a replay copies",
                 hint="save the work as a test: aip transcript test ID",
             )
         # `copytree` would copy file attributes, which seccomp refuses.
@@ -479,7 +480,7 @@ def agent_of_transcript(stored: StoredRun, saved: Mapping[str, Any], hint: str) 
 async def replay_transcript(
     stored: StoredRun, saved: Mapping[str, Any], address: str, debugger: Debugger | None, blocked: list[str]
 ) -> Replayed:
-    """Repeat a recorded call. The agent's own tools run again only if they needed no person and are not effects."""
+    """Repeat a recorded call. The agent's own tools run again, except effects and tools that waited for a person."""
     entry, code = entries(stored)[type_of(address)]
     kind = AgentType("", entry, str(code)).load()
     steps = [step for step in saved["steps"] if not step["dropped"]]

@@ -42,7 +42,7 @@ from ..diff import DIFFERENCES_MAX, difference_lines, differences
 
 # Keys of the view that describe the run's process, and are not in the journal.
 NOT_IN_JOURNAL = frozenset({"version", "fsyncs", "plan_file", "stale_reports"})
-ARTIFACTS_MAX = 256  # The most artifacts cached in memory.
+ARTIFACTS_MAX = 256  # The maximum number of artifacts cached in memory.
 
 
 @dataclass(slots=True)

@@ -51,7 +51,7 @@ def replay_turn(session: Session, id: str, debug: bool, allow_side_effects: bool
     with transcripts_of(session) as source:
         saved = source.transcript(find_transcript(source, id), whole=True)
     if not saved["run"]:
-        raise UsageError(f"{saved['agent']} is no agent of a plan", hint=as_test)
+        raise UsageError(f"{saved['agent']} is not an agent of a plan", hint=as_test)
     stored = StoredRun.read(session.home, saved["run"])
     address, code = agent_of_transcript(stored, saved, as_test)
     debugger = Debugger(at_entry=not any(map(_has_raised, (saved, *saved["steps"])))) if debug else None

@@ -81,7 +81,7 @@ class _StoredSteps:
                 return await make(*given)
             except (*WAITS, StepsDiverged):
                 raise
-            except Exception as error:  # noqa: BLE001 - it may only lack the network
+            except Exception as error:  # noqa: BLE001 - the step may have failed only for lack of a network
                 self.failure = f"its step {asked.name} has raised {type(error).__name__}"
         raise Sleeping("the playback has reached the end of its records")
 
@@ -110,7 +110,8 @@ class _Playback:
     def _kinds(self, log: Log, scratch: Path) -> list[AgentType]:
         """Return the new version's agents under the recorded type names.
 
-        If the work is sandboxed, the plan's unsandboxed agents are stubbed, because that playback is not confined.
+        If the work is sandboxed, the plan's unsandboxed agents are replaced by stubs, because this process is not confined
+        while it replays sandboxed work.
         """
         spec, is_sandboxed = self._version.spec, self.is_sandboxed(log)
         by_name = {kind.name: kind for kind in agent_types(self._version, scratch)}
@@ -187,7 +188,7 @@ def main() -> None:
     with contextlib.ExitStack() as importing, plan_environment(version):
         for folder in playback.code_folders():
             importing.enter_context(importable(folder))
-        # A sandbox confines its own code, and must be allowed to start as a subprocess.
+        # Sandboxed work is replayed unconfined: its sandbox already confines the code, and has to start as a subprocess.
         for is_sandboxed in (True, False):
             if chosen := [log for log in logs if playback.is_sandboxed(log) is is_sandboxed]:
                 confined(functools.partial(play, chosen), allows_side_effects=is_sandboxed)

@@ -1,4 +1,6 @@
-"""Signed code releases in a repository of The Update Framework (TUF): people sign, any web server serves, platforms verify.
+"""Signed code releases, stored in a repository of The Update Framework (TUF).
+
+People sign a release, any web server can serve it, and platforms verify it.
 
     metadata/N.root.json        the trusted keys. Platforms verify each version in turn, so all versions are kept.
     metadata/N.targets.json     the release: hash and length of the code, signed by enough signers
@@ -10,11 +12,11 @@
 A platform starts from one version of the root, `AIP_HOME/releases/root.json`, which its owner installs. It refuses the
 following with a typed error, before any agent changes:
 
-    an older release than one that it has seen, or parts of different releases      ReleaseOlder
-    one whose signatures have expired, so that a server cannot hide newer ones       ReleaseExpired
-    one with too few valid signatures                                                ReleaseUnsigned
-    changed or cut files                                                             ReleaseAltered
-    files above the limits                                                           ReleaseTooLarge
+    a release older than one already seen, or a mix of different releases            ReleaseOlder
+    an expired release (so a server cannot hide newer releases for long)             ReleaseExpired
+    a release with too few valid signatures                                          ReleaseUnsigned
+    changed or truncated files                                                       ReleaseAltered
+    files above the size limits                                                      ReleaseTooLarge
 
 This holds as long as fewer keys are stolen than the signing threshold. A stolen publisher key can hide new releases, but cannot
 mix parts of different releases.
@@ -104,7 +106,7 @@ def url_of(source: str) -> str:
         )
     if url.username or url.password or url.query or url.fragment:
         raise UsageError(
-            "a URL of releases has neither password nor query, which would be in logs",
+            "a URL of releases must not have a password or a query, which would appear in logs",
             hint="copy the files here by other means, and name their folder",
         )
     return source.rstrip("/")

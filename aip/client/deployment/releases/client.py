@@ -42,7 +42,7 @@ CONNECT_S = 10.0
 READ_S = 30.0  # The timeout between two chunks of a file.
 # The time limit per file: enough for the largest release at 600 kbit/s. A slow server must not block upgrades.
 FILE_S = 600.0
-# The limit per file. Release hosts usually redirect once or twice, to their storage servers.
+# The maximum number of redirects per file. Release hosts usually redirect once or twice, to their storage servers.
 REDIRECTS_MAX = 5
 FILE_CHUNK_BYTES = 2**18
 ROOT_BYTES_MAX = 512_000  # The same limit as in `UpdaterConfig`, whose defaults apply to all other metadata.
@@ -72,7 +72,7 @@ def release(home: Home, source: str) -> Iterator[Path]:
             root = file.read(ROOT_BYTES_MAX + 1)
     except FileNotFoundError:
         raise NotFound(
-            f"this platform does not know whose releases to take: there is no {root_file(home)}",
+            f"this platform does not know whose releases to trust: there is no {root_file(home)}",
             hint="copy metadata/1.root.json of the repository there, from somebody you trust",
         ) from None
     known = root_file(home).with_name("known")
@@ -103,7 +103,7 @@ def updater(
             )
         except tuf.RepositoryError as error:
             raise Corrupt(
-                f"the root that this platform begins with is invalid: {error}",
+                f"this platform's initial trusted root is invalid: {error}",
                 hint="copy root.json again, from somebody you trust",
             ) from error
         try:

@@ -53,8 +53,8 @@ from .keys import label
 
 # The default validity of a root or a release, so signers renew them once a year.
 SIGNED_FOR = timedelta(days=365)
-# The default validity of a publication. A server can hide a newer release for this long, and a publisher can be absent for this
-# long.
+# The default validity of a publication. A server can hide a newer release for at most this long, and a publisher must renew the
+# publication within this time.
 PUBLISHED_FOR = timedelta(days=30)
 # The maximum validity is ten years, since a longer signature would never be reviewed.
 SIGNED_FOR_MAX = timedelta(days=3_660)
@@ -70,7 +70,8 @@ class Keys:
     """The keys for a new root. Omitted keys stay unchanged; in a new repository, the signers hold every role."""
 
     signers: Sequence[Key] = ()  # The keys that sign releases.
-    threshold: int = 0  # The number of signatures required. 0 means a majority, and no fewer than before.
+    # The number of signatures required. 0 means a majority, but at least the previous threshold.
+    threshold: int = 0
     root_signers: Sequence[Key] = ()
     publishers: Sequence[Key] = ()
 
@@ -159,7 +160,7 @@ class Repository:
         own_id = signer.public_key.keyid if signer else ""
         if signer is not None and own_id not in keys:
             raise Denied(
-                f"{label(signer.public_key)} does not sign this; these do: {_labels(keys.values())}",
+                f"{label(signer.public_key)} does not sign this; the authorized signers are: {_labels(keys.values())}",
                 hint=f"aip release root {self.folder} --signer … changes that",
             )
         others = [key for key in _signed_by(draft, keys) if key.keyid != own_id] if draft else []
@@ -167,7 +168,7 @@ class Repository:
             draft = Metadata(wanted)
         elif not self._says(draft.signed, wanted):
             raise UsageError(
-                f"{_labels(others)} signed another draft than yours",
+                f"{_labels(others)} signed another draft, which differs from yours",
                 hint="compare what you have, or drop that draft: --replace",
             )
         if signer is not None:
@@ -175,7 +176,7 @@ class Repository:
         return draft
 
     def _says(self, draft: Signed, wanted: Signed) -> bool:
-        """Return whether a draft has the wanted content, has not expired, and expires no later than wanted."""
+        """Return whether a draft has the content of `wanted`, has not expired, and expires no later than `wanted`."""
         alike = draft.to_dict() | {"expires": ""} == wanted.to_dict() | {"expires": ""}
         return alike and self._now < draft.expires <= wanted.expires + CLOCKS_DIFFER
 
@@ -218,7 +219,8 @@ class Repository:
     def _until(self, valid: timedelta) -> datetime:
         if valid > SIGNED_FOR_MAX:
             raise UsageError(
-                f"nothing is signed for more than {SIGNED_FOR_MAX.days} days", hint="renew it in time"
+                f"a signature cannot be valid for more than {SIGNED_FOR_MAX.days} days",
+                hint="renew it in time",
             )
         return self._now + valid
 
@@ -264,12 +266,12 @@ class Repository:
                 )
         if publisher.keyid not in content.roles[Timestamp.type].keyids:
             raise Denied(
-                f"{label(publisher)} does not publish here; these do: {_labels(_keys(root, Timestamp.type))}",
+                f"{label(publisher)} does not publish here; the publishers are: {_labels(_keys(root, Timestamp.type))}",
                 hint=f"aip release root {self.folder} --publisher … changes that",
             )
         if self._archived(release.signed) is None:
             raise ReleaseAltered(
-                f"the code of release {release.signed.version} is missing, or is another",
+                f"the code of release {release.signed.version} is missing, or does not match its hash",
                 hint=f"copy the folder targets too, or repeat: aip release make CODE {self.folder} --key FILE",
             )
 
@@ -305,7 +307,9 @@ class Repository:
     # Read -----------------------------------------------------------------------------------------------------------
 
     def parts(self) -> list[Json]:
-        """List the repository's parts with the signatures that each has and needs, according to the newest root, even a draft."""
+        """List the repository's parts, each with the signatures that it has and needs under the newest root, which may be a
+        draft.
+        """
         newest = self._newest_root
         rows: tuple[tuple[str, Metadata[Any] | None, Metadata[Root] | None, str], ...] = (
             ("root", self._root, self._root, Root.type),
@@ -348,7 +352,7 @@ class Repository:
             if not _is_successor(root, last):
                 raise ReleaseAltered(
                     f"{self.folder}/metadata/{version}.root.json is not signed by the root before it",
-                    hint="restore the file: no platform takes it as it is",
+                    hint="restore the file: no platform accepts it as it is",
                 )
             last = root
         return last
@@ -410,7 +414,8 @@ class Repository:
             raise UsageError(f"there is no folder {code}")
         if self.folder.resolve().is_relative_to(code.resolve()):
             raise UsageError(
-                f"{self.folder} is in {code}, and would be in each release", hint="use another folder"
+                f"{self.folder} is in {code}, and would be in each release",
+                hint="use another folder",
             )
         files = files_of(code)
         if not any(file.suffix not in NO_CODE for file in files):
