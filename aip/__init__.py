@@ -75,7 +75,7 @@ def __getattr__(name: str) -> Any:
         value = getattr(import_module(f".{_MODULES.get(name, 'agent')}", __name__), name)
         globals()[name] = value
         return value
-    # Programs may name these modules after `import aip` alone.
+    # These submodules are available as attributes after a plain `import aip`.
     if name in ("agent", "errors") or f"{__name__}.{name}" in former_names.MODULES:
         return import_module(f".{name}", __name__)
     raise AttributeError(f"module 'aip' has no attribute {name!r}")

@@ -12,14 +12,14 @@ same details: no program has to parse their texts.
     ├─ Undelivered          the platform could not finish the exchange
     │  ├─ MailboxFull · AgentLost · DeadlineExceeded · Cancelled · Fenced · Deadlock · PlatformUnavailable
     ├─ AgentFailed          the agent's own code raised; carries the type, the arguments and the user's own file:line
-    ├─ InputNeeded          an agent asks its caller, who calls again with the answers; InputDeclined: there is none
-    ├─ Sleeping             durable work waits for a time, when its caller calls again
+    ├─ InputNeeded          an agent has a question; its caller calls again with the answer (or: InputDeclined)
+    ├─ Sleeping             durable work waits until a set time; its caller then calls again
     ├─ EffectFailed         an effect has certainly changed nothing
     ├─ EffectInDoubt        an effect was started and its outcome is not known
     └─ Corrupt              stored state is damaged; AIP does not guess
 
-An agent author's own error: subclass `AgentFailed` with a `code` of your own; it arrives as that class wherever the class is
-imported, and as plain `AgentFailed` (same code, same details) elsewhere.
+To define your own error, subclass `AgentFailed` with a `code` of your own. The error arrives as that class wherever the class
+is imported, and as plain `AgentFailed` (same code, same details) elsewhere.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ import msgspec
 
 # Error texts are capped, because a payload quoted in an error would leak data and flood the logs.
 TEXT_CHARS_MAX = 8_000
-# This key in `details` marks an effect or tool that raised under `aip/v2`, and that must not be retried.
+# This key in `details` marks an error that an effect or tool raised under `aip/v2`. It may have acted, so it must not be
+# retried.
 MAY_HAVE_ACTED = "may_have_acted"
 
 
@@ -113,7 +114,7 @@ class UnknownCapability(UserError):
 
 
 class Unavailable(UserError):
-    """This installation, or this version, lacks a feature."""
+    """This installation or version of AIP lacks the requested feature."""
 
     code = "user.unavailable"
 

@@ -22,7 +22,7 @@ from . import documents
 from .errors import InvalidPayload, UsageError
 
 SCHEME = "aip-file:"
-FILES_MAX = 20  # The most files in one message.
+FILES_MAX = 20  # The maximum number of files in one message.
 NAME_BYTES_MAX = 200
 # The prefix of a notice to the user about file content that the model did not receive.
 LEFT_OUT = "Left out: "
@@ -167,7 +167,7 @@ def from_base64(name: str, data: str) -> File:
         return File(name, base64.b64decode("".join((encoded or data).split()), validate=True))
     except ValueError:
         raise InvalidPayload(
-            f"{_plain_name(name)} is not in base64", hint="send its content: addresses are not fetched"
+            f"{_plain_name(name)} is not in base64", hint="send its content: URLs are not fetched"
         ) from None
 
 

@@ -118,7 +118,7 @@ class ANPProtocol:
         """Fetch an agent's A2A card from its host, not from the registry. Raises `NotFound` or `ProofRefused`.
 
         Args:
-            url: The agent's URL, or that of a host for its first public agent.
+            url: The agent's URL, or a host's URL, which selects its first public agent.
             owner: The `did:key` of the agent's platform, by which the card must be signed. Without it no signature is checked.
         """
         from .identity.did import keys_of
@@ -153,7 +153,9 @@ async def _read(url: str, most: int) -> bytes:
     except (httpx2.HTTPError, httpx2.InvalidURL) as error:
         raise PlatformUnavailable(f"{url} does not answer: {error or type(error).__name__}") from None
     if answer.status_code != 200:
-        raise NotFound(f"there is no agent card at {url}", hint="its owner makes a type of agents public")
+        raise NotFound(
+            f"there is no agent card at {url}", hint="the host's owner must make an agent type public"
+        )
     return data
 
 

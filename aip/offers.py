@@ -30,7 +30,7 @@ from .orchestration.plan import BID, USD_MICRO
 from .runtime import codec
 from .storage.settings import Home
 
-BIDS_MAX = 10_000  # The bids that each agent remembers. The oldest are dropped first.
+BIDS_MAX = 10_000  # The number of bids that each agent remembers. The oldest are dropped first.
 
 
 class OfferConfig(BaseModel):

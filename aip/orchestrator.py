@@ -42,7 +42,7 @@ class Orchestrator:
         """Make an agent available to plans, and return its name in them. Raises `UsageError` if it lacks a capability.
 
         Args:
-            agent: A class or a function, in a module that is not the main script. Of an instance, only its class is used.
+            agent: A class or a function, in a module that is not the main script. For an instance, only its class is used.
             capabilities: Names that the agent must have. They are checked, and do not restrict it.
         """
         source = type(agent) if isinstance(agent, Agent) else agent
@@ -92,7 +92,7 @@ class Orchestrator:
         return {**whole, **plan, "agents": {**agents, **plan.get("agents", {})}, "tasks": tasks}
 
     def _assigned(self, task: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the task, assigning the first registered agent with its capability if it names no agent."""
+        """Return the task with an agent. If it names none, assign the first registered agent that has its capability."""
         if "agent" in task or "assign" in task or "capability" not in task:
             return dict(task)
         names = [name for name, kind in self._agents.items() if task["capability"] in kind.capabilities]

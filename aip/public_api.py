@@ -1,4 +1,7 @@
-"""Lists the public API. All other modules and names are internal; `former_names` keeps those of earlier releases importable."""
+"""Lists the public API.
+
+All other modules and names are internal. `former_names` keeps the names of earlier releases importable.
+"""
 
 from importlib import import_module
 from pkgutil import iter_modules

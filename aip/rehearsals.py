@@ -1,4 +1,4 @@
-"""The public import path of rehearsal reports, for type checkers. At run time it is `aip.orchestration.rehearsals`."""
+"""Lets type checkers resolve `aip.rehearsals`. At run time that name is an alias of `aip.orchestration.rehearsals`."""
 
 from .orchestration.rehearsals import report, violations
 

@@ -2,11 +2,11 @@
 
 The sources are searched in this order:
 
-    1. the environment variable NAME      of that process; a platform keeps the environment that it was started in
+    1. the environment variable NAME      in the reading process; a platform keeps the environment that it was started in
     2. the file <AIP_HOME>/secrets/NAME   refused if others can read it
     3. the system's keyring               service "aip", user NAME
-    4. the `.env` of a running `aip dev`  read where it is, and never copied
-    5. on another node of a cluster       the control node, which looks in the same places
+    4. the `.env` of a running `aip dev`  read in place, and never copied
+    5. the control node                   asked by the other nodes of a cluster; it searches the same sources
 
 The files are encrypted if the data directory is (`aip/storage/at_rest`).
 
@@ -47,7 +47,8 @@ def resolve(reference: str, home: Home | None = None) -> str:
     path = file_of(name, home)
     if value := stored(name, home):
         return value
-    if len(values := in_env_files(name, home)) > 1:  # One project's key must not go to the other's endpoint.
+    # Refuse an ambiguous secret, so that one project's key is never sent to another project's endpoint.
+    if len(values := in_env_files(name, home)) > 1:
         raise Denied(
             f"{name} differs between the .env files of {' and '.join(values.values())}",
             hint="end one `aip dev`, rename the secret, or give each project its own AIP_HOME",
@@ -70,7 +71,7 @@ def stored(name: str, home: Home | None = None) -> str:
 
 
 def in_env_files(name: str, home: Home | None = None) -> dict[str, str]:
-    """Map each value that a secret has in the `.env` file of a running `aip dev` to that command's folder."""
+    """Return a secret's values in the `.env` files of running `aip dev` commands, each mapped to that command's folder."""
     from .base.formats.env_file import read_env
     from .storage.settings.dev_records import offered
 
@@ -112,7 +113,7 @@ def keep_in_file(name: str, value: str, home: Home | None = None) -> Path:
     sealing = sealing_of(home)
     if sealing is not None and sealing.key == name:
         raise Denied(
-            f"{name} encrypts this data directory, so it cannot be a file in it",
+            f"{name} encrypts this data directory, so it cannot be stored as a file inside that directory",
             hint=f"aip secret set {name} --keyring",
         )
     home.make()

@@ -1,4 +1,4 @@
-"""The public import path of a platform's limits, for type checkers. At run time it is `aip.storage.settings`."""
+"""Lets type checkers resolve `aip.settings`. At run time that name is an alias of `aip.storage.settings`."""
 
 from .storage.settings import DEFAULT_LIMITS, VERSION, Home, Limits
 

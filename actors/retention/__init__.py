@@ -4,15 +4,15 @@
     removal.py         removes runs and conversations, resuming after a crash; deletes the agents of ended services
     code.py            removes types, pools and bundles of code that nothing uses
     artifacts.py       deletes the artifacts that no run uses any more
-    sweep.py           applies the section `retention` of aip.yaml, by itself and for `aip gc`
+    sweep.py           applies the section `retention` of aip.yaml, periodically and for `aip gc`
     wiring.py          joins these parts with the orchestrator, and runs them in the background
     growth.py          measures the data directory's size and growth, for `aip doctor`
 
 Guarantees
-    Off unless set     A kind of data is removed only if aip.yaml gives it a time. While the file is invalid, nothing is.
-    Needed data stays  The catalog only proposes runs. Each is checked against its own files, the broker and the journal.
+    Off unless set     A kind of data is removed only if aip.yaml sets a time for it. An invalid file removes nothing.
+    Needed data stays  The catalog only proposes runs. Each run is checked against its own files, the broker and the journal.
     Audited            A removal is in the audit log before the first file is deleted.
-    Removed is gone    A sweep or removal ends with a purge of the journals, which leaves no byte of what it has removed.
+    Removed is gone    A sweep or removal ends with a purge of the journals, which leaves no byte of the removed data.
     Bounded work       A sweep's cost grows with expired data, active work and deployed code, not with the data kept.
                        Only the purge writes a snapshot of the shard, with a line for each agent.
 """

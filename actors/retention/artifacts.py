@@ -13,14 +13,15 @@ from aip.orchestration.artifact import ArtifactStore, Collected
 from aip.orchestration.stored_runs.catalog import CatalogWriter
 from aip.storage.settings import Home
 
-# A run registers its hold just after storing an artifact, and another run may have just released that same artifact.
+# The grace period before an artifact is deleted. A run registers its hold just after storing an artifact, and another run may
+# have just released that same artifact.
 GRACE_S = 60.0
 
 
 def sweep_artifacts(
     home: Home, catalog: CatalogWriter, now_s: float, going: Collection[str] | None = None
 ) -> Collected:
-    """Delete released artifacts that no run uses. With `going`, only count what removing those runs would free."""
+    """Delete released artifacts that no run uses. If `going` lists runs, only count what removing them would free."""
     store = ArtifactStore(home.artifacts)
     released = set(catalog.released())
     # Read the open runs first: a run that ends meanwhile is then either in this list or in the catalog.

@@ -16,7 +16,8 @@ from aip.storage.at_rest import record_path
 from aip.storage.at_rest.conversion import lying_open, seal_rest
 from aip.storage.settings import Home
 
-# Increase this when more kinds of file are encrypted, to invalidate old markers. 2 added `knowledge` documents.
+# The marker's version. Increase it when more kinds of file are encrypted, to invalidate old markers. Version 2 added
+# `knowledge` documents.
 PASS = 2
 
 
@@ -29,7 +30,8 @@ def seal_earlier_files(home: Home) -> int:
     marker, record = stores.ALL_SEALED.at(home), f"{status.st_ino} {status.st_ctime_ns} {PASS}\n".encode()
     if marker.is_file() and marker.read_bytes() == record:
         return 0
-    from aip.compute.knowledge import seal_all_documents  # Most starts have nothing to do.
+    # Imported late, since most starts have nothing to encrypt.
+    from aip.compute.knowledge import seal_all_documents
 
     count = seal_rest(home) + convert_journals(home) + len(seal_all_documents(home).documents)
     with suppress(FileNotFoundError):  # A file vanished during the listing. The next start scans again.

@@ -1,7 +1,7 @@
 """Keeps the catalog of runs (`aip/orchestration/stored_runs/catalog.py`) in step with their files.
 
-    a run is accepted or continues    it is entered as open, before its process starts
-    it ends                           its outcome is entered; then its idempotency key leaves the orchestrator's journal
+    a run is accepted or continues    the catalog lists it as open, before its process starts
+    a run ends                        its outcome is recorded; then its idempotency key leaves the orchestrator's journal
     after a crash                     the open runs are checked again
     without a catalog                 all runs are read once, in the background. Submissions with a key wait for that
 
@@ -42,7 +42,7 @@ from ..records.run_spec import RunSpec, folder, read_spec, write_spec
 
 T = TypeVar("T")
 
-BATCH_RUNS = 200  # The most runs per transaction and per journal record.
+BATCH_RUNS = 200  # The maximum number of runs per transaction and per journal record.
 # How long a submission waits for a catalog rebuild. This is below the client's timeout.
 BUILT_WITHIN_S = 60.0
 DAY_S = 86_400.0
@@ -77,7 +77,8 @@ class CatalogKeeper:
         # Runs that start or end at the same time share a transaction.
         self._new: Batcher[RunSpec, None] = Batcher(partial(self.call, self._store_new), lambda spec: 0)
         self._changed: Batcher[str, None] = Batcher(self._file_changed)
-        self._missed = set(declarations.active)  # The last orchestrator may not have entered them as open.
+        # The previous orchestrator may not have added these runs to the catalog.
+        self._missed = set(declarations.active)
         if self.catalog.noted("progress") != Progress.BUILDING:
             self._built.set()
 
@@ -129,7 +130,7 @@ class CatalogKeeper:
         return [None] * len(runs)
 
     async def file(self, runs: Sequence[str]) -> None:
-        """Update these runs' catalog entries from their files. Active runs are entered as open."""
+        """Update these runs' catalog entries from their files. Active runs are recorded as open."""
         for start in range(0, len(runs), BATCH_RUNS):
             async with self.entering:
                 batch = runs[start : start + BATCH_RUNS]
@@ -148,7 +149,7 @@ class CatalogKeeper:
         return entries
 
     async def catch_up(self) -> bool:
-        """Enter the runs that the catalog is missing. Return whether the runs folder had to be listed."""
+        """Add the runs that are missing from the catalog. Return whether the runs folder had to be listed."""
         async with self._catching_up:
             is_listed = not await self.call(self.catalog.is_current)
             if is_listed:
@@ -241,7 +242,7 @@ def code_of(spec: RunSpec, watched_since_s: float = math.inf) -> Iterator[str]:
 
 
 def code_of_run(home: Home, run: str, watched_since_s: float = math.inf) -> Iterator[str]:
-    """Yield `code_of` a run's stored specification, or nothing if it has none. Raises `Corrupt`."""
+    """Yield the types and bundle digests of a run's stored specification, or nothing if it has none. Raises `Corrupt`."""
     with contextlib.suppress(NotFound, NotADirectoryError):
         yield from code_of(read_spec(home, run), watched_since_s)
 

@@ -1,13 +1,14 @@
 """Removes old code: the types that nothing uses, the pools without types, and the bundles in `code/` that nothing names.
 
-Each edit under `aip dev`, each service update and each upgrade leaves all three behind. A type is kept while
+Each edit under `aip dev`, each service update and each upgrade leaves all three behind. A type is kept while any of these
+holds:
 
     a retained run, a schedule or a published plan uses it
-    it has agents outside of runs, whose states an upgrade may still take over; or agents in memory
-    an upgrade from it or to it can be taken back, or the update of a service from it can be rolled back
+    it has agents outside of runs, whose states an upgrade may still take over, or it has agents in memory
+    an upgrade from it or to it can be rolled back, or a service update that replaced it can
     a message that may be delivered, or a subscription, names it
     an open run, or an agent outside of runs, has spawned an agent of it: the parent may keep that address
-    it is the newest version of a class that was deployed by itself, or a name of a service
+    it is the newest version of a class that was deployed on its own, or it is one of a service's names
 
 Older versions of a service need no code, because the newest version takes over their states.
 """
@@ -82,7 +83,7 @@ class CodeRemover:
     async def sweep(self, before_s: float, by: str, going: Collection[str] | None = None) -> UnusedCode:
         """Remove the code that is unused and older than `before_s`.
 
-        With `going`, only report what would be removed once those runs are gone.
+        If `going` lists runs, only report what would be removed once those runs are gone.
         """
         root, catalog = self._root, self._keeper.catalog
         before_s = min(before_s, root.clock() - GRACE_S)
@@ -160,7 +161,10 @@ class CodeRemover:
         }
 
     async def _undeclare(self, found: UnusedCode, by: str) -> None:
-        """Retract unused types and pools. The registry goes first, so that after a crash the next sweep finds the types again."""
+        """Retract unused types and pools.
+
+        Update the registry first, so that after a crash the next sweep finds the types again.
+        """
         root = self._root
         counts = {"types": len(found.types), "pools": len(found.pools), "size_bytes": found.size_bytes}
         root.note("code.removed", "retention", {"by": by, "bundles": len(found.bundles), **counts})

@@ -1,11 +1,11 @@
 """Removes ended runs and idle conversations, and forgets the agents of services that have ended.
 
-    1  check       each run against its own files, the journal, its relatives and the broker's messages
-    2  journal     the `Removal`, durably. From here on its runs cannot be continued, and a new orchestrator completes it
-    3  audit log   one entry for each run
-    4  delete      conversations in the broker; states and transcripts in the shard; files; entries of the catalog
-    5  journal     that it is done
-    6  purge       the journals of the shard and the orchestrator, once for all removals of a sweep
+    1  check       Check each run against its own files, the journal, its related runs and the broker's messages.
+    2  journal     Record the `Removal` durably. Its runs can then no longer resume, and a new orchestrator would complete it.
+    3  audit log   Write one entry for each run.
+    4  delete      Delete the broker's conversations, the shard's states and transcripts, the files, and the catalog entries.
+    5  journal     Record that the removal is done.
+    6  purge       Purge the journals of the shard and the orchestrator, once for all removals of a sweep.
 
 Steps 3 and 4 can be repeated, so a crash may duplicate an audit entry. Only one removal runs at a time.
 
@@ -44,7 +44,7 @@ from .catalog import BATCH_RUNS, UNREADABLE, CatalogKeeper, end_of, today_s
 
 LEAVES_WITHIN_S = 10.0  # How long to wait for an ended run's process and agents to exit.
 LOOK_AGAIN_S = 0.2
-CONVERSATIONS_MAX = 1_000  # The most conversations in one removal.
+CONVERSATIONS_MAX = 1_000  # The maximum number of conversations in one removal.
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -159,7 +159,7 @@ class Remover:
 
     async def remove_family(self, run: str, by: str) -> list[str]:
         """Remove a run with the runs that it has started, and return them. Raises `NotFound` and `UsageError`."""
-        if self.is_removing(run):  # The request is repeated.
+        if self.is_removing(run):  # This is a repeat of an earlier request.
             await self.complete()
             return [run]
         if not KEY.match(run) or not folder(self._root.home, run).is_dir():
@@ -188,7 +188,10 @@ class Remover:
             await asyncio.sleep(LOOK_AGAIN_S)
 
     async def remove(self, runs: Sequence[str], before_s: float | None, by: str) -> dict[str, str]:
-        """Remove the runs that are not `needed`, and return the others. Without `before_s` all are removed or none."""
+        """Remove the runs that are not `needed`, and return the needed ones.
+
+        Without `before_s`, one needed run prevents all removals.
+        """
         async with self._lock:
             await self._complete()
             self._continued = continued = set[str]()

@@ -28,8 +28,9 @@ from .removal import Remover, Root
 BY = "aip:retention"
 EVERY_S = 3_600.0
 EVERY_S_MIN = 5.0
-SWEEPS_PER_PERIOD = 10  # So data outlasts its retention time by at most a tenth.
-NAMED_MAX = 1_000  # The most runs named in each list of a report.
+# With this many sweeps per retention period, data outlasts its retention time by at most a tenth.
+SWEEPS_PER_PERIOD = 10
+NAMED_MAX = 1_000  # The maximum number of runs named in each list of a report.
 
 
 class Sweeper:
@@ -81,7 +82,7 @@ class Sweeper:
             try:
                 if days is not None:
                     await step(now - days * DAY_S)
-            # Go on: the other steps may free the disk space that this one lacked.
+            # Continue after an error: the other steps may free the disk space that this step lacked.
             except (AIPError, OSError) as error:
                 report.problems[kind] = str(error)[:1_000]
         return report

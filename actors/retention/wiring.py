@@ -37,8 +37,9 @@ from .removal import Remover, Root
 from .sweep import Sweeper
 
 LOOK_EVERY_S = 5.0
-FORGET_AFTER_S = 1.0  # The delay after a service ends, by which its agents have usually stopped.
-# The delay before the first sweep. Startup work is more urgent, but a laptop's platform may not last an hour.
+# The delay between a service's end and deleting its agents, which have usually stopped by then.
+FORGET_AFTER_S = 1.0
+# The delay before the first sweep. Startup work is more urgent, but a platform on a laptop may stop before the hourly sweep.
 FIRST_SWEEP_S = 60.0
 
 _encode = msgspec.msgpack.Encoder().encode

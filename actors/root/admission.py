@@ -55,7 +55,7 @@ class Runs:
     quotas: ProjectQuotas
     retention: Retention
     money: Money
-    is_unpaid: bool  # Whether runs may have ended that have not paid for their slots.
+    is_unpaid: bool  # Whether some ended runs may still owe payment for their slots.
     admit: Callable[[], Awaitable[None]]  # Returns when new work may begin.
     schedules: Schedules
     mark_used: Callable[[], None]
@@ -66,7 +66,7 @@ class Runs:
             home, self._start, self._slots, self.money, note, is_unpaid=self.is_unpaid
         )
         self.queue = RunQueue(home, self.slot_markets.begin, host_for(self.process.site).slots)
-        # The second of two submissions under one key waits for the outcome of the first.
+        # One lock per idempotency key, so that a second submission waits for the outcome of the first.
         self.accepting: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._home, self._active = home, self.declarations.active
         self._waking: set[str] = set()  # Passivated runs that were woken but have not started yet.
@@ -99,7 +99,8 @@ class Runs:
         if (service := service_pool(spec)) is None:
             return
         pools, earlier = self.pools, self.pools.run_of(service.spec)
-        with contextlib.suppress(TimeoutError):  # After a timeout, the names are refused as taken.
+        # After a timeout, the submission is refused because its names are taken.
+        with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(NAMES_FREE_WITHIN_S):
                 has_ended = bool(earlier) and await self._has_ended(earlier)
                 while service.spec.pool in pools.ending or (  # noqa: ASYNC110 - rare, and short
@@ -245,7 +246,7 @@ class Runs:
             # This is not awaited, because a schedule may be starting this run.
             if spec.schedules or spec.updated_by:
                 self.process.task(with_room(partial(self.schedules.follow, run)))
-            # The process of the run asks for the membership when it opens.
+            # The run's process requests the membership when it opens, so publish any changes.
             self.process.task(self.pools.membership.publish_changes())
         except (AIPError, OSError) as error:
             if is_no_room(error):

@@ -4,7 +4,7 @@ Ray sees the demand of a cell that waits for a slot. Only the orchestrator knows
 
     a plan whose replicas fill more cells than there are    its second cell is wanted only once the first one is full
     a pool whose cells are busy (`spreading.py`)            its next cell needs a node with a free processor
-    the next run in the queue for slots (`run_queue.py`)   it has no cell before its turn; for a long queue, twice the current
+    the next run in the queue for slots (`run_queue.py`)    it has no cell before its turn; for a long queue, twice the current
                                                             slots are requested first
 
 A request names the *total* number of slots that the cluster should have, including used ones, as `request_resources` counts
@@ -30,7 +30,8 @@ from ..records.pool import Pool
 LOOK_EVERY_S = 1.0
 PATIENCE_S = 1_200.0  # A request lasts as long as a cell would wait for a machine.
 LINE = "line/"  # The key prefix of a request for the whole run queue, made once per cluster size.
-# An autoscaler that can meet the queue's request starts within this time. After it, only the next run's slots are requested.
+# How long the request for the whole queue lasts. An autoscaler that can meet it starts within this time. After that, only the
+# next run's slots are requested.
 LINE_PATIENCE_S = 30.0
 BUNDLE_SLOTS = 100  # Bundles must be small enough to fit any node that hosts agents.
 BUNDLES_MAX = 200  # Bundles must be few, since the autoscaler repacks them on every round.
@@ -40,7 +41,7 @@ class AutoscalerHints:
     """Computes how many slots to request from Ray's autoscaler. Does no I/O."""
 
     def __init__(self) -> None:
-        self._since: dict[str, float] = {}  # run -> when it was first short of room
+        self._since: dict[str, float] = {}  # The time at which each run first lacked slots.
         self._served: set[str] = set()
 
     def wanted(self, needs: Mapping[str, int], room: int, now: float) -> int:
@@ -60,7 +61,7 @@ def _patience_s(run: str) -> float:
 
 def needs(pools: Iterable[Pool], cells_max: int, next_in_line: Mapping[str, int]) -> dict[str, int]:
     """Return, for each run, the total number of slots that the cluster would need."""
-    # Other pools need no slots, or slots of another kind.
+    # Skip pools on the control node, which need no slots, and pools on special nodes, whose slots are of another kind.
     apart = [pool for pool in pools if not pool.spec.at_control and not pool.spec.node]
     # Colocated pools request their shared node separately.
     coming = {pool.spec.pool: 0 if pool.spec.together else pool.coming(cells_max) for pool in apart}
@@ -86,7 +87,8 @@ class AutoscalerRequests:
         self._ahead = AutoscalerHints()
 
     async def keep(self) -> None:
-        requested: int | None = None  # Unknown at first: an earlier orchestrator may have a request.
+        # The current request is unknown at first, since a previous orchestrator may have made one.
+        requested: int | None = None
         is_reported = False
         while True:
             await asyncio.sleep(LOOK_EVERY_S)

@@ -57,7 +57,7 @@ def refuse_unplaceable(run: RunSpec, offers: NodeCapacity | None, density: int) 
         if not largest:
             offer = f"--resources='{{\"{slots_of(request.kind)}\": {request.slots}}}'"
             raise NoSuchNode(
-                f"{request.agents}: there is no node of the kind {request.kind} in this cluster, and none can come",
+                f"{request.agents}: there is no node of the kind {request.kind} in this cluster, and none can be added",
                 hint=f"start one with `ray start {offer}`, see docs/operate/cluster.md; or leave `node` out",
             )
         raise NoSuchNode(
@@ -89,7 +89,7 @@ def node_capacity(home: Home, living: Iterable[Mapping[str, Any]]) -> NodeCapaci
 
 
 def slots_in_reach(home: Home, living: Iterable[Mapping[str, Any]], kind: str) -> int:
-    """Return a kind's slots on the running nodes, or the autoscaler's known maximum if that is larger."""
+    """Return the number of slots of a node kind on the running nodes, or the autoscaler's known maximum if that is larger."""
     slots, config = slots_of(kind), _configuration(home) or {}
     most = config.get("max_workers", 0)
     types = config.get("available_node_types", {}).values()

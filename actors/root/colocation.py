@@ -2,10 +2,10 @@
 
 Pools that belong together have the same *group* name. The node of a cell is chosen each time it starts:
 
-    the cells of the group                       the new cell starts
-    some are running                             on their node
-    none is running, runs were active since      on their last node, while it exists
-    otherwise                                    on a node with room for the whole group, preferably the last one
+    state of the group                                where the new cell starts
+    some cells are running                            on their node
+    no cell is running, but runs have stayed active   on the group's last node, if it still exists
+    otherwise                                         on a node with room for the whole group, preferably its last node
 
 So a group moves only once when its node is lost: the first cell to start finds the new node, and the others follow.
 
@@ -82,8 +82,9 @@ class Colocation:
         self._pools = pools
         self._moved = moved
         self._density = density  # The default for pools that set no density.
-        self.last: dict[str, str] = {}  # Group -> its last node.
-        self._runs: dict[str, dict[str, dict[str, float]]] = {}  # Group -> active run -> its resources.
+        self.last: dict[str, str] = {}  # The last node of each group.
+        # The resources of each active run, by group and run.
+        self._runs: dict[str, dict[str, dict[str, float]]] = {}
         self._kept: set[str] = set()  # Groups that had active runs ever since their node was chosen.
         self._asking: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
@@ -129,7 +130,7 @@ class Colocation:
         return {record.node for pool in self._of(group) for record in pool.members.values()}
 
     async def _find(self, spec: PoolSpec) -> str:
-        """Find a node with room for the largest active run. Waits as long as a cell of the group is wanted."""
+        """Find a node with room for the group's largest active run. Waits as long as the group still needs a cell."""
         from ray.util.placement_group import placement_group, placement_group_table, remove_placement_group
 
         group, slots = spec.together, slots_of(spec.node)
@@ -150,7 +151,7 @@ class Colocation:
                 await asyncio.sleep(LOOK_EVERY_S)
         finally:
             remove_placement_group(bundle)
-        raise PlatformUnavailable("no cell waits for a node any more")
+        raise PlatformUnavailable("no cell is waiting for a node any more")
 
 
 def remove_reservations() -> None:

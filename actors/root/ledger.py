@@ -1,10 +1,11 @@
 """The platform's ledger in the orchestrator (`aip/orchestration/platform_ledger.py`; semantics R4, X1).
 
-A change is journaled before it is acknowledged, so it survives `kill -9` of any process. A hold whose process is gone is not
-waited for, and is charged in full after two sweeps. Holds from cells queue here in arrival order; a proxy retries instead.
+A change is journaled before it is acknowledged, so it survives `kill -9` of any process. If a hold's process is gone, no other
+hold waits for it, and it is charged in full after two sweeps. Holds from cells queue here in arrival order; a proxy retries
+instead.
 
-Calls through the gateway belong to no run. Their money is held here, against the part of the project's quota that its runs
-leave. Their leases and budget parts (`ctx.split`) are kept in an in-memory `RunLedger` without limits.
+Calls through the gateway belong to no run. Their money is held here, against the part of the project's quota that its runs do
+not use. Their leases and budget parts (`ctx.split`) are kept in an in-memory `RunLedger` without limits.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ from ..runs.hold_queue import HoldQueue
 from .rule_memory import RuleMemoryKeeper
 
 SWEEP_EVERY_S = 60.0  # Within this time, a restarted orchestrator knows every running process.
-HELD_S_MAX = DAY_S  # No call takes this long, so an older hold has lost its settlement.
+HELD_S_MAX = DAY_S  # No call takes this long, so the settlement of an older hold must have been lost.
 
 Note = Callable[[str, str, dict[str, Any]], None]
 
@@ -139,8 +140,9 @@ class LedgerKeeper:
         return None
 
     def _final(self, hold: Hold, refusal: ErrorRecord) -> ErrorRecord:
-        """Finalise a refusal: journal it for the operator if a budget caused it, or turn it into a quota error if the quota
-        did.
+        """Return the final form of a refusal.
+
+        A budget's refusal is journaled for the operator, and a quota's refusal becomes a quota error.
         """
         details, tenant, now = refusal.details, _tenant_of(hold.account.payer), self.clock()
         if "budget" in details and not _is_probe(hold.amounts):
@@ -198,7 +200,7 @@ class LedgerKeeper:
                 if change.shared is None:
                     await self._quotas.usage(account.tenant)
                 elif account.payer or not account.name.startswith(f"plan:{account.tenant}/"):
-                    raise SenderNotAllowed(f"{account.name} is no plan of this cell's project")
+                    raise SenderNotAllowed(f"{account.name} is not a plan of this cell's project")
                 if (refusal := self.queue.ask(change)) is not None:
                     return self._final(hold, refusal)
         except AIPError as error:
@@ -317,7 +319,7 @@ class LedgerKeeper:
         return self.budgets(tenant)
 
     def measures(self) -> Iterator[Measure]:
-        with suppress(AIPError):  # Each call that costs reports a damaged journal.
+        with suppress(AIPError):  # Ignore a damaged journal here, since every paid call reports it.
             states = [(budget["state"], budget["people"]) for budget in self.budgets()]
             for state in ("low", "spent"):
                 yield Measure("aip_budgets", states.count((state, None)), state)
@@ -396,4 +398,4 @@ def _check_cell(holder: str, tenant: str | None = None) -> None:
 
 def _check_client() -> None:
     if (peer := PEER.get()) not in (None, VISITOR):
-        raise SenderNotAllowed(f"{peer} may not change the ledger as a client does")
+        raise SenderNotAllowed(f"{peer} may not make ledger changes that are reserved for clients")

@@ -104,7 +104,7 @@ class MembershipPublisher:
             await asyncio.gather(*(self._push(name, payload) for name in names))
 
     async def publish_changes(self) -> None:
-        """Publish only if the last membership is out of date. Most new runs change nothing."""
+        """Publish a membership only if the last one is out of date. Most new runs do not change it."""
         if self.is_complete.is_set() and await self.newest() != self._published:
             await self.publish()
 
@@ -112,7 +112,8 @@ class MembershipPublisher:
         try:
             await asyncio.wait_for(CellClient(self._peers, name).membership.once(payload), PUSH_TIMEOUT_S)
         except (NotSent, CellLost, TimeoutError, AIPError):
-            self.clients.pop(name, None)  # A cell or a run requests the membership when it is back.
+            # A cell or a run requests the membership itself once it is reachable again.
+            self.clients.pop(name, None)
 
 
 def membership(

@@ -1,4 +1,4 @@
-"""Node cells: models and remote tool servers on the nodes of their callers, so that no prompt crosses the control node.
+"""Node cells run models and remote tool servers on the nodes of their callers, so that no prompt crosses the control node.
 
 Such an agent is stateless. It keeps a single address, but has an activation on each node: a cell's calls go to the node cell on
 its own node (`Membership.local`), and all other calls go to the control node. So kill orders, policies and records see one
@@ -25,7 +25,8 @@ from ..nodes.cluster import is_ordinary
 from ..records.pool import Pool, PoolSpec
 
 STARTED_WITHIN_S = (
-    20.0  # Calls wait this long for a node cell to start, then use the control node until it has.
+    # Calls wait this long for a node cell to start. After that they use the control node until the cell is running.
+    20.0
 )
 Nodes = Mapping[str, Mapping[str, Any]]
 

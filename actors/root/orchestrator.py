@@ -4,12 +4,12 @@ It is a detached, named actor, which Ray restarts however often it ends.
 
     orchestrator
     ├─ control   audit, kill, registry          one_for_one
-    ├─ nodes     node-0, and one on each other  one_for_one
+    ├─ nodes     one node agent per node        one_for_one
     ├─ state     checkpoint-0                   one_for_one
     ├─ consensus replicator, m-1, m-2, …        only with replicas
-    ├─ pool-…    its cells                      one_for_one, one supervisor a pool
-    ├─ councils  a replica for each member      one supervisor a replica
-    └─ runs      runs-0, …; each active run     one supervisor a run, transient
+    ├─ pool-…    its cells                      one_for_one, one supervisor per pool
+    ├─ councils  a replica for each member      one supervisor per replica
+    └─ runs      runs-0, …; each active run     one supervisor per run, transient
 
 Its state is a journal of declarations (`records/declarations.py`). After a restart it adopts the running children as they are,
 and starts the missing ones. Its components answer most requests (`clients/orchestrator.py`): `pools.py`, `admission.py`,
@@ -112,7 +112,7 @@ POLICY_AGAIN_S = 10.0
 ENDED_WITHIN_S = 60.0
 # Children of `control` that start at their first use: a platform without effects, durable messages or payments needs none.
 EFFECTS, BROKER, BANK = EffectsClient.process, BrokerClient.process, BankClient.process
-# An embedding application imports their modules only at that first use.
+# An application that embeds the platform imports the modules of these processes only at their first use.
 ON_DEMAND = {
     EFFECTS: "aip.actors.effects.process:EffectGateway",
     BROKER: "aip.actors.broker.process:Broker",
@@ -188,7 +188,7 @@ class Orchestrator(Process):
         if not declarations.knows_plain_results:
             old = plain_pools(home, declarations.pools.values(), stores.CHECKPOINTS.at(home))
             self._write(Kind.PLAIN_RESULTS, _encode(old))
-        # Wait only for the local sync, not for a majority: this process starts the members.
+        # Wait only for the local sync, not for a majority of replicas, because this process has yet to start them.
         await self._journal.synced()
         self.started_at = time.time()
         self._mark_used()
@@ -357,7 +357,7 @@ class Orchestrator(Process):
             self.task(group.keep())
 
     async def _keep_policy_active(self) -> None:
-        """Keep a policy active, and enter each new one in the audit log."""
+        """Keep a policy active, and record each new policy in the audit log."""
         logged, home = 0, self.site.home
         inputs = (
             rollout.folder(home) / rollout.VERSIONS,
@@ -390,7 +390,8 @@ class Orchestrator(Process):
     async def _on_demand(self, name: str) -> None:
         """Start a process at its first use, once new work is admitted.
 
-        On a full disk the first start would keep failing until `control` gave up on all its children.
+        Waiting matters on a full disk, where the first start would keep failing until the `control` supervisor stopped all its
+        children.
         """
         if name not in self.control.names:
             await asyncio.to_thread(resolve_name, ON_DEMAND[name])
@@ -583,9 +584,7 @@ class Orchestrator(Process):
     # Status
 
     def _count_agents(self) -> int:
-        """Count all agents: local cells by their health pages, remote cells by their last heartbeat, and clients by their
-        leases.
-        """
+        """Count all agents, using health pages for local cells, the last heartbeat for remote cells, and leases for clients."""
         local = {page.name: page.agents for page in read_all(self.site.health)}
         return sum(lease.agents for lease in self.membership.clients.values()) + sum(
             local.get(cell, load) if self.membership.node_of(cell) == CONTROL else load

@@ -76,7 +76,8 @@ class Pools:
     code: CodeRemover
     mark_used: Callable[[], None]
     naming: asyncio.Lock = field(default_factory=asyncio.Lock)  # Held while names are compared and declared.
-    ending: set[str] = field(default_factory=set)  # The pools of services whose names are being retracted.
+    # The pools of ending services, whose names are being released.
+    ending: set[str] = field(default_factory=set)
     _well_known: set[str] = field(default_factory=set)  # The well-known types that this process has declared.
     _idle_cores: IdleCores = field(default_factory=IdleCores)
 
@@ -148,7 +149,7 @@ class Pools:
         return self.by_name[spec.pool]
 
     async def _send_types(self, cell: str, pool: Pool) -> None:
-        """Send the pool's types to a cell, retrying until it has them or has exited. A successor gets them when it starts."""
+        """Send the pool's types to a cell, retrying until it has them or has exited. A restarted cell gets them at its start."""
         client, until = CellClient(self.process.peers, cell, timeout_s=1.0), time.monotonic() + TIMEOUT_S
         while cell in pool.members:
             try:
@@ -194,7 +195,7 @@ class Pools:
             if run and (order := self.order_on(self.by_name[service.pool].spec)) is not None:
                 raise UsageError(
                     f"this service is paused by a kill order: {run}",
-                    hint=f"let it go on with its state: aip kill --lift {order.target}; or end it: aip cancel {run}",
+                    hint=f"resume it with its state: aip kill --lift {order.target}; or end it: aip cancel {run}",
                 )
             raise UsageError(
                 f"this service runs already: {run}",
@@ -336,8 +337,8 @@ class Pools:
                 fit = max(0, self.spreading.free_slots(kind, nodes) + to_come) // pool.density
                 # The autoscaler ignores a hint beyond its maximum, but it does react to cells that wait for a node.
                 is_hinted = coming <= fit and not kind
-                # Cells spread best if each waits until the earlier ones are placed, but a new node is removed if it stays
-                # empty.
+                # Cells spread best if each one starts after the earlier ones are placed. But do not wait if nodes are being
+                # added, since a new node is removed if it stays empty.
                 has_new_nodes |= bool(to_come) and room < coming + len(starting)
                 placed = max(0, room - len(starting)) if has_new_nodes or not starting else 0
                 if more := min(coming, fit if to_come and not is_hinted else placed):
@@ -359,7 +360,8 @@ class Pools:
                     pool.joined(name, living.info["node"], living.info["generation"])
                 self._follow_callers()
                 if living is not None and not serves:
-                    # Types may have been declared while the cell started. If it has ended again, its successor gets them.
+                    # Types may have been declared while the cell started. If the cell has already exited, its successor gets
+                    # them.
                     with contextlib.suppress(AIPError):
                         await self._send_types(name, pool)
                 await self.membership.publish()
@@ -387,7 +389,7 @@ class Pools:
     async def _load(self, cell: str, agents: int, turns: int = 0, busy: float = 0.0) -> int:
         for pool in self.by_name.values():
             if cell in pool.members:
-                # A long turn goes on after its agent has moved, and its cell must not end for being empty.
+                # A long turn continues after its agent has moved, so count it as load, or its cell would be stopped as empty.
                 pool.load[cell] = agents or min(turns, 1)
                 pool.busy[cell] = busy
                 if turns:
@@ -412,7 +414,7 @@ class Pools:
     async def resize(self, now: float, waiting: Mapping[str, int]) -> None:
         """Start and stop cells as the agents need them, and replace the cells on draining nodes.
 
-        `waiting` maps each run to its number of calls that wait at vendor gates.
+        `waiting` maps each run to the number of its calls that are waiting for a model vendor's capacity.
         """
         draining = self._draining()
         self._make_room(now)
@@ -472,8 +474,9 @@ class Pools:
         return list(self._staying().values())
 
     def cells_max(self) -> int:
-        """Return the most cells a pool may have: few on a single machine, and one in an application, where cells share a
-        thread.
+        """Return the maximum number of cells per pool.
+
+        It is small on a single machine, and 1 in an embedded platform, where cells share a thread.
         """
         if self.process.site.is_embedded:
             return 1

@@ -28,7 +28,8 @@ from aip.storage.settings import Home
 from ..base.host import on_node
 from ..records.pool import INSTALL_S, PoolSpec
 
-CAUSE_CHARS_MAX = 1_000  # The error keeps the end of pip's output, which has the reason.
+# The length of the end of pip's output that an error keeps, since the reason is there.
+CAUSE_CHARS_MAX = 1_000
 
 
 async def in_environment(runtime_env: Mapping[str, Any], home: Home, work: Callable[[], Any]) -> Any:

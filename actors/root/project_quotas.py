@@ -1,10 +1,11 @@
-"""Quotas of projects: runs, agents, slots, and money per day. `ProjectQuotas` is in the orchestrator, which knows all runs,
-cells and calls.
+"""Enforces projects' quotas on runs, agents, slots, and money per day.
 
-    a run       that is submitted or continued through the gateway is counted with all that its plan may use
-    an agent    of a project needs permission before it starts (`AgentQuota`, in its cell); those of a run's plan have it already
-    a cell      for waiting messages starts only if the project has slots for it
-    a call      draws on the money that the project's runs leave of the day's quota (`ledger.py`)
+`ProjectQuotas` is part of the orchestrator, which knows all runs, cells and calls.
+
+    - A run that is submitted or continued through the gateway is counted with all that its plan may use.
+    - A project's agent needs permission before it starts (`AgentQuota`, in its cell). The agents of a run's plan already have it.
+    - A cell for waiting messages starts only if the project has slots for it.
+    - A call spends from the part of the day's quota that the project's runs do not use (`ledger.py`).
 
 Idle cells that are kept warm do not count: they are stopped when their project needs the slots. Each check updates the usage in
 the same step, so if only one of two concurrent requests fits, the second is refused.
@@ -153,7 +154,7 @@ class ProjectQuotas:
             await asyncio.sleep(LOOK_AGAIN_S)
 
     def _is_leaving(self, tenant: str, usage: ProjectUsage) -> bool:
-        """Return whether an ended run still counts: itself, its agents, or cells that have not yet reported being empty."""
+        """Return whether an ended run still counts against the quota, itself or through its agents or not yet emptied cells."""
         living = self._living(tenant)
         return (
             any(run and usage.demand_of(run) is None for run in +living.agents)
@@ -193,7 +194,7 @@ class ProjectQuotas:
         return record is not None and f"{record.generation}" == generation
 
     def _living(self, tenant: str, *, warm: bool = False) -> LiveAgents:
-        """Return a project's running agents and slots. Idle cells count only with `warm`, the owner's agents never."""
+        """Return a project's running agents and slots. Idle cells count only with `warm`. The owner's agents never count."""
         living, now = LiveAgents(), time.monotonic()
         for name, pool in self._pools.items() if tenant else ():
             if project_of_pool(name) != tenant:
@@ -262,7 +263,7 @@ class ProjectQuotas:
             pool.load[cell] = self._agents_by_run[cell].total()
 
     def limits_slots(self, tenant: str) -> bool:
-        """Return whether a project has a slot quota. If the project cannot be read, assume that it has."""
+        """Return whether a project has a slot quota. If the project cannot be read, assume that it has one."""
         try:
             return bool(tenant) and self._project(tenant).quota.slots is not None
         except (AIPError, OSError):
@@ -286,7 +287,7 @@ class ProjectQuotas:
     # Money of calls
 
     def money(self, tenant: str, now: float) -> tuple[int, int]:
-        """Return a project's daily money quota and the part that its runs take today. `usage` must have been awaited first."""
+        """Return a project's daily money quota, and how much of it the project's runs use today. Await `usage` first."""
         quota = self._project(tenant).quota.usd_a_day
         return (AMOUNT_MAX, 0) if quota is None else (quota, self._usages[tenant].result().usd_micro(now))
 

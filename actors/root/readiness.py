@@ -1,12 +1,12 @@
 """Checks whether the platform can journal and audit new work (semantics F2, F5), once a second and on request.
 
-    problem                                               new work              `/v1/ready`
-    the disk is full (`aip/runtime/journal/disk_space.py`)        refused               no
-    the audit log starts or restarts                      waits for it          no
-    the audit log cannot start                            refused               no
-    a sync has failed under the log or a core journal     refused               no
-    a core process restarts, or is silent for 5 s         goes on, or waits     no
-    a core process has been starting for 5 s              goes on, or waits     no
+    problem                                                  new work              `/v1/ready`
+    the disk is full (`aip/runtime/journal/disk_space.py`)   is refused            no
+    the audit log is starting or restarting                  waits for it          no
+    the audit log cannot start                               is refused            no
+    a sync of the audit log or a core journal has failed     is refused            no
+    a core process is restarting, or is silent for 5 s       continues, or waits   no
+    a core process has been starting for 5 s                 continues, or waits   no
 
 The core processes are the children of `control`, the shard and the control node's agent. A cell or a run delays only its own
 work.
@@ -53,7 +53,10 @@ class Readiness:
         check_journal: Callable[[], None],
         on_change: Callable[[bool], None],
     ) -> None:
-        """`control` supervises the audit log. `on_change` is called with whether the platform is closed, as it is at first."""
+        """`control` is the audit log's supervisor.
+
+        `on_change` receives whether the platform is closed to new work. The platform is closed at first.
+        """
         self._root = root
         self._control = control
         self._check_journal = check_journal
@@ -96,7 +99,8 @@ class Readiness:
     @handles(OrchestratorClient.audited)
     async def audited(self) -> None:
         if self._is_full and AuditClient.process not in self._control.living:
-            await asyncio.to_thread(self._reserve.make_room)  # Every remedy needs the audit log.
+            # Free reserved disk space first, since every remedy for a full disk writes to the audit log.
+            await asyncio.to_thread(self._reserve.make_room)
         until = time.monotonic() + START_S
         while (problem := self._audit_problem()) is not None:
             failure = self._control.start_errors.get(AuditClient.process)

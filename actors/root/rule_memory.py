@@ -90,7 +90,7 @@ class RuleMemoryKeeper:
             return not owners.isdisjoint(over) if owners else at_s < idle_since_s
 
         if not _is_client() and (peer := PEER.get()) and peer.name != RuleMemoryClient.process:
-            raise SenderNotAllowed(f"{peer} may not remove what rules remember")
+            raise SenderNotAllowed(f"{peer} may not remove data from the rule memory")
         over = {*runs, *chats}
         await self._remove(lambda: self._state.forget(is_over))
 
@@ -112,4 +112,4 @@ def _is_client() -> bool:
 def _check_peer(tenant: str) -> None:
     """Raise `SenderNotAllowed` if the calling cell belongs to a project other than `tenant`."""
     if not _is_client() and (peer := PEER.get()) and tenant != project_of_pool(pool_of(peer.name)):
-        raise SenderNotAllowed(f"{peer} may not use the memory of the rules of another project")
+        raise SenderNotAllowed(f"{peer} may not use another project's rule memory")

@@ -64,7 +64,7 @@ class RunQueue:
             self._scheduler.enqueue(run, *self._scheduling_of(owner))
             await self.start_fitting()
         if not self._scheduler.holds(run):
-            raise RunQueued(f"run {run} waits for slots that others have", retry_after_s=1)
+            raise RunQueued(f"run {run} is waiting for slots that other runs hold", retry_after_s=1)
         self._claimed_until.pop(run, None)
 
     async def resume(self, runs: Sequence[str]) -> None:
@@ -85,7 +85,7 @@ class RunQueue:
 
     @property
     def short(self) -> dict[str, int]:
-        """The total slots that the cluster would need: for the next run, and for the queued runs up to twice the capacity."""
+        """The total slots that the cluster would need for the next run, and for all queued runs (at most twice its capacity)."""
         capacity = self._scheduler.capacity
         more = self._scheduler.short_within(GROWTH * capacity)
         return {**self._scheduler.short, **({f"{LINE}{capacity}": more} if more > capacity else {})}

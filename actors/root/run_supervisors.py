@@ -5,9 +5,9 @@ processes, by a hash of their names. A host starts with its first run, and ends 
 
 A run has a process of its own if it could hold up others:
 
-    a service                     all calls of its agents pass through it
-    a large run                   its plan and inputs, its journal or its number of agents exceed the limits below
-    the run in a host's last step the host died or was ended for its silence, perhaps because of this run
+    a service       All calls of its agents pass through it.
+    a large run     Its plan and inputs, its journal or its number of agents exceed the limits below.
+    a suspect run   Its host was executing it when the host died or was killed as unresponsive, so it may be the cause.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ LOOK_AGAIN_S = 0.05
 
 
 def journaled_bytes(home: Home, run: str) -> int:
-    with contextlib.suppress(FileNotFoundError):  # Only a service removes segments.
+    with contextlib.suppress(FileNotFoundError):  # Only a service removes journal segments.
         return sum(path.stat().st_size for path in journal_files(folder(home, run) / "journal"))
     return SHARED_JOURNAL_BYTES_MAX
 
@@ -74,11 +74,11 @@ class RunSupervisors:
         self._survivors: set[str] = set()  # Dedicated run processes that survived the previous orchestrator.
         self._used_at: dict[str, float] = {}  # When each host was last used.
         self._first_generation = hosts.next_generation
-        self.generations_used = 0  # The most generations that any finished run has used.
+        self.generations_used = 0  # The highest number of generations that any finished run has used.
         self._added = asyncio.Event()
 
     def adopt(self, alive: Collection[str]) -> None:
-        """Take note of the actors that have survived the last orchestrator."""
+        """Record which actors have survived the previous orchestrator."""
         self._survivors = {name for name in alive if name.startswith(RUN)}
         for name in alive:
             if name.startswith(RUN_HOST):
@@ -102,7 +102,7 @@ class RunSupervisors:
         added.set()
 
     async def started(self, run: str, timeout_s: float = 60.0) -> None:
-        """Wait until a run answers requests, also while it is queued. Raises `TimeoutError`."""
+        """Wait until a run answers requests, even if it is still queued. Raises `TimeoutError`."""
         async with asyncio.timeout(timeout_s):
             while run not in self._runs:
                 await self._added.wait()

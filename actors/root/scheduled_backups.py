@@ -1,14 +1,14 @@
 """Makes the backups that the `backups` section of aip.yaml schedules (docs/operate/backup.md).
 
     1  write       `aip backup` runs as a child process, so it takes neither memory nor time from the orchestrator
-    2  prune       the oldest files of this platform's series go, down to `keep`
+    2  prune       this platform's oldest backups are deleted until `keep` remain
     3  hand over   the owner's `command` gets the file
 
 Guarantees
     Never missed    A backup is due if a scheduled time has passed since the last one, or its file is missing.
     Never fewer     Files are pruned only after a new one is complete, and only if its audit log verifies.
     Repeated        A step that fails is tried again after `RETRY_S`, and when the settings change. A failing command gets the
-                    same file until the next backup is due, so its retries push no older backup out.
+                    same file until the next backup is due, so its retries cause no older backup to be pruned.
 
 The progress is stored in a replicated file, so the next head on Kubernetes continues the series.
 """
@@ -44,7 +44,7 @@ from ..records.live_settings import LiveSettings
 
 LOOK_EVERY_S = 5.0
 RETRY_S = 600.0
-OUTPUT_BYTES_MAX = 64 * 2**10  # How much of the end of a program's error output is read.
+OUTPUT_BYTES_MAX = 64 * 2**10  # The number of bytes read from the end of a program's error output.
 FAILURE_CHARS_MAX = 500
 _PLACEHOLDER = re.compile(f"{re.escape(FILE_WORD)}|{re.escape(FOLDER_WORD)}")
 
@@ -182,7 +182,10 @@ class ScheduledBackups:
 
 
 def _is_due(settings: BackupSettings, progress: Progress, now_s: float) -> bool:
-    """Return whether a backup is due. A last backup dated in the future came from a wrong clock, and delays nothing."""
+    """Return whether a backup is due.
+
+    If the last backup is dated in the future, the clock was wrong, and that date causes no delay.
+    """
     file = Path(progress.file)
     is_there = file.parent == Path(settings.folder) and file.exists()
     return not is_there or not progress.written_s - RETRY_S <= now_s < settings.next_s(progress.written_s)
@@ -193,7 +196,10 @@ def _is_of_series(name: str, series: str) -> bool:
 
 
 def _prepare(home: Home, folder: Path, series: str) -> None:
-    """Create the folder, and remove killed backups' partial files. The parent must exist, as it may be an unmounted disk."""
+    """Create the backup folder, and remove partial files left by killed backups.
+
+    The parent folder is not created, since its absence may mean that a disk is not mounted.
+    """
     if folder.resolve().is_relative_to(home.root.resolve()):
         raise Unavailable(f"{folder} is inside the data directory; choose a folder on another disk")
     if not folder.parent.is_dir():

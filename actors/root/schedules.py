@@ -3,9 +3,9 @@
 `aip.orchestration.schedules` decides which runs are due. The order of these steps gives exactly one run per planned time, no
 matter when the process crashes:
 
-    1  journal the `Progress` with the time in `owed`    ended before: the time is due again
-    2  submit under the key `schedule/NAME/TIME`         ended before: the time is still owed
-    3  journal the `Progress` without it                 ended before: submitted again, and the key answers with the same run
+    1  journal the `Progress` with the time in `owed`    after a crash before this, the time is due again
+    2  submit under the key `schedule/NAME/TIME`         after a crash before this, the time is still owed
+    3  journal the `Progress` without the time           after a crash before this, resubmitting the key returns the same run
 
 All records go into the orchestrator's single journal, where a record never becomes durable before earlier ones. A run's end is
 not journaled: after a restart it is read from the run's last view.
@@ -80,7 +80,7 @@ class Schedules:
         self._trigger = trigger
         self._held_before_s = last_restore(home).held_before_s
         self._resting: set[str] = set()  # Passivated runs, which wait for a person without a process.
-        # Each schedule's last error, so that a lasting one is audited once.
+        # Each schedule's last error, so that a persistent error is written to the audit log only once.
         self._troubles: dict[str, str] = {}
         self._lock = asyncio.Lock()
         self._changed = asyncio.Event()
@@ -137,7 +137,7 @@ class Schedules:
             entry.look_at = min(entry.look_at, wake_at)
             self._troubles.pop(schedule.name, None)
         except (AIPError, OSError) as error:
-            # Runs that were not started remain owed.
+            # Runs that could not be started stay in `owed`, and are tried again.
             if self._troubles.get(schedule.name) != (trouble := str(error)[:1000]):
                 self._troubles[schedule.name] = trouble
                 self._note("schedule.trouble", schedule.name, {"error": trouble})
@@ -204,7 +204,7 @@ class Schedules:
             raise UsageError(f"limit of {core.SCHEDULES_MAX} schedules reached", hint="remove some")
 
     async def follow(self, run: str, *, has_ended: bool = False) -> None:
-        """Sync a service's schedules with its stored spec. A schedule that remains keeps its pause and its runs."""
+        """Sync a service's schedules with its stored spec. A schedule that still exists keeps its paused state and its runs."""
         async with self._lock:
             last = await asyncio.to_thread(last_view, self._home, run)
             has_ended |= last is not None and last["state"] in ENDED  # A cancellation may overtake an update.

@@ -158,7 +158,7 @@ class ServiceUpdates:
                 renewed, self.process.site.home.code / before.bundle
             ):
                 raise NotFound(
-                    f"the version of {known.plan} before its update is removed", hint="submit it again"
+                    f"the version of {known.plan} before its update has been removed", hint="submit it again"
                 )
             fresh = updated(known, before)
             fresh = msgspec.structs.replace(fresh, updated_by=ROLLED_BACK_BY, rollback=rollback)
@@ -199,7 +199,7 @@ class ServiceUpdates:
             await asyncio.gather(*starting)
         except TimeoutError:
             raise PlatformUnavailable(
-                f"the new version of {spec.plan} did not start within {within_s:g} s; any old one goes on",
+                f"the new version of {spec.plan} did not start within {within_s:g} s; any old version keeps running",
                 hint="see `aip status`",
             ) from None
         await self.pools.membership.publish()

@@ -58,7 +58,7 @@ class SlotMarkets:
         self._capacity = capacity  # Returns a node kind's slots, including used ones.
         self._money = money
         self._note = note
-        self._is_unpaid = is_unpaid  # Whether runs may have ended that have not paid for their slots.
+        self._is_unpaid = is_unpaid  # Whether some ended runs may still owe payment for their slots.
         self._markets: defaultdict[str, SlotMarket] = defaultdict(SlotMarket)  # By kind of node.
         self._going_on: dict[str, Bidder] = {}  # Resumed runs that have no price yet.
 
@@ -80,7 +80,7 @@ class SlotMarkets:
         await self._go(run, owner)
 
     async def _go(self, run: str, known: Ownership) -> None:
-        """Start a run, whose slots count from now on."""
+        """Start a run, and count its slots as used."""
         project = known.project or DEFAULT
         for kind in set(known.demand.kinds):
             market, part = self._markets[kind], known.demand.on(kind)
@@ -92,11 +92,12 @@ class SlotMarkets:
     def refuse_waiting(self, run: str) -> None:
         """Raise `RunQueued` if the run is waiting here, so that a person's command cannot start it before its turn."""
         if any(market.waits(run) for market in self._markets.values()):
-            raise RunQueued(f"run {run} waits for slots on its kind of node", retry_after_s=1)
+            raise RunQueued(f"run {run} is waiting for slots on its kind of node", retry_after_s=1)
 
     def ended(self, run: str) -> None:
         """Release the slots of a run that has ended or is passivated."""
-        self._is_unpaid |= self._going_on.pop(run, None) is not None  # It may have paid before.
+        # A resumed run may have used paid slots earlier.
+        self._is_unpaid |= self._going_on.pop(run, None) is not None
         for market in self._markets.values():
             self._is_unpaid |= market.prices.get(run, 0) > 0
             market.ended(run)
@@ -148,7 +149,7 @@ class SlotMarkets:
                 await self._go(run, await asyncio.to_thread(ownership, self._home, run))
 
     async def _hold(self, market: SlotMarket, bidder: Bidder, price: int) -> None:
-        """Hold enough of a run's money to pay until its deadline. An existing hold stays, at its original price."""
+        """Reserve enough money to pay for a run's slots until its deadline. An existing hold stays, at its original price."""
         bid, slots = bidder.demand.bid, bidder.demand.slots
         assert bid is not None
         total = cost(price, slots, bid.deadline_s)

@@ -20,14 +20,14 @@ from aip.storage.settings import DEFAULT_LIMITS
 from ..nodes.cluster import slots_of
 from ..records.pool import Pool
 
-BUSY = 0.8  # The fraction of time, averaged over its cells, from which a pool counts as busy.
+BUSY = 0.8  # A pool counts as busy if its cells are busy for at least this fraction of the time, on average.
 BUSY_FOR_S = 10.0  # How long a pool must stay busy before it grows. This is longer than a cell's startup.
-# The time within which new agents' calls reach their vendor gate, if they have to wait there.
+# The time that new agents' calls need to reach the vendor's queue, which shows whether they must wait there.
 GATE_WITHIN_S = 20.0
-# How long calls must wait before the vendor counts as the limit. Every burst waits briefly.
+# How long calls must wait before the vendor counts as the bottleneck. Any burst of calls waits briefly.
 WAITING_FOR_S = 5.0
-AGENTS_OF_CELL_MIN = 4  # The fewest agents per cell. A hash does not spread fewer evenly.
-# The idle fraction from which a core counts as idle, allowing for the platform's housekeeping.
+AGENTS_OF_CELL_MIN = 4  # The minimum number of agents per cell. Hashing does not spread fewer agents evenly.
+# A core counts as idle if it is idle for at least this fraction of the time, which allows for the platform's housekeeping.
 CORE_IDLE = 0.75
 Nodes = Mapping[str, Mapping[str, Any]]
 
@@ -74,7 +74,7 @@ class Spreading:
     def cells_max(self, pool: Pool, most: int, nodes: Nodes, now: float) -> int:
         """Return how many cells a pool may request.
 
-        While a vendor is its bottleneck, it gets only cells that fit existing nodes.
+        While a vendor is the pool's bottleneck, the pool gets only cells that fit on existing nodes.
         """
         cells, since = len(pool.serving()), now if pool.waiting_since is None else pool.waiting_since
         pool.waiting_since = since if pool.waiting else None
@@ -82,7 +82,7 @@ class Spreading:
             pool.vendor_bound_until = None
             return most
         if pool.waiting and now - since >= WAITING_FOR_S:
-            # This also covers an ended run's agents stopping.
+            # This is long enough to also cover the time in which an ended run's agents stop.
             pool.vendor_bound_until = now + 3 * GATE_WITHIN_S
         elif pool.vendor_bound_until is None:
             has_vendor = any(

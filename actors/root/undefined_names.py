@@ -23,11 +23,10 @@ from aip.storage.settings import Home
 from ..records.pool import is_sandboxed
 from ..records.run_spec import RunSpec
 
-SOURCE_BYTES_MAX = (
-    2**20
-)  # The total source read, nearest to the agents first. It takes about a second of the orchestrator's time.
+# The limit on the source read, starting nearest to the agents. That much takes the orchestrator about a second.
+SOURCE_BYTES_MAX = 2**20
 MODULES_MAX = 500
-NAMED_MAX = 10  # The most names listed in an error.
+NAMED_MAX = 10  # The maximum number of names listed in an error.
 
 _DYNAMIC = frozenset({"globals", "vars", "exec", "NameError", "builtins", "global_enum"})
 # `_` and `ngettext` come from `gettext.install`.
@@ -48,7 +47,7 @@ def refuse_new_typos(home: Home, known: RunSpec, fresh: RunSpec) -> None:
     if new := [f"{use.file}:{use.line}: {use.name!r}" for use in undefined if use.name not in before]:
         raise PlanInvalid(
             f"the new version uses names that are not defined, so nothing was changed: {'; '.join(new[:NAMED_MAX])}",
-            hint="correct or import each; one that is set from outside its module needs a first value there",
+            hint="correct or import each name; a name that is set from outside its module needs an initial value in it",
         )
 
 
@@ -134,7 +133,7 @@ def _missing(tree: ast.Module, module: symtable.SymbolTable) -> Iterator[tuple[s
 
 
 def _reads(tree: ast.Module) -> list[ast.Name]:
-    """Return the name nodes, except those in variable annotations, which never run, and in a `try` that catches everything."""
+    """Return the nodes that read a name. Skip variable annotations, which never run, and `try` blocks that catch everything."""
     nodes = list(ast.walk(tree))
     harmless: list[ast.AST] = [node.annotation for node in nodes if isinstance(node, ast.AnnAssign)]
     for node in nodes:

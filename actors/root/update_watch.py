@@ -2,8 +2,8 @@
 
     1  the update's single write also stores the previous version, with its failure counts as a baseline
     2  the cells of the new version and the broker are polled once a second; `aip/runtime/state/update_trial.py` has the rule
-    3  the rollback is an update to the stored version, whose one write also stores the reason
-    4  the broker retries the service's messages that have failed since the update: at once, and when its last turns have ended
+    3  the rollback is an update to the stored version, whose single write also stores the reason
+    4  the broker retries the service's messages that have failed since the update: at once, and again when its last turns end
 
 The results of steps 1 and 3 are stored in the run's specification, so a new orchestrator continues from them. It loses only the
 counts of cells that have exited.
@@ -36,7 +36,7 @@ from .pools import Pools
 
 LOOK_EVERY_S = 1.0
 COUNT_S = 5.0  # The timeout for a cell's counts. A slower cell is asked again at the next check.
-# The delays of the retries after a rollback. The bad version's turns may run until the second.
+# The delays before the two retries after a rollback. The bad version's turns may run until the second retry.
 RETRY_AFTER_S = (2.0, 120.0)
 # The prefixes of the error codes that are retried. Refusals stay final.
 RETRIED = ("agent", "user", "payload", "capability", "steps", "model.rejected", AgentLost.code)
@@ -196,7 +196,7 @@ class UpdateWatch:
 
 
 def _judged(spec: RunSpec) -> dict[str, str]:
-    """Return the types of a service's own agents, by name. Model and tool server errors count only through failed turns."""
+    """Return the types of a service's own agents, by name. Errors of models and tool servers count only if they fail a turn."""
     return {name: kind for name, kind in spec.types.items() if not name.startswith(("models.", "tools."))}
 
 

@@ -20,7 +20,9 @@ class Vendors:
         self.gates = VendorGates()
 
     def await_survivors(self) -> None:
-        """Delay granting slots until the cells that survived the previous orchestrator have reported theirs."""
+        """Delay granting vendor slots until the cells that survived the previous orchestrator have reported the slots they
+        hold.
+        """
         self.gates = VendorGates(time.monotonic() + SILENT_S)
 
     @handles(OrchestratorClient.vendor_shares)

@@ -1,4 +1,4 @@
-"""The pool of AIP's built-in agents with well-known addresses (`WELL_KNOWN`). A project gets it with the first message."""
+"""The pool of AIP's built-in agents with well-known addresses (`WELL_KNOWN`). Each project deploys it on first use."""
 
 from __future__ import annotations
 

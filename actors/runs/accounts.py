@@ -185,13 +185,13 @@ class RunAccounts:
         name = task_of(account)
         task = self._run.tasks.get(name)
         if name not in self._plan.serves and (task is None or task.state.terminal):
-            raise NotFound(f"no task of {self._id} works on the account {account}")
+            raise NotFound(f"no task of {self._id} is using the account {account}")
         if task is not None and not self.has_budget:
             self._ledger.begin(account_of(self._id, task.name), task.generation, {})
         self._ledger.split(account, part, limits)
 
     def _account(self, account: str) -> str:
-        """Return the task's account, given that account or one of its parts."""
+        """Return the task's account, given either that account or one of its sub-accounts."""
         return account_of(self._id, task_of(account))
 
     def _admit(self, account: str, holder: str) -> None:

@@ -55,7 +55,7 @@ from .shared import Shared
 from .sub_run import LentBudgets, child_spec, outcome, outputs_of
 from .values import RunValues
 
-INPUT_CHARS_MAX = 2_000  # How much of an attempt's input its error includes.
+INPUT_CHARS_MAX = 2_000  # The maximum number of characters of an attempt's input that its error includes.
 
 
 class AttemptedRun(Protocol):

@@ -4,12 +4,12 @@ The run's state machine reserves a task's own budget as a whole, and learns what
 agents in other processes spend from budget leases, which `LedgerClient` takes from the `RunLedger` in the run's process. There
 are two kinds of account:
 
-    a task with its own budget   a ledger of its own; all of it is earmarked in the plan's ledger, so that no other task spends it
+    a task with its own budget   its own ledger; the whole budget is earmarked in the plan's ledger, so no other task spends it
     any other task               an account under the plan's limits
 
 A call whose price is known only afterwards (`ctx.reserve`) takes no lease. It gets a *hold*: its own reservation in the ledger,
-which is journaled before the call begins. A hold whose cell is lost is charged in full. A hold that would fit but for other
-holds waits for them (`hold_queue.py`).
+which is journaled before the call begins. A hold whose cell is lost is charged in full. If only other holds keep a hold from
+fitting, it waits for them (`hold_queue.py`).
 
 After a restart of the run's process, the ledger starts from the journaled spending and holds. Surviving leases report their
 total spending with their next request or when they close, and any unrecorded part is charged then. A lease's reservation name
@@ -31,7 +31,8 @@ from ..clients.ledger import Grant, Reserve
 from ..clients.ledger import cell_of as cell_of
 from .hold_queue import HoldQueue
 
-# The most parts (`ctx.split`) kept per account for repeated calls to find again. Each takes about a kilobyte.
+# The maximum number of budget parts (`ctx.split`) kept per account, so that repeated calls find them again. Each takes about a
+# kilobyte.
 PARTS_KEPT_MAX = 10_000
 
 
@@ -171,7 +172,7 @@ class RunLedger:
         self.queue.ended(name)
 
     def charge(self, account: str, holder: str, spent: Amounts) -> None:
-        """Charge the spending of another run, once that has ended."""
+        """Charge the spending of another run after that run has ended."""
         ledger = self.payer_of(account)
         ledger.settle(ledger.grant(LeaseRequest(account, holder, spent, {}, {})).reservation.id, spent)
 
@@ -186,7 +187,7 @@ class RunLedger:
         return dict(Counter(spent) - Counter(reported))
 
     def mark_reported(self, account: str, spent: Amounts) -> None:
-        """Exclude these amounts from the next `newly_spent`, up to what it would report."""
+        """Exclude these amounts from the next `newly_spent`, without making its result negative."""
         if part := self.unreported(account, spent):
             self._reported[account] = dict(Counter(self._reported[account]) + Counter(part))
 
@@ -269,7 +270,7 @@ class RunLedger:
         while above not in self._reported:
             above = parent_of(above)
             if not above:
-                raise NotFound(f"nothing of {self._run} works on the account {account}")
+                raise NotFound(f"no work of {self._run} is using the account {account}")
         self._drawn_on.add(above)
         entry = self._own.get(above)
         return self._plan if entry is None else entry[0]

@@ -1,4 +1,7 @@
-"""Handles a run's gates that a council decides. The run asks the clerk, and accepts only decisions with f + 1 signatures."""
+"""Handles a run's approval gates that a council decides.
+
+The run asks the council's clerk, and accepts only decisions with f + 1 signatures.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +69,8 @@ class CouncilGates:
         return Question(self._project, run.id, name, task.generation, task.gate.question)
 
     async def _ask(self, council: str, question: Question) -> None:
-        await self._driver.durable()  # A power cut must not leave a question without its gate.
+        # Sync first, so that a power cut cannot lose the approval gate after its question was sent.
+        await self._driver.durable()
         while self._question(council, question.task) == question:
             try:
                 await OrchestratorClient(self._run.peers).council_ask(council, question)

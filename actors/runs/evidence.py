@@ -20,7 +20,7 @@ from aip.storage.settings import DEFAULT_LIMITS, Home
 
 from ..records.run_spec import Addresses, folder, read_spec, submitter_of
 
-# The largest journal that is read: over 100,000 attempts, which take seconds to read.
+# The maximum size of a journal that is read. It holds over 100,000 attempts, which take seconds to read.
 FILE_BYTES_MAX = 64 * 2**20
 
 
@@ -49,7 +49,7 @@ def evidence_of(home: Home, run: str, owner: str) -> Evidence | None:
 
 
 def outside_marks(plan: Plan, marks: Mapping[str, Marks], address: Address, project: str) -> dict[str, Marks]:
-    """Return the marks of outside agents, keyed by the A2A addresses under which the agent search knows them."""
+    """Return the ratings of outside agents, keyed by the A2A addresses that the agent search uses."""
     by_record: dict[str, Marks] = {}
     for name, agent in plan.agents.items():
         if agent.use == REMOTE_AGENT:

@@ -24,8 +24,8 @@ from aip.runtime.journal import log as journal
 from aip.storage.at_rest import read_file
 from aip.storage.settings import DEFAULT_LIMITS, Home
 
-RUNS_MAX = 3  # The most earlier runs read. A thousand steps take about 30 ms to read.
-LOOKED_AT_MAX = 50  # The most ended runs examined, including those of other plans.
+RUNS_MAX = 3  # The maximum number of earlier runs read. A thousand steps take about 30 ms to read.
+LOOKED_AT_MAX = 50  # The maximum number of ended runs examined, including those of other plans.
 FILE_BYTES_MAX = 8 * 2**20  # The largest view or journal that is read, enough for a plan of 20,000 tasks.
 # Measurements are cached for this multiple of the time that it took to read them.
 FRESH_TIMES = 1_000

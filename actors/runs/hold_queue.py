@@ -1,13 +1,13 @@
 """Queues budget holds that fit only once other holds are released (semantics R4″).
 
-    a hold does not fit, and                                 then
-    would not fit if nothing were reserved                   it is refused
-    another hold of that account can end without it          it waits
-    each of them belongs to a caller of a hold that waits    it is refused: they would wait for each other
+    if a hold does not fit, and                                 then
+    it would not fit even if nothing were reserved              it is refused
+    another hold of that account can end independently of it    it waits
+    every other hold belongs to a caller of a waiting hold      it is refused, since they would wait for each other
 
 There is one queue per limit. A new hold joins the queue even if it fits, so that small holds do not starve a large one. A hold
-whose caller also has a hold goes first, since the caller's hold is released only after it. Other deadlocks, such as through a
-mailbox, end after `STALLED_S`.
+whose caller also has a hold goes first, since the caller's hold cannot be released until the inner call ends. Other deadlocks,
+such as through a mailbox, end after `STALLED_S`.
 
 Nothing here is durable. A cell learns which of its holds are decided (`news`) and requests them again; only then is a hold
 journaled.
@@ -27,8 +27,8 @@ from aip.orchestration.budget import Amounts
 
 from ..clients.ledger import WAITS, Reserve, cell_of
 
-WAITING_MAX = 200_000  # Twice the items of the largest `for_each`.
-# Waiting holds are refused if none begins or ends for this long. It exceeds any model call.
+WAITING_MAX = 200_000  # The maximum number of waiting holds: twice the items of the largest `for_each`.
+# Waiting holds are refused if no hold begins or ends for this long, which is longer than any model call.
 STALLED_S = 900.0
 NEWS_S = 1.0  # The polling interval that notices budget freed by a lease or a raised limit.
 
@@ -56,9 +56,9 @@ class HoldQueue:
         self._lines: dict[Limit, OrderedDict[str, Reserve]] = {}
         self._waiting: dict[str, Limit] = {}
         self._granted: dict[str, Reserve] = {}
-        self._holders: Counter[str] = Counter()  # The turns and agents that have granted holds.
+        self._holders: Counter[str] = Counter()  # The turns and agents whose holds have been granted.
         self._blocked: Counter[str] = Counter()  # The turns and callers of the holds that wait.
-        # Decisions by cell, kept until it asks again.
+        # Decisions by cell, kept until the cell requests the hold again.
         self._decided: dict[str, dict[str, ErrorRecord | None]] = {}
         self._listeners: dict[str, asyncio.Event] = {}
 
@@ -66,7 +66,7 @@ class HoldQueue:
         return len(self._waiting)
 
     def ask(self, hold: Reserve) -> ErrorRecord | None:
-        """Grant a hold (None), or return its refusal or `WAITS`. A repeated request keeps its place in the queue."""
+        """Return None if the hold is granted, or else its refusal or `WAITS`. A repeated request keeps its place in the queue."""
         if hold.name in self._waiting:
             return WAITS
         if hold.name in (decided := self._decided.get(cell_of(hold.name), {})):

@@ -40,7 +40,7 @@ from .shared import Shared
 REFRESH_EVERY_S = 2.0
 WAITING_EVERY_S = 1.0
 FILES_OF_RUN = 16  # Open files per run: its journal, its socket, and connections to a few cells and clients.
-RUNS_MAX = 4_000  # The most runs per host, which checks each of them ten times a second.
+RUNS_MAX = 4_000  # The maximum number of runs per host. A host checks each run ten times a second.
 
 
 async def _every(pause_s: float, work: Callable[[], Awaitable[None]]) -> None:
@@ -186,7 +186,7 @@ class RunHost(_WithRuns):
             # Always admit a child run: its parent occupies a place, and would otherwise wait forever.
             if len(self._hosted) >= self._runs_max and not is_nested:
                 raise PlatformUnavailable(
-                    f"{self.name} has {self._runs_max} runs, its limit: this one waits for a place",
+                    f"{self.name} has {self._runs_max} runs, its limit: this run is waiting for a place",
                     hint="raise limits.run_hosts in aip.yaml, or the limit of open files (`aip doctor`)",
                 )
             hosted = self._hosted[run] = _Hosted(generation, asyncio.get_running_loop().create_future())

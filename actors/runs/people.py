@@ -1,4 +1,4 @@
-"""The people of a run: on whose behalf its messages are sent, and who may decide its gates.
+"""Determines on whose behalf a run's messages are sent, and who may approve or deny its gates.
 
 A person at the command line can open the data directory, so their runs need no credential, and have the owner's rights in the
 default project. People who use a gateway are named in the run's specification. Their project role is looked up for each
@@ -35,7 +35,10 @@ class RunPeople:
     def __init__(
         self, home: Home, spec: RunSpec, credentials: Credentials, members: Members, epoch: Callable[[], int]
     ) -> None:
-        """`epoch` returns the newest kill order's epoch. An order that revokes credentials voids those issued before it."""
+        """`epoch` returns the newest kill order's epoch.
+
+        A kill order that revokes credentials voids all credentials issued before it.
+        """
         self._book = ProjectStore(home)
         self._project = spec.project
         self._submitter = submitter_of(home, spec)
@@ -115,8 +118,9 @@ def roles_of(
 ) -> frozenset[str]:
     """Return a person's roles, from the project and the policy's `members`. `role` is the role of their access key.
 
-    `of_call` lists the approvers in a capability's own `approval=`, which needs no policy. In the default project the owner
-    gets each of these roles that no person has, when acting at the command line or with an admin key, as the console does.
+    `of_call` lists the approver roles in a capability's own `approval=`, which needs no policy. In the default project, the
+    owner gets each of these roles that no person has. This applies when the owner acts at the command line or with an admin
+    key, as the console does.
     """
     is_owner = not project and person == owner and role not in (str(Role.USER), str(Role.APPROVER))
     roles = {

@@ -5,9 +5,9 @@ keeps the budget, and answers people's requests.
 
     input ──► machine.handle ──► events ──► journal (one write) ──► commands ──► messages, timers, artifacts ──► inputs …
 
-An event is in the journal before any of its consequences leaves this process. A background fsync follows within about 50 ms; the
-end of the run and a person's decision wait for theirs. A restarted process replays the journal and continues: finished tasks stay
-finished, and attempts that were in flight are fenced and sent again under the same idempotency key.
+An event is in the journal before any of its consequences leaves this process. A background fsync follows within about 50 ms.
+The end of the run and a person's decision wait for that fsync. A restarted process replays the journal and continues: finished
+tasks stay finished, and attempts that were in flight are fenced and sent again under the same idempotency key.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ class ActiveRun:
     def __init__(
         self, shared: Shared, run: str, generation: int, peers: Peers, depart: Callable[[], None]
     ) -> None:
-        """`peers` authenticate as the run itself. `depart` asks the process to close this run."""
+        """`peers` are connections that authenticate as the run itself. `depart` asks the process to close this run."""
         process = shared.process
         self.run, self.name, self.generation = run, run_process(run), generation
         self.peers, self.depart = peers, depart
@@ -255,7 +255,7 @@ class ActiveRun:
         if step is None:
             source = self.spec.plan_source.decode()
             inputs = self.values.store_if_large(self.spec.inputs)
-            # A run that was still queued in a backup is held too.
+            # A run that was still queued when the backup was made is held after a restore too.
             at_s = self.spec.submitted_at if restore.holds(self.spec.submitted_at) else time.time()
             step = self.machine.accept(self.run, source, inputs, self.spec.submitted_by, at_s)
         remove_file(self._view_path())  # A run that had ended is resuming, so its final view is stale.
@@ -266,7 +266,10 @@ class ActiveRun:
                 self._journal_update(self.spec, self.plan)
 
     def _is_durable(self, agent: str | None, capability: str) -> bool:
-        """Return whether a capability may be durable. An agent chosen by the registry has no manifest here, so it may be."""
+        """Return whether a capability may be durable.
+
+        Assume so for an agent that the registry chooses, whose manifest is unknown here.
+        """
         manifests = self.spec.manifests()
         return not self.spec.rehearsal and (
             agent not in manifests or may_be_durable(manifests[agent], capability)
@@ -281,7 +284,7 @@ class ActiveRun:
         )
 
     async def _start_replicas(self) -> None:
-        """Start the replicas that run from the beginning."""
+        """Start the agent replicas that should be running from the beginning of the run."""
         if self.needs_cells:
             with contextlib.suppress(AIPError):  # On failure, more cells start as the first one fills.
                 await self._orchestrator.start_cells(self.run)
@@ -289,8 +292,8 @@ class ActiveRun:
         warm = [address for pool in self.spec.pools for address in pool.warm]
         if (
             len(warm) > self.site.limits.density
-        ):  # Let the attempts go first: thousands of starts would queue behind them and time out.
-            while self.driver.due_s <= time.time() and not self.driver.over:  # noqa: ASYNC110 - a long step goes on
+        ):  # Let the attempts go first. Otherwise thousands of starts would queue behind them and time out.
+            while self.driver.due_s <= time.time() and not self.driver.over:  # noqa: ASYNC110 - a long step is in progress
                 await asyncio.sleep(START_AGAIN_S)
             busy = {
                 self.agents.of(attempt.agent, attempt.replica)
@@ -305,7 +308,8 @@ class ActiveRun:
         while self.machine.run.state in (RunState.RUNNING, RunState.HELD):
             start = self.cell.request(
                 f"run/{self.run}",
-                PASSED_ON,  # Unordered: with a sequence number it could overtake a task or a call.
+                # Send it unordered, because with a sequence number it could overtake a task or a call.
+                PASSED_ON,
                 address,
                 "aip.start",
                 {},
@@ -357,7 +361,7 @@ class ActiveRun:
             self._wake_watchers()
 
     def sweep(self) -> None:
-        """Apply any kill order to the run, whatever its agents do, and passivate the run if it is only waiting."""
+        """Apply any kill order to the run, even if its agents are unresponsive, and passivate the run if it is only waiting."""
         self.cell.sweep()
         self.check_kill_order()
         if not self.driver.over and self._has_waited():
@@ -372,7 +376,7 @@ class ActiveRun:
             if self.spec.serves and not self.driver.over:
                 await self._update()  # The orchestrator may have died before it announced an update.
             await self._take_resolved()
-        # Rotate the log here, since lines from other nodes have no local cell to do it.
+        # Rotate the log here, because if all its lines come from other nodes, no local cell does so.
         begin_new_log(log_path(self.site.home.runs, self.run))
 
     async def _take_resolved(self) -> None:
@@ -598,7 +602,7 @@ class ActiveRun:
             origin=self.cell.name,
             run=run,
             budget=account_of(run, agent) if self.accounts.has_budget else "",
-            # A resend with answers has the same key.
+            # A call that is resent with answers to questions must keep the same key.
             idempotency_key=envelope.idempotency_key or envelope.id,
             conversation=served_session(envelope, run),
             causation=envelope.id,
@@ -704,7 +708,8 @@ class ActiveRun:
         if wait_s > 0 and after >= 0:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(min(wait_s, 30.0)):
-                    if self._version == after:  # A higher `after` dates from before a restart.
+                    # If `after` is higher than the current version, it dates from before a restart, so do not wait for a change.
+                    if self._version == after:
                         await self._changed.wait()
                     async with asyncio.timeout(self._next_view_s - time.monotonic()):
                         await self._stopped.wait()
@@ -774,7 +779,8 @@ class ActiveRun:
                 credential = self.people.credential(time.time())
                 rules = self.plan.labels.get(PLAN_RULES, "")
                 self.policy.rules.check_correction(asked, arguments, credential, self.spec.project, rules)
-        elif verb == "resolved":  # If this is wrong, the resumed work finds its effect in doubt again.
+        # If the effect is not really resolved, the resumed work finds it in doubt again.
+        elif verb == "resolved":
             asked = awaited(self.machine.run).get(task)
             input = msg.Resolved(asked.digest if asked and asked.is_doubt else "")
         elif verb == "retry":
@@ -846,6 +852,6 @@ class ActiveRun:
 
 
 def weighs_reputation(plan: Plan) -> bool:
-    """Return whether the plan's votes or auctions may depend on reputation. Tasks that agents add always count as such."""
+    """Return whether the plan's votes or auctions may depend on reputation. This is always assumed if agents can add tasks."""
     rules = [rule for task in plan.tasks.values() for rule in (task.vote, task.market) if rule is not None]
     return plan.limits.dynamic_tasks > 0 or any(rule.by_reputation for rule in rules)

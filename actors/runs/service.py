@@ -51,7 +51,8 @@ from aip.runtime.waits import CANCEL
 from ..records.pool import SERVICE, PoolSpec, service_pool_name
 from ..records.run_spec import PoolUse, RunSpec
 
-# The most version changes that one call follows. Updates may come faster than an agent starts, if a person keeps saving a file.
+# The maximum number of version changes that one call follows. Updates may come faster than an agent starts, if a person keeps
+# saving a file.
 MOVES_MAX = 100
 
 

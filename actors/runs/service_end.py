@@ -13,7 +13,8 @@ from ..clients.broker import BrokerClient
 from ..ipc.peers import Peers
 from ..records.run_spec import RunSpec
 
-ASK_S = 5.0  # The broker's timeout is short, since a person is waiting for the cancellation.
+# The timeout for requests to the broker. It is short, since a person is waiting for the cancellation.
+ASK_S = 5.0
 LOOK_S, LOOK_S_MAX = 0.05, 5.0
 NAMED_MAX = 5
 _OPEN = ("accepted", "working", "asking", "held", "scheduled")

@@ -24,20 +24,21 @@ from aip.storage.settings import Home
 
 from ..records.run_spec import RunSpec, address_of, renamed
 
-# The older versions remembered per agent. The checkpoint shard knows all of them; these cover updates that it has missed.
+# The number of older versions remembered per agent. The checkpoint shard knows all versions; this list covers updates that the
+# shard has missed.
 VERSIONS_KEPT = 3
 
 
 def updated(known: RunSpec, new: RunSpec) -> RunSpec:
-    """Return the specification with which the run of `known` continues after it is updated to the submission `new`."""
+    """Return the specification that a service continues with when `known` is updated to the submitted `new`."""
     earlier = dict(known.earlier)
     # Skip models: a model has no state, and its successor would have to wait for the old one's longest answer.
     stateful = {name: kind for name, kind in known.types.items() if not name.startswith("models.")}
     for name, last in stateful.items():
         older = dict.fromkeys((last, *earlier.get(name, known.predecessors.get(last, ()))))
         earlier[name] = [kind for kind in older if kind != new.types.get(name)][:VERSIONS_KEPT]
-    # Spawned agents have no name, so they move by type. They stay if their type is still in use, and otherwise move to its one
-    # successor.
+    # Spawned agents have no name, so they are moved by type. They stay if their type is still in use, and otherwise move to the
+    # type that succeeds it.
     successors = {old: new.types[name] for name, old in reversed(stateful.items()) if name in new.types}
     predecessors: dict[str, list[str]] = {}
     for old, kind in successors.items():
@@ -57,7 +58,7 @@ def updated(known: RunSpec, new: RunSpec) -> RunSpec:
         predecessors=predecessors,
         earlier={name: older for name, older in earlier.items() if older},
         updated_by=new.submitted_by,
-        rollback=known.rollback,  # Its retries and notification may still be due.
+        rollback=known.rollback,  # The last rollback's retries and notification may still be due.
     )
 
 

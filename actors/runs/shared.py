@@ -18,7 +18,8 @@ from ..guard.principal import PrincipalCheck
 from .history import History
 from .spending import WatchedUnits
 
-SYNCS_MAX = 16  # The most journals synced at once. A file system commits concurrent syncs together.
+# The maximum number of journals synced at once. A file system commits concurrent syncs together.
+SYNCS_MAX = 16
 
 
 class Shared:

@@ -1,7 +1,7 @@
 """Reports a run's spending to the kill switch once a second, if its spend-rate trigger is on.
 
-Spending that could not be reported is part of the next report. Only runs with a budget count their spending, and only units are
-reported that the trigger watches.
+Spending that could not be reported is part of the next report. Only runs with a budget count their spending, and only the units
+that the trigger watches are reported.
 """
 
 from __future__ import annotations
@@ -72,7 +72,8 @@ class SpendReporter:
         units = self._units()
         for unit, total in self._spent().items():
             if unit not in units:
-                self._reported[unit] = total  # Earlier spending does not count once the unit is watched.
+                # Mark the total as reported, so that it does not count if the unit is watched later.
+                self._reported[unit] = total
                 continue
             amount = total - self._reported.get(unit, 0)
             if amount <= 0:

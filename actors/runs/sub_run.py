@@ -111,7 +111,7 @@ class LentBudgets:
             free = amount - sum(amounts.get(unit, 0) for amounts in others)
             if free <= 0:
                 raise BudgetExceeded(
-                    f"{account} has no {unit_name(unit)} left that no other run of it holds",
+                    f"{account} has no {unit_name(unit)} left that is not already lent to its other child runs",
                     hint="give the other plan a budget of its own, so that each run takes a part",
                     account=account,
                 )

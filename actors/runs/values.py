@@ -12,7 +12,7 @@ from aip.storage.settings import DEFAULT_LIMITS
 from .full_disk import across_full_disk
 from .shared import Shared
 
-LOADED_MAX = 256  # The most decoded artifacts cached in memory.
+LOADED_MAX = 256  # The maximum number of decoded artifacts cached in memory.
 
 
 class RunValues:

@@ -43,7 +43,8 @@ PROXY_READY_S = 60.0  # With its default of 5 s, Serve kills a proxy that is sti
 HEALTH_EVERY_S = 2.0
 POLL_S = 0.1  # How often to check whether the replicas are running. Serve's default is a second.
 # By default the control loop and the metrics export run ten times a second, and each loop queries Ray's control store three
-# times. The slower loop delays replacing a replica, which the frequent health check makes up for.
+# times. These settings slow them down. A slower loop delays replacing a replica, so the health check runs more often to
+# compensate.
 SERVE_PERIODS = {
     "RAY_SERVE_CONTROL_LOOP_INTERVAL_S": "0.5",
     "RAY_SERVE_METRICS_EXPORT_INTERVAL_MS": "2000",
@@ -193,7 +194,7 @@ def _hurry_first_rounds() -> None:
     from ray.serve._private import controller
 
     settings, name = vars(controller), "CONTROL_LOOP_INTERVAL_S"
-    if name in settings:  # If Ray renames it, the start is only slower.
+    if name in settings:  # If Ray renames this setting, the only effect is a slower start.
         asyncio.get_running_loop().call_later(START_S, settings.__setitem__, name, settings[name])
         settings[name] = START_ROUND_S
 
@@ -209,7 +210,8 @@ def _deploy(address: str, wanted: Deployment) -> None:
     from ray import serve
     from ray.serve._private import client
 
-    vars(client)["CLIENT_POLLING_INTERVAL_S"] = POLL_S  # If Ray renames it, the start is only slower.
+    # If Ray renames this setting, the only effect is a slower start.
+    vars(client)["CLIENT_POLLING_INTERVAL_S"] = POLL_S
     ray.init(
         address=address,
         namespace=NAMESPACE,
@@ -272,7 +274,8 @@ def main() -> None:
     parser.add_argument("address")
     parser.add_argument("wanted", nargs="?", default="{}")
     options = parser.parse_args()
-    signal.alarm(int(DEPLOY_S))  # The caller times out then, and cannot kill a child of the fork server.
+    # Exit when the caller times out, since the caller cannot kill a child of the fork server.
+    signal.alarm(int(DEPLOY_S))
     os.chdir(Home.find().root)  # Ray puts this folder on the import path of the replicas.
     match options.verb:
         case "up":

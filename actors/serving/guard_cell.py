@@ -8,10 +8,10 @@ outside system:
 So a call passes the same checks as every message, without a request to another process. The platform does the rest: it
 distributes policy and kill orders, keeps the audit log, and lists the agent (`aip agents list`, `aip top`).
 
-    the platform        calls
-    answers             go through the guard
-    is restarted        wait until it is back
-    is not running      start one, and wait. It gets no environment of ours, which holds the secrets of the server
+    state of the platform   what a call does
+    running                 It is checked by the guard.
+    restarting              It waits until the platform is back.
+    not running             It starts a platform and waits. Our environment, which holds the server's secrets, is not passed on.
 
 No call reaches the server while the platform does not answer, because such a call could be neither stopped nor audited. While
 this process is joined, the platform does not stop itself as idle.
@@ -292,7 +292,7 @@ class GuardCell:
     # The platform ---------------------------------------------------------------------------------------------------
 
     def open(self) -> None:
-        """Start joining the platform in the background, starting one if none is running."""
+        """Begin joining the platform in the background. If no platform is running, start one."""
         self._tasks.append(asyncio.create_task(self._keep_joined()))
 
     async def joined(self) -> None:
@@ -325,7 +325,7 @@ class GuardCell:
             )
         await start_detached(self._home, self._join_running)
         if not await self._join_running():
-            raise PlatformUnavailable(f"the platform in {self._home.root} has started, and does not answer")
+            raise PlatformUnavailable(f"the platform in {self._home.root} has started, but does not answer")
 
     async def _join_running(self) -> bool:
         """Join the data directory's platform. Return False if none is running or it does not answer."""

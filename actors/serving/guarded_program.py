@@ -1,9 +1,9 @@
 """Describes a program that runs under `aip guard`, so that its `aip mcp guard` subprocesses can share these with it:
 
     kill order    each call has the program's address, `guard.NAME/PID`, in its chain
-    labels        each call names one conversation
-    budget        each process spends from one account at the orchestrator
-    transcript    `aip guard` writes it, and the others send it their steps
+    labels        all calls belong to the same conversation
+    budget        all processes spend from the same account at the orchestrator
+    transcript    `aip guard` writes it, and the subprocesses send it their steps
 
 MCP clients start their servers with a reduced environment, so `AIP_GUARD` is also looked up in each ancestor's environment.
 """
@@ -27,7 +27,8 @@ from .proxy_transcript import Part, ProxyTranscript
 
 VARIABLE = "AIP_GUARD"
 CURE = "raise `--budget` of `aip guard`"
-OPEN_STEPS_MAX = 10_000  # This bounds the steps of killed servers, which never end.
+# The maximum number of unfinished steps that are kept, since the steps of killed servers never end.
+OPEN_STEPS_MAX = 10_000
 
 
 class GuardedProgram(msgspec.Struct, frozen=True):

@@ -25,7 +25,7 @@ from ..clients.proxy_ledger import SharedBudget
 from .guard_cell import RENEW_EVERY_S, Action, GuardCell, Origin
 from .guarded_program import CURE, GuardedProgram, enclosing_program
 
-# The client decides how long it waits, and cancels. This only bounds calls that it has forgotten.
+# The client decides how long to wait, and cancels its calls. This timeout only ends calls that the client has forgotten.
 CALL_TIMEOUT_S = 86_400.0
 COST = {"tool_calls": 1}
 

@@ -2,13 +2,13 @@
 
 It works on files alone, like the kill switch's service, so it needs no process of its own:
 
-    platform/issuer.pem    the key, whose public half is the platform's `did:key`. If nodes hold it, signing needs them
+    platform/issuer.pem    the key, whose public half is the platform's `did:key`. If it is split among nodes, they must sign
     state/credentials      the journal of issued and revoked credentials (`aip.identity.status.IssuedCredentials`)
 
 Guarantees
-  - Issuing and revoking are entries of the audit log first. A crash in between leaves an entry without its act.
+  - Issuing and revoking are written to the audit log first. A crash in between leaves an entry for a change that was not made.
   - A credential counts as revoked once `revoke` has returned, or a kill order of `revoke` or above on its agent is in force. It
-    stays so after the order was lifted, as all that was issued before (semantics K10).
+    stays revoked after the order is lifted, like every credential issued before it (semantics K10).
   - Agents' keys are derived on request, never in a cell.
 """
 
@@ -55,7 +55,8 @@ from ..records.deployed_types import TypeRecord, deployed_types
 from ..records.name_resolution import resolve, unknown
 
 LIST_S = 3_600.0  # The longest time for which a verifier may trust a status list.
-VERSION_S = 300.0  # When nodes sign, times are rounded down to this, which shortens a list's validity.
+# When nodes sign, timestamps are rounded down to a multiple of this, which shortens a status list's validity.
+VERSION_S = 300.0
 LIST_PATH = "/v1/credentials/status"
 # How long, and how often, to retry a journal that another command has locked.
 HELD_S, HELD_EVERY_S = 10.0, 0.05
@@ -111,7 +112,7 @@ class Issuer:
     def public_time(self) -> float:
         """Return the timestamp for documents that are signed on each read.
 
-        If nodes hold the key, it is rounded down, so that they sign and log each version only once.
+        If nodes hold the key, the timestamp is rounded down, so that they sign and log each version only once.
         """
         now = self._clock()
         return now - now % VERSION_S if is_spread(self._home) else now
@@ -239,7 +240,7 @@ class Issuer:
         key = self.key_of_agent(address) if isinstance(address, str) else None
         if key is None or did_of(key.public_key()) != subject.get("id"):
             raise NotFound(
-                f"the credential is about {str(subject.get('id'))[:100]}, which is no agent of this platform",
+                f"the credential is about {str(subject.get('id'))[:100]}, which is not an agent of this platform",
                 hint="present it on the platform of its subject",
             )
         nonce = f"{self._rng.getrandbits(128):032x}"

@@ -34,7 +34,8 @@ from aip.runtime.transcripts.transcript import (
 )
 
 PART_BYTES_MAX = 32 * 2**20  # The shard keeps a transcript in memory while it grows.
-BEHIND_BYTES_MAX = 2**20  # The most bytes of entries in flight to the shard. Beyond that, new calls wait.
+# The maximum total size of entries in flight to the shard. Beyond that, new calls wait.
+BEHIND_BYTES_MAX = 2**20
 
 _log = logging.getLogger("aip.proxy")
 _encode = msgspec.msgpack.Encoder().encode
@@ -105,7 +106,7 @@ class Part:
 
 
 class ProxyTranscript:
-    """A transcript that is stored as a chain of parts. `work` describes every part, except for its id."""
+    """A transcript that is stored as a chain of parts. All parts share the description `work`, but each has its own id."""
 
     def __init__(self, steps: Callable[[], Steps], work: Work) -> None:
         self.last_id = ""

@@ -1,12 +1,12 @@
 """Opens TCP ports that all processes of one platform share, and that no other program can join.
 
 Replicas of a gateway open the same port with SO_REUSEPORT. Linux allows this to every process of the same account (socket(7)):
-a second platform could open "its" gateway there, and each would receive some clients of the other. So a process that opens a
-port
+a second platform could open "its" gateway there, and each would receive some clients of the other. So a process opens a port in
+three steps:
 
-    binds        the kernel refuses a port of another account, or of a program that does not share
-    listens
-    checks       any other listener must be of this platform; of two that start at once at least one sees the other
+    1  bind     The kernel refuses a port that another account uses, or that a program has opened without SO_REUSEPORT.
+    2  listen
+    3  check    Any other listener must belong to this platform. If two start at once, at least one sees the other.
 """
 
 from __future__ import annotations
@@ -64,7 +64,8 @@ def refuse_foreign_listener(home: Home, host: str, port: int) -> None:
     """Raise `PortTaken` if a process outside this data directory's platform listens on the port."""
     pids = [listener.pid for listener in listeners(host, port) if listener.pid != os.getpid()]
     if not pids:
-        return  # The usual case. Finding the owners of processes takes half a second.
+        # This is the usual case. Return early, since finding the owners of processes takes half a second.
+        return
     record = read_record(home)
     ours = {process.pid for process in owned_processes(record)} if record else set()
     if strangers := [pid for pid in pids if pid not in ours]:
@@ -112,7 +113,10 @@ def described(pid: int | None) -> str:
 
 
 def _home_of(pid: int) -> str:
-    """Return the AIP_HOME of a process's platform, or "". The session leader is tried too: Ray's workers overwrite theirs."""
+    """Return the AIP_HOME of a process's platform, or "".
+
+    The session leader is checked too, since Ray's workers overwrite their environment.
+    """
     try:
         for candidate in (pid, os.getsid(pid)):
             environment = psutil.Process(candidate).environ()

@@ -1,11 +1,11 @@
 """Watches canaries of new agent code, and decides each one's outcome (`aip/runtime/state/canary.py` has the rule).
 
-    clearly worse          the previous version takes back all agents
-    too few turns          the share stays as it is, until a person decides
-    neither, at the end    the new version gets all agents
+    the new version is clearly worse    all agents return to the previous version
+    there were too few turns            the new version keeps its share of agents, until a person decides
+    neither holds when the watch ends   all agents move to the new version
 
-It runs in the checkpoint shard's process, whose journal stores the watch and, ten times during it, the counts so far. So the
-watch continues after a crash, and it ends with a single record, like a manual upgrade.
+This runs in the checkpoint shard's process. The shard's journal stores the watch, and the counts at ten points during the
+watch. So the watch continues after a crash, and it ends with a single record, like a manual upgrade.
 
 The cells of both versions are polled once a second, and start counting at the first poll. A cell reports once more when it
 exits. If it exits without a report, it has crashed, which counts as a failed turn.
@@ -35,7 +35,7 @@ from ..clients.shard import ShardClient
 from ..ipc.request import handles
 
 COUNT_EVERY_S = 1.0
-ENDED = ""  # The key, in place of a cell's name, for the sum of all exited cells.
+ENDED = ""  # The key under which the counts of all exited cells are summed, in place of a cell's name.
 
 
 @dataclass(slots=True)

@@ -4,7 +4,7 @@ A process that dies reports nothing, and its last audit entries are lost with it
 the audit log shows as begun with its own records. An effect with a recorded outcome gets its missing audit entry (E5), and any
 other is in doubt. This adds no cost to effects while their processes are alive.
 
-    resolve     `effect.resolved` in the audit log, synced → the outcome in the journal, synced → its usual audit entry
+    resolving a doubt: write and sync `effect.resolved` in the audit log → journal and sync the outcome → audit the outcome
 """
 
 from __future__ import annotations
@@ -36,11 +36,13 @@ from ..clients.effects import EffectsClient
 from ..clients.shard import ShardClient
 from ..ipc.request import handles
 
-LISTED_MAX = 1_000  # The most doubts listed, so that they fit in one answer.
+LISTED_MAX = 1_000  # The maximum number of doubts listed, so that they fit in one answer.
 SETTLE_S = 0.3  # The wait before a review, for entries still in flight to the audit log.
-REVIEW_SHARE_MAX = 0.05  # The largest share of time spent on reviews. Each reads the log's newest segment.
+# The maximum fraction of time spent on reviews. Each review reads the audit log's newest segment.
+REVIEW_SHARE_MAX = 0.05
 AGAIN_S = 2.0
-_KEPT = codec.encode({"kept": True})  # This result ends a queued effect's record. The broker resends it.
+# The result that closes a queued effect's record. The broker sends the effect again.
+_KEPT = codec.encode({"kept": True})
 
 
 class ShardDoubts:

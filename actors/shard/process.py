@@ -49,8 +49,8 @@ ANSWER_BYTES_MAX = 12 * 2**20  # An answer stops growing here, so one more resul
 RETIRE_EVERY_S = 0.2
 RETIRE_AGAIN_S = 1.0  # The retry delay while the orchestrator or a cell is restarting.
 ERASED_STOP_S = 5.0  # How long an erasure waits for agents to stop. This is below the client's timeout.
-RETIRED_MAX = 10_000  # Agents per request to a cell.
-FINAL_EVERY_S = 60.0  # How often day-based expiry is checked.
+RETIRED_MAX = 10_000  # The maximum number of outdated agents in one request to a cell.
+FINAL_EVERY_S = 60.0  # How often to check for upgrades and effect records that have expired.
 SNAPSHOT_RECORDS = 200_000  # Records between snapshots. Replaying this many takes about a second.
 
 
@@ -109,7 +109,8 @@ class CheckpointShard(Process):
             # Journal each at once, since a batch may name an agent twice. A write takes microseconds.
             self._keep(record)
             answers.append(answer)
-        # Cells survive a lost disk (unlike a power cut), so replicate first: an incarnation must never be issued twice.
+        # Replicate before answering, so that an incarnation is never issued twice. Cells can outlive a lost disk, though not a
+        # power cut.
         if self.replicas is not None:
             await self._journal.durable()
         return answers
@@ -341,7 +342,7 @@ class CheckpointShard(Process):
                     )
 
     async def _retire_each(self, outdated: dict[str, dict[str, int]]) -> None:
-        """Tell each cell to release its outdated agents. Agents that no running cell has are released directly."""
+        """Tell each cell to release its outdated agents. Agents that are not in any running cell are released directly."""
         lost: Exception | None = None
         members = {cell.cell_id for cell in (await self._members()).cells()}
         for cell, agents in outdated.items():
@@ -374,7 +375,7 @@ class CheckpointShard(Process):
 
 
 def _only(agent: str, *names: str) -> None:
-    """Raise `SenderNotAllowed` unless the caller is one of `names`. Call it after the fence check, whose error is more exact."""
+    """Raise `SenderNotAllowed` unless the caller is one of `names`. Check the fence first, since its error is more specific."""
     peer = PEER.get()
     if peer is not None and peer.name not in names:
         raise SenderNotAllowed(f"{peer} does not hold {agent}")

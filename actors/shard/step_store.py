@@ -82,10 +82,10 @@ COMPACT_BYTES = 16 * 2**20
 COMPACT_AFTER_S = 60.0
 SWEEP_EVERY_S = 2.0
 WORKS_OF_RUN = 100  # Checking one run's files costs as much as scanning this many transcripts in memory.
-PLANS_MAX = 1_000  # Plans with a cached `transcripts` setting.
+PLANS_MAX = 1_000  # The maximum number of plans whose `transcripts` setting is cached.
 # Nothing expires for this long after a start, so that work interrupted by a long downtime is resent first.
 SWEEP_AFTER_START_S = 60.0
-# The most bytes of entries per answer. One more entry of the largest size still fits a packet.
+# The maximum total size of entries per answer. One more entry of the largest size still fits a packet.
 PAGE_BYTES_MAX = MESSAGE_BYTES_MAX // 3
 
 _DONE = Answer()
@@ -115,18 +115,20 @@ class StepStore:
         self._start_task = start_task
         self._note = note
         self._journal: StateJournal | None = None
-        # Entry bytes in the journal, and the part already in files.
+        # The size of all entries in the journal, and of those that are already written to files.
         self._entry_bytes = self._filed_bytes = 0
         self._resting: dict[str, None] = {}  # The ids of in-memory work that has ended or is waiting.
         self._is_busy = False  # Whether an entry has arrived since the last check for work to write out.
         self._gathers_until = 0.0
         self._silent_at = 0.0  # The time of the next check for silent work.
-        self._runs: set[str] = set()  # Runs whose agents have had work in memory, until the runs end.
+        # The runs whose agents have had work in memory. A run is dropped when it ends.
+        self._runs: set[str] = set()
         self._compact_at: float | None = None
         self._filing = asyncio.Lock()  # This lock is held while transcripts are written or removed.
         self._changing: frozenset[str] = frozenset()  # Ids being changed or removed. Requests for them wait.
         self._started_s = clock()
-        self._lasting: dict[str, int] = {}  # Runs last seen unfinished, with their stored view's change time.
+        # The runs that were unfinished at the last check, each with the change time of its stored view.
+        self._lasting: dict[str, int] = {}
         self._services: deque[str] = deque(maxlen=PLANS_MAX)  # Service runs that have had durable work.
         self._plan_labels: dict[tuple[str, tuple[int, int]], Mapping[str, str]] = {}
         self._is_closed = False
@@ -233,7 +235,7 @@ class StepStore:
         if isinstance(request, Open):
             self._check(request.work.agent)
             first = request.first if len(request.first) <= INLINE_BYTES_MAX else b""
-            # The start of new work shares the sync of its first step.
+            # New work needs no sync of its own, since it is synced together with its first step.
             is_new = filed is None and id not in self.table.logs
             self._keep(self.table.decide_start(request.work, first, filed, self._clock()), can_wait=is_new)
         log = self.table.whole(id, filed)
@@ -251,7 +253,9 @@ class StepStore:
         return Answer(log.attempt, log.count, page)
 
     async def _refuse_ended(self, work: Work) -> None:
-        """Raise `ServiceEnded` for work that was unfinished at the end of a run, unless it still has its records."""
+        """Raise `ServiceEnded` for work that was unfinished when its service's run ended, unless the work's records still
+        exist.
+        """
         if not (tombstone := lifetime.tombstone_id(work)) or self._journal is None:
             return
         if work.run not in self._services:  # The last run may have ended since the last sweep.
@@ -261,7 +265,7 @@ class StepStore:
             raise lifetime.ServiceEnded(f"this call of {work.capability} began in a service that has ended")
 
     async def _of_message(self, work: Work) -> Work:
-        """Complete work that the broker delivered, whose envelope lacks its plan's labels and its sender's chain."""
+        """Set the labels and `is_private` of work from the broker, whose envelope lacks the plan's labels and sender's chain."""
         labels = work.labels
         if lifetime.LABEL not in labels and RUN.match(work.run):
             labels = {**labels, **await self._kept_by_plan(work.run)}
@@ -365,7 +369,7 @@ class StepStore:
                     complete.append(joined(self.files.read(log.work.id), log))
                 except Corrupt as error:  # One damaged file must not keep the others in memory.
                     damaged[log.work.id] = error
-                    if log.first:  # The work must not go on without its first entries, which are lost.
+                    if log.first:  # The work must not continue without its first entries, which are lost.
                         self.files.remove_parts(log.work.id, self.files.parts_on_disk(log.work.id))
                     complete.append(lifetime.erased(log, log.touched_s) if log.first else log)
             self.files.write(complete, self._clock())

@@ -11,16 +11,17 @@
 A capability is a typed method. Its signature is its contract: the parameters and the return annotation become JSON Schemas, and
 both are enforced at run time. `async def` runs on the cell's loop and must not block it; `def` runs in a thread; an async
 generator streams. A parameter annotated `Context` receives the turn's context and is not part of the contract. An agent handles
-one message at a time unless it says `reentrant = True` (docs/reference/semantics.md, O2).
+one message at a time unless it sets `reentrant = True` (docs/reference/semantics.md, O2).
 
-One class can serve as many agents: what differs is its configuration, declared as a nested pydantic model and given by the plan:
+One class can serve as many different agents. Each has its own configuration, which the class declares as a nested pydantic
+model and the plan supplies:
 
     class Writer(aip.Agent):
         class Config(pydantic.BaseModel):
             tone: str = "dry"                  # `agents: {writer: {use: "agents:Writer", config: {tone: warm}}}`
 
-`self.config` is set to that model before `on_start`. An agent whose capabilities are only known at run time (a tool server, say)
-says `open_ended = True` and takes what it has not declared in `handle`.
+`self.config` is set to that model before `on_start`. An agent whose capabilities are only known at run time, such as a tool
+server, sets `open_ended = True` and answers undeclared capabilities in `handle`.
 
 A plain function can be an agent too: `agent_of(function)` wraps it as a type with one capability of the function's name.
 """

@@ -44,12 +44,12 @@ class Agent:
 
     reentrant: ClassVar[bool] = False  # Whether the next message may start while an earlier one awaits.
     open_ended: ClassVar[bool] = False  # Whether `handle` answers calls to undeclared capabilities.
-    # Whether the agent's state is a conversation. If so, a gateway client that names no agent gets a separate one for each
-    # person.
+    # Whether the agent's state is a conversation. If so, and a gateway client names no specific agent, each person gets a
+    # separate agent.
     keeps_conversation: ClassVar[bool] = False
     # Whether the agent itself stores `ctx.data_labels()` with its data.
     tracks_labels: ClassVar[bool] = False
-    # "plain": steps and effects return maps, lists and texts, as calls do, instead of their functions' own types.
+    # With "plain", steps and effects return dicts, lists and strings, as calls do, instead of their functions' own types.
     step_results: ClassVar[Literal["typed", "plain"]] = "typed"
     capabilities: ClassVar[Mapping[str, Capability]] = {}
     # The type of the agent's configuration in a plan: a pydantic model, or any type that pydantic can validate.
@@ -89,7 +89,7 @@ class Agent:
     async def on_upgrade(self, state: Any, version: str) -> Any:
         """Migrate a checkpoint of an older version, and return the new state. Called after `aip upgrade`, before `on_start`.
 
-        It is called at each start until there is a checkpoint of this version; it is given the same state every time.
+        It is called with the same state at each start, until the new version has saved a checkpoint.
 
         Args:
             state: The last checkpoint, as the older code has written it.
@@ -101,10 +101,10 @@ class Agent:
         """Called before the first message of an activation. `ctx.restored` is the last checkpoint."""
 
     async def on_stop(self, ctx: Context) -> None:
-        """Called for up to 10 s when the agent goes idle or moves, or the platform stops. Checkpoint lasting state here."""
+        """Called when the agent goes idle or moves, or the platform stops. It has up to 10 s. Save lasting state here."""
 
     async def on_failure(self, ctx: Context, error: Exception) -> None:
-        """Called after a capability raised, once the caller has the error. Repair the agent's state here."""
+        """Called after a capability has raised and its caller has received the error. Repair the agent's state here."""
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
         """Answer a capability that is not declared. Only called if the class is `open_ended`."""
@@ -133,7 +133,7 @@ def _state_version(kind: type[Agent], given: str | None) -> None:
     stated = {getattr(base, STATED_VERSION, None) for base in kind.__bases__} | {given}
     if len(stated - {None}) > 1:
         raise UsageError(
-            f"{kind.__name__} and its bases state different versions, and all its methods run under one",
+            f"{kind.__name__} and its bases state different versions, but all its methods must run under the same one",
             hint="give them the same api_version",
         )
     if given is not None:
@@ -182,7 +182,7 @@ def _doc_of(kind: type[Agent]) -> str:
 
 
 def _capability_doc(kind: type[Agent], spec: Capability) -> str:
-    """Return a capability's description. If it is inherited from AIP, the agent class's more specific docstring comes first."""
+    """Return a capability's description. If the capability is inherited from AIP, the agent class's docstring comes first."""
     authors = _doc_of(kind) if _is_ours(spec.owner) and not _is_ours(kind) else ""
     if not authors:
         return spec.doc
@@ -204,7 +204,7 @@ def unknown_capability(kind: type[Agent], name: str) -> UnknownCapability:
 
 
 def configuration(kind: type[Agent], given: Mapping[str, Any]) -> Any:
-    """Validate `given` as the class's `Config`, or copy it if there is none. `InvalidPayload` names each wrong field."""
+    """Validate `given` as the class's `Config`, or copy it if the class has none. `InvalidPayload` names each wrong field."""
     if kind.Config is None:
         return dict(given)
     return validated(_adapter(kind), given, "the configuration of", kind.__name__)

@@ -104,7 +104,7 @@ class Context:
             await ctx.effect("charge", pay, 10, key=ctx.key(month))
 
         Raises:
-            UsageError: There is no part, or one is of a type whose text may differ in the next attempt.
+            UsageError: No part is given, or a part has a type whose string form may differ in the next attempt.
         """
         from ..runtime.durable.keyless import key_within
 
@@ -117,7 +117,7 @@ class Context:
 
     @property
     def principal(self) -> Principal:
-        """The person on whose behalf this message was sent, through any number of agents. Unlike a label, it is authenticated."""
+        """The person on whose behalf this message was sent, even through other agents. Unlike a label, this is authenticated."""
         return self._turn.principal
 
     @property
@@ -159,8 +159,8 @@ class Context:
         Args:
             target: An address (`type/key`) or a name in this run's plan. With None the registry picks a live agent.
             timeout_s: Seconds; by default `limits.call_timeout_s` (60). Never longer than this turn has left.
-            idempotency_key: The receiver's `ctx.idempotency_key`, under which its effects are recorded. Keep it in a retry,
-                as with `ctx.key`. Under `aip/v2` a second equal call without one stops the work before an effect.
+            idempotency_key: The receiver's `ctx.idempotency_key`, under which its effects are recorded. Reuse it in a retry,
+                as with `ctx.key`. Under `aip/v2`, repeating an identical call without a key stops the work before an effect.
 
         Raises:
             AgentFailed: The receiver's code raised. An `AIPError` arrives as its own class.
@@ -184,8 +184,8 @@ class Context:
     ) -> Any:
         """Call one of this agent's own capabilities within this turn, in the way that an `LLMAgent` calls its tools.
 
-        It passes the guard, and is charged, limited in time and traced. It has the rest of this turn's time, or the capability's
-        `timeout_s`. `idempotency_key` is as for `call`.
+        The call is checked by the guard, charged, limited in time and traced. Its time limit is the rest of this turn, or the
+        capability's `timeout_s`. `idempotency_key` is as for `call`.
         """
         turn, given = _unbroken(self._turn), arguments or {}
         with turn.keys.counting():
@@ -221,7 +221,7 @@ class Context:
 
         The answer is stored with the message, not returned.
 
-        With a time the message is a timer (docs/guides/schedules.md):
+        If a time is given, the message becomes a timer (docs/guides/schedules.md):
 
             await ctx.send(ctx.agent, {"order": "A17"}, "remind", after="3d", key="A17")
             await ctx.send(ctx.agent, {}, "tidy", every="1h", key="tidy")       # also in `on_start`: it keeps its schedule
@@ -229,18 +229,18 @@ class Context:
         Args:
             target: An address (`type/key`), a name in this run's plan, `queue/NAME` or `topic/NAME`.
             message: The arguments by name, or a text for the capability's one text parameter.
-            capability: By default the receiver's only one, else `ask`.
+            capability: The capability to call. By default the receiver's only capability, or `ask` if it has several.
             at: A datetime with a time zone, or seconds since the Unix epoch.
             after: Seconds, a `timedelta` or a text such as `3d`, up to 366 days.
             every: The period, written like `after`. Then `at` or `after` is the first time. Whole days keep the local
                 hour of an `at` with a `ZoneInfo`.
-            key: Names the timer for `cancel_timer`. It replaces this agent's timer with the same key.
+            key: Names the timer for `cancel_timer`. The new timer replaces any timer of this agent with the same key.
             cron: A schedule in place of `at`, `after` and `every`, such as `0 9 * * 1-5`.
             timezone: The time zone of `cron`, such as `Europe/Zurich`; by default UTC.
 
         Raises:
-            UsageError: A time is invalid, both `at` and `after` are given, or a `key` has no time.
-            QueueFull: Too many messages or timers wait. Nothing was accepted.
+            UsageError: A time is invalid, both `at` and `after` are given, or `key` is given without a time.
+            QueueFull: Too many messages or timers are waiting. Nothing was accepted.
         """
         if at is None and after is None and every is None and not (key or cron or timezone):
             return await _unbroken(self._turn).send(target, message, capability)
@@ -249,7 +249,7 @@ class Context:
         )
 
     async def cancel_timer(self, key: str) -> None:
-        """Cancel this agent's timer with this key, if it has one. A message that is due already is delivered."""
+        """Cancel this agent's timer with this key, if there is one. A message that is already due is still delivered."""
         if not isinstance(key, str) or not key:
             raise UsageError(f"cancel_timer: {key!r} is not a valid key", hint="give the `key` of ctx.send")
         await self._turn.send(self.agent, {}, "aip.cancel_timer", {"key": key, "cancels": True})
@@ -276,14 +276,14 @@ class Context:
 
             invoices = await ctx.step("unpaid", load_unpaid, customer)
 
-        Use it for whatever may differ in the next attempt: a database, a file, a web page. A synchronous function runs in a
-        thread. Its result or exception comes back with its type. A step that was cut off, or whose exception has ended the
-        attempt, runs again, so side effects belong in `effect`.
+        Use it for anything that may differ in the next attempt: a database, a file, a web page. A synchronous function runs in
+        a thread. Its result or exception keeps its type. A step runs again if it was interrupted, or if its exception ended the
+        attempt, so side effects belong in `effect`.
 
         Args:
-            name: Names the step in the record, so keep it while work waits. Several steps may have the same name.
+            name: Names the step in the record, so do not rename it while work is waiting. Steps may share a name.
             function: The function itself, async or not, and not its result.
-            args: With `kwargs`, the arguments of the function. They are recorded, and a replay with other ones stops.
+            args: With `kwargs`, the arguments of the function. They are recorded, and a replay stops if they differ.
             kwargs: The function's keyword arguments.
 
         Raises:
@@ -319,7 +319,7 @@ class Context:
 
         Args:
             function: A synchronous function of the state and the arguments, such as a method of the state's class.
-            args: With `kwargs`, its further arguments. They are recorded, and a replay with other ones stops.
+            args: With `kwargs`, its further arguments. They are recorded, and a replay stops if they differ.
             kwargs: The function's keyword arguments.
 
         Raises:
@@ -380,8 +380,8 @@ class Context:
     async def sleep(self, duration: str | float | timedelta) -> None:
         """Wait in durable work: the time is recorded, and survives restarts.
 
-        A short wait is spent here. A longer one ends the turn with `Sleeping`, and holds no process: the run or the broker sends
-        the message again when it is due, and the work continues after its recorded steps.
+        A short wait happens within the turn. A longer wait ends the turn with `Sleeping`, and occupies no process: the run or
+        the broker sends the message again when it is due, and the work continues after its recorded steps.
 
         Args:
             duration: Seconds, a `timedelta` or a text such as `3d`.
@@ -404,12 +404,12 @@ class Context:
 
             payment = await ctx.wait_for_event(f"paid:{order}", Payment, timeout="3d")
 
-        `aip event`, `send_event`, `POST /v1/events` or a webhook delivers it, also before the wait begins. Names are shared
-        within a project, and each event ends one wait. A wait that is cancelled leaves its event to the next one.
+        `aip event`, `send_event`, `POST /v1/events` or a webhook delivers the event, even before the wait begins. Names are
+        shared within a project, and each event ends one wait. If a wait is cancelled, its event goes to the next wait.
 
         Args:
             name: The name under which the event is sent: 1 to 200 visible characters.
-            schema: A type or a pydantic model, as which the data is returned.
+            schema: The type or pydantic model to which the data is converted.
             timeout: Seconds, or a text such as `3d`, from the beginning of the wait.
 
         Raises:
@@ -430,7 +430,7 @@ class Context:
         return validated(TypeAdapter(schema), events[0], f"the event {name}")
 
     def progress(self, fraction: float | None = None, text: str = "") -> Awaitable[None]:
-        """Report this turn's progress to its caller. Cheap; may be coalesced.
+        """Report this turn's progress to its caller. Reports are cheap, and may be coalesced.
 
         The report is made when this returns, so `await` is optional.
 
@@ -447,10 +447,11 @@ class Context:
             if await ctx.question(f"Delete {path}?", bool): ...
             seat = await ctx.question("Where do you want to sit?", Seat)      # a pydantic model, or a JSON Schema
 
-        An answer is a text, a number, true or false, a choice, or an object of these; or, for the schema `aip.Message`, a whole
-        message, with files where the caller's protocol has them. Without an answer yet, the turn ends here, with
+        An answer is a string, a number, a boolean, a choice, or an object of these. For the schema `aip.Message` it is a whole
+        message, with files if the caller's protocol supports them. If there is no answer yet, the turn ends here with
         `InputNeeded`: the caller sends the message again with the answer, and the work starts again from its beginning. So ask
-        before you act, or give effects a key. Questions that are asked at the same time (`asyncio.gather`) are put together.
+        before you act, or give effects a key. Questions that are asked at the same time (`asyncio.gather`) are presented
+        together.
 
         Args:
             text: The question as the person reads it. After an answer that does not fit, it is asked again with the reason.
@@ -502,7 +503,7 @@ class Context:
         Args:
             prompt: The message that the caller's model answers.
             system: The system prompt to ask for; none by default.
-            tokens_max: The limit on the length of the answer that the caller is asked to keep.
+            tokens_max: The maximum length of the answer in tokens, which the caller is asked to respect.
             name: The name under which callers can answer in advance.
         """
         from ..runtime.guard.question import Question
@@ -543,7 +544,7 @@ class Context:
         """Issue a kill order, which is in force and on disk when this returns. Only people can revoke it.
 
         Args:
-            target: This agent (`ctx.agent`), or the address of one that descends from it. Any other raises `Denied`.
+            target: This agent (`ctx.agent`), or the address of one of its descendants. Any other target raises `Denied`.
             reason: A text for the operators, which is kept with the order.
         """
         await self._turn.kill(target, reason)
@@ -551,7 +552,8 @@ class Context:
     async def checkpoint(self, state: Any) -> None:
         """Persist the agent's state for the next activation; returns when it is in the journal.
 
-        Durable code uses `update` instead. Under `aip/v1` it may call this too, as a step that a replay does not make again.
+        Durable code uses `update` instead. Under `aip/v1` it may also call this method, as a step that a replay does not
+        repeat.
 
         Args:
             state: Any value that a message can carry. It replaces the last checkpoint, and comes back as `ctx.restored`.
@@ -573,8 +575,8 @@ class Context:
         )
         await (as_step or turn.checkpoint(marked(turn.instance, state)))
 
-    # A `ParamSpec` cannot be combined with further keywords, so these overloads fully type-check a call that has either options
-    # or function keywords.
+    # A `ParamSpec` cannot be combined with extra keywords. So these overloads fully type-check a call only if it passes either
+    # effect options or the function's keyword arguments, not both.
     @overload
     async def effect(
         self,
@@ -646,17 +648,17 @@ class Context:
             await ctx.effect("tickets", {"method": "POST", "url": "https://…", "json": {…}})   # the gateway does it
             await ctx.effect("pay", pay, invoice)                                               # this agent does it
 
-        With a request (a map) `name` is a connector of the platform's effects.yaml that the plan grants this agent (`effects:`).
-        The effect gateway, which alone holds its secrets, checks policy and kill switch, and performs it
-        (docs/guides/effects.md); the connector decides whether an effect in doubt may be repeated. With a function (async, or
-        sync and run in a thread) the agent does it itself.
+        If `action` is a request (a mapping), `name` is a connector of the platform's effects.yaml that the plan grants this
+        agent (`effects:`). The effect gateway, which alone holds the connector's secrets, checks policy and kill switch, and
+        performs the request (docs/guides/effects.md). The connector decides whether an effect in doubt may be repeated. If
+        `action` is a function (async, or sync and run in a thread), the agent performs the effect itself.
 
         Args:
             name: The connector of a request. With a function, a name of your choice, under which people see the effect.
             action: The request for the connector, or the function that performs the effect.
-            args: With `kwargs`, the arguments of the function. They are recorded, and a repeat with other ones stops.
-            key: Names this effect for its agent, which does not do it again for 90 days; `ctx.key` makes one for this work.
-                Without one it is known by its name and arguments, and an equal one stops the work (docs/concepts/effects.md).
+            args: With `kwargs`, the arguments of the function. They are recorded, and a repeat stops if they differ.
+            key: Identifies the effect, which this agent will not repeat for 90 days; `ctx.key` builds a key for this work.
+                Without a key, name and arguments identify it, and an identical effect stops the work (docs/concepts/effects.md).
             idempotent: Whether the function may run again when its outcome is unknown.
             timeout_s: Seconds. By default a function has the rest of this turn, and a request `limits.call_timeout_s` (60).
             kwargs: The function's keyword arguments. A request takes none.
@@ -712,7 +714,7 @@ class Context:
 
         Raises:
             BudgetExceeded: The budget has too little left.
-            UsageError: An amount is negative, or no integer.
+            UsageError: An amount is negative, or not an integer.
         """
         await self._turn.spend(_whole(amounts, "spend"))
 
@@ -726,7 +728,7 @@ class Context:
         A reservation that is not settled counts as spent in full, because its cost is unknown.
 
         Args:
-            amounts: The most that the work may cost, in whole numbers by unit, such as `tokens` and `usd_micro`.
+            amounts: The maximum cost of the work, in whole numbers by unit, such as `tokens` and `usd_micro`.
         """
         return Reservation(self._turn, amounts)
 
@@ -737,14 +739,15 @@ class Context:
             await draft.call("writer", "draft", {...})        # and all that the writer causes
 
         The parts may add up to more than the budget, but the budget itself is never overspent. Unspent amounts stay available.
-        A part lasts for one piece of work: the next attempt gets its remainder. Kill orders and cancellation apply to it too.
+        A part lasts for one piece of work, so the next attempt gets what is left of it. Kill orders and cancellation apply to
+        the part too.
 
         Args:
             name: Names the part within this work: a lower-case letter, then up to 31 of these, digits, `_` and `-`.
             amounts: The part's limits, in whole numbers by unit, such as `tokens` and `usd_micro`.
 
         Raises:
-            UsageError: The name or amounts are invalid, the turn has 256 parts, or the work has no budget and is no task.
+            UsageError: The name or amounts are invalid, the turn has 256 parts, or the work has no budget and is not a task.
         """
         return Context(await self._turn.split(name, _whole(amounts, "split")))
 
@@ -781,9 +784,9 @@ class Context:
 
             await ctx.add_tasks({"part_1": {"agent": "writer", "capability": "draft", "with": {"chapter": 1}}})
 
-        They are durable when this returns. Tasks that depend on this turn's task wait for them too, and see their outcomes as
-        `tasks.NAME.added`. Up to `limits.dynamic_tasks` of the plan; adding the same tasks again changes nothing. Raises
-        `PlanInvalid` with every mistake, `UsageError` where the run takes no more.
+        The tasks are durable when this returns. Tasks that depend on this turn's task wait for them too, and see their outcomes
+        as `tasks.NAME.added`. The plan's `limits.dynamic_tasks` limits their number, and adding the same tasks again changes
+        nothing. Raises `PlanInvalid` with every mistake, or `UsageError` if the run accepts no more tasks.
 
         Args:
             tasks: The new tasks by name, each written as in a plan's `tasks:`.
@@ -793,8 +796,8 @@ class Context:
     async def data_labels(self, *more: str) -> Sequence[str]:
         """Label the answer of this turn with `more`, and return the labels of all data that its conversation or run has seen.
 
-        They stay with the run, or with the conversation outside of one, and policies can test them. So an agent that stores data
-        for others keeps these labels with it, and passes them on to whoever reads it.
+        Labels stay with the run, or with the conversation if there is no run, and policies can test them. So an agent that
+        stores data for others should store these labels with the data, and pass them on to its readers.
         """
         return await self._turn.data_labels(more)
 
@@ -819,7 +822,7 @@ class Context:
             personal: Values that are encrypted with that person's key, which `aip audit erase` destroys.
 
         Raises:
-            UsageError: `kind` is no short name in lower case, or only one of `person` and `personal` is given.
+            UsageError: `kind` is not a short name in lower case, or only one of `person` and `personal` is given.
             InvalidPayload: The note is too large, or cannot be serialised.
         """
         await self._turn.note(kind, detail or {}, person, personal or {})
@@ -837,7 +840,7 @@ class Context:
 
         Args:
             name: The memory's name. Without one it is this agent's own: `guestbook/ada` has the memory `ada`. An agent of a run
-                has that of its name in the plan, which other runs use as well.
+                uses the memory named after it in the plan, which other runs share.
         """
         return AgentRef(self, memory_address(self._turn.agent, name))
 
@@ -850,7 +853,7 @@ class Context:
 
 
 def _unbroken(turn: Turn) -> Turn:
-    """Return the turn, or raise its error if it has violated a rule of `aip/v2`. For durable work the recorder checks this."""
+    """Return the turn, or raise the error of an `aip/v2` rule that it has violated. Durable work is checked by the recorder."""
     if turn.is_explicit and not turn.is_durable and turn.keys.misuse is not None:
         raise turn.keys.misuse
     return turn
@@ -868,7 +871,7 @@ def _bound(
 
 
 def _has_no_effects(target: str | None, capability: str) -> bool:
-    """Whether a call goes to a model, or starts or describes an agent."""
+    """Return whether a call is free of effects: it goes to a model, or only starts or describes an agent."""
     from ..runtime.durable.asked import kind_of
 
     return capability.startswith("aip.") or kind_of(target or "", capability) == "model"

@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     pass
 
 F = TypeVar("F", bound=Callable[..., Any])
-FUNCTIONS = "tools."  # Prefix of the attributes that hold `tools` functions. User attributes have no dot.
+# The prefix of the attributes that hold the functions in `tools`. Its dot avoids clashes with user attributes.
+FUNCTIONS = "tools."
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +72,7 @@ def capability(
 ) -> Any:
     """Mark a method as a capability: `@capability`, or `@capability("domain.name", cost={"tool_calls": 1}, timeout_s=30)`.
 
-    A plain function in the `tools` of an `LLMAgent` needs the mark only for its options.
+    A plain function in the `tools` of an `LLMAgent` needs this decorator only to set options.
 
     Args:
         function: The method, or the capability's name, which is by default that of the method.
@@ -121,7 +122,7 @@ class Capability:
     timeout_s: float | None
     context_parameter: str | None
     owner: type
-    # The manifest fields that offer it as an MCP resource or prompt; usually empty.
+    # The manifest fields that offer the capability as an MCP resource or prompt; usually empty.
     offered_as: Mapping[str, Any]
     terms: Terms = PLAIN
     _takes: Any = field(default=None, repr=False)
@@ -221,7 +222,7 @@ class Capability:
     def for_model(self, is_explicit: bool) -> Capability:
         """Return a copy for calls by a model.
 
-        Under `aip/v1` it shares mutable defaults between calls and ignores field aliases.
+        Under `aip/v1` the copy shares mutable defaults between calls and ignores field aliases.
         """
         if self._takes is None:
             self._build()

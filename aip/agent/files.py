@@ -16,7 +16,8 @@ from .context import Context, Turn
 from .folders import workspace_of
 
 BARE_BYTES_MIN = (
-    256  # Shorter unnamed byte strings are keys or digests, which approvers can compare directly.
+    # Unnamed byte strings below this size are not files but keys or digests, which approvers can compare directly.
+    256
 )
 LINE_CHARS_MAX = 480  # `ctx.progress` truncates its text after 500 characters.
 
@@ -44,8 +45,8 @@ def files_in(value: Any) -> list[File]:
 def bytes_as_links(arguments: Any) -> tuple[Any, list[File]]:
     """Replace each file that was sent as bytes with a link. Return the new arguments and the files.
 
-    This serves recipients whose parameter types are unknown here. All other values stay visible, including extra fields next to
-    a file's bytes.
+    This is used for recipients whose parameter types are unknown here. All other values stay visible, including extra fields
+    next to a file's bytes.
     """
     files: list[File] = []
 
@@ -86,7 +87,10 @@ async def load_files(turn: Turn, value: Any) -> None:
 
 
 async def answer_with_files(turn: Turn, answer: Any, is_effect: bool = False) -> Any:
-    """Return the answer with links for a calling agent, so that no record holds the bytes. Other callers get the files."""
+    """Replace the answer's files with links if the caller is an agent, so that no record holds their bytes.
+
+    Other callers get the files themselves.
+    """
     encoded, files = _linked(answer)
     try:
         if not await turn.is_called_by_agent():
@@ -103,7 +107,10 @@ async def answer_with_files(turn: Turn, answer: Any, is_effect: bool = False) ->
 
 
 async def attached(turn: Turn, prompt: str, files: Sequence[File], agent: Any) -> str:
-    """Store the files of a prompt, and add their links. Raises `Unreadable`, unless the agent has a workspace."""
+    """Store a prompt's files, and append their links to it.
+
+    An unreadable file raises `Unreadable`, unless the agent has a workspace.
+    """
     for file in opened(files):
         has_workspace = workspace_of(
             type(agent), agent.config.model_dump(include={"workspace"}, exclude_unset=True)

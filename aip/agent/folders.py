@@ -1,8 +1,8 @@
 """The agent settings `knowledge` and `skills`, which name folders, and the setting `workspace`.
 
-Each folder is served by an agent that is added to the plan, as `knowledge-handbook` for `knowledge: ./handbook`. Its capabilities
-are ordinary tools, so the guard, transcripts, sandboxes and other nodes need nothing of their own. The same holds for the one
-agent that serves the workspaces of a plan.
+Each folder is served by an agent that is added to the plan, such as `knowledge-handbook` for `knowledge: ./handbook`. Its
+capabilities are ordinary tools, so the guard, transcripts, sandboxes and other nodes need no special handling. The same holds
+for the one agent that serves the workspaces of a plan.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ HAS_WORKSPACE: dict[str, Any] = {"x-aip-workspace": True}
 
 
 def agent_name(setting: str, folder: str) -> str:
-    """Return the name of the agent that serves a folder. Only the last part of an absolute path is used, since nodes differ."""
+    """Return the name of the agent that serves a folder.
+
+    Only the last part of an absolute path is used, since paths differ between nodes.
+    """
     path = os.path.normpath(folder)
     path = os.path.basename(path) if os.path.isabs(path) else path
     plain = "-".join(re.findall("[a-z0-9]+", path.lower()[-30:]))

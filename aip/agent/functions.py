@@ -24,7 +24,7 @@ def agent_of(thing: Any) -> type[Agent]:
     """Return an agent class unchanged, or wrap a plain callable in an agent class with one capability of the same name.
 
     Raises:
-        UsageError: `thing` is neither, or is a class that has no capability and is not `open_ended`.
+        UsageError: `thing` is neither an agent class nor a callable, or has no capability and is not `open_ended`.
     """
     if inspect.isclass(thing) and issubclass(thing, Agent):
         if not thing.capabilities and not thing.open_ended:
@@ -58,11 +58,13 @@ def add_functions(kind: type[Agent], tools: Any) -> None:
         name = _mark_of(tool).name or capability_name(own_name)
         rename = 'name it: aip.capability("its_name")(function)'
         if not CAPABILITY.match(name) or name == "lambda":
-            raise UsageError(f"{kind.__name__}.tools: {own_name} is no name for a tool", hint=rename)
+            raise UsageError(f"{kind.__name__}.tools: {own_name} is not a valid name for a tool", hint=rename)
         if name in specs:
             raise UsageError(f"{kind.__name__} has two capabilities named {name!r}", hint=rename)
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-            raise cannot_stream(f"{kind.__name__}.tools: {name} yields, and a tool has one answer")
+            raise cannot_stream(
+                f"{kind.__name__}.tools: {name} yields, but a tool must return a single answer"
+            )
         method = _as_method(tool, name)
         setattr(kind, FUNCTIONS + name, method)
         specs[name] = Capability.of(kind, FUNCTIONS + name, method, method.__aip_capability__)

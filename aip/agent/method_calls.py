@@ -1,12 +1,13 @@
 """Enforces a capability's effect and approval when code calls it as a method, as in `await self.refund(900)` (semantics G6).
 
-A capability is *guarded* if it has `effect` or `approval`. Under `aip/v2` only the first row holds; other calls are refused.
+A capability is *guarded* if it has `effect` or `approval`. `aip/v2` allows only the first kind of call below, and refuses the
+others.
 
-    the call                                           what happens
-    outside of a turn, or within the capability's      The function runs in place. This covers `super()`.
-    own call
-    of an async capability of the turn's agent         It becomes `ctx.call_own`. The result and an exception keep their types.
-    any other, which can neither wait nor be recorded  The function runs in place, unless it needs an approval, or a rule would
+    kind of call                                       what happens
+    A call outside of a turn, or within the            The function runs directly. This covers `super()`.
+    capability's own call
+    A call of an async capability of the turn's agent  It becomes `ctx.call_own`. The result and an exception keep their types.
+    Any other call (it cannot wait or be recorded)     The function runs directly, unless it needs an approval, or a rule would
                                                        stop or count it. Then it raises `UsageError`.
 """
 
@@ -34,7 +35,7 @@ from .context import ENCLOSING_EFFECT, Context, turn_of
 Capability = Any  # The real class cannot be imported: `contract.py` imports this module.
 
 PACKED_ERROR_CHARS_MAX = (
-    8_000  # Error details hold no longer text. A larger exception arrives as `AgentFailed`.
+    8_000  # The longest text that error details can hold. A larger exception arrives as `AgentFailed`.
 )
 _KEY = re.compile(rf"{re.escape(METHOD_CALL)}[0-9a-f]{{16}}-\d+(~\d+)?\Z")
 
@@ -82,7 +83,7 @@ def guarded(function: Any) -> Any:
 
 @contextmanager
 def admitted(turn: Any, spec: Capability, method: Any) -> Iterator[tuple[Capability, Any]]:
-    """Mark the guarded capability that the turn's message names as authorised. Yield the contract and the method to run."""
+    """Mark the guarded capability that this turn's message calls as authorised. Yield its contract and the method to run."""
     token = _ADMITTED.set(_Admitted(turn, spec))
     try:
         if turn.sender == turn.agent and _KEY.search(turn.idempotency_key):
@@ -165,7 +166,7 @@ class _Call:
         if not call.is_admitted and (turn.is_explicit or guesses.is_collecting()):
             place, text = (
                 guesses.callers_line(),
-                f"{name} is called as a method, past its effect or its approval",
+                f"{name} is called as a method, which bypasses its effect or its approval",
             )
             if turn.is_explicit:
                 hint = f"write `await ctx.call_own({name!r}, {{…}})`"
@@ -203,7 +204,7 @@ class _Call:
         if spec is None or spec.kind != "async" or turn.is_lifecycle or self._has_older_steps:
             return None
         if turn.task is None or turn.task.get_loop() is not asyncio.get_running_loop():
-            return None  # A thread runs the method in a loop of its own.
+            return None  # The caller is in a thread, which runs the method in its own event loop.
         resolved = getattr(type(turn.instance), spec.method)
         if not spec.is_function and inspect.unwrap(resolved) is not inspect.unwrap(self.function):
             return None  # A message would run the method that overrides this one.
@@ -240,7 +241,7 @@ class _Call:
             raise typed_values.unpack_error(bytes.fromhex(packed)) from error
 
     def check(self) -> None:
-        """Raise `UsageError` unless this call may run directly, where it can neither wait for approval nor be counted by a
+        """Raise `UsageError` if this call must not run directly: a direct call cannot wait for approval or be counted by a
         rule.
         """
         if self._has_older_steps:

@@ -23,7 +23,7 @@ from ..runtime import codec
 from ..runtime.agent_error import sendable
 from ..storage.settings import DEFAULT_LIMITS
 
-ITEMS_MAX = 1_000_000  # The most items read from an iterator, which may be endless.
+ITEMS_MAX = 1_000_000  # The maximum number of items read from an iterator, which may be endless.
 _BINARY = (bytes, bytearray, memoryview, File)
 _ANY: TypeAdapter[Any] = TypeAdapter(Any)
 

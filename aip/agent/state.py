@@ -49,7 +49,7 @@ async def update(
     if not callable(function) or inspect.iscoroutinefunction(function):
         raise UsageError(
             f"{what} takes a synchronous function that changes the state",
-            hint="write `update(Books.take, usd)`, and do all that waits in `ctx.step` before it",
+            hint="write `update(Books.take, usd)`, and do any awaiting in a `ctx.step` before it",
         )
     refuse_hidden_values(turn.keys, what, function)
     memory, lock = _memory(turn)
@@ -66,7 +66,7 @@ async def update(
             state = _loaded(turn, memory.declared)
             result = function(state, *args, **kwargs)
             if result is not state and isinstance(result, type(state)):
-                raise UsageError(f"{what} has returned a new state", hint="change the state that it gets")
+                raise UsageError(f"{what} has returned a new state", hint="change the state in place instead")
             changed = _encoded(turn, state)
             await _save(turn, memory, changed, {mark: typed_values.pack(result)} if mark else {})
             return result
@@ -76,7 +76,8 @@ async def update(
     action = type(described)(apply)
     action.digest, action.shown, action.__module__ = described.digest, described.shown, __name__
     result = await turn.update(name, key, action)
-    # The step is recorded. Saving its removal here would race with other branches.
+    # The step is recorded, so its result can leave the checkpoint. Save that at the end of the turn, since saving here would
+    # race with other branches.
     if mark in memory.updates:
         del memory.updates[mark]
         turn.keys.at_end = functools.partial(_save_again, turn)
@@ -84,7 +85,10 @@ async def update(
 
 
 async def _save(turn: Turn, memory: Memory, state: bytes | None, results: Mapping[str, Any] = {}) -> None:
-    """Save the state as a checkpoint. If the save is cancelled, the new state stays in memory, since the journal may have it."""
+    """Save the state as a checkpoint.
+
+    If the save is cancelled, the new state stays in memory, since it may already be in the journal.
+    """
     before = memory.declared
     memory.updates.update(results)
     try:

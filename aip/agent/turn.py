@@ -137,7 +137,7 @@ class Principal:
         return subject_of(self.id)
 
     def id_in(self, app: str) -> str:
-        """Return the application's own id of this person, as its client gave it to `as_user`.
+        """Return the application's own id for this person, as it was passed to `as_user`.
 
         Args:
             app: The application's name.

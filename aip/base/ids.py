@@ -1,12 +1,15 @@
 """Addresses of agents, names of capabilities, and ids of messages and runs.
 
-An *address* is `type/key`. `type` names code and, once it is placed, the pool that runs it: `greeter@3f2a9c01d2e4`, or
+An *address* is `type/key`. `type` names the code and, once it is placed, the pool that runs it: `greeter@3f2a9c01d2e4`, or
 `greeter@acme.3f2a9c01d2e4` in the project acme. `key` names one agent of the type. Every sender and receiver has an address:
 agents, runs (`run/r-…`), clients (`client/…`). A *capability* is `name` or `domain.name`, the same in code, YAML, cards and
-discovery. An agent of a run has the key `RUN.NAME.REPLICA`, with its NAME in the plan; that of a service has `RUN.NAME:KEY`, with
-the KEY under which others call it. Agents of one class that are configured differently are of different types:
-`reviewer.1a2b3c4d@…` and `reviewer.5e6f7a8b@…`. Ids sort by time: 48 bits of milliseconds, then 40 random bits, in Crockford's
-base 32 (the alphabet of the ULID spec).
+discovery.
+
+An agent of a run has the key `RUN.NAME.REPLICA`, where NAME is its name in the plan. An agent of a service has the key
+`RUN.NAME:KEY`, where KEY is the key that its callers use. Agents of one class that are configured differently have different
+types: `reviewer.1a2b3c4d@…` and `reviewer.5e6f7a8b@…`.
+
+Ids sort by time: 48 bits of milliseconds, then 40 random bits, in Crockford's base 32 (the alphabet of the ULID spec).
 
 Some built-in agents have well-known addresses, such as `memory/ada`. Their type has no code version (`memory@000000000000`, or
 `memory@acme.000000000000` in a project), so that the address survives an upgrade of AIP. They are deployed on their first
@@ -23,7 +26,7 @@ from functools import lru_cache
 
 from ..errors import NotFound, UsageError
 
-COUNCIL = "council:"  # The prefix of a council's name in the approvers of a gate.
+COUNCIL = "council:"  # The prefix that marks a council's name among the approvers of an approval gate.
 PROJECT = re.compile(r"[a-z][a-z0-9-]{0,23}\Z")  # Project names appear in socket paths, which must be short.
 TYPE = re.compile(r"[a-z][a-z0-9_.-]{0,62}(@([a-z][a-z0-9-]{0,23}\.)?[0-9a-f]{12})?\Z")
 KEY = re.compile(r"[A-Za-z0-9=][A-Za-z0-9_.:+=-]{0,127}\Z")
@@ -37,7 +40,8 @@ WELL_KNOWN = {"memory": "aip.memory:Memory"}  # Built-in agents with well-known 
 SERVED_BY = {"knowledge": "aip.memory.knowledge:Knowledge", "skills": "aip.memory.skills:Skills"}
 # The name and the class of the agent that `workspace: true` adds to a plan.
 WORKSPACE, WORKSPACE_CLASS = "aip-workspace", "aip.compute.workspace.agent:Workspace"
-QUEUE, TOPIC = "queue", "topic"  # Receivers of messages beside agents: `queue/NAME`, `topic/NAME`.
+# The address types that receive messages but are not agents: `queue/NAME`, `topic/NAME`.
+QUEUE, TOPIC = "queue", "topic"
 EVENTS = f"{QUEUE}/aip.event."  # The address prefix of the queues for outside events.
 EVENT_CHARS_MAX = 200
 SERVERS = ("tools", "models")  # Sections of a plan whose agents have a dot in their names.
@@ -116,7 +120,9 @@ def key_of(name: str) -> str:
         raise UsageError(f"not a name: {name!r}", hint="it contains an unpaired surrogate") from None
     if not KEY.match(key):
         problem = f"a name of {len(name)} characters" if name else "an empty name"
-        raise UsageError(problem, hint="write 1 to 128 letters and digits; others count threefold or more")
+        raise UsageError(
+            problem, hint="write 1 to 128 letters and digits; any other character counts as three or more"
+        )
     return key
 
 
@@ -145,18 +151,21 @@ def served_key(run: str, name: str, key: str) -> str:
     if not KEY.match(served):
         raise UsageError(
             f"{key[:80]!r} is too long for an agent of {name}",
-            hint=f"write up to {127 - len(run) - len(name) - 1} characters; a dot counts threefold",
+            hint=f"write up to {127 - len(run) - len(name) - 1} characters; a dot counts as three",
         )
     return served
 
 
 def child_key(run: str, name: str, levels: int, mark: str) -> str:
-    """Return the key of a team's child agent, which counts as the plan's agent `name` and may spawn `levels` levels deep."""
+    """Return the key of a team's child agent.
+
+    The child counts as the plan's agent `name`, and may spawn descendants `levels` deep.
+    """
     return f"{run}.{name}:child-{levels}-{mark}"
 
 
 def levels_below(address: str) -> int | None:
-    """Return the `levels` of a `child_key`, or None if the agent is not a child in a team."""
+    """Return how many levels of descendants a team's child agent may spawn, or None for any other agent."""
     match = _CHILD.search(address)
     return int(match[1]) if match else None
 
@@ -250,7 +259,10 @@ def plain_type(address: str) -> str:
 
 
 def is_guarded(address: str) -> bool:
-    """Return whether the address is a program under `aip guard` or a model proxy key. Only deployed types have a digest."""
+    """Return whether the address belongs to a program under `aip guard` or to a model proxy key.
+
+    Unlike deployed types, these have no digest.
+    """
     return address.startswith(GUARDED) and "@" not in address
 
 
@@ -320,7 +332,7 @@ def record_name(address: str) -> str:
 
 
 def lineage(address: str) -> str:
-    """Return the name of the group that is upgraded together: a type's agents outside runs, or its agents in one run."""
+    """Return the name of the agent's upgrade group: all agents of its type in the same run, or all those outside of runs."""
     kind, _, key = address.partition("/")
     return kind if is_standing(address) else f"{kind}/{key.partition('.')[0]}"
 
@@ -348,5 +360,5 @@ def capability_name(tool: str) -> str:
 
 
 def council_of(approvers: tuple[str, ...]) -> str:
-    """Return the name of the council among a gate's approvers, or "" if people decide the gate."""
+    """Return the name of the council among an approval gate's approvers, or "" if the approvers are people."""
     return next((name.removeprefix(COUNCIL) for name in approvers if name.startswith(COUNCIL)), "")

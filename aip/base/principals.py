@@ -1,12 +1,12 @@
 """Ids of principals, on whose behalf work is done. An id encodes the principal's kind and issuer.
 
-    id                            kind      issuer
-    user:ada                      person               keys, certificates, and the first issuer of tokens (`projects/names.py`)
-    user:customers/7              person    customers  each further issuer
-    user:/q83v/Ej+R               person               a subject of the first issuer that has a slash, or that another has taken
-    user:app/shop/7               person    app/shop   an application that may name its users
-    user:did:wba:example.com      agent                it has signed with the key of its DID
-    user:webhook/desk.orders      trigger   webhook    and `cron`
+    id                            kind      issuer     used for
+    user:ada                      person               keys, certificates, and the first token issuer (`projects/names.py`)
+    user:customers/7              person    customers  each additional token issuer
+    user:/q83v/Ej+R               person               a first issuer's subject that has a slash or is already taken
+    user:app/shop/7               person    app/shop   a user named by an application
+    user:did:wba:example.com      agent                an agent that has signed with the key of its DID
+    user:webhook/desk.orders      trigger   webhook    a webhook; a cron trigger has the issuer `cron`
 
 Every id begins with `user:`, because stored keys, addresses and policies contain that prefix. E-mail addresses are compared
 without regard to case.
@@ -54,7 +54,7 @@ def subject_of(id: str) -> str:
 
 
 def person_of_issuer(issuer: str, subject: str) -> str:
-    """Return the id of an issuer's subject. A slash in the subject is kept from being read as the end of an issuer name."""
+    """Return the principal id of an issuer's subject. A slash in the subject is never mistaken for the end of an issuer name."""
     return f"user:{issuer}/{subject}" if issuer or "/" in subject else f"user:{subject}"
 
 
@@ -88,7 +88,9 @@ def spelled_in(ids: Collection[str], id: str) -> str:
 
 
 def unlisted_spelling(ids: Sequence[str]) -> str:
-    """Return a spelling of the e-mail address in `ids` that differs in case, to represent an address unknown to a policy."""
+    """Return the e-mail address in `ids` in a letter case that is not listed, to represent an address that a policy does not
+    know.
+    """
     before, _, address = ids[-1].rpartition("/" if "/" in ids[-1] else ":")
     swapped = address.translate(_SWAPPED)
     mixed = (swapped[:at] + address[at] + swapped[at + 1 :] for at in range(len(address)))

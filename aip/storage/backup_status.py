@@ -1,6 +1,6 @@
 """Records the status of a data directory's backups in `state/backups`, for the schedule, the metrics and `aip doctor`.
 
-last.json        the instant of the newest backup. `aip backup` writes it, for a person and for the schedule
+last.json        the time of the newest backup, manual or scheduled, which `aip backup` writes
 schedule.json    the progress of the schedule, which only the orchestrator writes (`actors/root/scheduled_backups.py`)
 
 A missing or damaged file counts as no backup, which makes the schedule act and the checks warn.
@@ -40,12 +40,13 @@ class Progress(msgspec.Struct, frozen=True):
 
     # The random part of the backups' file names, which lets platforms share a folder.
     series: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{8}\Z")]
-    # The start time of the last backup that was written and handed to the command, or else of the schedule.
+    # The start time of the last backup that was written and passed to the backup command. Before the first backup, the time at
+    # which the schedule began.
     since_s: _UnixTime
     written_s: _UnixTime = 0.0  # The start time of the last backup that was written.
-    file: str = ""  # The path of that backup.
+    file: str = ""  # The path of the last backup that was written.
     is_handed_over: bool = False
-    damage: str = ""  # The reason why that backup's audit log fails verification.
+    damage: str = ""  # The reason why the last backup's audit log fails verification, if it does.
     failure: str = ""  # The error of the last attempt.
 
 
@@ -57,7 +58,10 @@ class BackupStatus:
 
 
 def backup_status(home: Home, settings: BackupSettings, now_s: float) -> BackupStatus:
-    """Return the backup status. A scheduled backup is late if it is not written and handed over within its time limit."""
+    """Return the backup status.
+
+    A scheduled backup is late unless it is written, and passed to the backup command, within its time limit.
+    """
     last = _read(home, _LAST, _Last)
     age_s = None if last is None else max(0.0, now_s - last.taken_at_s)
     if not settings.folder or (progress := read_progress(home)) is None:
@@ -69,7 +73,8 @@ def backup_status(home: Home, settings: BackupSettings, now_s: float) -> BackupS
 def note_backup(home: Home, taken_at_s: float) -> None:
     """Record the time of a backup. Write errors are ignored, since the backup is valid without the record.
 
-    Nothing is written to a data directory of an earlier version, or to that of another user, who could not read the file.
+    Nothing is written if the data directory is from an earlier version, or belongs to another user, who could not read the
+    file.
     """
     with suppress(OSError):
         if stores.BACKUPS.name in recorded(home) and home.root.stat().st_uid == os.geteuid():

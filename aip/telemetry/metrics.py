@@ -5,14 +5,14 @@ alert rules are generated from it or checked against it. A metric has at most on
 state, a code, a role, a unit. Agents, runs and pools are never labels, since their number is unbounded.
 
     COUNTER     only grows while its node agent lives; counts of ended processes stay in it
-    GAUGE       the value now: the sum over the node's processes, or their greatest where `greatest` is set
+    GAUGE       the value now: the sum over the node's processes, or their maximum if `greatest` is set
     HISTOGRAM   durations in seconds by powers of two, as three counters: NAME_bucket by `le`, NAME_sum, NAME_count
 
 Each process reports once a second, and its node agent sums the reports:
 
-    ProcessMetrics   in a process: counts what has no counter elsewhere, and remembers what was reported
+    ProcessMetrics   counts a process's events that have no other counter, and remembers what was reported
     MetricsReport    the growth of each counter since the last report that arrived, and each gauge's value now
-    NodeMetrics      in the node agent: the sums
+    NodeMetrics      sums the reports in the node agent
 
 So a sum never shrinks when a process exits, which a scraper would treat as a counter reset. Counts from the last second before
 a process is killed are lost. A report that did not arrive is included in the next one. If a report arrived but was not
@@ -34,7 +34,8 @@ from ..runtime.delivery.calls import Durations
 
 # The range of reported histogram buckets, from 64 µs to nine minutes. Each bucket is one series per node.
 LE_FIRST, LE_LAST = 6, 29
-LABELS_MAX = 64  # Caps the distinct values of a label, since agents and plans can invent any codes and units.
+# The maximum number of distinct values of a label, since agents and plans can invent any codes and units.
+LABELS_MAX = 64
 OTHER = "other"
 SILENT_AFTER_S = 10.0  # Gauges exclude a process that has not reported for this long.
 
@@ -213,7 +214,7 @@ def noted(kind: str, subject: str, detail: Mapping[str, Any]) -> Measure | None:
 
 
 class ProcessUsage(msgspec.Struct, frozen=True):
-    """The reporting process, with its memory and processor time."""
+    """The identity, memory use and processor time of the process that sends a report."""
 
     process: str
     role: str

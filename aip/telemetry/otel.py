@@ -182,7 +182,7 @@ def shape_of_call(
 
 
 def real_model(trace: Trace | None, name: str) -> tuple[str, str]:
-    """Return the conventional provider name and the provider's model name for a plan's model; `aip` and `name` if unknown."""
+    """Return the OpenTelemetry provider name and the provider's model name for a plan's model; `aip` and `name` if unknown."""
     entry = trace.models.get(name, {}) if trace else {}
     provider = entry.get("provider") or "aip"
     spelt = {"gemini": "gcp.gemini", "mistral": "mistral_ai", "xai": "x_ai"}.get(provider, provider)

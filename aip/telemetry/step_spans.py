@@ -38,7 +38,7 @@ from .trace import Node, Trace
 
 Json = Mapping[str, Any]
 
-CONTENT_CHARS_MAX = 32_000  # The longest content attribute.
+CONTENT_CHARS_MAX = 32_000  # The maximum length of a content attribute.
 SLACK_S = 0.001  # Times in the audit log are rounded.
 
 
@@ -92,7 +92,7 @@ class _StepSpans:
                 self._step(transcript, step, parents[step["attempt"]])
 
     def _name_waits(self, step: Json, attempts: Mapping[int, Node]) -> None:
-        """Add a tool call's id to the earlier messages that ended in a request for its approval."""
+        """Add a tool call's id to the messages of its earlier attempts, which ended in a request for approval."""
         call_id = self._call_ids.get(step["number"])
         for approval in step["approvals"] if call_id else ():
             asked = {**step, "started_at_s": 0.0, "ended_at_s": approval["asked_at_s"]}
@@ -276,7 +276,8 @@ def _call_ids(steps: Iterable[Json]) -> dict[int, str]:
 
     A step matches the first open call of its tool with the same arguments, or else the only open call of that tool.
     """
-    open_calls: dict[int | None, list[Json]] = {}  # The latest answer's calls by parent step, newest last.
+    # The tool calls of the model's latest answer, by parent step, newest last.
+    open_calls: dict[int | None, list[Json]] = {}
     ids = {}
     for step in steps:
         if step["kind"] == "model" and isinstance(step["result"], dict) and step["result"].get("tool_calls"):

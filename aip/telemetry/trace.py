@@ -6,7 +6,7 @@
 
 It has two sources, both plain JSON:
 
-    the run's journal     runs, tasks, attempts, gates, spending: complete, since the journal is the run
+    the run's journal     runs, tasks, attempts, gates, spending; complete, since the journal holds the run's whole state
     the audit log         effects and refusals, one entry each; admissions only as a count and a Merkle root per flush
 
 So answered messages appear in the tree only if the log has `messages` entries (below), which `Trace.messages_recorded` reports.
@@ -16,8 +16,8 @@ working on. If several attempts match, it is placed below their task, or else be
     audit entry         becomes                 placed below
     effect.begun        effect, open            the attempt of its idempotency key RUN/TASK/UNIT; else by agent and time
     effect.done         … ended: done           the same node
-    effect.failed       … ended: failed
-    effect.kept         … ended: kept; a note where it never began
+    effect.failed       … ended: failed         the same node
+    effect.kept         … ended: kept; a note if the effect never began
     effect.refused      refusal                 by agent and time
     message.refused     refusal                 by sender and time; failing that by recipient
     messages            a message for each row  its cause; failing that its attempt
@@ -47,7 +47,7 @@ _REPLICA = re.compile(r"(?P<agent>.+?)\.(?P<replica>\d+)(?=\.|\Z)")
 
 @dataclass(slots=True)
 class Node:
-    """An event of a run, with the events that it caused. `id` is unique in its run and the same in every trace of it."""
+    """An event of a run, with the events that it caused. `id` is unique within the run, and stable when the trace is rebuilt."""
 
     kind: str  # run, task, attempt, gate, message, effect, refusal, note
     id: str
@@ -372,12 +372,12 @@ class Tracer:
         self._place_costs(nodes)
 
     def _place_costs(self, messages: Mapping[str, Node]) -> None:
-        """Attribute spending to each message to a team's child, as the difference between the child's running totals."""
+        """Set the cost of each message to a team's child agent, as the difference between the child's running totals."""
         totals: dict[str, Json] = {}
         for entry in self._costs:
             child, total = str(entry["subject"]), entry["detail"].get("said") or {}
             node = messages.get(entry["detail"].get("id"))
-            # Validate the entry, since any agent can write this kind.
+            # Validate the entry, since any agent can write an audit entry of this kind.
             if (
                 node is None
                 or node.kind != "message"

@@ -17,15 +17,15 @@ cells call each other as functions, and checkpoints and recorded steps are kept 
     platform(Clerk, approver=lambda asked: True)      decides approvals: True approves, False or a comment denies
     platform(Clerk, ScriptedModel("writer", "Hi"))    gives agents a model that follows a script
     platform(Clerk, policy="rules.yaml")              enforces a policy: rules, or a bundle
-    platform(Clerk, data_dir=tmp_path)                is `ctx.data_dir` of all agents; without it, a temporary folder
+    platform(Clerk, data_dir=tmp_path)                sets `ctx.data_dir` of all agents; by default a temporary folder
     platform(Memory, memory_home=tmp_path)            keeps memories in this data directory; without it, in a temporary one
     platform(Clerk, skip_time=True)                   ends each `ctx.sleep` at once, by moving the clock
-    p.check_replay("clerk/a", "pay", usd=5)           is `p.call`, after interrupting the work at every step
+    p.check_replay("clerk/a", "pay", usd=5)           interrupts the work at every step, then calls like `p.call`
     p.cancel("clerk/a")                               cancels a call that waits, so that its `finally` blocks run
     p.kill("greeter/ada"), p.lift("greeter/ada")      issues a kill order, and revokes it
 
-Effects go through the real effect gateway, so an idempotency key is performed once and a kill order stops it. The function stands
-for the outside world:
+Effects go through the real effect gateway, so an effect is performed once per idempotency key, and a kill order stops it. The
+connector's function stands for the outside world:
 
     it returns                  the outcome is a copy of the result
     it raises `EffectFailed`    nothing happened, and the same key can be tried again

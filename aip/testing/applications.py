@@ -76,7 +76,7 @@ class TestApplication:
         Args:
             id: The id of the turn or message.
             state: The state to wait for, such as `held` for an approval, or `scheduled` for a sleep.
-            timeout_s: The most seconds to wait, after which it raises `DeadlineExceeded`.
+            timeout_s: The maximum time to wait, in seconds. After that, `DeadlineExceeded` is raised.
         """
         if state not in list(State):
             raise UsageError(f"there is no state {state!r}", hint=f"write one of {', '.join(State)}")

@@ -31,7 +31,7 @@ def with_folder_agents(kinds: Sequence[AgentType]) -> list[AgentType]:
                 config = {"folder": str(path.resolve()), "version": version_of(path)}
                 result.append(AgentType(name, SERVED_BY[setting], config=config))
             elif setting in kind.config:
-                raise UsageError(f"{setting}: there is no folder {folder}", hint="give its whole path")
+                raise UsageError(f"{setting}: there is no folder {folder}", hint="give its full path")
     if users := [kind for kind in kinds if workspace_of(kind.cls or object, kind.config)]:
         folders = (folders_of(kind.cls or object, kind.config).get("skills") for kind in users)
         names = {agent_name("skills", folder) for folder in folders if folder}

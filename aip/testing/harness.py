@@ -39,7 +39,7 @@ class TestPlatform(LocalPlatform):
     Attributes:
         audit: The audit log, a `MemoryAudit`.
         approvals: The requests that the approver got.
-        clock: Returns the time of the cells, with all that was skipped.
+        clock: Returns the cells' current time, including all skipped time.
         sent: Target, capability and content of each `ctx.send`. These messages are not delivered.
         timers: The timers that are set, by key. They never fire.
         added: The tasks of `ctx.add_tasks`, by name. They do not run.
@@ -131,8 +131,8 @@ async def platform(
         policy: The path of rules or of a bundle to enforce.
         data_dir: The `ctx.data_dir` of all agents; by default a temporary folder.
         skip_time: Whether `call` moves the clock to the end of each `ctx.sleep`, instead of raising `Sleeping`.
-        ungoverned: As in a plan: whether agents may send requests to vendors past the guard. By default the plan or the
-            version decides.
+        ungoverned: As in a plan: whether agents may send requests to vendors without the guard's checks. By default the plan
+            or the version decides.
         repeat_framework_tools: As in a plan: the tools of frameworks that are safe to repeat.
         memory_home: The data directory in which `Memory` reads and writes. By default it is a temporary folder of this
             platform, or `AIP_HOME` if that is set to a folder in which no real platform has run.

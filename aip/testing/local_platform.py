@@ -65,7 +65,7 @@ ACCOUNT = "test"
 RUN = "r-test"
 CREDENTIALS = Credentials(os.urandom(32), "user:test")
 CREDENTIAL_LIFE_S = 86_400.0
-# The most skipped sleeps per call. Each replays all earlier steps, and more suggests an endless loop.
+# The maximum number of skipped sleeps per call. Each sleep replays all earlier steps, and more sleeps suggest an endless loop.
 SKIPS_MAX = 1_000
 SKIP_HINT = "in a test, `aip.testing.platform(..., skip_time=True)` ends sleeps at once"
 
@@ -231,7 +231,10 @@ class LocalPlatform:
         self._orders.write(order)
 
     def send_event(self, name: str, data: Any = None) -> None:
-        """Deliver an event for `ctx.wait_for_event`. Repeat a call that has ended in `Sleeping`, with its idempotency key."""
+        """Deliver an event for `ctx.wait_for_event`.
+
+        If the call has already raised `Sleeping`, repeat it with the same idempotency key.
+        """
         self._events.send(name, codec.encode({"data": data}))
 
     def resolve_effect(self, id: str, happened: bool, result: Any = None) -> None:
@@ -266,7 +269,7 @@ class LocalPlatform:
             fields: Fields of the message, such as `{"idempotency_key": "order-17"}`.
 
         Raises:
-            InputNeeded: The platform's `answers` lack one for a question.
+            InputNeeded: The platform's `answers` have no entry for a question.
             ApprovalNeeded: The call needs approval, and the platform has no `approver`.
             ApprovalDenied: The approver denied the call.
             Sleeping: The work sleeps for more than two seconds, and the platform has no `skip_time`.
@@ -310,7 +313,7 @@ class LocalPlatform:
         work = next((call for call in reversed(self._waiting.values()) if call.target == target), None)
         if work is None:
             raise NotFound(
-                f"no call of {target} waits",
+                f"no call of {target} is waiting",
                 hint="cancel after `call` has raised `Sleeping`, `InputNeeded` or `ApprovalNeeded`",
             )
         work.skips_time = self.skip_time
@@ -380,7 +383,10 @@ class Work:
     is_cancelled: bool = False
 
     async def finish(self) -> Any:
-        """Repeat the call until it returns an answer. Raises the work's error, or a wait that this test cannot end."""
+        """Repeat the call until it returns an answer.
+
+        Raises the work's error, or the exception of a wait that this test cannot end.
+        """
         while True:
             cell, envelope = self.platform._envelope(
                 self.target, self.capability, self.arguments, Kind.CALL, self.timeout_s, self._fields()
@@ -417,7 +423,10 @@ class Work:
         return {**fields, "labels": tuple(labels)}
 
     def _decide(self, error: AIPError) -> bool:
-        """Pass new approval requests to the approver, and return whether there were any. Raises a denial that ends the work."""
+        """Pass new approval requests to the approver, and return whether there were any.
+
+        Raises `ApprovalDenied` if a denial ends the work.
+        """
         platform, owner = self.platform, self.credentials.owner
         if platform.approver is None or approval_in(error) is None:
             return False

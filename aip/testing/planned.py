@@ -58,7 +58,10 @@ def opened(
 def _rules_of(
     plan: Plan, path: Path, kinds: Sequence[AgentType], policy: str | os.PathLike[str] | None
 ) -> bytes:
-    """Return the plan's encoded rules. Names in them are checked, unless the test replaced an agent, which may lack tools."""
+    """Return the plan's encoded rules.
+
+    The names in the rules are checked, unless the test replaced an agent, since its stand-in may lack tools.
+    """
     folder = path.resolve().parent
     if (
         plan.rules is None

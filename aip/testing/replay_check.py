@@ -1,8 +1,8 @@
 """Checks that interruptions do not change what a call does (`TestPlatform.check_replay`).
 
-    first run      undisturbed; its waits suspend and replay the work as they always do
-    second run     undisturbed again: a difference here is no fault of a replay, and gets another cure
-    further runs   two for each point (`trial.py`): a crash, and a replay on the same instance
+    first run      has no interruption; waits suspend and replay the work as usual
+    second run     has none either, so a difference here is not caused by a replay, and is reported with another hint
+    further runs   two for each interruption point (`trial.py`): a crash, and a replay on the same instance
 
 Each run has a copy of the test's checkpoints, data folder and scripts. A `ctx.step` executes in every run, but returns its
 result from the first, so recorded times and random values are the same everywhere. Effects return their real results. Results
@@ -74,7 +74,10 @@ async def check(call: Work, world: Any, reset: Callable[[], object] | None) -> N
 
 
 def _holds_tool(seen: Seen) -> bool:
-    """Return whether the interruption cut off a framework's tool that is an effect. A person then decides, which is safe."""
+    """Return whether the interruption cut off a framework's tool that is an effect.
+
+    That is safe, since a person then resolves the effect.
+    """
     return isinstance(seen.error, EffectInDoubt) and HELD_TOOLS in seen.error.details
 
 

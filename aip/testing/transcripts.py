@@ -49,7 +49,7 @@ async def play(
         live: The names of the agent's own capabilities that really run.
         exact: With False, the model may be sent other texts than the transcript has.
         answers: Answers to `ctx.question`, by its `name`.
-        block_io: Refuse such I/O and fail the test, instead of warning.
+        block_io: Refuse the I/O described above and fail the test, instead of warning.
     """
     saved = _read(transcript)
     kind = agent if isinstance(agent, AgentType) else configured(agent)
@@ -72,9 +72,7 @@ async def play(
             except AIPError as error:
                 outcome = {"error": error.code, "message": error.message}
     if blocked and block_io:
-        raise AssertionError(
-            f"{blocked[0]}: move that into a tool or a `ctx.step`, whose result is on record"
-        )
+        raise AssertionError(f"{blocked[0]}: move that into a tool or a `ctx.step`, whose result is recorded")
     if blocked:
         warnings.warn(f"{blocked[0]}, and was let do so: `block_io=True` refuses that", stacklevel=2)
     differences = [text for text in player.differences if exact or not text.startswith("step ")]

@@ -1,10 +1,10 @@
 """One run of a replay check (`replay_check.py`): a copy of the test's platform that records all actions and interrupts once.
 
-    point                                   the agent has
-    before a call, a message or an effect   run its code up to that step, which is not on record
-    after a step                            that step's outcome on record, and has not seen it
-    before a wait or the end                run all its code, and the attempt has no outcome on record
-    after the answer                        finished, and its caller has not heard of it
+    interruption point                      state at that point
+    before a call, a message or an effect   The code has run up to that step, which is not recorded yet.
+    after a step                            The step's outcome is recorded, but the agent has not seen it.
+    before a wait or the end                All code has run, but the attempt's outcome is not recorded yet.
+    after the answer                        The agent has finished, but its caller has not received the answer.
 
 No interruption point lies within an effect or a model request, even one of another branch. An interrupted effect would be in
 doubt, which is safe anyway, and a scripted model would lose an answer.
@@ -95,7 +95,7 @@ class Trial(LocalPlatform):
         self.seen = Seen()
         self.saved: set[str] = set()  # Agents that have written a checkpoint.
         self._results, self._interruption = steps, interruption
-        self._is_cut = False  # The attempt at the test's call was interrupted.
+        self._is_cut = False  # Whether the current attempt at the test's call was interrupted.
         self._crashed: tuple[str, int] | None = None  # The crashed agent and its incarnation.
         self._agents: dict[str, str] = {}  # Agent addresses, by work id.
         self._attempts: dict[str, int] = {}
@@ -136,7 +136,10 @@ class Trial(LocalPlatform):
         )
 
     def _interrupts(self, agent: str, where: str) -> bool:
-        """Count an interruption point. If it is this run's, stop the agent's turns (dropping it for a crash) and return True."""
+        """Count an interruption point, and return whether this run is interrupted there.
+
+        If so, stop the agent's turns. For a crash, also drop the agent.
+        """
         seen, wanted, host = self.seen, self._interruption, self._cell.host
         asks = (kind_of(call.envelope.recipient, call.envelope.capability) for call in self._cell.calls)
         if self._effects or self._requests or "model" in asks or agent not in host.agents:

@@ -22,8 +22,8 @@ class World:
         for part in self.parts:
             if not isinstance(part, list | dict | set | Path) or (isinstance(part, Path) and part.is_dir()):
                 raise UsageError(
-                    f"world: {part!r:.80} is no list, dict, set or `Path` of a file",
-                    hint="give `reset=` a function that puts it back",
+                    f"world: {part!r:.80} is not a list, dict, set or `Path` of a file",
+                    hint="give `reset=` a function that restores it",
                 )
         self._first = list(self.read().values())
 

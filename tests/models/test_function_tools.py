@@ -133,7 +133,7 @@ def parts():
 @pytest.mark.parametrize(
     ("tools", "cause"),
     [
-        ([lambda: 1], "no name for a tool"),
+        ([lambda: 1], "not a valid name for a tool"),
         ([double, double], "two capabilities"),
         ([3], "neither a function"),
         ([Doubler], "neither a function"),

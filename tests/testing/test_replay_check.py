@@ -219,7 +219,7 @@ async def test_files_and_the_data_folder_are_put_back(tmp_path: Path) -> None:
             await p.check_replay("desk/a", "append", path=str(tmp_path / "new"), world=tmp_path / "new")
             == "x"
         )
-        with pytest.raises(UsageError, match="is no list"):
+        with pytest.raises(UsageError, match="is not a list"):
             await p.check_replay("desk/a", "append", path="own", world=tmp_path)
 
 

@@ -26,7 +26,7 @@ def unit_of(limit: str) -> str:
 
 
 def usd_a_day(limits: Mapping[str, int]) -> int | None:
-    """Return the most micro-dollars that a run under these limits can spend in a day."""
+    """Return the maximum that a run under these limits can spend in a day, in micro-dollars."""
     names = ("usd_micro", f"{PER_DAY}.usd_micro", f"{PER_MONTH}.usd_micro")
     return min((limits[name] for name in names if name in limits), default=None)
 
@@ -79,7 +79,9 @@ Reserve = Callable[..., AbstractAsyncContextManager[HeldBudget]]
 
 
 async def money_limit(reserve: Reserve) -> str:
-    """Return the message of the money limit that applies, or "". Such a limit refuses unpriced work before it costs anything.
+    """Return the error message of the money limit that applies, or "".
+
+    Such a limit refuses unpriced work before it costs anything.
 
     Detects the limit by reserving more money than any budget has, and releasing it at once.
     """
@@ -111,7 +113,7 @@ _SIZE_UNITS = {
 _SIZE = re.compile(r"(\d{1,15})(|[KMGT]i?)\Z")
 _USD = re.compile(r"[0-9]{1,12}(\.[0-9]{1,12})?([eE]-[0-9])?\Z")
 
-# The same forms as regular expressions for JSON Schemas.
+# Regular expressions for durations and sizes, for use in JSON Schemas.
 DURATION_FORM = r"^(?=.*[1-9])(\d{1,9}d)?(\d{1,9}h)?(\d{1,9}m(?!s))?(\d{1,9}(\.\d{1,3})?s)?(\d{1,9}ms)?$"
 SIZE_FORM = r"^\d{1,15}([KMGT]i?)?$"
 SIZE_BYTES_MAX = 2**50  # The largest size accepted, which exceeds any machine's memory.

@@ -23,7 +23,7 @@ from ...errors import UserError
 
 # The largest integer that a double can distinguish from its neighbours (RFC 7493 section 2.2).
 INTEGER_MAX = 2**53 - 1
-DIGITS_MAX = 100  # The most digits kept when a large integer is written as a string.
+DIGITS_MAX = 100  # The maximum number of digits kept when a large integer is written as a string.
 DEPTH_MAX = 100  # Deeper values could exhaust the stack of recursive readers.
 
 
@@ -48,7 +48,7 @@ def from_base64(text: str) -> bytes:
 def number(value: float) -> str:
     """Format a double as ECMAScript's Number::toString does (ECMA-262 section 6.1.6.1.20)."""
     if not math.isfinite(value):
-        raise NotCanonical(f"{value} is no JSON number", hint="write null or a string")
+        raise NotCanonical(f"{value} is not a JSON number", hint="write null or a string")
     if value == 0:
         return "0"  # Negative zero is also written as 0.
     # Python finds the same shortest digits as ECMAScript, but places the decimal point differently.
@@ -59,7 +59,7 @@ def number(value: float) -> str:
     sign = "-" if value < 0 else ""
     mantissa, _, exponent = shortest.lstrip("-").partition("e")
     whole, _, fraction = mantissa.partition(".")
-    # The number of digits before the point if the number had no exponent.
+    # The number of digits before the decimal point when the number is written without an exponent.
     point = len(whole) + int(exponent or "0")
     padded = whole + fraction.removesuffix("0")
     digits = padded.lstrip("0")
@@ -105,12 +105,12 @@ def _text(value: Any, depth: int) -> str:
         return _object(value, depth + 1)
     if isinstance(value, list | tuple):
         return f"[{','.join([_text(item, depth + 1) for item in value])}]"
-    raise NotCanonical(f"{type(value).__name__} is no JSON type")
+    raise NotCanonical(f"{type(value).__name__} is not a JSON type")
 
 
 def _object(value: Mapping[Any, Any], depth: int) -> str:
     try:
-        # Code points sort as UTF-16 does, except that those beyond the first plane must come before U+E000 to U+FFFF.
+        # Sorting by code point equals sorting by UTF-16, except that characters above U+FFFF must come before U+E000 to U+FFFF.
         names = sorted(value) if all(map(str.isascii, value)) else sorted(value, key=_utf16)
     except TypeError:
         raise NotCanonical("the name of an object's member is not a string") from None

@@ -1,7 +1,7 @@
 """Validates values against JSON Schemas, and checks whether two schemas are compatible.
 
-    violations(value, schema)               for schemas of a plan's author and of agents: places and plain words
-    UntrustedSchema(schema).problems(value) for schemas of outside servers and callers: the same check, within bounds
+    violations(value, schema)               checks against a plan's or an agent's schema, and yields paths and messages
+    UntrustedSchema(schema).problems(value) does the same, within limits, for schemas of outside servers and callers
 
 Source: json-schema.org. Drafts 4, 6, 7, 2019-09 and 2020-12, as the schema's `$schema` says; 2020-12 without one. `format` and
 the `unevaluated…` keywords are never evaluated, and references lead only to places in the same document.
@@ -34,14 +34,15 @@ from urllib.parse import unquote
 
 SCHEMA_BYTES_MAX = 64 * 2**10  # The largest legitimate schemas have a few kilobytes.
 SCHEMA_DEPTH_MAX = 32
-STEPS_MAX = 200_000  # The step limit of one check, which then takes up to a second.
+STEPS_MAX = 200_000  # The maximum number of steps in one check. That many steps take up to a second.
 PROBLEMS_MAX = 5  # Only a few problems are reported, since people and models correct them one at a time.
 PROBLEM_CHARS_MAX = 300
-SHOWN_CHARS_MAX = 60  # The most characters of a value or pattern that a message shows.
+SHOWN_CHARS_MAX = 60  # The maximum number of characters of a value or pattern that a message shows.
 SHOWN_VALUES_MAX = 20
 REFERENCES_MAX = 64  # The longest chain of one `$ref` pointing to another.
-VALUE_DEPTH_MAX = 100  # Deeper than payloads may be (64), shallow enough for every recursive reader.
-# Limits the comparison of schemas, because those of recursive types refer to themselves.
+# This exceeds the payload depth limit (64), but is still safe for every recursive reader.
+VALUE_DEPTH_MAX = 100
+# The depth at which comparing two schemas stops, because schemas of recursive types refer to themselves.
 COMPARED_DEPTH_MAX = 12
 
 UNKNOWN: Any = object()
@@ -153,7 +154,7 @@ class _TooManySteps(Exception):
 class _Check:
     """Validates one value against a schema.
 
-    With `exact`, the value is fully known and every keyword is evaluated. Otherwise only certain violations are reported.
+    With `exact`, the value is fully known and every keyword is evaluated. Otherwise only definite violations are reported.
     """
 
     __slots__ = ("_anchors", "_draft", "_exact", "_id", "_patterns", "_steps")
@@ -660,7 +661,7 @@ class Compatibility(IntEnum):
     """Whether the values of one schema are valid for another. Only types are compared, not meaning."""
 
     NEVER = 0  # No value of the first schema is valid for the second.
-    PERHAPS = 1  # Only some values fit, or the schemas leave it open.
+    PERHAPS = 1  # Only some values are valid, or the schemas do not determine it.
     ALWAYS = 2  # Every value fits.
 
 

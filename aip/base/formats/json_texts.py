@@ -14,7 +14,7 @@ from .json_schema import VALUE_DEPTH_MAX, resolved
 
 Schema = Mapping[str, Any]
 
-BRANCHES_MAX = 64  # The most union branches that are examined at one position of a schema.
+BRANCHES_MAX = 64  # The maximum number of union branches that are examined at one position of a schema.
 _TYPES = {bool: "boolean", int: "integer", float: "number", str: "string", list: "array", dict: "object"}
 
 

@@ -41,7 +41,9 @@ class Pattern:
             )
         self.states = states(text)
         if self.states > STATES_MAX:
-            raise PatternUnusable(f"the repetitions of the pattern {text[:80]!r} multiply too far")
+            raise PatternUnusable(
+                f"the repetitions of the pattern {text[:80]!r} multiply too far, which makes it too large to check"
+            )
         try:
             self._validator = SchemaValidator(
                 core_schema.str_schema(pattern=text, regex_engine="rust-regex", strict=True)

@@ -22,7 +22,8 @@ from functools import lru_cache
 
 # MCP clients prefix a tool's name with the server's, and allow 60 or 64 characters in total.
 PUBLISHED_CHARS_MAX = 48
-CACHED_MAX = 8_192  # The names cached per process. Every message under a kill order or `may` needs a lookup.
+# The number of names cached per process. Each message that a kill order or `may` applies to needs a lookup.
+CACHED_MAX = 8_192
 _RESERVED = "aip."
 _DIGEST_CHARS = 6
 _HUMP = re.compile(r"(?<=[a-z0-9])(?=[A-Z])")

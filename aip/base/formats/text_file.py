@@ -97,7 +97,10 @@ def stray(line: str) -> Stray | None:
 
 
 def stray_in(lines: Sequence[str], number: int) -> Stray | None:
-    """Apply `stray` to a 1-based line number, which may be out of range because YAML counts more characters as line ends."""
+    """Call `stray` on the line with this 1-based number.
+
+    The number may be out of range, because YAML treats more characters as line ends.
+    """
     return stray(lines[number - 1]) if 0 < number <= len(lines) else None
 
 

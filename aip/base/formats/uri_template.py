@@ -48,7 +48,7 @@ class UriTemplate:
             if rest := _LITERAL.sub("", literal, count=1):
                 raise UsageError(
                     f"{text!r} is not a URI template: {rest!r} is not allowed in one",
-                    hint="write variables as {name}, and percent-encode what no URI may have",
+                    hint="write variables as {name}, and percent-encode characters that a URI may not contain",
                 )
         if len(set(variables)) < len(variables):
             raise UsageError(f"{text!r} has a variable twice", hint="give each one a name of its own")

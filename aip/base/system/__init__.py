@@ -1,12 +1,12 @@
 """Hides the differences between Linux and macOS. Other modules use these functions instead of system-specific calls.
 
                         Linux                               macOS
-    sync of a file      fsync, fdatasync                    F_FULLFSYNC: fsync leaves the data in the drive's cache
-    of many files       syncfs (`shared_sync.py`)           each on its own
-    room for a file     fallocate                           written zeros; none for later appends
-    other processes     /proc, which needs no import        psutil
-    processors          those of the affinity mask          all
-    path of a socket    107 bytes                           103 bytes
+    sync one file       fsync, fdatasync                    F_FULLFSYNC: fsync leaves the data in the drive's cache
+    sync many files     syncfs (`shared_sync.py`)           one sync per file
+    allocate space      fallocate                           writes zeros; cannot reserve space for later appends
+    inspect processes   /proc, which needs no import        psutil
+    usable processors   those of the affinity mask          all
+    socket path limit   107 bytes                           103 bytes
     fork without exec   starts workers and inspections      is avoided: Apple's frameworks may crash in the child
 
 Features that need Linux's kernel call `require_linux`: sandboxes, replicas, attestation, and keys in shared memory.
@@ -32,7 +32,9 @@ from ...errors import Unavailable
 if TYPE_CHECKING:
     import psutil
 
-SOCKET_PATH_BYTES_MAX = 107 if sys.platform == "linux" else 103  # sun_path less its terminating zero.
+SOCKET_PATH_BYTES_MAX = (
+    107 if sys.platform == "linux" else 103
+)  # The size of sun_path without its terminating zero.
 # A clock that keeps running during suspend. On macOS CLOCK_MONOTONIC does so, although `time.monotonic` does not.
 BOOT_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - only Linux has it; its users check what they find there
@@ -133,7 +135,7 @@ def allocate_ahead(descriptor: int, size_bytes: int) -> bool:
 
 
 def other_spelling(path: Path) -> str:
-    """Return the real name of the file that this path opens on a case-insensitive disk, if the case differs; else ""."""
+    """Return a file's real name if `path` spells it in a different case, as a case-insensitive disk allows; otherwise ""."""
     swapped = path.name.swapcase()
     if swapped == path.name or not os.path.lexists(path.with_name(swapped)) or not os.path.lexists(path):
         return ""
@@ -249,7 +251,10 @@ class Activity(NamedTuple):
 
 
 def activity_of(pid: int, thread: int = 0) -> Activity | None:
-    """Return the activity of a thread by native id, or else (always on macOS) of its process. None if the process exited."""
+    """Return the activity of the thread with this native id, or of the whole process if no thread is given.
+
+    On macOS it is always that of the process. Return None if the process has exited.
+    """
     if is_linux():
         if not (fields := (thread and _stat(f"{pid}/task/{thread}")) or _stat(str(pid))):
             return None
@@ -342,7 +347,10 @@ def open_files_max(pid: int) -> int | None:
 
 
 def tcp_listeners(port: int) -> Iterator[tuple[str, int | None]]:
-    """Yield the address and pid of each listener on a port. For other users, Linux omits the pid and macOS the listener."""
+    """Yield the address and pid of each listener on a port.
+
+    For another user's listener, Linux omits the pid, and macOS omits the whole entry.
+    """
     import psutil
 
     if is_linux():

@@ -19,8 +19,9 @@ from typing import IO, BinaryIO
 
 from . import sync_file
 
-DRAFT_AGE_MAX_S = 3_600  # Measured from the last change. A live writer, even a long export, pauses for less.
-FOLDERS_MAX = 1_000  # The most folders that a process remembers as cleared of old drafts.
+# The age of a draft is measured from its last change. No live writer pauses this long, even in a long export.
+DRAFT_AGE_MAX_S = 3_600
+FOLDERS_MAX = 1_000  # The maximum number of folders that a process remembers having cleared of old drafts.
 _DRAFT = re.compile(r"\..+\.[0-9a-f]{16}\.part\Z", re.DOTALL)
 
 
@@ -110,7 +111,7 @@ def append_whole(descriptor: int, data: bytes) -> None:
 
 
 def cut_file(descriptor: int, size_bytes: int) -> None:
-    """Truncate an append-only file and touch it, since inotify(7) otherwise reports a truncation like an append."""
+    """Truncate an append-only file and update its timestamps, since inotify(7) otherwise reports a truncation like an append."""
     os.ftruncate(descriptor, size_bytes)
     os.utime(descriptor)
 
@@ -156,6 +157,9 @@ def sync_folder(folder: Path) -> None:
 
 
 def is_own(folder: Path) -> bool:
-    """Return whether only this user can access a folder; any user can create one in shared memory. False for a symlink."""
+    """Return whether only this user can access a folder; False for a symlink.
+
+    This matters in shared memory, where any user can create a folder.
+    """
     status = folder.lstat()
     return status.st_uid == os.geteuid() and not status.st_mode & 0o077

@@ -21,7 +21,8 @@ from . import sync_file
 FILES_MIN = 16
 KERNEL_MIN = (5, 17)
 _FILE_SYSTEMS = frozenset({0xEF53, 0x58465342, 0x9123683E})  # ext4, XFS and Btrfs in statfs(2).
-_STATFS_LONGS = 32  # More than `struct statfs` has. Its first field is the type.
+# A buffer size, in longs, that exceeds `struct statfs`. The struct's first field is the file system type.
+_STATFS_LONGS = 32
 
 
 @contextmanager

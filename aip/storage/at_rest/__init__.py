@@ -2,15 +2,15 @@
 
 In this package's names, to *seal* is to encrypt, and to *open* is to decrypt.
 
-    `at_rest: {key: secret:HOME_KEY}` in aip.yaml     encrypts them when the platform starts next, or at once with `aip keys seal`
+    `at_rest: {key: secret:HOME_KEY}` in aip.yaml     encrypts the files at the next start, or at once with `aip keys seal`
     `aip keys open`                                   decrypts them again
 
     places.py        lists the files
     sealing.py       encrypts and decrypts bytes
     conversion.py    encrypts and decrypts a data directory
-    lines.py         logs, whose lines are encrypted one by one
-    memory.py        keeps the key that nodes hold, while a platform runs
-    here             reads and writes files, encrypted or not
+    lines.py         encrypts logs line by line
+    memory.py        keeps the nodes' shared key in memory while a platform runs
+    this module      reads and writes files, encrypted or not
 
 `keys/at_rest.json` names the key. It is created before the first file is encrypted, and removed after the last is decrypted.
 Each file is replaced atomically, and its first byte shows whether it is encrypted, so a process may be killed at any step:
@@ -43,7 +43,7 @@ from .sealing import Cipher, HomeKeyNeeded, Seal, is_sealed
 
 RECORD = f"{stores.KEYS.path}/at_rest.json"
 NODES = "the key of the nodes"  # The key name for `key: nodes`. It is not a valid secret name.
-KEYS_MAX = 4  # The keys that a process caches. A data directory has only one.
+KEYS_MAX = 4  # The number of keys that a process caches. A data directory has only one key.
 
 _recovered: dict[Path, str] = {}  # Keys from recovery shares, by data directory.
 
@@ -73,7 +73,10 @@ def sealing_of(home: Home) -> Sealing | None:
 
 
 def sealed(home: Home, path: Path, data: bytes) -> bytes:
-    """Return the bytes to write to a file, encrypted if the data directory is. Call this and write inside `held`."""
+    """Return the bytes to write to a file, encrypted if the data directory is.
+
+    Hold the lock of `held` for this call and the write.
+    """
     sealing = sealing_of(home)
     if sealing is None or not sealing.seals_new:
         return data
@@ -144,7 +147,10 @@ def opener_at(path: Path) -> Cipher:
 
 
 def sealed_home_of(path: Path) -> Home | None:
-    """Return the encrypted data directory that contains this path, if any. Stores have only their own folder's path."""
+    """Return the encrypted data directory that contains this path, if any.
+
+    Stores need this, since they know only their own folder.
+    """
     folder = str(path)
     while (above := os.path.dirname(folder)) != folder:  # Using `Path` here takes ten times as long.
         folder = above
@@ -197,7 +203,7 @@ def check_successor(home: Home, name: str, value: str | None) -> None:
         and (not value or _derived(value).key_id.hex() != sealing.key_id)
     ):
         raise Denied(
-            f"{name} encrypts secrets and persons' keys of this data directory, which would be lost with it",
+            f"{name} encrypts secrets and persons' keys of this data directory, which would become unreadable without it",
             hint="decrypt the data directory first: `aip keys open`",
         )
 

@@ -1,8 +1,8 @@
 """Encrypts or decrypts the existing files of a data directory.
 
-    seal_home     secrets and keys, before a platform starts
-    seal_rest     the others, which may be many: a running platform does it in the background
-    open_home     all, while no platform runs
+    seal_home     encrypts secrets and keys, before a platform starts
+    seal_rest     encrypts the other files, which may be many; a running platform does this in the background
+    open_home     decrypts all files, while no platform runs
 
 Each file is atomically replaced by a converted copy. Its folder is locked meanwhile, since a run may write or remove the file.
 """
@@ -138,7 +138,8 @@ def _convert_folder(
     with held(folder, strict=True):
         for draft in list(folder.iterdir()):
             if is_draft(draft) and names.match(name_of_draft(draft)):
-                shred(draft)  # Its writer was killed, since a live writer would hold the folder's lock.
+                # The draft's writer was killed, since a live writer would hold the folder's lock.
+                shred(draft)
         for path in _files(folder, names):
             # A read-only file is encrypted too, but its old bytes are not overwritten.
             with path.open("r+b" if os.access(path, os.W_OK) else "rb") as file:
@@ -151,7 +152,8 @@ def _convert_folder(
                 data = file.read()
                 if _is_converted(path, data, to_sealed=to_sealed):
                     continue
-                # Readers refuse a secret that others can read. Rewriting the file would make it acceptable again.
+                # Skip a secret that other users can read: AIP refuses such a file, and rewriting it would make it acceptable
+                # again.
                 if to_sealed and are_secrets and is_exposed(file.fileno()):
                     continue
                 write_private(path, _converted(home, path, data, seal, to_sealed=to_sealed), replace=True)

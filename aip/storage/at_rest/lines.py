@@ -31,7 +31,7 @@ class LineWriter:
     """Appends lines to a file. Many processes may append at once, since each append is a single `write`."""
 
     def __init__(self, path: Path, *, is_pinned: bool = False) -> None:
-        """Open the log. `is_pinned` also locks a plaintext log, to prevent its removal. Raises `HomeKeyNeeded`."""
+        """Open the log. With `is_pinned`, lock it even if it is plaintext, to prevent its removal. Raises `HomeKeyNeeded`."""
         self._cipher = cipher_at(bound_to(path))
         self._file = _opened(path, is_shared=is_pinned or self._cipher is not None)
 
@@ -68,7 +68,7 @@ def _opened(path: Path, *, is_shared: bool) -> int:
 
 
 def bound_to(path: Path) -> Path:
-    """Return a log's path from before its rotation, to which its ciphertext is bound."""
+    """Return the path that a log had before rotation. The log's ciphertext is bound to that path."""
     return path.with_name(path.name.replace(".old.", "."))
 
 

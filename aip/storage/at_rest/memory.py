@@ -19,7 +19,7 @@ def keep(home: Home, key: str) -> None:
     try:
         folder.mkdir(mode=0o700, exist_ok=True)
         if not is_own(folder):
-            raise Unavailable(f"{folder} is not this user's alone", hint="remove it")
+            raise Unavailable(f"{folder} is not private to this user", hint="remove it")
         write_private(folder / "key", key, replace=True, sync=False)
     except OSError as error:
         raise Unavailable(

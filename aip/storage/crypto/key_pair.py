@@ -21,7 +21,8 @@ def create(path: Path, passphrase: str = "") -> Path:
 
     if passphrase and len(passphrase) < PASSPHRASE_CHARS_MIN:
         raise UsageError(
-            f"a passphrase needs {PASSPHRASE_CHARS_MIN} characters", hint="a few words are easy to remember"
+            f"a passphrase needs at least {PASSPHRASE_CHARS_MIN} characters",
+            hint="a few words are easy to remember",
         )
     public = path.with_name(name_of(path) + PUBLIC_ENDING)
     if public == path:

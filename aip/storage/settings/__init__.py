@@ -12,7 +12,8 @@ from .. import stores
 VERSION = "0.1.0"
 GROUP_RECORD = stores.GROUP.path  # This file exists if the data directory has replicas.
 GATEWAY_RECORD = stores.GATEWAY.path  # This file exists if the gateway restarts with the platform.
-SHARED_KEYS = {"issuing": "keys/issuer.json", "home": "keys/home.json"}  # Records of keys that nodes hold.
+# The files that record keys which are secret-shared among the nodes.
+SHARED_KEYS = {"issuing": "keys/issuer.json", "home": "keys/home.json"}
 RECOVERY_RECORD = "keys/recovery.json"
 
 
@@ -31,26 +32,32 @@ class Limits:
     call_depth_max: int = 32  # A longer chain of calls is assumed to be a loop with changing keys.
     call_timeout_s: float = 60.0  # The deadline of calls that set none.
     # Mailboxes
-    mailbox_max: int = 1_000  # The most messages that wait for one agent.
-    stalled_max: int = 10_000  # The most messages of one cell that wait for space in a full mailbox.
-    pairs_max: int = 4_096  # The senders whose last sequence number one agent remembers.
+    mailbox_max: int = 1_000  # The maximum number of messages that wait for one agent.
+    # The maximum number of messages per cell that wait for space in a full mailbox.
+    stalled_max: int = 10_000
+    pairs_max: int = 4_096  # The number of senders whose last sequence number one agent remembers.
     # Cells
-    density: int = 500  # The agents per cell, unless the pool sets another number.
+    density: int = 500  # The number of agents per cell, unless the pool sets its own.
     agents_per_cell_max: int = 200_000  # The highest `density` that a plan may set.
-    spawn_per_agent_max: int = 10_000  # The children that one agent may spawn, which stops runaway spawning.
-    threads_max: int = 16  # The synchronous capabilities that one cell runs at the same time.
+    # The maximum number of children that one agent may spawn, which stops runaway spawning.
+    spawn_per_agent_max: int = 10_000
+    # The maximum number of synchronous capabilities that one cell runs at the same time.
+    threads_max: int = 16
     idle_passivate_s: float = 300.0  # An agent that is idle this long is checkpointed and unloaded.
     idle_pool_s: float = 120.0  # A pool without agents and runs keeps its cells this long.
-    checkpoint_bytes_max: int = 16 * 2**20  # The size of the state that one `ctx.checkpoint` saves.
-    # The size of an audit entry that an agent writes. These are kept forever, so the limits allow at most 1.4 GB a day.
+    checkpoint_bytes_max: int = 16 * 2**20  # The maximum size of the state that one `ctx.checkpoint` saves.
+    # The maximum size of an audit entry that an agent writes. Entries are kept forever, so the limits below allow at most 1.4
+    # GB a day.
     note_bytes_max: int = 16 * 2**10
     notes_per_s: float = 10.0  # The rate at which agents may write audit entries.
     note_bytes_per_s: float = 16 * 2**10  # The byte rate of agents' audit entries.
-    notes_ahead_s: float = 10.0  # A burst may use this many seconds' worth of these rates at once.
-    stream_window: int = 64  # The unread chunks of a stream at which its agent waits for the reader.
+    # A burst of audit entries may use this many seconds of the allowed rates at once.
+    notes_ahead_s: float = 10.0
+    stream_window: int = 64  # A streaming agent waits for its reader once this many chunks are unread.
     loop_warn_s: float = 1.0  # The watchdog reports the agent that blocks its cell's loop this long.
     loop_fatal_s: float = 30.0  # A cell that is blocked this long is killed, to protect its other agents.
-    # Any other platform process that is unresponsive this long is replaced, which takes up to 20 s more on a busy machine.
+    # A platform process other than a cell is replaced if it is unresponsive this long. On a busy machine that takes up to 20 s
+    # more.
     frozen_s: float = 25.0
     # An agent is no longer restarted after this many failed starts within agent_restart_window_s.
     agent_restarts_max: int = 5
@@ -60,26 +67,28 @@ class Limits:
     ended_processes_max: int = 10_000
     # Plans
     idle_run_s: float = 15.0  # A run that has only waited for a person this long releases its processes.
-    # An update of a service whose work fails within this time is rolled back.
+    # A service update is rolled back if the updated service's work fails within this time.
     update_watch_s: float = 3_600.0
-    plan_bytes_max: int = 8 * 2**20  # The size of a plan file.
-    plan_depth_max: int = 50  # The nesting depth of a plan's YAML.
-    plan_tasks_max: int = 20_000  # The number of tasks in one plan.
-    fan_out_max: int = 100_000  # The number of items in one for_each.
-    inline_bytes_max: int = 4 * 2**10  # Larger results are artifacts; the journal keeps their hashes.
-    bundle_bytes_max: int = 32 * 2**20  # The size of the code and data beside a plan, which cells copy.
+    plan_bytes_max: int = 8 * 2**20  # The maximum size of a plan file.
+    plan_depth_max: int = 50  # The maximum nesting depth of a plan's YAML.
+    plan_tasks_max: int = 20_000  # The maximum number of tasks in one plan.
+    fan_out_max: int = 100_000  # The maximum number of items in one for_each.
+    # Larger results are stored as artifacts, and the journal keeps only their hashes.
+    inline_bytes_max: int = 4 * 2**10
+    # The maximum size of the code and data beside a plan, which cells copy.
+    bundle_bytes_max: int = 32 * 2**20
     # Journals
-    segment_bytes_max: int = 32 * 2**20  # The size of one journal file.
-    record_bytes_max: int = 16 * 2**20  # The size of one journal record.
+    segment_bytes_max: int = 32 * 2**20  # The maximum size of one journal file.
+    record_bytes_max: int = 16 * 2**20  # The maximum size of one journal record.
     # Runs
     run_hosts: int = 2  # The number of processes that runs share.
     # Workspaces
     workspace_command_s: float = 120.0  # The time limit of one command.
-    workspace_memory_bytes: int = 2**30  # The memory of all processes of a command.
-    workspace_processes_max: int = 128  # The processes and threads of a command.
+    workspace_memory_bytes: int = 2**30  # The memory limit for all processes of a command.
+    workspace_processes_max: int = 128  # The maximum number of processes and threads of a command.
     workspace_bytes_max: int = 256 * 2**20  # The total size of a workspace's files, without attachments.
-    workspace_files_max: int = 20_000  # The files and folders of one workspace.
-    workspace_commands_max: int = 8  # The commands that one cell runs at a time.
+    workspace_files_max: int = 20_000  # The maximum number of files and folders in one workspace.
+    workspace_commands_max: int = 8  # The maximum number of commands that one cell runs at a time.
     # The broker
     broker_partitions: int = 1  # The number of broker processes among which people's chats are divided.
 

@@ -1,4 +1,4 @@
-"""Lets a running `aip dev` publish its `gateway`, and the `folder` of its `.env`, to other processes of its data directory.
+"""Lets a running `aip dev` publish its gateway address and its `.env` folder to other processes of the same data directory.
 
 Each gateway replica publishes its public address as `console`.
 

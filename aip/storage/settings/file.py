@@ -5,9 +5,8 @@
     audit: {keep_messages_mib: 4096}
 
     to read a section     section(home, "kill", KillSettings)
-    to add a section      a model (`Section`; each field with a default and a description), and a line in `SECTIONS`. `aip
-    settings`,
-                          configs/aip.yaml and the tests then have it too
+    to add a section      write a `Section` model whose fields each have a default and a description, and list it in `SECTIONS`.
+                          `aip settings`, configs/aip.yaml and the tests then include it
 
 Nothing in the file is ignored. An unknown section or setting is an error that names its line and the nearest known name. A
 value out of range and a duplicate key are errors too. A wrong value in one section leaves the others readable: a typo in
@@ -109,7 +108,10 @@ class Document:
 
 
 def section(home: Home, name: str, model: type[M]) -> M:
-    """Read one section from the file. Raises `SettingsInvalid` for an error in the section, or one that may hide it."""
+    """Read one section from the file.
+
+    Raises `SettingsInvalid` if the section has an error, or if another error may hide the section.
+    """
     document = read(home)
     settings, problems = _validated(home, document, name, model)
     if settings is None:
@@ -404,8 +406,7 @@ HEAD = """\
 
 
 def sample() -> str:
-    """Return a commented-out file with every setting and its default: configs/aip.yaml, and the output of `aip settings
-    sample`.
+    """Return a commented-out settings file with every default, as in configs/aip.yaml and `aip settings sample`.
 
     It is generated from the models that read aip.yaml. Removing the leading `#` from a setting's line gives its default, or an
     example if it has no default.

@@ -2,14 +2,14 @@
 
     store.py       the fields of a declaration
     lookup.py      finds the declaration of a file
-    formats.py     records the versions in a home, and refuses a home of a later AIP
-    table.py       the manual's table (`scripts/commands`)
+    formats.py     records the format versions, and refuses a data directory of a later AIP
+    table.py       generates the manual's table (`scripts/commands`)
 
-    from the field   follow
+    field            what it controls
     files            encryption (`at_rest/places.py`), replicas (`consensus/replication_rules.py`), backups (`backup/contents.py`)
     readable         the list of plaintext in `aip doctor`
-    version          the refusal of later homes, and the samples that `tests/storage/journals` demands
-    erasure          the steps of `aip erase`, and what it reports as not reached
+    version          the refusal of newer data directories, and the samples that `tests/storage/journals` demands
+    erasure          the steps of `aip erase`, and the data that it reports as remaining
     retention        the sweep by age, and the forecast of `aip doctor`
     quota            a project's stored bytes (`deployment/project_use.py`)
 

@@ -6,7 +6,8 @@ from enum import Enum
 from pathlib import Path
 from typing import Literal, NamedTuple, Protocol
 
-ANY = ".*"  # For `Files.names`: users choose these names, so no file counts as a draft or a lock.
+# A value of `Files.names` for folders in which users choose the names, so that no file counts as a draft or a lock.
+ANY = ".*"
 ITSELF = ""  # For `Files.names`: the store's path is a single file.
 
 
@@ -14,13 +15,18 @@ class Copy(Enum):
     """How a file is copied to replicas and backups."""
 
     NONE = "none"  # Never copied: locks, shared memory pages, records of processes, and recomputable data.
-    WHOLE = "whole"  # Copied to both. The file is only ever replaced as a whole.
-    GROWS = "grows"  # Copied to both. The file is append-only, and later records may depend on any line.
-    LOG = "log"  # Copied to both. The file is append-only, and its writer calls `flush` when needed.
-    KEY = "key"  # Only in backups with keys. Replicas store just its name, so that a restore can list it.
-    NODE_KEY = "node key"  # Only in backups with keys. The key belongs to one node.
-    WITNESS = "witness"  # Only in backups with keys, because a witness rejects a log that has a new key.
-    IN_PLACE = "in place"  # Only in backups. The file is not written by AIP, and any byte of it may change.
+    WHOLE = "whole"  # Copied to replicas and backups. The file is only ever replaced as a whole.
+    # Copied to replicas and backups. The file is append-only, and later records may depend on any line.
+    GROWS = "grows"
+    # Copied to replicas and backups. The file is append-only, and its writer calls `flush` when needed.
+    LOG = "log"
+    # Copied only to backups that include keys. Replicas store just the file's name, so that a restore can list it.
+    KEY = "key"
+    NODE_KEY = "node key"  # A key of one node, copied only to backups that include keys.
+    # Copied only to backups that include keys, because a witness rejects a log that has a new key.
+    WITNESS = "witness"
+    # Copied only to backups. The file is not written by AIP, and any byte of it may change.
+    IN_PLACE = "in place"
 
 
 class Encryption(Enum):
@@ -28,7 +34,8 @@ class Encryption(Enum):
 
     NONE = "none"
     FIRST = "first"  # Encrypted before a platform starts, and its plaintext is overwritten.
-    FILE = "file"  # Encrypted whole or by line; existing files in the background. Use `at_rest.write_file`.
+    # Encrypted whole or line by line; existing files are converted in the background. Use `at_rest.write_file`.
+    FILE = "file"
     JOURNAL = "journal"  # The journal encrypts each write (`aip/runtime/journal/encryption.py`).
     OWN = "own"  # Always encrypted, with the key of the person who owns it.
 
@@ -79,7 +86,8 @@ class Store(NamedTuple):
     holds: str
     version: int  # Increment this whenever an earlier AIP would misread what is written.
     files: tuple[Files, ...]  # The first matching entry applies.
-    # What stays plaintext under `at_rest`, for `aip doctor`; empty if only ids, hashes and public keys.
+    # Describes, for `aip doctor`, the data that stays plaintext under `at_rest`. Empty if that is only ids, hashes and public
+    # keys.
     readable: str
     erasure: Erasure
     retention: Retention

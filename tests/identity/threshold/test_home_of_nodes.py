@@ -88,5 +88,5 @@ def test_the_key_in_memory_is_for_one_home_and_one_account(empty: Home, tmp_path
     assert (memory.read(empty), memory.read(Home(tmp_path / "copy"))) == ("key", "")
     next(tmp_path.glob("aip-*")).chmod(0o777)
     assert not memory.read(empty)
-    with pytest.raises(Unavailable, match="not this user's alone"):
+    with pytest.raises(Unavailable, match="not private to this user"):
         memory.keep(empty, "key")

@@ -210,7 +210,7 @@ def test_a_key_in_the_same_home_is_refused(home: Home) -> None:
     assert files(home) == before
     secret.forget("HOME_KEY", home)
     seal_home(home)
-    with pytest.raises(Denied, match="cannot be a file"):
+    with pytest.raises(Denied, match="cannot be stored as a file"):
         secret.keep_in_file("HOME_KEY", KEY, home)
 
 
@@ -226,7 +226,7 @@ def test_the_key_of_a_sealed_home_is_neither_replaced_nor_removed(
         lambda: secret.keep_in_keyring("HOME_KEY", "00" * 32, home),
         lambda: secret.forget("HOME_KEY", home),
     ):
-        with pytest.raises(Denied, match="would be lost"):
+        with pytest.raises(Denied, match="would become unreadable"):
             act()
     assert kept == {"HOME_KEY": KEY}
 
