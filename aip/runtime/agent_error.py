@@ -27,14 +27,14 @@ from .waits import WAITS, combined
 
 V = TypeVar("V", list[object], dict[str, object])
 
-FRAMES_MAX = 20  # The most traceback entries that are sent with an error.
-CAUSES_MAX = 5  # The most group members, or chained causes, that a message names.
+FRAMES_MAX = 20  # The maximum number of traceback entries that are sent with an error.
+CAUSES_MAX = 5  # The maximum number of group members, or chained causes, that a message names.
 CAUSE_CHARS_MAX = 1_000  # The length limit for each cause, so that the first leaves room for the others.
-LEAVES_MAX = 10_000  # The most exceptions counted in a group.
+LEAVES_MAX = 10_000  # The maximum number of exceptions counted in a group.
 
 # The exception attribute and error detail that carry the packed exception, so that a method's caller can re-raise the original.
 PACKED_ERROR = "aip_packed_error"
-LOGGED_LINES_MAX = 60  # Only this many final lines of a traceback are logged.
+LOGGED_LINES_MAX = 60  # The maximum number of traceback lines that are logged, counted from the end.
 # The logger for tracebacks. They may contain personal data, so only the run's log and the application's handlers receive them.
 FAILURES = "aip.failure"
 COPY_HINT = (
@@ -93,7 +93,7 @@ def _stopped_request(error: BaseException) -> BaseException | None:
 
 
 def mark_acted(error: BaseException) -> None:
-    """Mark an exception whose effect or tool may already have acted (rule 2), so that no caller retries it automatically."""
+    """Mark an exception from an effect or tool that may already have run, so that no caller retries it automatically (rule 2)."""
     if isinstance(error, AIPError):
         error.details[MAY_HAVE_ACTED], vars(error)["retryable"] = True, False
     else:
@@ -140,7 +140,7 @@ def _traceback(error: BaseException, code_root: str) -> str:
 
 
 def sendable(text: str) -> str:
-    """Escape lone surrogates, as file names may contain. Text that is not valid UTF-8 would lose a whole frame of messages."""
+    """Escape lone surrogates, which file names may contain. Invalid UTF-8 would cause a whole frame of messages to be lost."""
     return text if text.isascii() else text.encode(errors="backslashreplace").decode()
 
 
@@ -156,7 +156,7 @@ def _leaves(error: BaseException) -> Iterator[BaseException]:
 
 
 def _represents_all(first: AIPError, causes: list[BaseException]) -> bool:
-    """Return whether the first cause can represent all causes. Equal refusals count as one; agent failures do not."""
+    """Return whether the first error can stand for all causes. That holds for equal refusals, but not for agent failures."""
     return len(causes) == 1 or (
         not isinstance(first, AgentFailed)
         and all(isinstance(cause, AIPError) and cause.code == first.code for cause in causes)
@@ -177,11 +177,11 @@ def _message(error: BaseException, causes: list[BaseException], code_root: str) 
 
 
 def _with_causes(error: BaseException, code_root: str) -> str:
-    """Format the error with those of its causes that add information."""
+    """Format the error, followed by each of its causes that adds information."""
     text = _text(error)
     for cause in _raised_from(error):
         message = _said(cause)
-        # Wrappers often end with the message that they wrap.
+        # A wrapping exception often repeats its cause's message at the end of its own.
         if not message or not f": {text}".endswith(f": {message}"):
             text += f", caused by {_text(cause)[:CAUSE_CHARS_MAX]}{_place(cause, code_root)}"
     return text

@@ -1,11 +1,11 @@
 """Batches requests: those that arrive while one message is in flight are sent together in the next.
 
-    idle          a request leaves at once, behind all that is ready to run, so that requests made together leave together
-    under load    messages grow by themselves with the latency of the other side: no timer, no window to tune
+    idle          a request is sent once the other ready tasks have run, so that requests made together share a message
+    under load    batches grow with the receiver's latency, so there is no timer or window to tune
 
-Each request has its own answer, or an error of its own. If a message fails, all that it carried fail, and the requests behind
-them go on. Requests are answered in their order, one message at a time. The other side may answer fewer than it was sent, from
-the front, when its answers grow too large; the rest goes with the next message.
+Each request gets its own answer or error. If a message fails, all its requests fail, and later requests are still sent.
+Requests are answered in order, one message at a time. If the answers grow too large, the receiver may answer only the first
+requests of a batch; the rest are sent again in the next message.
 
 If a caller is cancelled before its batch is sent, its request is dropped. The number of requests is not limited here, since
 each has a coroutine waiting for it.
@@ -21,7 +21,7 @@ from typing import Any, Generic, TypeVar
 from ..errors import AIPError, InvalidPayload, PlatformUnavailable
 
 MESSAGE_BYTES_MAX = 12 * 2**20  # The size limit of a batch, whose records must fit in one journal write.
-# The most requests in a batch, so that it blocks the receiver's loop for milliseconds at most.
+# The maximum number of requests in a batch, so that it blocks the receiver's loop for milliseconds at most.
 REQUESTS_MAX = 1_000
 
 Request = TypeVar("Request")

@@ -1,8 +1,8 @@
 """Encodes and decodes message payloads. The sender encodes a payload once, and only the receiver decodes it.
 
-Between them a payload is bytes, which cells move, count and digest. Values are those of JSON, plus bytes and dates; dataclasses
-and pydantic models become maps, URLs and IP addresses text, numpy's values numbers and lists.
-The format is MessagePack: compact, typed, and free of code.
+In transit a payload is bytes, which cells only forward, measure and hash. It can hold JSON values, bytes and dates. Dataclasses
+and pydantic models become maps, URLs and IP addresses become text, and numpy values become numbers and lists. The format is
+MessagePack, which is compact and typed, and cannot carry code.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def encode(value: Any, limits: Limits = DEFAULT_LIMITS) -> bytes:
     """Encode `value`. Raises `InvalidPayload`, which names the type or the limit."""
     if not _shallow(value, limits.payload_depth_max):
         raise InvalidPayload(
-            f"cannot be serialised: nested deeper than {limits.payload_depth_max} levels, or in itself",
+            f"cannot be serialised: nested deeper than {limits.payload_depth_max} levels, or contains itself",
             hint="flatten the value, or send it as text",
         )
     try:

@@ -1,12 +1,12 @@
 """The wire types that cells exchange: envelopes for requests, replies and stream parts for answers, and frames for both.
 
-An `Envelope` is a message with all that the way to its receiver needs: sender, recipient, capability, on whose behalf, until
-when. It is immutable, and its payload stays bytes until the receiver's turn begins (`codec.py`).
+An `Envelope` is a message with everything needed to deliver it: sender, recipient, capability, principal and deadline. It is
+immutable, and its payload stays encoded until the receiver's turn begins (`codec.py`).
 
 `sequence` orders the messages of one sender: `incarnation << 32 | count`, so it grows over a sender's life *and* over its
 re-activations; a receiver starts the messages of one sender in growing order and refuses those that come too late (D4, O1).
-`chain` is the path of calls that wait for this one: the receiver in it means a deadlock (O4).
-`run` is the run of a plan on whose behalf the message travels, however many agents it went through: kill and audit go by it.
+`chain` is the path of calls that wait for this one: if it contains the receiver, the call is a deadlock (O4).
+`run` is the run of a plan on whose behalf the message travels, through any number of agents. Kill orders and auditing use it.
 `budget` names the account that pays; its ledger has the amounts.
 
 A `Frame` carries the items that one cell sends another in one delivery. Frames of one pair of cells are numbered; a receiver
@@ -29,7 +29,7 @@ OWN = "own"
 # This label lists the messages, runs and trigger firings that caused a piece of work: nearest first, separated by spaces.
 CAUSES = "aip.causes"
 CAUSES_MAX = 6
-WAITED_S_MAX = 86_400.0  # The longest that the default deadline of a task or message can be paused.
+WAITED_S_MAX = 86_400.0  # The maximum time for which the default deadline of a task or message can be paused.
 
 
 class Kind(IntEnum):
@@ -127,7 +127,7 @@ class Probe(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="P"):
 
 
 class HandOver(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="H"):
-    """The old owner of an agent hands over its waiting mail in order, and the last sequence that it received from each sender."""
+    """Transfers an agent to its new cell: its queued messages in order, and the last sequence number from each sender."""
 
     agent: str
     incarnation: int
@@ -136,7 +136,7 @@ class HandOver(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="H"):
 
 
 class Taken(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="T"):
-    """Notifies the caller's cell that its call was forwarded to the sending cell. If that cell exits, the call is lost."""
+    """Tells the caller's cell that the sending cell has taken over its call. If the sending cell exits, the call is lost."""
 
     id: str
 

@@ -30,11 +30,11 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-LEFT_MAX = 64  # The most abandoned threads. Each keeps its stack and its objects in memory.
-# The most abandoned threads per capability. By default, these plus its running calls stay below `LEFT_MAX`.
+LEFT_MAX = 64  # The maximum number of abandoned threads. Each keeps its stack and its objects in memory.
+# The maximum number of abandoned threads per capability. With default limits, one capability cannot reach `LEFT_MAX` alone.
 LEFT_EACH_MAX = 32
 OVERDUE_S = 5.0
-OVERDUE_MAX = 64  # The most overdue calls that release their shared slot. Further ones keep it.
+OVERDUE_MAX = 64  # The maximum number of overdue calls that release their shared slot. Further ones keep it.
 NAMED_MAX = 5
 # A call without a thread fails this long before its deadline, so that its caller gets the reason.
 GIVE_UP_S = 1.0
@@ -185,7 +185,7 @@ class Threads:
     def _step_aside(self, work: _ThreadJob) -> None:
         if (
             self._limit > 1 and len(self._overdue) < OVERDUE_MAX
-        ):  # A limit of one is for code that is not thread-safe.
+        ):  # A limit of one means that the code is not thread-safe.
             self._overdue.add(work)
             self._places.release()
 
@@ -209,7 +209,7 @@ class Threads:
                 await places.acquire()
         except TimeoutError:
             raise DeadlineExceeded(
-                f"all {self._limit} threads for blocking code were busy all the time, with {_named(self._at_work)}",
+                f"all {self._limit} threads for blocking code were busy during the whole wait, with {_named(self._at_work)}",
                 hint="give the agents that block `isolation: process`, or raise `limits.threads_max`",
             ) from None
 

@@ -13,11 +13,11 @@ class Selection(msgspec.Struct, frozen=True, omit_defaults=True):
 
     cause: str = ""  # An error code, or a prefix of one that ends before a dot.
     agent: str = ""  # The recipient, as SERVICE.AGENT or just SERVICE.
-    # The earliest time at which a dead letter failed, or a stalled message was accepted.
+    # Selects only dead letters that failed, and stalled messages that were accepted, at or after this time.
     since_s: float = 0.0
     until_s: float = 0.0
-    # The project member who makes the request through the gateway. Other members' work is hidden; for an admin, only their
-    # conversations are hidden.
+    # The project member who makes the request through the gateway. Other members' work is hidden from this person. An admin
+    # sees that work, except for conversations.
     person: str = ""
     is_admin: bool = False
 

@@ -55,7 +55,7 @@ class NewMessage(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rena
     credential: str = ""
     run: str = ""
     budget: str = ""  # The account that pays for the work, as for a call.
-    id: str = ""  # Set if the work already began as a call with this idempotency key.
+    id: str = ""  # The idempotency key of the call as which the work already began, if any.
     conversation: str = ""
     work: str = ""  # The idempotency key of a call that is handed to the broker. `payload` has its arguments.
     timer: Timer | None = None

@@ -1,6 +1,6 @@
 """Queues notifications about kill orders and messages, and retries each until it is delivered.
 
-    state of a notification   record        left by
+    state of a notification   record        transitions
     queued                    Queued        delivered -> removed (Settled); not delivered -> queued, due later (Failed)
                                             24 h old, or displaced by newer ones -> removed, with an audit entry (Settled)
 

@@ -3,11 +3,11 @@
     cause       errors                                                                  clears
     outage      a model or a tool server is down or busy; the platform restarts         by itself
     key         a model refuses its key, or the account behind it has no credit         when a person has fixed it
-    budget      a budget of a service, a person, a run or a project is spent            in its next period, or with a raise
+    budget      a budget of a service, a person, a run or a project is spent            in its next period, or when raised
     pause       a person has paused the service                                         with `aip resume`
 
-A lost process and a deadline are not among them, since the work may be their cause. Neither is a denial, nor a budget that the
-work has given itself (`ctx.split`). Kill orders have their own wait (`actors/broker/kill_orders.py`).
+A lost process and a missed deadline do not count as external, since the work may have caused them. Nor does a denial, or a
+budget that the work set for itself (`ctx.split`). Kill orders have their own wait (`actors/broker/kill_orders.py`).
 """
 
 from __future__ import annotations
@@ -30,10 +30,11 @@ _OUTAGES = frozenset(
 # Errors that a single request can cause by itself, and for which the endpoint may bill each attempt.
 COSTLY = frozenset({"model.cut_off", "model.garbage"})
 
-# The label that makes an attempt probe first, followed by keys of error details. See `turns/probe.py`.
+# The label that makes an attempt check first whether the outage is over (`turns/probe.py`). The constants below it are keys of
+# error details.
 PROBE = "aip.probe"
 CALLEE = "callee"  # The address and capability of the innermost failed call.
-# Set if the error passed through code that a retry reruns. Its value is the last such agent's type.
+# Set if the error passed through code that a retry would rerun. Its value is the type of the last agent with such code.
 RESTARTS = "restarts"
 PROBED = "is_probe"
 

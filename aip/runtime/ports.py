@@ -107,7 +107,10 @@ class Workspaces(Protocol):
     """Stores the objects and steps of a message's workspace (`workspace/steps.py`). Objects are addressed by SHA-256."""
 
     async def open_workspace(self, work: Envelope, key: str) -> tuple[str, str]:
-        """Return the records of the last step before this work and of the step with this key; "" for a missing one."""
+        """Return the records of the last step before this work and of the step with this key.
+
+        A missing record is returned as "".
+        """
 
     async def read_workspace(self, work: Envelope, digests: list[str]) -> list[bytes]:
         """Return as many of these objects, in order, as fit in one answer. Raises `NotFound`."""
@@ -156,10 +159,16 @@ class Resolver(Protocol):
         """Add a charge to the cost of the chat turn that caused this work."""
 
     async def note_effect(self, work: Envelope, id: str, name: str) -> None:
-        """Durably list an effect in the chat turn that caused this work. An empty `name` removes it, as not performed."""
+        """Durably list an effect in the chat turn that caused this work.
+
+        An empty `name` removes an effect that was not performed.
+        """
 
     async def claim_event(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
-        """Claim an event for this wait, or repeat its earlier claim, and return the payload. None if none came by `until_s`."""
+        """Claim an event for this wait, or repeat its earlier claim, and return the payload.
+
+        Return None if no event arrived by `until_s`.
+        """
 
     async def release_events(self, work: Envelope, waits: list[tuple[str, str]]) -> None:
         """Durably return the events claimed by these waits to their queues. Each wait is an (event name, wait id) pair."""

@@ -61,7 +61,9 @@ class Approval:
                 hint='such as "role:editor" or "user:ada"',
             )
         if not isinstance(when, str) or not isinstance(question, str):
-            raise UsageError("Approval: `when` and `question` are texts", hint='such as when="usd > 50"')
+            raise UsageError(
+                "Approval: `when` and `question` must be strings", hint='such as when="usd > 50"'
+            )
         expires_s = None if expires is None else seconds_of(expires, "Approval(expires=…)")
         if expires_s == 0:
             raise UsageError("Approval(expires=…) leaves no time to decide", hint='such as "24h"')
@@ -166,7 +168,7 @@ class Terms:
     schema: Any = field(default=None, compare=False, repr=False)
     # The description for approvers, if the capability is defined elsewhere.
     doc: str = field(default="", compare=False, repr=False)
-    # Whether the agent itself makes the call an effect, as a tool server does.
+    # Whether the agent itself runs the call as an effect, as a tool server does.
     acts_once: bool = field(default=False, compare=False, repr=False)
 
     @property

@@ -1,10 +1,10 @@
 """The token bucket: a limit on a rate that allows bursts.
 
-A bucket holds at most `burst` tokens and gains `per_s` of them each second. What is limited takes a token, or several:
+A bucket holds at most `burst` tokens and gains `per_s` of them each second. Each limited operation takes one or more tokens:
 
-    try_acquire    takes one only if it is there           a request that is refused
-    spend          takes them in any case, into debt       work that was done already, and is paid for by waiting
-    give_back      undoes that                             work that turned out not to count
+    try_acquire    takes a token only if one is available  for requests that can be refused
+    spend          takes tokens even into debt             for finished work, which is paid for by waiting
+    give_back      undoes `spend`                          for work that turned out not to count
 
 The first two return the seconds to wait, or 0.0 if there is no need to. To limit the average per second, use `burst = per_s`.
 The time is passed in, and may come from any clock. A clock that is set back adds no tokens.

@@ -41,7 +41,8 @@ from ..errors import (
 
 UNKNOWN = "outcome_unknown"  # The error detail that carries an unknown outcome to another process.
 ERRORS_MAX = (
-    1_000  # The most exceptions of one chain that are read. If there are more, the outcome is unknown.
+    # The maximum number of exceptions of one chain that are read. If there are more, the outcome is unknown.
+    1_000
 )
 
 _REFUSED = re.compile(r"ConnectionRefusedError|gaierror|SSLCertVerificationError")
@@ -130,7 +131,8 @@ def _links(error: BaseException, handled: BaseException | None) -> Iterator[tupl
         if not _is_followed(link):
             continue
         if (context := link.__context__) is not None:
-            # Any other context is an earlier try, which may have got further. Timeouts are implemented by cancellation.
+            # Any other `__context__` comes from an earlier try, which may have connected. A cancellation counts as part of this
+            # try, since timeouts are implemented that way.
             is_own = _translates_context(link) or type(context).__name__ == "CancelledError"
             waiting.append((context, is_of_connecting and is_own and not _is(link, _REFUSED)))
         waiting += [(inner, is_of_connecting) for inner in _wrapped(link)]
@@ -196,7 +198,7 @@ def _failed_to_connect(error: BaseException) -> bool:
         or _mysql_number(error) in _MYSQL_NOT_CONNECTED
         # psycopg sets `pgconn` only in `connect`.
         or (library == "psycopg" and _attribute(error, "pgconn") is not None)
-        # Its pool had no free connection.
+        # This error means that SQLAlchemy's pool had no free connection.
         or (library == "sqlalchemy" and type(error).__name__ == "TimeoutError")
     )
 
@@ -215,7 +217,7 @@ def _is_unknown(error: BaseException) -> bool:
         return True
     classes = [kind.__name__ for kind in type(error).__mro__]
     if "SMTPException" in classes:
-        # Each rejection of a mail has a subclass. The base class is raised for a bad reply to QUIT, or an unreadable reply.
+        # Every rejection of a mail raises a subclass. The base class is raised for a bad reply to QUIT, or an unreadable reply.
         return classes[0] == "SMTPResponseException"
     if (code := _grpc_code(error)) is not None:
         return code in _GRPC_UNKNOWN
@@ -313,5 +315,5 @@ def _attribute(holder: object, name: str) -> object:
 def _says_lost(error: BaseException) -> bool:
     try:
         return bool(_SAYS_LOST.search(str(error)))
-    except Exception:  # noqa: BLE001 - nor does a broken __str__
+    except Exception:  # noqa: BLE001 - a broken __str__ says nothing
         return False

@@ -1,7 +1,8 @@
 """Represents everything that a piece of work waits for as the single error that ends its turn.
 
-Branches of one turn may wait for different things: approvals, answers, the outcome of an effect, budget, a time. `combined` makes
-one error of them. It has the class and the details of the first one in `WAITS`, and all of them as `details["waits"]`.
+Branches of one turn may wait for different things: approvals, answers, the outcome of an effect, budget, or a time. `combined`
+merges these waits into one error. It has the class and details of the wait that comes first in `WAITS`, and lists all waits in
+`details["waits"]`.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from ..errors import (
 WAITS = (ApprovalNeeded, InputNeeded, EffectInDoubt, BudgetExceeded, Sleeping)
 DOUBT = "e-"  # The id prefix of an effect in doubt.
 RESTORED = "restored"  # The wait id of work that is on hold after a restore.
-# The error code of work that needs a code change. A manual retry then continues it.
+# The error code of work that needs a code change. After the change, a manual retry continues the work.
 DIVERGED = "steps.diverged"
 CANCEL = "aip.cancel"  # The label of an attempt that cancels its work, so that the `finally` blocks run.
 LOGIN_FIELD = "x-aip-login"  # The key in a question's schema that holds the id of the login that answers it.
@@ -45,7 +46,7 @@ class RuleTotal(NamedTuple):
     period: Literal["", "per_day", "per_month"]
     amount: int
     total: int
-    is_binding: bool = False  # Whether an approval that names no total is limited to this one.
+    is_binding: bool = False  # Whether this total also limits an approval that names no total.
 
 
 class Asked(msgspec.Struct, frozen=True, kw_only=True):
@@ -205,7 +206,10 @@ def how_to_resolve(doubt: str) -> str:
 
 
 def not_a_decision(doubt: str) -> UsageError:
-    """Build the error for approving or denying an effect in doubt. A script that denies everything must not repeat a payment."""
+    """Build the error for an attempt to approve or deny an effect in doubt.
+
+    This is refused so that a script that denies everything cannot cause a payment to be repeated.
+    """
     return UsageError(
         f"{doubt[:80]} is an effect in doubt, which is neither approved nor denied",
         hint=f"check the outside system, then: {how_to_resolve(doubt[:80])}",

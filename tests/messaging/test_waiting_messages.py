@@ -134,7 +134,7 @@ async def test_an_approval_expires_and_durable_work_goes_on_without_it(
     brief, durable, open_ended = [await world.send(name) for name in "abc"]
     world.restart(from_snapshot)
     world.now += 60.0
-    with pytest.raises(UsageError, match="time is over"):
+    with pytest.raises(UsageError, match="has expired"):
         await world.approve(brief)
     await world.pass_time(KEPT_S)
     assert [world.state(id) for id in (brief, durable, open_ended)] == ["expired", "held", "expired"]

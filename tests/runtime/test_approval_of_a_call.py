@@ -87,7 +87,7 @@ async def test_long_arguments_are_kept_whole_or_refused(p) -> None:
     question = await needed(p, "refund", order=order)
     assert question.arguments["order"] == order
     assert "of which these are the first" in question.question
-    with pytest.raises(InvalidPayload, match="a person is shown"):
+    with pytest.raises(InvalidPayload, match="an approver can be shown"):
         await p.call("shop/a", "refund", order=order * 10)
 
 

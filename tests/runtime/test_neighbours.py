@@ -326,7 +326,9 @@ async def test_error_for_too_many_abandoned_threads_names_their_agents(
 async def test_timeout_waiting_for_a_thread_names_the_busy_agents(blocked: threading.Event) -> None:
     async with aip.testing.platform(Blocking, limits=TWO_THREADS) as p:
         calls = await begin(p, 2)
-        with pytest.raises(DeadlineExceeded, match=r"busy all the time, with blocking/slow: block \(2\)"):
+        with pytest.raises(
+            DeadlineExceeded, match=r"busy during the whole wait, with blocking/slow: block \(2\)"
+        ):
             await p.call("blocking/other", "quick", timeout_s=0.5)
         blocked.set()
         await asyncio.gather(*calls)

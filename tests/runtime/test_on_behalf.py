@@ -92,5 +92,5 @@ async def test_a_part_of_a_budget_keeps_its_limits(order):
 
 async def test_invalid_capability_pattern_is_refused_by_ctx_only():
     async with aip.testing.platform(Desk) as p:
-        with pytest.raises(UsageError, match="names no capability"):
+        with pytest.raises(UsageError, match="not a valid capability pattern"):
             await p.call("desk/ada", "try_all", only=[["git_log"]])

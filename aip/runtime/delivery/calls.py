@@ -5,9 +5,9 @@ shutdown. Only `OpenCalls` delivers outcomes, and it drops any outcome for a cal
 outcome (docs/reference/semantics.md, D1). These events end a call without a reply:
 
     deadline     one timer for all calls, set to the earliest deadline
-    lost cell    the cell that it went to has left the membership (D5)
-    kill order   one that covers the caller, the receiver or their run (K3)
-    deadlock     a probe along the calls that its receiver waits for came back into its own path (O4)
+    lost cell    the cell that the call was sent to has left the membership (D5)
+    kill order   a kill order covers the caller, the receiver or their run (K3)
+    deadlock     a probe that follows the calls which the receiver waits for has found a cycle (O4)
 
 A single call chain that loops back on itself is detected at once, by the cell that receives the closing call (`Host.cycle`).
 When several chains wait for each other, no cell sees the whole cycle, so probes are needed. Source: Chandy, Misra, Haas,
@@ -30,7 +30,8 @@ from ..envelope import Cancel, Envelope, Item, Part, Probe, Reply
 from ..guard.checks import Fence
 from ..ports import Clock, Locator
 
-RECEIPTS = "aip.receipts"  # A stream label that lets the reader journal an intent before the writer acts.
+# A stream label that makes the writer wait for an acknowledgement, so that the reader can journal first.
+RECEIPTS = "aip.receipts"
 Listener = Callable[[float | None, str], None]
 
 NEVER = float("inf")
@@ -88,7 +89,7 @@ class Call:
 
 
 def receipt_check(labels: Mapping[str, str]) -> Callable[[bytes], bool]:
-    """Return a test for stream parts that the writer must see acknowledged: maps whose first key is `labels[RECEIPTS]`."""
+    """Return a predicate for the stream parts that need an acknowledgement: maps whose first key is `labels[RECEIPTS]`."""
     keys = (codec.encode(labels[RECEIPTS]),) if RECEIPTS in labels else ()
     return lambda part: part.startswith(keys, 1)
 
@@ -265,7 +266,7 @@ class OpenCalls:
                 self._send_probe(call, Probe(probe.call_id, probe.origin, (*probe.path, target), target))
 
     def _index_new(self) -> None:
-        """Index the calls opened since the last time. This is done lazily, because most calls end before they need a probe."""
+        """Index the newly opened calls by sender. This is done lazily, because most calls end before they need a probe."""
         new = [*takewhile(lambda call: not call.is_indexed, reversed(self._calls.values()))]
         for call in reversed(new):
             call.is_indexed, envelope = True, call.envelope
@@ -289,7 +290,10 @@ def agent_lost(recipient: str, cell: str) -> AgentLost:
 
 
 def not_begun(envelope: Envelope, cell: str) -> AgentLost:
-    """Build the error with which an exiting cell returns an unstarted call. It has the call's id, as agents re-raise errors."""
+    """Build the error with which an exiting cell returns an unstarted call.
+
+    The error carries the call's id, because an agent may re-raise it as the outcome of a different call.
+    """
     message = f"the process of {envelope.recipient} ({cell}) ended before the call began"
     return AgentLost(message, cell=cell, returned=envelope.id)
 

@@ -1,7 +1,7 @@
 """Authorization of frames from other processes, item by item.
 
-A *trust domain* is a pool: the cells that run one version of one code. They pass each other's agents and mail on, so they trust
-each other. From any other process a cell accepts only items in that process's own name:
+A *trust domain* is a pool: the cells that run one version of one codebase. They forward each other's agents and messages, so
+they trust each other. From any other process, a cell accepts only items sent in that process's own name:
 
     the frame            its source and generation are the peer's, and no newer generation of it is a member
     envelope             sent by its origin, under an id of this generation, for an agent of the origin's pool, for the run
@@ -15,13 +15,13 @@ each other. From any other process a cell accepts only items in that process's o
     follow, text         from any process that knows the passage's ticket
     probe                from a cell that may host the agent that waits
 
-A client names itself: it sends as `client/<its name>` and for no run. Only the broker's client, which proves its name, sends for
-runs: it delivers the messages of their agents. No other client may claim an approval (the label `approved`).
-The run, chain and labels of an agent's message are claims of its cell, and policy
-and kill orders treat them as such. A false probe can end a call as a deadlock, and do no more.
+A client chooses its own name: it sends as `client/<its name>`, and never on behalf of a run. The exception is the broker's
+client, which proves its name and delivers the messages of the runs' agents. No other client may claim an approval (the label
+`approved`). The run, chain and labels of an agent's message are only claims by its cell, and policies and kill orders treat
+them as such. A forged probe can at worst fail a call as a deadlock.
 
-The receiver's own guard (`Guard.arrives`) is asked after this. Between the cells of one process (a test, the simulator) peers
-prove no identity, and nothing is checked.
+The receiver's own guard (`Guard.arrives`) runs after these checks. Cells within one process (a test, the simulator) prove no
+identity to each other, and nothing is checked.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ from .peer_identity import VISITOR, PeerIdentity
 
 CLIENT, RUN = "client", "run"
 BROKER = f"{CLIENT}-broker-"  # The name prefix of the broker's client.
-# The most senders cached per source. A cell has about 500 agents, but could invent more names.
+# The maximum number of senders cached per source. A cell has about 500 agents, but could invent more names.
 SENDERS_MAX = 10_000
 NONE: frozenset[str] = frozenset()
 
 
 class SenderNotAllowed(Refused):
-    """A process sent an item in the name of another one."""
+    """Raised when a process sends an item in the name of another process."""
 
     code = "refused.sender"
 

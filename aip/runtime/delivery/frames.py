@@ -1,19 +1,19 @@
 """Sends and receives frames: batches of messages that go from one cell to another in a single delivery.
 
-`FrameSender` has an outbox for each destination. At most one frame per destination is in flight; what gathers meanwhile leaves
-together in the next. So a frame has one message when idle, and thousands under load. An item that no caller waits for, such as
-a deadlock probe, joins the next frame, and leaves by itself only after `DEFERRED_S`.
+`FrameSender` has an outbox for each destination. At most one frame per destination is in flight; items that are queued
+meanwhile go into the next frame. So a frame has one message when idle, and thousands under load. An item that no caller waits
+for, such as a deadlock probe, joins the next frame, and is sent alone only after `DEFERRED_S`.
 
-    the frame was        its items
-    acknowledged         are the receiver's; messages without room in their mailbox come back in the ack (`Router.accepted`)
-    surely not received  are sent again, elsewhere if their receiver moved
-    lost                 are never repeated: nobody knows whether they were received, and calls end in `AgentLost`
-    refused              end in the refusal: the receiver's cell does not accept frames of this one
+    frame outcome        what happens to its items
+    acknowledged         The receiver owns them. Messages that find a full mailbox are returned in the ack (`Router.accepted`)
+    surely not received  They are sent again, to another cell if their recipient has moved.
+    lost                 Messages are never resent, since they may have arrived. Calls fail with `AgentLost`.
+    refused              Messages fail with the refusal: the receiving cell does not accept this cell's frames.
 
-`FrameReceiver` accepts the frames of other cells in their order. Frames are numbered over the life of the sending cell; one that
-is repeated, overtaken or of an older generation is refused whole (docs/reference/semantics.md, D4). The numbers are remembered
-even while the sender is no member, since a cell that was taken for dead may be back. What its sender may not say is left out
-(`frame_auth.py`). Replies that are ready within a millisecond go back with the ack.
+`FrameReceiver` accepts the frames of other cells in order. Frames are numbered over the life of the sending cell. A frame that
+is repeated, overtaken or from an older generation is refused entirely (docs/reference/semantics.md, D4). The numbers are kept
+even while the sender is not a member, since a cell that was presumed dead may return. Items that the sender may not send are
+left out (`frame_auth.py`). Replies that are ready within a millisecond are returned with the ack.
 """
 
 from __future__ import annotations
@@ -47,14 +47,14 @@ from .peer_identity import PeerIdentity
 from .placement import EpochWaiter
 
 UNREACHABLE_PAUSE_S = 0.05  # The delay between attempts to reach a cell that refuses connections.
-# The most attempts to reach a process that is not a cluster member. A live client or run answers within a second.
+# The maximum number of attempts to reach a process that is not a cluster member. A live client or run answers within a second.
 NON_MEMBER_TRIES_MAX = 20
 CATCH_UP_S = 2.0  # How long to wait for a newer membership. It arrives by push, or with the next heartbeat.
 FLUSH_S = 1.0  # How long an exiting cell waits for its last items to be sent.
 # How long an ack waits for replies to its frame, so that fast calls need only one round trip.
 ACK_HOLD_S = 0.001
 DEFERRED_S = 0.1
-# The most sources whose last frame number is kept: twice a platform's cells. Each run counts too.
+# The maximum number of sources whose last frame number is kept. It is twice the cell limit, since runs are sources too.
 SOURCES_MAX = 20_000
 NOTHING: Mapping[int, str] = {}
 
@@ -298,7 +298,10 @@ class FrameSender:
         self._router.accepted(items, full)
 
     def orphan(self, destination: str) -> set[str]:
-        """Mark the outbox of a lost cell, and return the ids of its in-flight messages. Their frame's outcome settles them."""
+        """Mark the outbox of a lost cell as orphaned, and return the ids of its in-flight messages.
+
+        The outcome of their frame decides whether these messages fail or are sent again.
+        """
         outbox = self.outboxes.get(destination)
         if outbox is None:
             return set()

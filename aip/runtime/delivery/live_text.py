@@ -101,7 +101,7 @@ class LiveText:
                 self._send(reader, Text(ticket, 0, "".join(passage.pieces)))
 
     def read(self, ticket: str, is_last: bool) -> str:
-        """Return the passage's text so far. `is_last` stops all readers, so that none gets ahead of the broker's log."""
+        """Return the passage's text so far. `is_last` unsubscribes all readers, so that none gets text that the broker lacks."""
         if (passage := self._passages.get(ticket)) is None:
             return ""
         if is_last:
@@ -171,7 +171,8 @@ class PassageWriter:
         rest, room_chars = self.end(), self._chars_max
         if (left := self._earlier_chars - self._chars) >= 0:
             room_chars = min(room_chars, left, max(self._chars, REPEATED_CHARS_MIN))
-        if len(text) > self._chars_max:  # Text this long may leave no room for a ticket.
+        # A part with this much text may be too large to carry a ticket as well.
+        if len(text) > self._chars_max:
             return [*rest, data]
         self._passage = self._live.begin(room_chars)
         return [*rest, codec.encode({"delta": text, LIVE: [self._live.cell, self._passage.ticket]})]

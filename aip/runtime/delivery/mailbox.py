@@ -52,7 +52,8 @@ class Mailbox:
     def restore(self, mail: tuple[Envelope, ...], seen: dict[str, int]) -> list[Envelope]:
         """Put the previous owner's messages at the front of the queue, and merge in the last sequence numbers that it saw.
 
-        Returns the queued messages that those numbers show to be late. They are removed, and their senders get an error.
+        Return the queued messages that are out of order according to those numbers. They are removed, and their senders get an
+        error.
         """
         handed_over = {envelope.id for envelope in mail}
         arrived = [e for e in self.queue if e.id not in handed_over]

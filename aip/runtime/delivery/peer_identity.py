@@ -3,8 +3,9 @@
     over a socket    receiver ──challenge──► peer ──proof──► receiver      then every request on this connection is the peer's
     over Ray         peer ──request, seal──► receiver                    one MAC for each call, which carries a whole frame
 
-A peer's key is derived from the platform's link key, its name and its generation. A proof is a MAC over the challenge and the
-receiver's name; a seal is one over the receiver's name, the method, the payload's digest, the time and a nonce. So
+A peer's key is derived from the platform's link key and the peer's name and generation. A *proof* is a MAC over the challenge
+and the receiver's name. A *seal* is a MAC over the receiver's name, the method, the payload's digest, the time and a nonce.
+These requests are refused:
 
     unproven    no proof, or no seal                                                     → refused
     forged      a MAC that does not verify, or is meant for another receiver or challenge  → refused
@@ -12,10 +13,10 @@ receiver's name; a seal is one over the receiver's name, the method, the payload
     stale       an older generation than was seen of that name, or a seal older than `SEAL_AGE_S_MAX`  → refused
     replayed    the same seal a second time                                              → refused; a retry makes a new one
 
-A proof shows that the peer holds a key of this platform. It does not show *which* holder it is, where several can read the link
-key. All processes of one account can read it from the platform's folder, so between them a name is a declaration, which only
-honest code keeps to. The network, an actor's handle or the cluster's token are of no use without that folder. The receiver does
-not prove itself: a socket's folder belongs to its user alone, and Ray identifies actors.
+A proof shows that the peer holds a key of this platform. If several processes can read the link key, it does not show *which*
+of them the peer is. All processes of one account can read that key from the platform's folder, so among them a name is only a
+claim. Without that folder, access to the network, an actor's handle or the cluster's token is of no use. The receiver does not
+prove its identity: only the owner can access a socket's folder, and Ray identifies actors.
 
 Pure: keys, time and randomness are handed in. Sources: RFC 2104 (HMAC); RFC 5869, section 2.3, for the derivation.
 """
@@ -33,12 +34,14 @@ import msgspec
 from ...errors import PlatformUnavailable, Refused
 
 CHALLENGE_BYTES = 16
-# The longest that a seal is valid, as for an effect's stamp. A busy machine may take seconds to read a request.
+# How long a request's seal (its MAC) is valid, the same as an effect's stamp. A busy machine may take seconds to read a
+# request.
 SEAL_AGE_S_MAX = 15.0
-# How far in the future a seal may be dated. Node clocks agree within a round trip (`platform_time.py`).
+# How far in the future a request's timestamp may be. Node clocks agree within a round trip (`platform_time.py`).
 AHEAD_S_MAX = 2.0
-SEALS_MAX = 200_000  # The most seals remembered per replay window. Further requests are refused.
-NAMES_MAX = 100_000  # The most peer names whose newest generation is remembered. Every run adds a name.
+SEALS_MAX = 200_000  # The maximum number of MACs kept per replay window. Further requests are refused.
+# The maximum number of peer names whose newest generation is remembered. Every run adds a name.
+NAMES_MAX = 100_000
 
 
 class PeerNotAuthenticated(Refused):

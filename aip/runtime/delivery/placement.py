@@ -9,17 +9,16 @@ That is the race of exponential clocks, so a cell wins in proportion to its slot
   - a cell that restarts keeps its id, hence its agents; its generation tells the old process from the new
     one;
   - a pin overrides the hash. A pinned agent whose cell is gone has no owner until that cell is back or the
-    pin is lifted: it was pinned for what only that cell has, so another one would be a guess;
+    pin is lifted: the agent needs something that only that cell has, so no other cell can replace it;
   - a stateless type may have a cell on each node, which owns its agents for the callers there;
   - a cell with 0 slots is drained: it stays a member, owns what is pinned to it and nothing else;
   - an epoch that is not newer than the one held is ignored, so that late and repeated pushes do no harm.
 
-The same answer everywhere rests on arithmetic that is the same everywhere: BLAKE2b, 64-bit integers, and a
-logarithm made of IEEE additions, multiplications and divisions (the C library's differs in the last bit
-between machines).
+All cells get the same answer because the arithmetic is the same on every machine: BLAKE2b, 64-bit integers, and a logarithm
+built from IEEE additions, multiplications and divisions (the C library's logarithm differs in the last bit between machines).
 
-What it does not guarantee: two cells that hold different epochs may disagree for a moment. The receiver's
-check of ownership, and the incarnation taken at activation, decide then.
+Two cells with different epochs may briefly disagree about an owner. The receiver's ownership check, and the incarnation number
+that the agent gets at activation, then resolve the conflict.
 
 Sources: Thaler and Ravishankar, "Using Name-Based Mappings to Increase Hit Rates" (1998), for rendezvous
 hashing; Schindelhauer and Schomaker, "Weighted Distributed Hash Tables" (SPAA 2005), for the logarithmic
@@ -52,7 +51,7 @@ from ..ports import Clock, Locator
 
 CELLS_MAX = 10_000  # The whole membership is pushed at once: about 1 MB at 100 bytes per cell.
 PINS_MAX = 100_000
-CACHE_MAX = 200_000  # The most addresses whose owner a cell caches within an epoch: about 40 MB.
+CACHE_MAX = 200_000  # The maximum number of addresses whose owner a cell caches within an epoch: about 40 MB.
 
 _MASK = 2**64 - 1
 _LN2 = 0.6931471805599453
@@ -119,7 +118,7 @@ def check_membership(membership: Membership) -> Membership:
     for pool, cells in membership.pools.items():
         for cell in cells:
             if cell.pool != pool:
-                raise UsageError(f"cell {cell.cell_id} says pool {cell.pool!r} but is listed in {pool!r}")
+                raise UsageError(f"cell {cell.cell_id} declares pool {cell.pool!r} but is listed in {pool!r}")
             if cell.cell_id in seen:
                 raise UsageError(f"cell {cell.cell_id} is listed twice")
             if cell.slots < 0 or cell.generation < 0:
@@ -199,7 +198,10 @@ class Placement:
         return None if cell is None else cell.generation
 
     def hosts(self, cell_id: str, address: str) -> bool:
-        """Return whether the cell is in the agent's pool, judged by its name because a former member may still send."""
+        """Return whether the cell is in the agent's pool.
+
+        This uses the cell's name, since a removed cell may still send frames.
+        """
         return self.membership.types.get(type_of(address)) == pool_of(cell_id)
 
     def precedes(self, cell_id: str, address: str) -> bool:

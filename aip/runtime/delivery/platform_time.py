@@ -3,12 +3,12 @@
 Deadlines, seals, stamps, rates and the times of the audit log are written on one node and read on another. So they are all in the
 *platform's time*: that of the control node's clock. Every other node measures the offset of its own time from it by a request:
 
-    asked ───► said ───► heard      its own time before and after, the platform's at some moment in between
+    asked ───► said ───► heard      `asked` and `heard` are local times; `said` is the platform's time in between
 
-The offset (the platform's time less its own) is then at least `said - heard` and at most `said - asked`. An offset within these
-bounds stays as it is; any other moves to the nearer bound. So a quick answer limits it closely and a slow one hardly at all,
-whichever half of the round trip took longer. After a quick answer the time here is off by its round trip at most, and until the
-next one by the drift between the two clocks.
+The offset (the platform's time minus the node's time) is then between `said - heard` and `said - asked`. The current offset is
+kept if it is within these bounds, and otherwise moves to the nearer bound. So a quick answer constrains it tightly and a slow
+answer hardly at all, whichever half of the round trip took longer. After a quick answer the node's time is off by at most that
+round trip, plus the drift between the two clocks until the next answer.
 
 A node's own time is counted from its boot, so it does not matter if its wall clock is wrong or is set. Leases do not depend on
 the platform's time at all: their holder judges them by its own time (`governance/kill/lease.py`).
@@ -31,9 +31,9 @@ import msgspec
 
 from .peer_identity import PeerNotAuthenticated
 
-# The largest backward correction for which time pauses. Larger ones mean that the clock was set.
+# The largest backward correction that pauses time instead of rewinding it. A larger one means that the clock was reset.
 STANDS_S_MAX = 1.0
-OFF_S_TOLD = 1.0  # A wall clock that is off by this much is reported, since other programs use it.
+OFF_S_TOLD = 1.0  # A wall clock error of this size is reported, since other programs rely on that clock.
 NANO = 1_000_000_000
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -30,7 +30,7 @@ from .frames import FrameSender
 # The first delay is about one delivery time, after which a fast agent's mailbox has room again.
 BACKOFF = Backoff(initial_s=0.002, max_s=0.1)
 SWEEP_EVERY_S = 1.0  # How often the backlog is swept. A sweep of 10,000 messages takes 10 ms.
-# The delay before rerouting a message that no cell may serve at the moment, because the membership is about to change.
+# The delay before rerouting a message while its agent has no owner because the membership is about to change.
 OWNERSHIP_PAUSE_S = 0.01
 # A cell that takes over a call notifies the caller (`Taken`). The forwarding cell stays alive this long, so that the notice
 # arrives before the news of its exit, which would make the caller treat the call as lost.
@@ -434,7 +434,7 @@ class Router:
         return envelope.deadline > now and wanted
 
     def _unstall(self, recipient: str) -> None:
-        """End a stall: the mailbox has taken all messages, so later ones are delivered directly and waiting senders continue."""
+        """End a receiver's backlog once it is empty: deliver later messages directly, and wake the waiting senders."""
         if self.stalls.clear(recipient):
             for future in self.waiting_senders.pop(recipient, ()):
                 if not future.done():
@@ -485,7 +485,7 @@ class Router:
         """Fail the open calls, return the backlog to its senders, and flush the outboxes."""
         self.calls.stop()
         self.frames.is_closing = True
-        while self._paused:  # Their delay would outlast this cell.
+        while self._paused:  # This cell will exit before the delay of these messages ends.
             self._route_paused()
         for _ in range(2):  # Flushed messages return to the backlog if their new mailbox is full.
             for recipient in list(self.stalls):
@@ -499,7 +499,7 @@ class Router:
             await asyncio.sleep(min(left_s, TAKEN_WITHIN_S))
 
     def _give_back(self, envelope: Envelope) -> None:
-        """Return a call that has not begun to its caller, who sends it to the next process (D5)."""
+        """Return an unstarted call to its caller, which resends it to the agent's next process (D5)."""
         if envelope.kind == Kind.TELL:
             self.answer_lost(envelope, self._cell)
         else:

@@ -22,7 +22,7 @@ from .introspection import CODES_MAX, TEXT_MODULES, by_class
 
 DIGEST_BYTES = 16
 # These two limits apply only when `digest_of` is called with `words_max`.
-TEXT_CHARS_MAX = 2**16  # A digest reads this many characters at each end of a text.
+TEXT_CHARS_MAX = 2**16  # Only this many characters at each end of a text are hashed.
 DEPTH_MAX = 12
 
 Parts = Callable[[Any], Iterable[Any]]

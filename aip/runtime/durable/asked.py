@@ -17,11 +17,12 @@ from .turn_keys import Scope, Unsettled
 DIGEST_BYTES = 16
 # Name prefixes of the steps that run a framework's nodes and callbacks. A playback executes the code of these steps.
 NODE, CALLBACK = "aip.node.", "aip.callback."
-# Step name prefix, followed by a tool's name: the code got the result of a model's tool request without a governed call.
+# The name prefix of a step in which the author's code ran a model's tool call itself, unguarded. The tool's name follows.
 BY_HAND = "by_hand."
-# Step name prefix, followed by the tools whose calls are handed to the author's code next (`unrecorded_calls.py`).
+# The name prefix of a step that lists the tool calls which the author's code is about to run (`unrecorded_calls.py`).
 HANDED = "handed."
-# Name prefix of a single scope whose model request is matched by rule 3 of `replay.py`, so its instructions may change.
+# The name prefix of a scope with one model request that is matched loosely (rule 3 of `replay.py`), so that its instructions
+# may change between attempts.
 LIKE = "like."
 MODEL_CAPABILITIES = ("chat", "chat_stream", EMBED)
 READ_IN_STEPS = (
@@ -38,7 +39,7 @@ class Repeat:
     tools: tuple[str, ...]
     key: str  # The key of these calls in the effect ledger.
     has_happened: bool  # True if the code went on to call its model, so the calls were made.
-    was_asked_about: bool  # True if the last attempt ended in doubt about these calls.
+    was_asked_about: bool  # True if the last attempt ended with the outcome of these calls unknown.
 
 
 @dataclass(slots=True)
@@ -58,7 +59,7 @@ class Asked:
     is_exact: bool = True
     origin: Origin = field(default_factory=Origin)
     has_code: bool = False  # True if the step runs a function of the agent's author.
-    # The exception of a framework's tool; the call ends in a typed error instead.
+    # The exception that a framework's tool raised. The call itself fails with an AIP error.
     raised: Exception | None = None
     # Set by the recorder for a keyless effect: the interrupted effects of the same name.
     unsettled: Unsettled | None = None
@@ -109,7 +110,7 @@ def identity_of(asked: Asked, is_explicit: bool = False) -> Identity:
         if kind == "step"
         else digest
     )
-    is_loose &= not is_explicit or family == "step sleep"  # An update may change how long new work sleeps.
+    is_loose &= not is_explicit or family == "step sleep"  # A code update may change the duration of a sleep.
     is_single = scope.single and kind not in ACTS
     if is_single and family.startswith(LIKE):
         return Identity(kind, family, known_by, origin, True, False, (name, digest))

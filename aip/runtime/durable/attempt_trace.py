@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 from ..transcripts.trace_context import WAIT_CODES, TraceContext
 from ..transcripts.transcript import Step, Transcript, Work
 
-TRACERS: list[Callable[[AttemptTrace], Any]] = []  # Holds one factory once OpenTelemetry's SDK is imported.
+# Holds a tracer factory after OpenTelemetry's SDK is imported.
+TRACERS: list[Callable[[AttemptTrace], Any]] = []
 
 
 class Position(NamedTuple):

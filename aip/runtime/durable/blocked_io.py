@@ -27,7 +27,7 @@ FLAG = "--allow-side-effects"
 BLOCKED_HINT = (
     f"move that into a tool or a `ctx.step`, whose result is on record, or let it happen with {FLAG}"
 )
-ATTEMPTS_MAX = 32  # The most blocked operations that are kept for one turn.
+ATTEMPTS_MAX = 32  # The maximum number of blocked operations that are kept for one turn.
 _NETWORK, _PROGRAM = "use the network", "start a program"
 _ALWAYS = {
     **dict.fromkeys(

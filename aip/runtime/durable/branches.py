@@ -70,7 +70,7 @@ class _Branch:
     born: tuple[int, ...] = ()
     handles: tuple[str, ...] = ()
     is_authors: bool = False
-    # True if a thread waits for this task, while another branch waits for that thread.
+    # True if a thread is waiting for this task, and another branch is in turn waiting for that thread.
     is_of_thread: bool = False
     is_in_step: bool = False
     is_asleep: bool = False
@@ -84,7 +84,10 @@ class _Branch:
 
 
 class Branches:
-    """Tracks the asyncio tasks of one attempt, starting with the current task. Without `wait` (a playback) it tracks none."""
+    """Tracks the asyncio tasks of one attempt, starting with the current task.
+
+    A playback passes no `wait`, and tracks no tasks.
+    """
 
     is_remote = False
 
@@ -193,7 +196,7 @@ class Branches:
         )
 
     def position(self) -> tuple[Sequence[Line], tuple[int, ...], tuple[int, ...]]:
-        """Return the lines that started the calling task, and the `Origin.branch` and `Origin.born` of its steps."""
+        """Return the source lines that started the calling task, and the task's values for `Origin.branch` and `Origin.born`."""
         branch = self._current()
         return branch.lines, branch.path, branch.born
 

@@ -21,6 +21,6 @@ class CallGroups:
         self._held[slot] = lock
 
     def leave(self, slot: Slot) -> None:
-        """Release the group's lock, because this call has ended or is waiting before it has started."""
+        """Release the group's lock, because this call has ended or must wait before it can start."""
         if (lock := self._held.pop(slot, None)) is not None:
             lock.release()

@@ -33,7 +33,7 @@ class Divergence:
             if (other := records.displaced(slot.asked)) is not None:
                 raise StepsDiverged(
                     f"an update has added a step with the name of step {other.begun.number} ({other.begun.name}) and, like it, "
-                    f"no arguments, so one may have got the record of the other{lines_of(other, asked)}",
+                    f"no arguments, so the replay may have swapped their records{lines_of(other, asked)}",
                     hint="give the new step another name",
                     step=other.begun.number,
                     work=self._id,
@@ -57,11 +57,14 @@ class Divergence:
             level = level.lane.parent
 
     def _check_input(self, records: Records, recorded: Step, asked: Asked) -> None:
-        """Stop a framework run whose input differs from the record. `aip/v1` stops only if the last message is duplicated."""
+        """Stop a framework run whose input differs from the recorded input.
+
+        Under `aip/v1` the run is stopped only if its last message is duplicated.
+        """
         before, last = [None, None, *codec.decode(asked.payload).get("messages", ())][-2:]
         if records.is_explicit or before == last:
             raise StepsDiverged(
-                f"a run of a framework gets another input than in the earlier attempt at this work{lines_of(recorded, asked)}",
+                f"a framework run gets a different input than in the earlier attempt at this work{lines_of(recorded, asked)}",
                 hint="a replay runs the method again from its first line, so a history that it appends to grows twice: "
                 "build the input from the method's arguments and from `ctx.step`",
                 step=recorded.begun.number,

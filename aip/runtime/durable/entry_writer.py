@@ -13,7 +13,7 @@ from ..transcripts.transcript import EMBED, Entry, Request, State, Steps, TooMan
 from .asked import Asked
 from .sequencer import Lane, Slot
 
-# The size limit of one entry. It exceeds the largest message, since a stream is one entry.
+# The size limit of one entry. It exceeds the message size limit, since a whole stream is stored as one entry.
 STEP_BYTES_MAX = 10 * 2**20
 # The size limit of all entries of a piece of work. A replay loads them all into memory.
 WORK_BYTES_MAX = 256 * 2**20
@@ -80,7 +80,8 @@ class EntryWriter:
             base = self.request if is_chat and self.request.step < begun.number else Request()
             added = request.added_to(base)
             begun = msgspec.structs.replace(begun, request=self.refs.shortened(added) if self.refs else added)
-            if is_chat and is_answered:  # A failed request cannot be a base, since a retry may change it.
+            # Do not store later requests relative to a failed one, since a retry may change it.
+            if is_chat and is_answered:
                 self.request = request
         _, written = self.write_in(slot.lane, begun)
         slot.is_written = True

@@ -4,11 +4,11 @@ A wait claims its event at the broker before the code gets it. If the code cance
 loser of a race, the claim is *abandoned*. Its event then returns to its place in the queue, for the next wait
 of this or other work.
 
-    a claim is abandoned when                                 and released
-    the code cancels its wait, and that is on record          at once, and before the next claim or the attempt's end
+    when a claim is abandoned                                 when it is released
+    the code cancels its wait, and this is journaled          at once, and before the next claim or the attempt's end
     the work succeeds or is cancelled while its wait is open  before the caller learns of the work's end
-    an attempt begins with such a record, or a retry has      before the attempt's first claim, or at its end
-    dropped the record of the wait
+    an attempt finds a journaled cancellation, or a retry     before the attempt's first claim, or at its end
+    has dropped the record of the wait
 
 The last row repeats a release that a crash interrupted. A release is idempotent, since it names waits and not events.
 """
@@ -26,7 +26,8 @@ from .. import codec
 from ..transcripts.transcript import Step, Transcript
 
 CLAIM_FAMILY = "step aip.event"
-RELEASED_MAX = 1_000  # The most waits in one release request to the broker. Each takes about 250 bytes.
+# The maximum number of waits in one release request to the broker. Each takes about 250 bytes.
+RELEASED_MAX = 1_000
 
 
 class EventWait(NamedTuple):
@@ -52,7 +53,7 @@ class EventClaims:
 
     def recover(self, transcript: Transcript) -> None:
         """Abandon the claims whose events earlier attempts did not consume, and keep the replay from delivering these events."""
-        received = set()  # A retry reuses the key of a dropped wait for a new wait.
+        received = set()  # A retry that drops a wait may reuse that wait's key for a new wait.
         for step in transcript.steps.values():
             if (wait := _wait_of(step)) is None:
                 continue
@@ -71,7 +72,7 @@ class EventClaims:
         async with self._releasing:
             self._abandoned.pop(wait, None)
             await self._release_abandoned()
-        # A cancellation does not stop the request, so a release can wait for it instead of overtaking it.
+        # Cancelling the wait does not stop this request, so that a later release can wait for it and cannot arrive first.
         request = self._requests[wait] = asyncio.ensure_future(make(target, key))
         request.add_done_callback(lambda _: self._forget_request(wait, request))
         return await asyncio.shield(request)
@@ -82,7 +83,10 @@ class EventClaims:
             request.exception()  # Otherwise asyncio would log the `Sleeping` of a cancelled wait.
 
     def abandon(self, wait: EventWait, written: asyncio.Future[None] | None) -> None:
-        """Mark a claim as abandoned. It is released only after the cancellation is `written`, so that a replay agrees."""
+        """Mark a claim as abandoned.
+
+        Its release waits for `written`, the write of the cancellation, so that replays see the same.
+        """
         self._abandoned[wait], self._written = None, written or self._written
 
     async def release(self) -> None:

@@ -50,8 +50,8 @@ class ExplicitSteps:
 
     async def effect(self, name: str, action: Any, perform: Perform, idempotent: bool = False) -> Any:
         keys, key = self._keys, self._key_of(name, self.fingerprint(action))
-        # `first.pay` and `second.pay` get the same key. The second must not be taken for a retry and get the outcome of the
-        # first.
+        # Methods of two objects, such as `first.pay` and `second.pay`, get the same key. The second call must not be mistaken
+        # for a retry and receive the first call's outcome.
         if not _is_same_function(self._open.setdefault(key, action), action):
             stop = equal_effect(name, callers_line())
             if keys.branches is None:
@@ -83,7 +83,7 @@ class ExplicitSteps:
         arguments: Mapping[str, Any],
         send: Callable[[str], Awaitable[Any]],
     ) -> Any:
-        # The call itself reports a bad payload, unless the platform allows larger payloads than the default.
+        # Ignore a payload error here: the call itself reports it, unless the platform's limit is above the default.
         try:
             key = self._key_of(f"{target}.{capability}", digest_of(codec.decode(codec.encode(arguments))))
         except InvalidPayload:

@@ -47,7 +47,7 @@ def note_guess(place: str, text: str, cure: str) -> None:
         _write(place, text, cure)
 
 
-@functools.lru_cache(4_096)  # The cache makes a line in a loop be reported only once.
+@functools.lru_cache(4_096)  # The cache ensures that a line in a loop is reported only once.
 def _write(*guess: str) -> None:
     with open(_file() or os.devnull, "a", encoding="utf-8") as file:
         file.write(json.dumps(guess) + "\n")
@@ -64,7 +64,7 @@ def callers_line() -> str:
 
 
 def _starters_line() -> str:
-    """Return the author's line that started a task which has no frame of the author's code, as in `gather(ctx.effect(…), …)`."""
+    """Return the author's line that started this task, for tasks that run no author code, like `gather(ctx.effect(…))`."""
     if (turn := current_turn()) is None:
         return ""
     if turn.keys.branches is not None:

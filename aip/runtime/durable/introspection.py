@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 if TYPE_CHECKING:
     import ast
 
-CODE_BYTES = 8  # The bytes of a fingerprint that identify the code. As many again identify its values.
-FILES_MAX = 64  # The most files whose syntax trees are cached.
-CODES_MAX = 4_096  # The most functions whose analysis is cached.
+CODE_BYTES = 8  # The length of each half of a fingerprint: one identifies the code, the other its values.
+FILES_MAX = 64  # The maximum number of files whose syntax trees are cached.
+CODES_MAX = 4_096  # The maximum number of functions whose analysis is cached.
 PARSES_MAX = 10
 
 T = TypeVar("T")
@@ -89,7 +89,7 @@ def is_authors(frame: FrameType, package: str) -> bool:
 def _is_authors(module: str, file: str, package: str) -> bool:
     top = module.partition(".")[0]
     if top == "aip":
-        # This module retries calls to lost child agents itself, as an author would.
+        # This AIP module counts as author code, because it retries calls to lost child agents as an author would.
         return module == "aip.models.team"
     return top == package or not (top in sys.stdlib_module_names or "-packages/" in file)
 
@@ -151,7 +151,7 @@ def guarded_lines(function: CodeType, file: str) -> list[tuple[range, set[str]]]
             named = [item.context_expr for item in node.items]
         else:
             continue
-        # An earlier block encloses the function's definition, not the call.
+        # A block that starts above the function encloses only its definition, not the call.
         if node.lineno >= function.co_firstlineno:
             names = {
                 getattr(part, "attr", getattr(part, "id", "")) for expr in named for part in ast.walk(expr)

@@ -1,4 +1,4 @@
-"""Derives keys for effects and calls that have none, and stops work that repeats such an effect (rule 1 of `aip/v2`).
+"""Derives idempotency keys for effects and calls without one, and stops work that repeats such an effect (rule 1 of `aip/v2`).
 
 The key is derived from the name and the arguments. While an effect or call with this key is running or has succeeded:
 
@@ -40,7 +40,7 @@ class KeylessKeys:
         self._taken: Counter[str] = Counter()
 
     def covers(self, key: str) -> bool:
-        """Return whether this work derived the key. The work's own key may itself come from its caller's keyless call."""
+        """Return whether this work derived the key, rather than inheriting it from its caller's keyless call."""
         return key.startswith(self._prefix) and _KEYLESS.search(key) is not None
 
     def is_taken(self, key: str) -> bool:
@@ -79,7 +79,7 @@ def key_within(work_key: str, parts: Sequence[object]) -> str:
     if not parts or not all(isinstance(part, str | int | UUID | date | Decimal | Enum) for part in parts):
         types = ", ".join(type(part).__name__ for part in parts) or "nothing"
         raise UsageError(
-            f"ctx.key takes texts, whole numbers, UUIDs, dates and enums, and has got {types}",
+            f"ctx.key takes texts, whole numbers, UUIDs, dates and enums, but got {types}",
             hint="name the effect by an id, as in ctx.key(invoice.id)",
         )
     text = "/".join(quote(str(part), safe="", errors="backslashreplace") for part in parts)

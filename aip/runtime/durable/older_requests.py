@@ -68,7 +68,7 @@ def _older_tool(tool: Any) -> Any:
                 "parameters": {"properties": dict(properties)} as schema,
             } as function
         } if name.endswith(_SEARCH) and "file" in properties:
-            # Without `limit` the tool searches only linked files, and older requests lacked it.
+            # A tool without `limit` searches only linked files. Older requests did not include that tool.
             if "limit" not in properties:
                 return None
             schema = {

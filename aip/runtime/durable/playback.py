@@ -4,10 +4,10 @@ This serves tests (`aip.testing.play`) and `aip run replay`. The transcript is t
 values are compared and returned as JSON. A step is matched by its kind and capability, not by its agent, whose address differs
 in a test.
 
-    a model           gets the next recorded answer. Other instructions, questions or results of tools are noted as a difference
+    a model           gets the next recorded answer. Changed instructions, questions or tool results are reported as differences
     a tool            gets the recorded answer to the same arguments; without one the step fails, and nothing is called
     an effect         gets its recorded result, and is never performed
-    a `live` tool     is run; so is one of a framework whose result was not recorded. If it is blocked, it gets its record too
+    a `live` tool     is run, as is a framework's tool without a recorded result. If its I/O is blocked, its record is used
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ A repeated attempt runs the capability from the start. `replay.py` finds each st
 outcome is delivered. `divergence.py` stops an attempt that deviates from its records, and `entry_writer.py` appends new
 records.
 
-    the step has                     then
-    a record with an outcome         gets it, at its recorded place: nothing is sent or paid; kill orders hold, labels come back
+    the step's record                what happens to the step
+    a record with an outcome         is replayed in order; nothing is sent or paid; kill orders apply, labels are restored
     a record of its cancellation     waits until the code cancels it again
     a record without either          is made again, with the same replica and the same idempotency key
     no record                        is made and recorded; `StepsDiverged` if it might repeat a recorded act
@@ -100,13 +100,15 @@ from .stream_parts import Parts, decode_parts
 from .turn_keys import Code, StepKeys, Unsettled
 from .unrecorded_calls import UnrecordedCalls
 
-# The most steps in a piece of work; each attempt reads them all. One `ask` may make 2,000 × 17.
+# The maximum number of steps in a piece of work, since each attempt reads them all. One `ask` may make 2,000 × 17 steps.
 STEPS_MAX = 50_000
 RENEWED_BEFORE_S = 600.0  # With less time left than this, an agent's loop continues in a new attempt.
-SLEEPS_MAX = 100_000  # Further asyncio sleeps are not recorded, since so many indicate a polling loop.
+# Asyncio sleeps beyond this number are not recorded, since they indicate a polling loop.
+SLEEPS_MAX = 100_000
 
 
-# An MCP server is down. Unlike the rest of `ENDS_THE_ATTEMPT`, this lets the work continue: the effects end in doubt.
+# The error code for an MCP server that is down. Unlike the other codes in `ENDS_THE_ATTEMPT`, it lets the work continue, and
+# the server's effects are left in doubt.
 SERVER_LOST = "tool.server_lost"
 
 
@@ -162,7 +164,7 @@ class Recorder:
         # True once the branches have settled before this attempt's first step function.
         self._has_settled = False
         self._cancel_place = 0.0  # The record position of the cancellation; 0 until the code is cancelled.
-        self._has_cleaned_up = False  # True if an act has followed the cancellation.
+        self._has_cleaned_up = False  # True if a side effect has run since the cancellation.
         self.has_records = False
         # True if the work began in a release that governed only a framework's top agent.
         self.is_older = False
@@ -321,7 +323,7 @@ class Recorder:
         has_unwound = self.is_cancelled and (state == "failed" or isinstance(error, Cancelled))
         if error is None or has_unwound:
             self._cancel_event_waits()
-        # Mark the cancellation as forgettable, so that a retry can continue the work.
+        # Let a retry discard the cancellation, so that it can continue the work.
         if self._cancel_place and not self._has_cleaned_up and state != "waiting":
             again = (*again, self._cancel_place, *range(int(self._cancel_place), self._writer.count))
         self._has_succeeded = error is None
@@ -373,7 +375,7 @@ class Recorder:
                 for event, failure in failed
                 if failure.code == error.code and error.message.startswith(failure.message)
             ]
-            # Keep the outcomes before an unreached side effect, since that may depend on any of them.
+            # If a recorded side effect has not been reached, keep all outcomes before it, since it may depend on any of them.
             after = lane.records.last_act_place
             places += [
                 place for place in forgettable(lane.events, causes[-1] if causes else None) if place > after
@@ -394,7 +396,7 @@ class Recorder:
         """
         if self._has_succeeded:  # This task has outlived its turn, so no attempt would replay the step.
             if asked.event:
-                raise Cancelled("the work has ended, so it waits for no further event")
+                raise Cancelled("the work has ended, so it cannot wait for further events")
             return await make(asked.target, asked.key)
         began_s = self._clock()
         if watch := vars(self._steps).get("watch"):  # `check_replay` sees each result before the agent does.
@@ -446,10 +448,10 @@ class Recorder:
             return records is not None and records.is_behind
 
         def is_awaited() -> bool:
-            # A thread may not have requested the step that contains those records yet.
+            # The records may be inside a step that a thread has not requested yet.
             return not slot.place and self._records[""].is_behind_below
 
-        # A function that is itself behind has to run, so that its inner steps are replayed.
+        # A function that still has records to replay must not wait: its inner steps are replayed only when it runs.
         if not is_behind(slot):
             # The lock keeps calls in order. A call with a recorded position skips it, since the others may be waiting for that
             # call.
@@ -517,7 +519,7 @@ class Recorder:
                 else f"{'.'.join(map(str, asked.origin.branch))} {asked.name}"
             )
             if slot.timer == "wake":
-                # A retry that discards a sleep must also discard its end, which it could not reach.
+                # A retry that discards a sleep must also discard the record of the sleep's end, which it could never reach.
                 lane.events.append(slot.start)
             slot.place = lane.records.timers.pop(name, 0)
             if slot.place:
@@ -691,7 +693,7 @@ class Recorder:
             await self._sequencer.hold(slot)
 
     async def _unless_cancelled(self, slot: Slot, asked: Asked) -> None:
-        """In work that is being cancelled, start a step only if it leads to the point at which the work was waiting."""
+        """During cancellation, start a step only if it is needed to reach the point at which the work was waiting."""
         record = slot.record
         if not self._sequencer.is_cancelling or (record and record.inner and asked.kind != "effect"):
             return
@@ -708,7 +710,7 @@ class Recorder:
         if turn.remaining_s() >= RENEWED_BEFORE_S:
             self._had_time = True
         elif self._had_time and "message" in turn.labels:
-            raise Sleeping(f"{turn.agent} goes on in a new attempt", until_s=self._clock())
+            raise Sleeping(f"{turn.agent} continues in a new attempt", until_s=self._clock())
 
     def _adopt(self, slot: Slot, asked: Asked, found: Step) -> None:
         slot.begun, slot.is_written = found.begun, True
@@ -788,7 +790,7 @@ class Recorder:
         elif values is not None and asked.diverged:
             values = msgspec.structs.replace(values, live=PARTED)
         elif values is not None and slot.lane.records.unreached() is not None:
-            # A later attempt must not use this step to skip the unreached act.
+            # A later attempt must not use this step's values as a reason to skip the unreached side effect.
             values = msgspec.structs.replace(values, live=b"")
         if identity.family.startswith(f"step {NODE}"):
             self._first_runs.setdefault(_node(slot), number)
@@ -948,12 +950,15 @@ def _is_named(origin: Origin, error: AIPError) -> bool:
 
 
 def _runs_each_time(step: Step) -> bool:
-    """Return whether a step's result could not be recorded, so that it runs in every attempt and later records wait for it."""
+    """Return whether a step's result could not be recorded. Such a step runs in every attempt, and later records wait for it."""
     return step.ended is not None and not step.ended.replays and step.ended.error is None
 
 
 def _same_replica(target: str, before: str) -> str:
-    """Return the replica that an earlier attempt called, at the code version of `target`. Its ledger has the effects (E2)."""
+    """Return the replica that an earlier attempt called, with the code version of `target`.
+
+    Only that replica's ledger has the effects of the earlier call (E2).
+    """
     if plain_type(target) != plain_type(before):
         return before
     return f"{target.partition('/')[0]}/{before.partition('/')[2]}" if "/" in target else target

@@ -74,23 +74,24 @@ class Records:
     # Maps the position of each event that is not yet replayed (an outcome, a timer or the start of an act) to its branch.
     due: dict[float, Path] = field(default_factory=dict)
     timers: dict[str, float] = field(default_factory=dict)
-    is_strict: bool = False  # If true, values that differ from the record may indicate a different act.
+    # If true, a step whose values differ from its record may be a different side effect.
+    is_strict: bool = False
     below: list[Records] = field(default_factory=list)  # The lanes of this lane's unfinished steps.
     # True if this is the lane of a function that has not yet returned to the step at which it was interrupted.
     is_cut_off: bool = False
     is_explicit: bool = False  # True if the work follows the rules of `aip/v2`.
     _families: defaultdict[str, dict[int, Step]] = field(default_factory=lambda: defaultdict(dict))
     _acts: dict[int, Step] = field(default_factory=dict)
-    # The records matched by rule 3.
+    # The records that were matched loosely, by rule 3.
     _lent: dict[tuple[str, bytes, bytes], Step] = field(default_factory=dict)
-    # The rule 3 matches that edited code made, or whose values may mislead the code.
+    # Records matched by rule 3 that may be wrong: the code was edited, or their values may mislead it.
     _unsure: list[Step] = field(default_factory=list)
     _latest: float = 0  # The position of the latest replayed outcome.
     # The position of each branch's latest used record.
     _reached: dict[Path, float] = field(default_factory=dict)
-    # Each branch's latest position and highest step number among the records at which the code's variables matched.
+    # For each branch, the latest position and highest step number at which the code's variables matched the record.
     _agreed: dict[Path, tuple[float, int]] = field(default_factory=dict)
-    # The used records of an older version's steps without arguments, by family.
+    # By family, the used records that an older code version made for steps without arguments.
     _by_name_alone: dict[str, Step] = field(default_factory=dict)
     _functions: set[bytes] = field(default_factory=set)  # Digests of the functions that have requested steps.
 
@@ -114,7 +115,7 @@ class Records:
             self._acts[step.begun.number] = step
 
     def exact(self, asked: Identity) -> Step | None:
-        """Consume and return the record that rule 1 matches, if any."""
+        """Consume and return the record with the same digest in the same branch (rule 1), if any."""
         name, digest = asked.former
         self._functions |= _digests(asked.origin.values.code) if asked.origin.values else set()
         for step in self.former.get(name, ()):
@@ -129,7 +130,7 @@ class Records:
         return None
 
     def elsewhere(self, asked: Identity) -> Step | None:
-        """Return the record in another branch that rule 2 matches, if any."""
+        """Return a record with the same digest in another branch (rule 2), if any."""
         same = (step for step in self._families[asked.family].values() if _is_equal(step, asked))
         return next(
             (
@@ -141,7 +142,7 @@ class Records:
         )
 
     def similar(self, asked: Identity) -> Step | None:
-        """Consume and return the record that rule 3 matches, if any."""
+        """Consume and return the branch's next record that matches this step loosely (rule 3), if any."""
         near = (
             record
             for record in self._families[asked.family].values()
@@ -160,7 +161,7 @@ class Records:
         if not _has_arguments_of(step, asked) or (is_used and not _is_same_item(step, asked, is_other_code)):
             return None
         if step.may_have_acted and not step.is_replayed and not is_edited and _may_mislead(step, asked):
-            return None  # Afterwards the record could not show which values the act was made with.
+            return None  # If matched, the record would no longer show which values the side effect used.
         self.use(step, asked, is_sure=False)
         if is_used:
             self._lent[asked.family, step.begun.digest, _held(step.begun.values)] = step
@@ -201,7 +202,7 @@ class Records:
         return step if step and _has_only_a_name(asked) and self.is_behind_other_code else None
 
     def lent(self, asked: Identity) -> Step | None:
-        """Return this step's own record, if rule 3 has already matched it to another step."""
+        """Return this step's own record, if another step has already taken it through a loose match (rule 3)."""
         step = self._lent.get((asked.family, asked.digest, _held(asked.origin.values)))
         return step or self._lent.get((asked.family, asked.digest, b""))
 
@@ -233,9 +234,10 @@ class Records:
         return any(step.place in self.due and step.place > self._latest for step in older)
 
     def owed(self, before: Step | None = None) -> Step | None:
-        """Return a recorded act that this attempt still owes and that began earlier than the step `before`, if any."""
+        """Return a recorded side effect that began before the step `before` and that this attempt has not requested, if any."""
         if before is not None and before.begun.values is not None and before.begun.values.live == PARTED:
-            before = None  # Treat it as a new step, or a crash during the step would let it act after all.
+            # Treat it as a new step. Otherwise a crash during the step would let its side effect run after all.
+            before = None
         is_repeat = before is not None and before.may_have_acted and before not in self._lent.values()
         for step in (*self._acts.values(), *self._unsure):
             if (
@@ -249,7 +251,7 @@ class Records:
         return None
 
     def unreached(self) -> Step | None:
-        """Return a recorded act that this attempt has not reached, unless a code update has removed it."""
+        """Return a recorded side effect that this attempt has not reached, unless a code update has removed it."""
         if self.is_explicit:
             return next(iter(self._acts.values()), None)
         for step in (*self._acts.values(), *self._unsure):
@@ -290,7 +292,7 @@ class Records:
         )
 
     def conflict(self, asked: Identity, found: Step | None = None) -> Step | None:
-        """Return an unused record of which this new step may be a changed or renamed form."""
+        """Return an unused record that may belong to this step under an earlier name or with earlier arguments."""
         edited = [step for step in self._acts.values() if step.version != self.version]
         if asked.kind == "step" and asked.origin.values and asked.origin.values.given:
             near = (step for step in self.unused(asked) if step.begun.branch == asked.origin.branch)
@@ -499,7 +501,10 @@ def _acts_after(events: Sequence[Event], first: Event) -> Iterator[Event]:
 
 
 def _answers(act: Identity, failed: Identity) -> bool:
-    """Return whether an act may be a reaction to a failure: not the next item of a batch, nor made before the error was read."""
+    """Return whether a side effect may be a reaction to a failure.
+
+    It is not if it is the next item of a batch, or if it began before the code received the error.
+    """
     paths = set(prefixes(failed.origin.branch))
     is_same_line = (act.origin.site, act.origin.branch) == (failed.origin.site, failed.origin.branch)
     is_next_item = (
@@ -520,5 +525,5 @@ def prefixes(path: Path) -> Iterator[Path]:
 
 
 def _ancestry(origin: Origin) -> Iterator[tuple[Path, float]]:
-    """Yield each ancestor branch of a step, with the latest step serial at the time when the step's path forked from it."""
+    """Yield each ancestor of a step's branch, with the serial of the latest step that had begun when its child was started."""
     return zip(prefixes(origin.branch), (*origin.born, math.inf), strict=False)

@@ -39,7 +39,7 @@ class StepRules(Protocol):
         """Raise `UsageError` if a replay could not recognise this function of a step or an effect."""
 
     async def effect(self, name: str, action: Any, perform: Perform, idempotent: bool = False) -> Any:
-        """Choose a key for an effect that has none, and call `perform` with it. "" means the turn's own key."""
+        """Choose a key for an effect that has none, and call `perform` with that key. An empty key means the turn's own key."""
 
     async def call(
         self,
@@ -63,13 +63,16 @@ class StepRules(Protocol):
         """Return a number that identifies the step's call site, for `Origin.site`."""
 
     def handled(self, frames: Sequence[FrameType]) -> Iterable[str]:
-        """Return the error codes of the waits that these frames catch without `ctx.handling`."""
+        """Return the codes of the wait errors that these frames catch without declaring them in `ctx.handling`."""
 
     def running(self, action: Action | None, origin: Origin) -> AbstractContextManager[object]:
         """Return a context manager that is active while the function of a step may run."""
 
     def wants_map(self, value: Any, origin: Origin, lines: Sequence[Line], is_declared: bool) -> bool:
-        """Return whether to convert a typed result to plain values. `is_declared`: the class sets `step_results = "plain"`."""
+        """Return whether to convert a typed result to plain values.
+
+        `is_declared` is true if the class sets `step_results` to "plain".
+        """
 
     def hint_for(self, error: BaseException) -> str:
         """Return a hint on how to fix an exception that the capability raised, or ""."""
@@ -140,7 +143,7 @@ class ContextRules(Protocol):
 
 
 class Guess(NamedTuple):
-    """A source location that works under `aip/v1` but that `aip/v2` would refuse, or lose data at (`guesses.py`)."""
+    """A source line that works under `aip/v1`, but would be refused or lose data under `aip/v2` (`guesses.py`)."""
 
     place: str
     text: str

@@ -46,9 +46,9 @@ PARKED_S_MAX = 60.0
 # How long to wait for a rerun function to get back to the point at which it was interrupted.
 CATCH_UP_S_MAX = 60.0
 LOOK_S = 0.02
-QUICK_LOOKS = 8  # The checks made without sleeping. A replay without threads needs only loop iterations.
+QUICK_LOOKS = 8  # The number of polls before sleeping. A replay without threads only needs loop iterations.
 MARGIN_S = 1.0
-# An inserted entry uses less than 1/INSERTIONS of the gap between two positions, so many more fit.
+# An inserted entry takes less than 1/INSERTIONS of the gap between two positions, to leave room for more.
 INSERTIONS = 1_000
 
 # A slot is `paused` while the reader of its stream handles a part, or while its error waits for concurrent steps.
@@ -90,8 +90,8 @@ class Lane:
     events: list[Event] = field(default_factory=list)
     moved: set[Path] = field(default_factory=set)  # Branches that have used the records of other branches.
     has_steps: bool = False
-    # Fired timers of a function that has made no step yet. They cannot affect a replay until it does, so they are written
-    # later.
+    # The timers that fired before this lane's function made any step. They affect a replay only after its first step, so their
+    # write is deferred.
     unwritten: list[tuple[Slot, TimerFired]] = field(default_factory=list)
     has_departed: bool = False  # True once new steps have started before the replay has finished.
     place: float = 0  # The position of the latest delivered outcome.
@@ -115,7 +115,7 @@ class Slot:
     asked: Identity
     start: Event
     state: SlotState = "entering"
-    timer: str = ""  # `sleep` or `timeout` of asyncio, or `wake` of `ctx.sleep`.
+    timer: str = ""  # The kind of timer: "sleep" or "timeout" for asyncio, "wake" for `ctx.sleep`.
     due_s: float = 0.0
     record: Step | None = None
     begun: StepBegun | None = None
@@ -288,7 +288,7 @@ class Sequencer:
     async def outlast_replays(
         self, is_behind: Callable[[Slot], bool], is_awaited: Callable[[], bool]
     ) -> None:
-        """Wait while another step's function is still replaying its records, or `is_awaited` expects such a step to start."""
+        """Wait while another step's function replays its records, or while `is_awaited()` says that one is about to."""
         checks = 0
         while not self.is_over and not self._has_given_up:
             behind = list(filter(is_behind, self._slots()))
@@ -457,15 +457,15 @@ class Sequencer:
         timeouts = [slot for slot in held if slot.timer == "timeout"]
         if timeouts and lane.records.is_behind_older and all(map(_was_recorded_before, lane.slots)):
             earliest = min(timeouts, key=lambda slot: slot.due_s)
-            # Only this timeout firing can have let the older attempt continue.
+            # The older attempt can only have continued because this timeout fired.
             earliest.due_s, earliest.timer = 0.0, "sleep"
             return self._give(earliest)
         is_patient = self._loop.time() - self._active_s < self._limit_s(PATIENCE_S)
         if timeouts and is_patient and lane.records.is_behind_other_code:
-            # An added step must not cause a timeout.
+            # A step that a code update added must not cause a timeout.
             held = [slot for slot in held if slot.timer != "timeout"]
         harmless = [slot for slot in held if slot.record is None and slot.asked.kind not in ACTS]
-        # Only a branch that is behind its records may start a step: another branch could win a race that it lost originally.
+        # Only branches with records left to replay may start a step. Any other branch could win a race that it originally lost.
         behind = {
             lane.records.due[at] for at in takewhile(lambda at: at not in lane.replayed, lane.records.due)
         }
@@ -491,7 +491,7 @@ class Sequencer:
             return self._give(first)
         if self._give(*(slot for slot in held if slot.record is not None), *harmless):
             return True
-        # A running or parked branch may still request the owed act.
+        # A running or parked branch may still request the recorded side effect that is outstanding.
         may_ask = is_busy or any(slot.state == "parked" for slot in lane.slots)
         return not (may_ask and lane.records.owed()) and self._give(*held)
 
@@ -562,7 +562,7 @@ def _is_among(slot: Slot, branches: set[Path]) -> bool:
 
 
 def _was_recorded_before(slot: Slot) -> bool:
-    """Return whether a slot is waiting, and is a timeout or a kind of step that older releases also recorded."""
+    """Return whether a slot is waiting and is either a timeout or a kind of step that older releases recorded too."""
     is_newer_kind = slot.timer in ("sleep", "wake") or slot.asked.family.startswith(("send ", "step aip."))
     return slot.state in ("held", "replayed") and not is_newer_kind
 

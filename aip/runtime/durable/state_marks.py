@@ -20,7 +20,8 @@ from typing import Any, NamedTuple
 from ...errors import InvalidPayload
 from .. import codec
 
-MARKS_MAX = 10_000  # The most marks per agent. The oldest work then falls back to its own last checkpoint.
+# The maximum number of marks per agent. Beyond it, the oldest work falls back to its own last checkpoint.
+MARKS_MAX = 10_000
 STARTS_MAX = 64
 ID_CHARS = 16
 
@@ -31,7 +32,7 @@ class Mark(NamedTuple):
     number: int = 0
     place: float = 0  # Together with `steps`, the position of the state note.
     steps: int = 0
-    starts_left: int = 0  # The agent starts until the mark is dropped; 0 means no limit.
+    starts_left: int = 0  # The number of agent starts left before the mark is dropped; 0 means no limit.
 
 
 @dataclass(slots=True, eq=False)

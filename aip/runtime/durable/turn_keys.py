@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 Send = Callable[["Origin", Any], Awaitable[Any]]
 
-PERIOD_S_MIN = 3_600.0  # A sleep of this length is too long to be taken for the pause before a retry.
+PERIOD_S_MIN = 3_600.0  # A sleep of at least this length is not treated as a pause before a retry.
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +116,8 @@ class Code(Protocol):
 
     is_remote: bool
     has_begun: bool  # False while a sandbox starts.
-    behind: int  # Set by the recorder: the number of functions not yet back at their point of interruption.
+    # The number of functions that have not yet reached their interruption point. The recorder sets it.
+    behind: int
 
     def origin(self, key: str | None = None, action: Any = None) -> Origin: ...
     async def ask(
@@ -187,9 +188,10 @@ class TurnKeys:
         self.at_end: Callable[[], Awaitable[None]] | None = None
         self.task = task  # The turn's main asyncio task.
         self.history = History()
-        self.effects_begun = 0  # Excludes the effects that have definitely failed.
+        # The number of effects that have begun, excluding those that definitely failed.
+        self.effects_begun = 0
         self.refusal: AIPError | None = None  # This error ends the turn, even if the code catches it.
-        # A `refusal` under a rule of `aip/v2`. No side effect runs after it.
+        # The `refusal`, if it is for breaking a rule of `aip/v2`. Once it is set, no side effect runs.
         self.misuse: AIPError | None = None
         self.branches: Local | None = None  # The same object as `code`, in the process that runs the code.
         self._counts: Counter[str] = Counter()
@@ -313,7 +315,7 @@ class TurnKeys:
 
 
 async def _not_done() -> None:
-    raise UsageError("it was cut off before it had happened", is_not_done=True, outcome_unknown=False)
+    raise UsageError("the effect was cut off before it had happened", is_not_done=True, outcome_unknown=False)
 
 
 class StepKeys:

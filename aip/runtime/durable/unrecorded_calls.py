@@ -1,8 +1,8 @@
 """Finds the tool calls that a replay would repeat because their outcomes were not recorded.
 
-    the call                                        is known by
-    of a framework's tool, cut off                  its step, which has begun and not ended
-    that the author's code carries out by itself    the step `HANDED` before it, if no step for that tool follows
+    kind of call                                    how it is detected
+    an interrupted call of a framework's tool       its step has begun and not ended
+    a call that the author's code runs itself       a `HANDED` step lists the tool, and no step for that tool follows
 
 A step belongs to a tool if its name or one of its arguments contains the tool's name. Other steps reveal nothing about the
 call.
@@ -26,9 +26,10 @@ from ..waits import records
 from .asked import BY_HAND, CALLBACK, HANDED, Asked, Repeat
 from .sequencer import Lane
 
-# The most runs of equal tools that a step's name lists in order. Beyond it, each tool is listed once.
+# The maximum number of groups of consecutive equal tools in a step's name. Beyond it, each tool is listed only once.
 ORDERED_MAX = 16
-CALLS_MAX = 1_000  # The most consecutive calls of one tool to check, since a sandbox may claim any count.
+# The maximum number of consecutive calls of one tool to check, since a sandbox may claim any count.
+CALLS_MAX = 1_000
 NAME_CHARS_MAX = 256
 
 
@@ -105,7 +106,7 @@ def _marked(name: str, mark: str) -> str:
 
 
 def _handed(transcript: Transcript) -> dict[int, tuple[list[str], bool]]:
-    """Map each `HANDED` step's number to its tools without steps, and whether the code then called its model."""
+    """Map each `HANDED` step's number to the listed tools that have no step, and to whether the code then called its model."""
     lanes = defaultdict[str | None, list[Step]](list)
     for step in transcript.steps.values():
         if not step.is_dropped:
@@ -153,7 +154,10 @@ def _without_steps(handed: Step, calls: list[_Call], later: Iterable[Step]) -> t
 
 
 def _places(begun: StepBegun, calls: dict[int, _Call]) -> list[int]:
-    """Return the indexes of the calls that a step covers: one per tool named in its arguments, or else one by its name."""
+    """Return the indexes of the calls that a step accounts for.
+
+    That is one call for each tool named in the step's arguments, or else one call of the tool in the step's name.
+    """
     name = _words(begun.family.removeprefix("step ") if begun.kind == "step" else begun.capability)
     values = _values(begun)
     # Match longer names first (`pay_back` before `pay`), then the call whose arguments the step shares.

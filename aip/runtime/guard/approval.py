@@ -7,14 +7,16 @@
 Between processes and in journals, the request is encoded in the error's details and the grants in the label `approved`. Code
 reads and writes both only through these types. docs/internals/chat-turn.md follows one approval through all processes.
 
-The digest covers run, sender, recipient, capability and payload, byte for byte: another recipient or another amount needs another
-approval. Sender and recipient are agents of the plan, in any replica or incarnation; an agent that they spawned counts as them.
+The digest covers the run, sender, recipient, capability and payload, byte for byte, so a different recipient or amount needs a
+new approval. Sender and recipient are identified as agents of the plan, regardless of replica or incarnation. A spawned agent
+counts as its parent.
 
 A capability with an `Approval` of its own is refused in the same way, by the cell that hosts it, after the guard has admitted the
 message (`demand`). Its digest also covers the approvers, and the idempotency key that an agent gave the call.
 
-Durable work goes on after a denial (`Asked.goes_on`): its message is sent again, with a `denial` among its answers under the
-digest, and the step that asked fails with `ApprovalDenied`. Any caller can write answers, and so deny, but not approve.
+Durable work continues after a denial (`Asked.goes_on`): its message is sent again with a `denial` stored in its answers under
+the digest, and the step that needed approval fails with `ApprovalDenied`. Any caller can write answers, so any caller can deny,
+but cannot approve.
 """
 
 from __future__ import annotations
@@ -114,7 +116,8 @@ def digest_of(envelope: Envelope) -> str:
 def party(address: str, run: str) -> str:
     """Return a run-independent form of an address: the agent's type and code digest, and its name in the plan."""
     kind, slash, key = address.partition("/")
-    # The broker resends a client's call, so all clients count as one party. An approval belongs to one person's message.
+    # All clients count as one party, because the broker resends a client's call. The approval still applies to only one
+    # person's message.
     if kind == "client":
         return "client/"
     return f"{kind}{slash}{name_of(key, run) or key}"
@@ -147,7 +150,7 @@ def _callee(envelope: Envelope) -> str:
 
 
 def call_digest(envelope: Envelope, text: str = "", *terms: Any) -> str:
-    """Return the digest of a call. Given the displayed arguments and the approvers as well, it identifies one approval."""
+    """Return the digest of a call. If the displayed arguments and the approvers are passed too, it identifies one approval."""
     # Ignore the key of a client's direct call: it is optional, and unchanged when the call is repeated.
     key = envelope.idempotency_key if envelope.chain else ""
     call = (envelope.run, _callee(envelope), envelope.capability, envelope.payload, text, key, *terms)
@@ -195,7 +198,7 @@ def demand(
     if len(text) > ARGUMENTS_CHARS_MAX:
         raise InvalidPayload(
             f"{capability} needs an approval, and its arguments have {len(text)} characters: "
-            f"a person is shown {ARGUMENTS_CHARS_MAX} at most"
+            f"an approver can be shown {ARGUMENTS_CHARS_MAX} at most"
         )
     # The note precedes the arguments, so that long arguments cannot push it off the screen.
     cut = f"{len(text)} characters, of which these are the first: " if len(text) > SHOWN_CHARS_MAX else ""
@@ -228,7 +231,7 @@ def denial(by: str, comment: str, call: str = "") -> dict[str, str]:
 
 
 def has_denied_calls(envelope: Envelope) -> bool:
-    """Return whether a message's answers may contain the denial of an approval that a rule required, without decoding them."""
+    """Return whether a message's answers may include a denial of a call that a rule held for approval. Does not decode them."""
     return DENIED_CALL.encode() in envelope.answers
 
 

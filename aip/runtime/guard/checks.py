@@ -96,9 +96,10 @@ class Callee(NamedTuple):
     writes: bool = False
     is_function: bool = False  # Whether this is another framework's tool, which declares nothing.
     is_call: bool = False  # Whether the check is made in the recipient's turn.
-    # Whether the sender makes the check, leaving failed conditions to the recipient.
+    # Whether the sender runs the check in advance. It leaves failed conditions for the recipient to handle.
     is_preview: bool = False
-    has_passed_rules: bool = False  # Whether only the check for untrusted text remains.
+    # Whether the rules have already passed, so that only the check for untrusted text remains.
+    has_passed_rules: bool = False
     # Demands an `Approval` for the call, given the rule's name.
     demand: Callable[[Any, str], None] | None = None
     # Whether a repeat with the same idempotency key resumes the call or gets its result.
@@ -106,7 +107,8 @@ class Callee(NamedTuple):
     only_admits: bool = False  # See `Function.only_admits`.
     recall: Recall | None = None  # The call history, for stateful rules.
     only_delegates: bool = False  # See `Function.only_delegates`.
-    repeat: str = ""  # Identifies a retry of an effect that raised, which is counted again.
+    # Identifies a retry of an effect that raised an error. Rules count such a retry as a new call.
+    repeat: str = ""
 
 
 class Recall(Protocol):
@@ -153,7 +155,10 @@ class Judge(Protocol):
         """Record a call that the policy refused on admission, if a rule depends on refused calls."""
 
     async def recall(self, envelope: Envelope, callee: Callee, session: str) -> Recall | None:
-        """Fetch the history that the rules for this call need. `session` is the session of the calls that its turn will make."""
+        """Fetch the history that this call's rules need.
+
+        `session` is the session in which the call's turn will make further calls.
+        """
 
     def judge(self, envelope: Envelope, callee: Callee) -> bool:
         """Raise an error if a rule refuses the message. Otherwise return whether its answer is untrusted."""

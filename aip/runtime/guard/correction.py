@@ -4,9 +4,10 @@
     the caller          repeats its original call, so its records and idempotency keys stay valid
     the recipient       finds the correction among the grants, and validates and judges the corrected call
 
-The digest that was asked for gets no approver, only the correction, so the original arguments stay unapproved. The corrected call
-has digests of its own: whoever approved an earlier version is asked again. If the recipient refuses a correction, it asks again
-with the original arguments, under the digest `reopened`. Only the last correction of a call counts.
+The digest of the original request gets only the correction and no approver, so the original arguments stay unapproved. The
+corrected call has its own digests, so anyone who approved an earlier version is asked again. If the recipient refuses a
+correction, it requests approval of the original arguments again, under the digest `reopened`. Only the last correction of a
+call counts.
 """
 
 from __future__ import annotations
@@ -89,7 +90,9 @@ def correct(asked: Asked | None, arguments: Any, approves: bool, by: str, commen
     if arguments is None:
         return None
     if not approves:
-        raise UsageError("a denial takes no arguments", hint="approve with them, or deny without")
+        raise UsageError(
+            "a denial takes no arguments", hint="approve with the arguments, or deny without them"
+        )
     if asked is None or not asked.call or not isinstance(before := asked.arguments, dict):
         raise not_correctable()
     arguments = as_arguments(arguments)
@@ -118,7 +121,7 @@ def as_arguments(value: Any) -> dict[str, Any]:
             json.dumps(value, allow_nan=False, default=codec.as_json), type=dict[str, Any]
         )
     except (ValueError, TypeError, RecursionError, msgspec.DecodeError) as error:
-        raise InvalidPayload(f"the arguments are no JSON object: {error}", hint=STAYS_OPEN) from None
+        raise InvalidPayload(f"the arguments are not a JSON object: {error}", hint=STAYS_OPEN) from None
     codec.encode(arguments)
     return arguments
 
@@ -168,7 +171,7 @@ def in_force(labels: Mapping[str, str]) -> list[Correction]:
 
 
 def note_for_model(labels: Mapping[str, str], key: str, result: str = "") -> str:
-    """Append to a tool call's result one line for each correction of that call, or of a call nested in it."""
+    """Return a tool call's result with one line appended for each correction of that call or of a call nested in it."""
     return result + "".join(
         f"\n[{fix.by} corrected the arguments of {fix.capability} when approving it: {fix.in_words()}]"
         for fix in in_force(labels)

@@ -12,12 +12,13 @@ Every credential expires at `Claims.expires_at` (`end_after`). A kill order of l
 credentials issued before it (`Claims.epoch`, semantics K10). An empty credential is not a macaroon: it means the platform's
 owner in the default project, and a user without any rights in other projects.
 
-A condition is a line of text, a word and capabilities (`tools.git.git_log`, `tools.git.*`, `*`). Each of them has to hold:
+A condition is a line of text: a keyword followed by capability patterns (`tools.git.git_log`, `tools.git.*`, `*`). Every
+condition must hold:
 
-    call PATTERN…   limits what the person asks for: calls over the gateway, tasks of a run. An API key with `may` has it
-    may PATTERN…    limits what agents ask for while they work on it, however many are in between: `may` of a task, `ctx.only`
+    call PATTERN…   limits the person's own requests (gateway calls, tasks of a run). An API key's `may` sets it
+    may PATTERN…    limits the calls of all agents that work on the request. A task's `may` and `ctx.only` set it
 
-A condition with another word is refused, since a limit that is not understood cannot be kept.
+A condition with any other keyword is refused, since an unknown limit cannot be enforced.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ from ..envelope import Envelope
 CREDENTIAL_BYTES_MAX = 16 * 2**10  # The size limit of a credential, which every resulting message carries.
 # Each task, key or agent that narrows a credential adds a condition. Longer chains are rare.
 CONDITIONS_MAX = 32
-PATTERNS_MAX = 256  # The most capability patterns in one condition.
+PATTERNS_MAX = 256  # The maximum number of capability patterns in one condition.
 CACHED_MAX = 10_000  # The size of each credential cache in a process. An entry takes about 1 KB.
 # How long a credential stays valid after its call's deadline, for agents that keep working.
 LATER_S = 3_600.0
@@ -71,7 +72,7 @@ class Claims(msgspec.Struct, frozen=True, array_like=True):
     project: str = ""  # The project in which the credential is valid; "" for the default project.
     epoch: int = 0  # The epoch of the newest kill order when the credential was issued.
     expires_at: float = 0.0  # Seconds since the Unix epoch.
-    paid_by: str = ""  # The person who started the rehearsal, if this is one.
+    paid_by: str = ""  # In a rehearsal, the person who started it.
 
 
 class _Sealed(msgspec.Struct, frozen=True, array_like=True):
@@ -212,7 +213,7 @@ def condition(word: str, patterns: Sequence[str]) -> str:
     for pattern in patterns:
         if not isinstance(pattern, str) or not re.fullmatch(CAPABILITIES_FORM, pattern):
             raise UsageError(
-                f"{pattern!r} names no capability of an agent",
+                f"{pattern!r} is not a valid capability pattern",
                 hint="write AGENT.CAPABILITY, such as tools.git.git_log, or AGENT.* for all of one agent",
             )
     return " ".join((word, *patterns))
@@ -230,7 +231,7 @@ def _text(claims: bytes, known: tuple[str, ...], seal: bytes, more: Sequence[str
     if len(known) + len(more) > CONDITIONS_MAX:
         raise UsageError(
             f"a credential has at most {CONDITIONS_MAX} conditions",
-            hint="narrow once, to what the work needs",
+            hint="narrow the credential once, to the capabilities that the work needs",
         )
     for condition in more:
         seal = hmac.digest(seal, condition.encode(), "sha256")
@@ -255,7 +256,7 @@ def _decoded(credential: str) -> _Sealed:
         raise CredentialInvalid("the credential of a message cannot be read", reason="form") from None
     if len(sealed.conditions) > CONDITIONS_MAX:
         raise CredentialInvalid(
-            f"a credential has {len(sealed.conditions)} conditions; {CONDITIONS_MAX} are the most",
+            f"a credential has {len(sealed.conditions)} conditions; the limit is {CONDITIONS_MAX}",
             reason="size",
         )
     return sealed

@@ -1,9 +1,9 @@
 """An agent's questions to its caller. A question is raised as an error, and the caller resends the message with the answer.
 
     an agent       asks (`Context.question`, `sample`, `roots`). Without an answer its turn ends in `InputNeeded`
-    its callers    pass the error on, up to the one who began
-    who began      sends the message again, under the same idempotency key and with the answers
-    an agent       starts again from the beginning, and finds the answer where it asks
+    its callers    pass the error on, up to the original caller
+    that caller    sends the message again, under the same idempotency key and with the answers
+    an agent       starts again from the beginning, and gets the answer when it asks again
 
     asked                        `question`, of a person      `sample`, of a model       `roots`, the folders that are open
     a run of a plan              opens a gate                 declines                   declines
@@ -38,7 +38,8 @@ from ..waits import LOGIN_FIELD as LOGIN_FIELD
 TEXT_CHARS_MAX = 8_000  # The length limit of a question or model prompt. Errors cannot carry longer texts.
 SCHEMA_BYTES_MAX = 16 * 2**10  # The size limit of a schema, which a person fills in as a form.
 TOKENS_MAX = 100_000  # The token limit of a model's answer, which must fit in `ANSWERS_BYTES_MAX`.
-QUESTIONS_MAX = 64  # The most questions in one turn, so that an endless loop cannot keep asking a person.
+# The maximum number of questions in one turn, so that an endless loop cannot keep asking a person.
+QUESTIONS_MAX = 64
 ANSWERS_BYTES_MAX = 256 * 2**10  # The size limit of all answers, which every resulting message carries.
 ID_CHARS = 32  # 128 bits in hex.
 
@@ -89,7 +90,7 @@ def checked(question: Question) -> Question:
     try:
         return msgspec.convert(msgspec.to_builtins(question), Question)
     except msgspec.ValidationError as error:
-        raise UsageError(f"this cannot be asked: {error}") from None
+        raise UsageError(f"this question cannot be asked: {error}") from None
 
 
 def check_count(agent: str, asked: int) -> None:
@@ -120,7 +121,7 @@ def encode_answers(answers: Mapping[str, Any]) -> bytes:
     data = codec.encode(dict(answers))
     if len(data) > ANSWERS_BYTES_MAX:
         raise InvalidPayload(
-            f"answers of {len(data)} bytes, the limit is {ANSWERS_BYTES_MAX}",
+            f"answers too large: {len(data)} bytes, the limit is {ANSWERS_BYTES_MAX}",
             hint="answer with a reference instead of the value",
         )
     return data

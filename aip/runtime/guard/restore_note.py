@@ -1,7 +1,7 @@
 """The record of the last `aip restore`, used to hold restored work or to warn about it (semantics H3).
 
-The original may have gone on with that work after the backup. So each process holds the unfinished work that it has not changed
-since `held_before_s`, until a person or the newer audit log decides on it:
+The original platform may have continued that work after the backup. So each process holds the unfinished work that it has not
+changed since `held_before_s`, until a person or the newer audit log resolves it:
 
     work                        is held by
     a message, timer or turn    `aip/messaging/restored.py`
@@ -23,7 +23,8 @@ from ...storage import stores
 from ...storage.settings import Home
 
 WARNING = "Restored from a backup of"
-AFTER_S = 0.001  # A release is dated at least this long after the restore, even if the clock is behind.
+# Work is released with a time at least this long after the restore, even if the clock is behind.
+AFTER_S = 0.001
 
 Action = Literal["release", "cancel", "resolve"]
 ACTIONS: tuple[Action, ...] = ("release", "cancel", "resolve")

@@ -6,8 +6,8 @@
     a person's call to a standing agent      that agent, in every version of its code
     their calls, tells, messages, effects    the same, through any number of agents (`Envelope.conversation`)
 
-Labels of a service's run itself, such as those that a shared agent got at its start, hold for all of its conversations.
-A name that begins with a run's id ends with that run.
+Labels of a service's run itself, such as those that a shared agent got at its start, apply to all of its conversations. A
+session whose name begins with a run's id ends when that run ends.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from .conversations import conversation_owner
 from .credential import person_of
 
 UNTRUSTED = "untrusted"  # The label of text that an outsider may have written.
-# The label that marks an agent's tell forwarded by a service, which would otherwise look like a person's call.
+# The label on an agent's tell that a service forwards. Without it the tell would look like a person's call.
 RELAYED = "aip.relayed"
 # The label on a chat turn that lists the `turn_mark` of each earlier turn that is not on its branch.
 REPLACED = "aip.replaced"

@@ -1,9 +1,9 @@
-"""Tracks the running totals of rules behind an approval: when it was requested, currently, and as approved by a person.
+"""Tracks the running totals that rules keep for an approval: their values at the request, at present, and as approved.
 
-    the call asks      `Asked.totals` has each sum with the call's amount
-    a list shows it    with the sums of now, and the other calls that wait to be added to them (`aip/client/approvals.py`)
-    a person approves  the grants name the sums that were shown: those in the decision, and else those that were asked
-    the call goes on   only if no sum of an asking rule has grown beyond that. Otherwise it asks again (`turns/review.py`)
+    on request         `Asked.totals` has each sum, including the call's amount
+    in a list          the row shows the current sums, and the pending calls that would add to them (`aip/client/approvals.py`)
+    on approval        the grants record the sums that were shown: those in the decision, or else those in the request
+    on the retry       the call needs a new approval if an approval rule's sum has grown beyond that (`turns/review.py`)
 
 Under `aip/v1`, unless the plan has rules, a decision that names no sums holds for any, since released programs rely on that.
 The last step is part of the call's reservation, so no other call can come between.
@@ -58,7 +58,7 @@ def seen_totals(totals: Any) -> dict[str, int]:
 
 
 def grown(asked: Asked, seen: Mapping[str, int]) -> dict[str, int]:
-    """Return the totals that the approver saw, where they exceed the requested totals or those were not binding."""
+    """Return the totals that the approver saw, except where the request has a binding total that is at least as high."""
     return {
         counted.rule: max(seen[counted.rule], counted.total)
         for counted in asked.totals

@@ -3,9 +3,9 @@
     ending = decide(id, asked, Decision(approve=True, by="user:ada"), due_at_s, now_s)    # Or the refusal.
     sequel = follows(asked, ending)    # Whether the work goes on, and with which grants and answers.
 
-`TRANSITIONS` has the verdicts that each kind of wait takes, and what follows for the work. A wait ends once: a decision that is
-repeated, comes after the wait's time, or is the wrong person's changes nothing. A gate of a plan is an approval of no call, and
-its `default` decides when its time is over.
+`TRANSITIONS` lists the verdicts that each kind of wait accepts, and what then happens to the work. A wait ends only once: a
+decision that is repeated, late, or made by the wrong person changes nothing. A plan's gate is an approval without a call, and
+its `default` applies when it expires.
 
 A wait is stored with its work: in the journal of its run (`aip/orchestration/decision.py`), or of its message
 (`aip/messaging/approvals.py`). So one write both records the ending and releases the work, and that journal orders it against
@@ -197,7 +197,7 @@ def is_over(due_at_s: float | None, now_s: float) -> bool:
 
 def check_in_time(id: str, due_at_s: float | None, now_s: float) -> None:
     if is_over(due_at_s, now_s):
-        raise not_open(id, "its time is over")
+        raise not_open(id, "it has expired")
 
 
 def not_open(id: str, why: str) -> UsageError:

@@ -1,6 +1,6 @@
 """Lists the work that waits for a person or an event: defines the kinds of waits, their rows, and pagination.
 
-    kind       id                     ends by                                 without that
+    kind       id                     is ended by                             otherwise
     approval   RUN/TASK               an approval, a correction, a denial     it is denied: in a message after seven days
                MESSAGE/DIGEST
     question   RUN/TASK               an answer, a refusal to answer          a message expires after seven days
@@ -15,7 +15,8 @@
 Runs and the broker read a wait from an attempt's error with `asked_in`, end it by `transitions.py`, and show it with `row_of`.
 The inbox, `aip approve` and the receivers of notifications all read these rows.
 
-A list has the reader's own rows first, and then the oldest first. A page begins after the `cursor` of the last row.
+A list shows the reader's own rows first, and is then sorted oldest first. A page begins after the `cursor` of the previous
+page's last row.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ KINDS = tuple(TRANSITIONS)
 USUAL = ("approval", "question", "login", "doubt", "budget", "restored")
 OPERATORS = ("role:operator",)
 PAGE_MAX = 10_000
-FILES_MAX = 100  # The most file links in one row.
+FILES_MAX = 100  # The maximum number of file links in one row.
 
 Place = tuple[int, float, str]
 # Tests whether the reader is an approver, given the project, the approvers and whether the wait is for a call.
@@ -58,8 +59,8 @@ IsApprover = Callable[[str, Sequence[str], bool], bool]
 class Reader(msgspec.Struct, frozen=True):
     """The person who lists waits, and what they may see.
 
-    Besides their own waits, `sees` allows `all`, the `shared` ones outside other people's conversations, those in their
-    `conversations`, or `none`. A `project` of None means all projects.
+    A reader always sees their own waits. `sees` selects which others they see: `all`, `shared` (those outside other people's
+    conversations), `conversations` (those in their own conversations), or `none`. A `project` of None means all projects.
     """
 
     person: str
@@ -85,7 +86,7 @@ class WaitQuery(msgspec.Struct, frozen=True):
         """Build a query from validated values. Raises `UsageError`."""
         wanted = {*([kinds] if isinstance(kinds, str) else kinds)}
         if unknown := sorted(wanted.difference(KINDS)):
-            raise UsageError(f"there is no kind {unknown[0][:40]!r}", hint=f"it is one of {', '.join(KINDS)}")
+            raise UsageError(f"there is no kind {unknown[0][:40]!r}", hint=f"use one of {', '.join(KINDS)}")
         wanted = (wanted or {*USUAL}) | ({"failed", "stalled"} if failed else set())
         query = cls(kinds=tuple(sorted(wanted | ({"login"} if "question" in wanted else set()))), **more)
         if query.limit < 0:
@@ -102,7 +103,7 @@ class WaitQuery(msgspec.Struct, frozen=True):
             if math.isfinite(float(since_s)):
                 return int(rank), float(since_s), id
         raise UsageError(
-            f"not a cursor of this list: {self.after[:80]!r}", hint="take it from the page before"
+            f"not a cursor of this list: {self.after[:80]!r}", hint="use the cursor of the previous page"
         )
 
     def takes(self, kind: str, agent: str) -> bool:
@@ -306,7 +307,7 @@ def budget_warning(status: BudgetStatus) -> str:
 def of_doubt(doubt: Any, work: Mapping[str, Any], is_mine: bool) -> DoubtRow:
     """Build the row for an effect in doubt. `work` holds the fields of the run or message that waits for it."""
     arguments: Any = doubt.says or None
-    # The text is not JSON if it is a connector's description, or truncated.
+    # The text is not valid JSON if it is a connector's description or was truncated.
     with suppress(ValueError, RecursionError):
         arguments = json.loads(doubt.says)
     known = {

@@ -498,7 +498,7 @@ class Cell:
         return address in self.host.agents or self.locator.locate(address) == self.name
 
     def _call_at(self, source: str, call_id: str) -> Call | None:
-        """Return the open call that `source` reports on, or None if there is none or `source` cannot have received it."""
+        """Return the open call with this id, or None if there is none or the cell `source` cannot have received it."""
         call = self.calls.get(call_id)
         if (
             call is None
@@ -523,9 +523,7 @@ class Cell:
         self.host.moved(gone)
 
     def postpone(self, message: str, since: float, until: float) -> None:
-        """Extend the default deadlines of a turn, its callers and its queued messages by the time spent waiting for a vendor
-        (D1).
-        """
+        """Extend the default deadlines of a turn, its callers and its queued messages by the wait for a model vendor (D1)."""
         turn = self.host.turns.get(message)
         # Overlapping waits count only once.
         if turn is None or (by_s := until - max(since, turn.waited_until)) <= 0:

@@ -34,12 +34,13 @@ from .cell import Cell
 from .host import Intake, platform_stops
 
 ANSWER_S = 2.0  # The minimum time that a process gets to answer a step.
-ANSWER_S_MAX = 5.0  # After this time all processes are polled again, since the other answers are stale.
+# The maximum wait for one answer. After it, all processes are polled again, since their answers are stale.
+ANSWER_S_MAX = 5.0
 CUT_S = 3.0  # The time allowed for turns that catch their cancellation.
 STOP_S = 10.0  # The time allowed for one `on_stop`. They all run concurrently.
-NAMED_MAX = 20  # The most agents that one answer names.
+NAMED_MAX = 20  # The maximum number of busy agents that one answer lists.
 POLL_S = 0.02
-# How often one agent is stopped at most, since `on_stop` handlers can restart each other's agents.
+# The maximum number of times that one agent is stopped, since `on_stop` handlers can restart each other's agents.
 STOPS_MAX = 3
 
 
@@ -65,7 +66,7 @@ class Work(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Drained(msgspec.Struct, frozen=True):
-    """The result of a drain: the agents or unresponsive processes that were cut off or not stopped. Both are empty if clean."""
+    """The result of a drain: the agents and unresponsive processes that were cut off or not stopped. A clean drain has none."""
 
     cut_off: tuple[str, ...] = ()
     not_stopped: tuple[str, ...] = ()

@@ -1,16 +1,16 @@
 """Hosts the agents of a cell: starts and stops them, and serves their mailboxes.
 
-Each agent handles one message at a time, unless it is reentrant, and each message ends in one answer. The one rule that carries
-the rest: *an activation acts only under an incarnation that its checkpoint shard granted* (docs/reference/semantics.md, A2). The
-shard also says which cell holds the agent now. If that cell is alive it is asked to hand the agent over first (A4):
+Each agent handles one message at a time, unless it is reentrant, and each message ends in one answer. The central rule is that
+*an activation acts only under an incarnation that its checkpoint shard granted* (docs/reference/semantics.md, A2). The shard
+also reports which cell holds the agent. If that cell is alive, it is first asked to hand the agent over (A4):
 
     new owner                            old owner
     Claim ─────────────────────────────► finish running turns, `on_stop`, checkpoint
     `on_start` ◄── HandOver ──────────── waiting mail in order, and the last sequence of each sender
 
-If it is gone, or does not answer in time, the new owner takes the agent by force, and the old incarnation is fenced. The mail
-that an activation has when it ends (after a failed start, a hand-over, a newer incarnation elsewhere) is answered or sent on,
-never dropped.
+If the old owner is gone or does not answer in time, the new owner takes the agent by force, and the old incarnation is fenced.
+Messages that are still queued when an activation ends (after a failed start, a hand-over, or a newer incarnation elsewhere) are
+answered or forwarded, never dropped.
 """
 
 from __future__ import annotations
@@ -66,13 +66,13 @@ HAND_OVER_WAIT_S = 10.0  # How long to wait for a hand-over. After that, the old
 PREDECESSOR_WAIT_S = 300.0
 PREDECESSOR_RETRY_S = 0.2
 IMPORT_S_MAX = 600.0  # Some libraries take minutes to import from a cold network disk.
-# The platform's internal clients, which a drain still admits. The broker stops sending by itself, and a sale may be part of an
-# agent's turn.
+# The platform's internal clients, whose calls a drain still admits. The broker stops sending by itself, and the sales client's
+# call may be part of an agent's turn.
 INNER_CLIENTS = (BROKER, f"{CLIENT}-sales-")
-COUNTED_PER_S = 500  # The most mailboxes counted per second, for health checks and metrics.
+COUNTED_PER_S = 500  # The maximum number of mailboxes counted per second, for health checks and metrics.
 # Yield to the loop after this many turns. Turns that never await would otherwise block it until the watchdog kills the cell.
 TURNS_IN_A_ROW_MAX = 256
-# The idle time before a team's child agent is stopped. Its work arrives right after its start.
+# The idle time before a team's child agent is stopped. It can be short, since the child gets its work right after it starts.
 CHILD_IDLE_S = 1.0
 
 
@@ -461,7 +461,7 @@ class Host:
             await self._epochs.reached(granted.epoch, HAND_OVER_WAIT_S)
             if cell.locator.epoch < granted.epoch:
                 raise PlatformUnavailable(
-                    f"{cell.name} waits for a membership that shows which cell holds {address}"
+                    f"{cell.name} is waiting for a membership that shows which cell holds {address}"
                 )
             if granted.predecessor:
                 await self._wait_for_predecessor(granted.predecessor, granted.held_by, until)
@@ -529,7 +529,7 @@ class Host:
         self.turns[turn.envelope.id] = turn
         try:
             async with asyncio.timeout(self._cell.limits.call_timeout_s):
-                # Set only here: the timeout's timer would keep this context, and the agent, alive.
+                # Set the variable only here, or the timeout's timer would keep this context and the agent in memory.
                 CURRENT.set(turn)
                 if written_by:
                     version = written_by.partition("@")[2]
@@ -554,7 +554,7 @@ class Host:
         if len(failed) >= limits.agent_restarts_max:
             raise AgentFailed(
                 f"{address} failed to start {len(failed)} times in {limits.agent_restart_window_s:g} s and is given up",
-                hint="fix its on_start; it is tried again when the window has passed",
+                hint="fix its on_start; the start is tried again when the restart window has passed",
                 type="restart_intensity",
             )
 
@@ -597,7 +597,7 @@ class Host:
         """Wait briefly for the agent's older version to stop, and fence it after `until`. Claims do not cross pools (B3)."""
         cell = self._cell
         if self.closing:
-            # The agent's messages have not started, and go to the next owner.
+            # The agent's messages have not started, so they are forwarded to its next owner.
             raise Fenced(f"{cell.name} is stopping, and {predecessor} is still at work")
         if cell.locator.generation(holder) is not None and cell.clock() < until:
             await asyncio.sleep(PREDECESSOR_RETRY_S)
@@ -637,7 +637,10 @@ class Host:
             self._cell.tasks.start(self.stop(activation))
 
     def handed_over(self, given: HandOver) -> None:
-        """Give the previous owner's messages to the activation that claimed them or has not started. Otherwise route them."""
+        """Give the previous owner's messages to the activation, if it claimed them or has not started.
+
+        Otherwise route them again.
+        """
         _, future = self.claims.get(given.agent, ("", None))
         if future is not None and not future.done():
             future.set_result(given)
@@ -716,8 +719,8 @@ class Host:
                     await turn.load_rules()
                     await instance.on_stop(turn.context)
             if not self._next_owner(activation):
-                # If there is a next owner, the agent is not released, so that the owner claims its messages before starting it
-                # (A4).
+                # Release the agent only if it has no next owner. A next owner must claim the agent's messages before starting
+                # it (A4).
                 await cell.checkpoints.release(activation.address, activation.incarnation)
         except BaseException as raised:
             if cell.tasks.ends(raised, turn.task):

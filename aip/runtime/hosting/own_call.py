@@ -54,7 +54,8 @@ class OwnTurn(CellTurn):
         self._needs = needs  # The approval that is required before the action runs.
         self._function = function or Function()
         self._inner_effects: asyncio.Lock | None = None  # Set once this turn runs an effect capability.
-        self.parts = caller.parts  # These budget parts are settled when the caller's turn ends.
+        # The split-off budgets, shared with the caller and settled when its turn ends.
+        self.parts = caller.parts
 
     @property
     def reported(self) -> Envelope:

@@ -3,12 +3,12 @@
 A repeated attempt builds a new context (`context`, `deps`) and skips the recorded calls. So a call's record holds the
 difference between the context at its start and at its end: the location (*place*) of each changed value, and the new value.
 
-    the changed object                     a replay
-    was built anew                         sets the value, also if a later call was replayed first
-    has outlived the earlier attempt       leaves it: it has the change, and perhaps later ones of other work
+    if the changed object                  then a replay
+    was built anew                         sets the value, even if a later call was replayed first
+    has outlived the earlier attempt       leaves it alone, since it has the change and perhaps later changes by other work
     got a value that cannot be recorded    stops
     has lost that field in an update       stops
-    is shared with another person or chat  has no value for it, and treats it as a global variable (`global_variables.py`)
+    is shared with another person or chat  has no recorded value, and treats it as a global variable (`global_variables.py`)
     outlasts the turn                      takes its earlier data from its own context, or stops (`lasting_data.py`)
 
 Concurrent calls see each other's changes. If one of them reruns and changes a value that is also in a concurrent call's record,
@@ -61,8 +61,9 @@ from .lasting_data import (
 )
 from .repeated_changes import Repeated, RepeatedChanges
 
-CHANGED_MAX = 16_384  # The most changed objects that a process remembers.
-CHECKED_MAX = 1_024  # The most places that a process checks for the warning about data that outlasts a turn.
+CHANGED_MAX = 16_384  # The maximum number of changed objects that a process remembers.
+# The maximum number of places that a process checks before warning that data outlasts a turn.
+CHECKED_MAX = 1_024
 _CHECKED: set[tuple[object, ...]] = set()
 _FRESH = "`aip messages retry --fresh` or `aip retry --fresh` starts the work anew, and repeats its tools"
 _DATA = "keep data in the context, and make clients and connections where it is built"
@@ -72,7 +73,7 @@ _IN_TURN = "make that change after the call's waits and inner agents, or let the
 
 @dataclass(slots=True, eq=False, weakref_slot=True)
 class Call:
-    """A running call. `seen` holds the places that overlapping calls recorded, and `restored` those that replays set."""
+    """A running call. `seen` holds the places that concurrent calls recorded, and `restored` the places that replays have set."""
 
     name: str
     parent: Call | None
@@ -81,7 +82,7 @@ class Call:
     progress: Progress
     seen: set[Place] = field(default_factory=set)
     restored: set[Place] = field(default_factory=set)
-    # True once the call is past its earlier runs, so no record has its further changes.
+    # True once the call has got further than its earlier runs, so that its next changes are in no record.
     is_ahead: bool = False
     _ids: set[int] | None = None
 
@@ -107,7 +108,7 @@ class ContextChanges:
         self._party, self._lasting = party, lasting
         self.outside = OutsideChanges([])
         self._settled: list[Any] = []  # Snapshots that contain no change whose record may still be unwritten.
-        self._replaced: list[Any] = []  # The value trees that the restored places held before.
+        self._replaced: list[Any] = []  # The values that the restored places held before, as typed trees.
         # The original items of each restored list, for `with_first_items`.
         self._first_items: dict[int, list[Any]] = {}
         self._open: dict[Call, None] = {}
@@ -185,7 +186,7 @@ class ContextChanges:
         self._added.update(
             (id(owner), key) for path, owner, key, _ in changed if not has_place(call.before, path, key)
         )
-        # Otherwise a concurrent call may have added an attribute.
+        # If other calls are running, one of them may have added an attribute.
         is_alone = not set(self._open) - set(call.lineage())
         paths, around = _known_paths(call.before, changed, memo), {outer.name for outer in call.lineage()}
         beside = (entry for entry in self._unwritten.items() if entry[0] not in around)
@@ -249,7 +250,7 @@ class ContextChanges:
             if "given" in change:
                 first_items = self._first_items.setdefault(id(owner), list(owner))
                 if (value := with_first_items(first_items, change, value)) is None:
-                    raise _lost(what, change["shown"], "that list now begins with other items")
+                    raise _lost(what, change["shown"], "that list now begins with different items")
             if (
                 place not in self._latest
                 and not self._open
@@ -258,7 +259,7 @@ class ContextChanges:
                 continue
             if place in self._made:
                 raise _lost(
-                    what, change["shown"], "a later call has changed that before the replay got to it"
+                    what, change["shown"], "a later call has changed that value before the replay got to it"
                 )
             self._repeated.recorded(place, record["beside"])
             if self._latest.get(place, (0,))[0] > number:
@@ -279,7 +280,7 @@ class ContextChanges:
         self._check()
 
     def _given(self, changes: list[dict[str, Any]], roots: Sequence[Any]) -> GivenData:
-        """Return the data for filling in partial changes: the places' current values, or else all values replaced so far."""
+        """Return the data that completes partial changes: the places' current values, or else all values replaced so far."""
         self._replaced += (trees := [tree for place in _places(changes, roots) for tree in _trees_at(*place)])
         partial = [change["value"] for change in changes if "is_partial" in change]
         try:
@@ -289,7 +290,10 @@ class ContextChanges:
         return given
 
     def _has_already(self, owner: Any, key: Any, change: dict[str, Any], value: Any, what: str) -> bool:
-        """Return whether long-lived data already has this addition. Raise `StepsDiverged` if restoring would drop later ones."""
+        """Return whether long-lived data already includes this addition.
+
+        Raise `StepsDiverged` if restoring it would drop later additions.
+        """
         current = _value_at(owner, key)
         if "size" not in change or not isinstance(current, Collection) or not isinstance(value, Collection):
             return False
@@ -302,7 +306,7 @@ class ContextChanges:
     # Calls that run again -------------------------------------------------------------------------------------------
 
     def _watched(self) -> list[Call]:
-        """Return the calls that may be repeating a change that another call's record contains or would overwrite."""
+        """Return the calls that may be repeating a change which another call's record also contains or would overwrite."""
         if self._behind > 1:
             return list(self._open)
         named = [call for call in self._open if call.name in self._repeated.named]
@@ -322,7 +326,7 @@ class ContextChanges:
         """Record what the watched calls may have changed since `_watch`. Return the memo of the new snapshots."""
         (roots, before), memo = self._looked, dict[int, Any]()
         if watched := roots and self._watched():
-            # Code that AIP does not follow, such as the reader of a stream, may run while its call waits.
+            # Untracked code, such as the reader of a stream, may run while its call is waiting.
             running = {call for call in self._open if call.progress.may_run} or watched
             positions = {call.name: call.progress.position for call in watched if call in running}
             for path, owner, key, _ in differences(before, snapshots(roots, memo)) if positions else ():
@@ -382,7 +386,10 @@ def _recorded(
 
 
 def digest_at(change: dict[str, Any], roots: Sequence[Any], removed: RemovedKeys) -> str | None:
-    """Return the digest of the value at a change's place; None if the place is missing or still has the changed object."""
+    """Return the digest of the value at a change's place.
+
+    Return None if the place is missing, or still holds the object that was changed.
+    """
     try:
         owner = _at(roots, value_of(change["path"]))
         if _CHANGED.has(change["object"], owner):
@@ -518,7 +525,7 @@ class _ChangedObjects:
     def __init__(self) -> None:
         self._objects: OrderedDict[int, tuple[Any, list[str]]] = OrderedDict()
         self._swept_at = 0
-        # The party that changed each object; None once a second party has.
+        # The person and chat that changed each object; None if more than one did.
         self._parties: dict[int, str | None] = {}
         self._trails: dict[int, dict[Any, Trail]] = {}
 
@@ -553,5 +560,5 @@ class _ChangedObjects:
 
 
 _CHANGED = _ChangedObjects()
-# The running calls of this process, with their parties.
+# The running calls of this process, each with its person and chat.
 _RUNNING: WeakKeyDictionary[Call, str] = WeakKeyDictionary()

@@ -16,7 +16,7 @@ from ..turns import context_data
 from ..turns.held_code import parts_with_code
 from ..turns.object_forms import is_authors, value_of
 
-SEARCHED_MAX = 1_000  # The most parts of a tool to search for the author's function.
+SEARCHED_MAX = 1_000  # The maximum number of parts of a tool to search for the author's function.
 
 
 def note_fields(context: Any) -> None:

@@ -108,7 +108,7 @@ class WatchedCall:
             self._note_globals(record["globals"]["changed"])
 
     def _note_globals(self, changed: dict[str, str]) -> None:
-        # Replaying an enclosing call skips this call, so each must record the change.
+        # Replaying an enclosing call skips this call, so every enclosing call must record the change too.
         for call in self._lineage():
             call._globals = changed | call._globals
 

@@ -121,7 +121,10 @@ def _values(container: Any) -> Any:
 
 
 def _as_it_was(value: Any, copy: Any, memo: dict[int, Any], is_known: bool = True) -> Any:
-    """Return the snapshot of `value` as it was when it equalled `copy`. A changed value counts as replaced unless `is_known`."""
+    """Return the earlier snapshot of `value`, rebuilt from its earlier `copy`.
+
+    Unless `is_known` is true, a value that has changed is treated as replaced.
+    """
     if _is_equal(value, copy):
         return _snapshot(value, memo)
     if not is_known or type(value) is not type(copy) or type(copy) not in (list, dict, tuple, set):

@@ -2,8 +2,8 @@
 
     the first effect of a name      has the key of the turn
     each further one                has that key and its number: KEY#2, KEY#3, …
-    the very same one again         has the key of one that has failed or is in doubt; after a success `repeats.py` decides
-    another after one in doubt      is in doubt too, until the outcome of that one is known (E3)
+    an identical effect             reuses the key if the first failed or is in doubt; after a success, see `repeats.py`
+    a different effect              is in doubt while an earlier effect of that name is in doubt (E3)
 
 The numbers follow the order in which the effects start, within their scope (`durable/turn_keys.py`).
 """
@@ -29,7 +29,8 @@ from ..transcripts.transcript import StepsDiverged
 from ..transcripts.typed_values import BY, ITEM, VALUE
 from .fingerprints import fingerprint, numbers_of, parts_of
 
-GUESSED_RETRIES_MAX = 100  # A loop that retries more often than this needs the effect to be performed again.
+# Beyond this many assumed retries, the loop evidently needs the effect to be performed again.
+GUESSED_RETRIES_MAX = 100
 
 _log = logging.getLogger("aip.agent")  # The logger of `ctx.log`.
 
@@ -43,10 +44,11 @@ class _Effect:
     state: str = "begun"  # One of begun, done, failed and doubt.
     callers: Callers | None = None  # The callers of the latest request for this effect.
     history: History = field(default_factory=History)  # The turn's history at that request.
-    guessed_retries: int = 0  # The equal effects that got this result although nothing had raised.
+    guessed_retries: int = 0  # How many equal effects got this result although no error was raised.
     # The integer variables and container lengths in each caller's frame at that request.
     numbers: dict[FrameType, dict[str, int]] = field(default_factory=dict)
-    repeated_in: FrameType | None = None  # The frame whose code marked this effect as a deliberate repeat.
+    # The frame whose source shows that this effect is a deliberate repeat.
+    repeated_in: FrameType | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +81,7 @@ class NumberedEffects:
     def __init__(self, keys: TurnKeys) -> None:
         self._keys = keys
         self._effects: dict[tuple[str, str], _Effects] = {}  # Keyed by scope and name.
-        # Counts the effects whose results other effects have received.
+        # Counts the effects whose results were reused for other effects.
         self._lent: Counter[tuple[str, bytes]] = Counter()
 
     async def effect(self, name: str, action: Any, perform: Perform, idempotent: bool = False) -> Any:
@@ -109,7 +111,7 @@ class NumberedEffects:
             self._keys.refusal = refusal
             raise refusal
         if effect is None and before.unsettled.keys and not callable(action):
-            # Reuse the unsettled key: the gateway refuses a different request under that key.
+            # Reuse the interrupted effect's key, so that the gateway refuses the request if it differs.
             effect = _Effect(next(iter(before.unsettled.keys)), parts)
         if effect is None or effect.state == "done":
             before.count += 1  # A retry counts too, since earlier releases performed it under this number.
@@ -176,7 +178,7 @@ class NumberedEffects:
 
         assert done.callers is not None
         between = self._keys.history.since(done.history)
-        # Only durable work tracks the tasks between these and the turn's task.
+        # Only durable work tracks the ancestor tasks of these callers.
         if callers.is_beside(done.callers):
             return "unknown" if between.failures and self._keys.branches is None else "again", None
         verdict, frame = judge(
@@ -191,12 +193,15 @@ class NumberedEffects:
         return "unknown" if verdict == "retry" and is_one_of_several else verdict, frame
 
     async def checked(self, name: str, action: Action, perform: Perform) -> Any:
-        """Perform a keyless effect in non-durable work, and check that its number does not return another item's result."""
+        """Perform a keyless effect in non-durable work.
+
+        Check that its sequence number does not yield another loop item's result.
+        """
 
         from .values import values_of
 
         code_id, values = fingerprint(action), values_of(action, self._callers().lines)
-        # Omit the loop items: in a retry loop they differ while the values are equal.
+        # Omit the loop variables, which differ in a retry loop even though the effect is the same.
         value_digests = values.held.replace(values.items, b"")
         mark = {BY: code_id, ITEM: [values.items, value_digests]} if values.is_in_loop else {BY: code_id}
 

@@ -17,8 +17,8 @@ from ...errors import AIPError
 from ..durable.introspection import CODE_BYTES, CODES_MAX, TEXT_MODULES, guarded_lines
 from ..transcripts.transcript import ENDS_THE_ATTEMPT
 
-VALUES_MAX = 200  # A fingerprint reads this many values of one variable.
-TEXT_CHARS_MAX = 4_096  # A fingerprint reads this many characters at each end of a text.
+VALUES_MAX = 200  # The maximum number of values of one variable that a fingerprint covers.
+TEXT_CHARS_MAX = 4_096  # A fingerprint covers only this many characters at each end of a text.
 DEPTH_MAX = 6
 
 _WRAPPERS = "aip.agent.method_calls"

@@ -26,8 +26,8 @@ from ..turns.repeated_tools import KEY, unlisted
 from .context_changes import Call
 from .context_snapshots import mark_of
 
-WATCHED_MAX = 4_096  # The most values compared within one variable, outermost first.
-NAMED_MAX = 16  # The most variables named in one record.
+WATCHED_MAX = 4_096  # The maximum number of values compared within one variable, outermost first.
+NAMED_MAX = 16  # The maximum number of variables named in one record.
 _LOADED = os.urandom(8).hex()
 
 
@@ -36,7 +36,7 @@ def this_process() -> str:
 
 
 class WatchedVariables:
-    """Snapshots the global variables that some code uses when `call` begins, except objects that the call records itself."""
+    """Snapshots the globals that some code uses when `call` begins. Skips the objects that the call's record covers."""
 
     def __init__(self, code: Iterable[Any], call: Call) -> None:
         named = {key: space for holder in code for key, space in reach_of(holder).variables.items()}

@@ -3,7 +3,7 @@
 A kept change applies to the value that the application's context function returned at the time. That function may load the
 value from storage, so it can differ in the next turn.
 
-    the function now gives     the change
+    the function now returns   the kept change
     the same value             is made again
     the changed value          is dropped, since the application has saved it
     any other                  is dropped, and the turn stops: either value may be the right one
@@ -63,8 +63,8 @@ def _still_due(record: dict[str, Any], context: Any, state: dict[str, Any], turn
     if contested:
         raise StepsDiverged(
             f"an earlier turn of this conversation has changed {', '.join(contested[:5])} in the context, "
-            "and the application has changed that since",
-            hint="send the message again, which then has the application's value; under aip/v2 only `aip.Kept` fields are kept",
+            "and the application has changed that value since",
+            hint="send the message again to use the application's value; under aip/v2 only `aip.Kept` fields are kept",
         )
     return record
 

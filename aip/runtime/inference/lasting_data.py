@@ -17,7 +17,8 @@ from ..turns.context_data import is_single
 from ..turns.given_data import digest_of_tree
 from .context_snapshots import GONE, Earlier, Place, differences, earlier_value, paths_in, snapshots, unfold
 
-TRAIL_DIGESTS_MAX = 256  # The most digests per place. An older value counts as supplied by the application.
+# The maximum number of digests kept per place. Older values count as supplied by the application.
+TRAIL_DIGESTS_MAX = 256
 
 Found = tuple[list[Any], Any, Any, Any]  # A change, as `differences` yields it.
 
@@ -35,7 +36,7 @@ def given_trees(
     trails_of: Callable[[Any], dict[Any, Trail]],
     lasting: Callable[[], set[int]],
 ) -> list[Any]:
-    """Return the long-lived data that each changed place held in the first snapshot of `before` that contains the place."""
+    """Return the long-lived data that each changed place held earlier, from the first snapshot in `before` that has the place."""
     unfold(before)
     paths_of, lasting = functools.cache(lambda root: paths_in([before[root]])), functools.cache(lasting)
     given: list[Any] = []  # All trails share this list, since a call may move data between places.

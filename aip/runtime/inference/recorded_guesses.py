@@ -14,7 +14,7 @@ from .state_notes import Seen, decode
 
 
 def guesses_in(transcript: Transcript, work_key: str, work: str) -> Iterator[Guess]:
-    """Yield each place that relied on inference. `work` names the agent and capability, and replaces an unrecorded line."""
+    """Yield each place that relied on inference. `work` (agent and capability) is reported where no source line was recorded."""
     keyless: set[tuple[Any, ...]] = set()
     for step in transcript.steps.values():
         begun, values = step.begun, step.begun.values

@@ -4,10 +4,10 @@ A tool that contains a wait, or that a crash interrupted, reruns from its start 
 concurrent call may contain the same value. That record also stores how far each concurrent call had progressed
 (`Progress.position`).
 
-    the repeated change was first made      the replay is right if it restores the record
+    when the change was first made          when the replay must restore the other call's record
     before the other call ended             after that change, which the recorded value includes
     after the other call ended              before that change
-    at the position that the record names   never for certain
+    at the position that the record names   unknown: neither order is certain to be right
 
 Snapshots do not show which call has made a change, so the order must be right for each call that may have made it.
 """
@@ -39,7 +39,7 @@ class RepeatedChanges:
     def __init__(self) -> None:
         self.named: set[str] = set()  # The calls that the restored records list as concurrent.
         self._changes: defaultdict[Place, list[Repeated]] = defaultdict(list)
-        # The positions of the concurrent calls in each place's records.
+        # For each place, how far each concurrent call had progressed according to the records.
         self._reached: dict[Place, dict[str, float]] = {}
 
     def add(self, place: Place, change: Repeated) -> None:

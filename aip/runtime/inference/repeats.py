@@ -95,7 +95,10 @@ def _judge(
     counted: frozenset[str],
     measured: frozenset[str],
 ) -> Verdict:
-    """Judge two effects by the function's source. `counted` are the `measured` numbers that changed between them."""
+    """Judge two equal effects by their function's source.
+
+    `measured` names the numbers that are tracked, and `counted` those of them that changed between the two effects.
+    """
     has_failed = between.failure or between.lapse
     first, second = in_function(path_to(code, before)), in_function(path_to(code, now))
     if not first or not second:
@@ -128,7 +131,7 @@ def _judge(
         leaves = [node for node in walk(success) if start(node) >= end(here) or node in first]
         endings = [node for node in leaves if _ends(node, tested, outer)]
         if endings and all(getattr(node, "id", "") in counted for node in endings):
-            continue  # The loop has counted a success, as in `months += 1`, so this is no retry.
+            continue  # The loop has counted a success, as in `months += 1`, so this is not a retry.
         if endings or _is_of_library(code, block):
             is_certain = len(loops) <= 1 and isinstance(success[-1], ast.Break | ast.Return)
             is_certain &= not any(
@@ -149,7 +152,8 @@ def _judge(
             if any(map(_may_fail, rest)) or (is_inside and not any(name in _STEPS for name in awaited)):
                 verdicts.add("unknown")
         elif has_failed and (flags := {ast.unparse(node) for node in walk(handlers) if _sets(node, tested)}):
-            verdicts.add("unknown" if flags & counted else "retry")  # An error counter can also end a batch.
+            # A counter of errors may also end a batch, so it does not prove a retry.
+            verdicts.add("unknown" if flags & counted else "retry")
     if not loops:
         return "unknown" if verdicts else "again"
     if has_failed and not is_handled and _goes_on_by_result(loops[-1], counted):
@@ -238,7 +242,7 @@ def _may_fail(node: ast.AST) -> bool:
 
 
 def _goes_on_by_result(loop: ast.AST, counted: frozenset[str], after: ast.AST | None = None) -> bool:
-    """Return whether a loop's exit depends on a helper that may have handled the failure, or on an await `after` a node."""
+    """Return whether a loop's exit depends on a helper that may have handled the failure, or on an await that follows `after`."""
 
     def decides(awaited: ast.Await) -> bool:
         if after is not None:
@@ -247,7 +251,7 @@ def _goes_on_by_result(loop: ast.AST, counted: frozenset[str], after: ast.AST | 
 
     statements = [node for node in walk([loop]) if isinstance(node, ast.If | ast.While | ast.Assign)]
     tested = _tested([loop]) - counted
-    # A `continue` is also a decision, if the loop would otherwise end.
+    # A `continue` also decides the exit, if the loop body otherwise ends in `break` or `return`.
     skips = ast.Continue if isinstance(getattr(loop, "body", [loop])[-1], ast.Break | ast.Return) else ()
     for statement in statements:
         parts = list(walk([statement] if isinstance(statement, ast.Assign) else [statement.test]))

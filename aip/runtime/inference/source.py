@@ -1,7 +1,7 @@
 """Analyses the source around a line of the agent's code, for facts that frames and values do not show.
 
     `site_of`     whether the line is in a loop, and which variables its step and the rest of its function depend on
-    `reads_map`   whether it takes the result of its step for a map
+    `reads_map`   whether the line uses the result of its step as a map
     `tested`      the attributes whose test has led to an exception
     `stored_names`, `restored_attributes`    what a function puts into the agent, and what `on_start` takes from a checkpoint
     `ways_of_change`    whether a number of the state is added to, or set
@@ -55,7 +55,8 @@ class Site:
     passed: tuple[tuple[int | str, tuple[str, ...]], ...] = ()
     # The variables that the step's values come from, excluding the clock, fresh ids, and the `sinks` that the step fills.
     inputs: tuple[str, ...] | None = None
-    has_others: bool = False  # True if the step uses the clock, a fresh id or a sink.
+    # True if the step uses the clock or a fresh id, or appends to or increments a variable.
+    has_others: bool = False
     sinks: tuple[str, ...] = ()
     is_fresh_used: bool = False  # True if other lines also use the step's timestamp or fresh id.
 

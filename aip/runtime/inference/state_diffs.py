@@ -180,7 +180,7 @@ class Difference(NamedTuple):
 def differences(
     old: Picture, new: Picture, path: Path = (), owners: tuple[Any, ...] = ()
 ) -> Iterator[Difference]:
-    """Yield the innermost differences between two pictures. A new object with new opaque parts is one difference."""
+    """Yield the innermost differences between two snapshots. A new object with new opaque parts counts as a single difference."""
     if old.digest == new.digest:
         return
     if old.value is new.value:
@@ -212,7 +212,7 @@ def restored(old: Picture, new: Picture) -> Any:
     parts = {key: restored(part, new.parts.get(key, _NOTHING)) for key, part in old.parts.items()}
     changed = {key: part for key, part in parts.items() if part is not new.parts.get(key, _NOTHING).value}
     added = [key for key in new.parts if key not in parts]
-    # A library's container may reject the change. The work stops either way.
+    # A library's container may reject the change. That is harmless, since the work stops anyway.
     with contextlib.suppress(Exception):
         if isinstance(value, list | deque | set):
             value.clear()

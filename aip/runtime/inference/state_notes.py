@@ -20,7 +20,10 @@ Position = tuple[float, int]
 
 
 class Seen(msgspec.Struct, frozen=True, array_like=True, tag="v"):
-    """Records the attributes that a code segment read. A value is b"" if it is as the work left it, or could not be recorded."""
+    """Records the attributes that a code segment read.
+
+    A value is b"" if it is unchanged since its last use, or is unrecordable.
+    """
 
     number: int
     memory: bytes
@@ -107,7 +110,7 @@ class History:
                 for name, value in note.values.items():
                     reads = self.reads.setdefault(name, {})
                     read = reads.get(note.at)
-                    # A replay may end inside a code segment, whose recorded change then stays valid.
+                    # A replay may end inside a code segment. The recorded change of that segment then stays valid.
                     stands = read and read.number and (read.number, name) not in self._gone
                     if read is None or (read.attempt != note.attempt and not stands):
                         read = reads[note.at] = Read(note.attempt, value)
@@ -148,7 +151,7 @@ class History:
             ]
             if not earlier:
                 changes = [change for change in changes if (change.number, change.name) not in void]
-            # A restart may have lost the undo but kept the change.
+            # After a restart, the state may include a change but not its later undo.
             left = [
                 change
                 for change in changes

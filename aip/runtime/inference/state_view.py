@@ -63,7 +63,7 @@ from .state_values import (
 from .state_watch import Watch, is_outside
 from .values import SECRET, has_methods
 
-# A larger value is recorded only before a wait, a failure, or a checkpoint that changes it.
+# A value above this size is recorded only before a wait, a failure, or a checkpoint that changes it.
 SMALL_BYTES = 16 * 2**10
 # The limit on all recorded values of one piece of work, compressed. They are sent to a sandbox in one frame.
 NOTES_BYTES_MAX = 6 * 2**20
@@ -119,8 +119,9 @@ class StateView:
         self._unrecorded = {*history.unrecorded}
         self._cache = StateCache(self._memory, records.work)
         self._watch = Watch(agent, records.work, records.places)
-        self._outside: dict[str, Snapshot] = {}  # The attributes in use for which `is_outside` is true.
-        # The `is_outside` attributes that are cheap to compare, and that the code may change through a variable.
+        # The attributes in use that live outside the instance dict (`is_outside`).
+        self._outside: dict[str, Snapshot] = {}
+        # The attributes outside the instance dict that are cheap to compare, and that the code may change through a variable.
         self._light_outside: set[str] = set()
         self._copies: dict[str, Any] = {}
         self._open: dict[str, Snapshot] = {}  # The attribute values at the start of the open code segment.
@@ -180,7 +181,10 @@ class StateView:
         return False
 
     def _start_watches(self, standing: set[str]) -> None:
-        """Watch the attributes that this work changed but cannot copy. `standing` names those whose changes were not undone."""
+        """Watch the attributes that this work changed but cannot copy.
+
+        `standing` names the attributes whose changes still apply.
+        """
         for name, reads in self._history.reads.items():
             changes = {at: read for at, read in reads.items() if read.number}
             is_restarted = any(read.memory != self._memory.id for read in changes.values())
@@ -443,12 +447,12 @@ class StateView:
                     self._changes.append((read.number, read.memory, self._at, name, before, after))
                 continue
             is_uncopied = self._ends_use(name, before, after)
-            # The work is only suspended, so the changes of its `finally` blocks must not count.
+            # The work is only suspended, so the changes made by its `finally` blocks must be undone.
             if self._stopped() == "waiting":
                 is_copied = (
                     before.foreign == after.foreign and not is_uncopied and name not in self._unrecorded
                 )
-                # Changes that involve objects such as locks stay, since a lock has to be released.
+                # Keep changes that involve objects such as locks, since a lock has to be released.
                 if is_changed and is_copied:
                     self._change(name, after.value(), before.value())
                 continue
@@ -509,7 +513,7 @@ class StateView:
         return is_shared or (is_changed and needs_agent and not self._is_kept(name))
 
     def _end_watch(self, name: str, before: Snapshot, is_followed: bool) -> bool:
-        # A `finally` block that ran for a suspension must not count.
+        # Undo the changes of a `finally` block that ran only because the work was suspended.
         undoes = self._stopped() == "waiting" and not self._has_changed(name)
         return self._watch.end(name, before, None if self._stopped() else self._at, is_followed, undoes)
 
@@ -520,7 +524,7 @@ class StateView:
     def _value(self, name: str, snapshot: Snapshot, is_changed: bool) -> bytes:
         kind = type(self._attributes.get(name))
         if not is_changed and name not in self._changed and is_plain_class(kind) and has_methods(kind):
-            return b""  # Treat the object as a service, as long as only steps change it.
+            return b""  # Do not record the object: while only steps change it, it is treated as a service.
         self._on_record.add(name)
         if len(snapshot.data) <= SMALL_BYTES and (data := self._recorded(name, snapshot)):
             return data
@@ -603,7 +607,7 @@ class StateView:
             memory.forget(work)
 
     def _undo_older(self) -> None:
-        """Undo the changes before a checkpoint that an earlier release made without recording notes."""
+        """Undo the changes that precede a checkpoint made by an earlier release, which recorded no state notes."""
         self.flush()
         at = self._at
         while self._changes:
@@ -716,7 +720,7 @@ def _view_for(agent: object, name: str, is_set: bool = False) -> StateView | Non
             )
         return view if is_state else None
     if views.open is not None and asyncio._get_running_loop() is not None:
-        with contextlib.suppress(AIPError):  # The next step of that view's work raises this error.
+        with contextlib.suppress(AIPError):  # The other work gets this error at its next step.
             views.open.flush()
     return None
 

@@ -3,9 +3,9 @@
 An array, a library's container, a class-level list, or a list in which the work stores a lock cannot be recorded, so a replay
 works on the agent's real value. That is correct if the replay leaves the value unchanged, apart from these cases:
 
-    an opaque object has taken the place of the earlier attempt's       self.waiters[key] = asyncio.Event()
-    a key that the work had set, and that has gone since, is back       self.cache[key] = price
-    what a `finally` block took back at the wait is there again         self.busy[0] += 1
+    an opaque object replaces that of the earlier attempt               self.waiters[key] = asyncio.Event()
+    the work sets a key again that was removed in the meantime          self.cache[key] = price
+    the work redoes a change that its `finally` block had undone         self.busy[0] += 1
 
 Any other difference (`state_diffs.py`) is a change that was applied twice. It is undone, and the work stops.
 """
@@ -130,7 +130,7 @@ class Watch:
         elif changes or not has_same_objects:
             trace = self._cache_of(name).growing_trace(name)
             trace.add_objects(old, new)
-            # A replay's own changes must not be accepted in the next replay.
+            # Do not trace a replay's own changes, or the next replay would accept them.
             trace.add([] if replay else changes, at)
         if replay:
             if replay.latest is not None and replay.latest.digest != old.digest:

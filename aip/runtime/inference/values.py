@@ -27,10 +27,11 @@ from ..transcripts.transcript import (
 from .fingerprints import parts_of
 from .source import Site, site_of
 
-# The most values digested per variable of a step's function. A list's length always counts.
+# The maximum number of values hashed per variable of a step's function. A list's length is always included.
 HELD_WORDS_MAX = 2_000
 LIVE_WORDS_MAX = 100  # The same limit for the caller's other variables, which every step digests.
-AWAIT_BYTES = 4  # The distance between the offsets of one `await` while it runs and while it is suspended.
+# The difference between an `await`'s bytecode offset while it runs and while it is suspended.
+AWAIT_BYTES = 4
 
 SECRET = re.compile(r"(?i)(^|_)(token|secret|passw(or)?d|credentials?|auth|(api|access|private)_?key)$")
 _NAMING = re.compile(r"(?i)(?!_*(last|next|n_|num_))(.*_)?(id|uuid|pk|key|number|no|nr|name|ref|sku|code)")
@@ -87,7 +88,7 @@ def values_of(
     bound = [*parts_of(action)[1]]
     items = _of([(frame, site.items) for frame, site in sites])
     digests = {(edits or Edits()).digest(value) for value in bound if _may_identify_item(value)}
-    # The function may get the loop's item through its agent, or in a way that is not visible here.
+    # The function may get the loop's item through its agent, or in another way that these digests miss.
     is_blind = not digests or (any(map(is_of_turn, bound)) and any(site.items for _, site in sites))
     held = sorted(digests | {items} if is_blind else digests)
     if len(held) > HELD_MAX:

@@ -25,11 +25,12 @@ from . import encryption as sealed_journal
 from .encryption import SealedFile
 
 _FLAGS = os.O_CLOEXEC | os.O_NOFOLLOW
-# An invalid descriptor for every call. -1 would not do: `os.listdir(-1)` lists the working folder.
+# A descriptor that every call rejects. -1 would not work, since `os.listdir(-1)` lists the working folder.
 _CLOSED = -9
 _LOCK = "lock"
 _DRAFT = ".tmp"
-_SEALING = "sealing"  # This lock holder releases a folder within seconds, so other writers wait for it.
+# The holder name during encryption. It releases a folder within seconds, so other writers wait for it.
+_SEALING = "sealing"
 SEALING_LOOK_S = 0.01
 
 
@@ -42,7 +43,7 @@ class JournalHeld(AIPError):
 
 
 class DiskStorage:
-    """A journal folder on disk, readable only by its owner. `holder` names this writer in another writer's `JournalHeld`."""
+    """A journal folder on disk, readable only by its owner. `holder` names this writer in the error that other writers get."""
 
     def __init__(self, folder: Path, holder: str) -> None:
         self._folder = folder
@@ -217,7 +218,7 @@ def convert_journals(home: Home) -> int:
             storage = DiskStorage(folder, _SEALING)
         except JournalHeld:
             if not sealed_journal.is_wanted(folder):
-                raise  # After decryption the key is no longer known, so this journal cannot be skipped.
+                raise  # The key is gone after decryption, so skipping this journal would leave it unreadable.
             continue
         count += storage.converted
         storage.close()

@@ -5,9 +5,9 @@ Deleting data needs space too, for its records in the journal and the audit log.
 
     state    free space                            the reserve
     room     at least an eighth of the reserve     whole
-    full     less, at some time                    half is removed: work in progress ends, and processes can start
+    full     has fallen below that                 half is removed: work in progress ends, and processes can start
     full     less, when cleanup is requested        more is removed (`make_room`): `aip gc`, `aip run rm`, `aip up`, `aip down`
-    room     the missing part, and a quarter more  whole again
+    room     the removed part plus a quarter       refilled
 
 New work is refused from the first step until the last (`actors/root/readiness.py`), so it cannot use up the reserve; another
 program that keeps writing can. The reserve consists of many files, since a disk may run out of inodes first. It holds no space

@@ -47,7 +47,10 @@ def _newest_version(folder: Path) -> int:
 
 
 def _is_later(folder: Path, known: int) -> bool:
-    """Return whether a newer AIP wrote the journal. A flipped bit in its version is damage, which its owner reports."""
+    """Return whether a newer AIP wrote the journal.
+
+    A flipped bit in the version does not count; the owner reports it as damage.
+    """
     try:
         open_copy(folder, Form((Lift(),) * (known - 1)))
     except AIPError as error:

@@ -90,8 +90,9 @@ from .records import (
 from .simulated_disk import SimulatedDisk
 
 SNAPSHOTS_KEPT = 2  # The older snapshot, with its segments, is the fallback if the newest is damaged.
-COPY_TRIES_MAX = 5  # Snapshots are thousands of records apart, so a copy rarely needs a second try.
-# A faster fsync may run on the event loop, since a round trip through a thread would take about as long.
+# The maximum number of tries to copy a live journal. Only a snapshot forces a retry, which is rare.
+COPY_TRIES_MAX = 5
+# An fsync faster than this may run on the event loop, since handing it to a thread would take about as long.
 FAST_SYNC_S = 0.001
 
 _TEMPORARY = ".tmp"
@@ -270,7 +271,8 @@ class Journal:
             raise UsageError(
                 f"cannot take a snapshot at {at.index}: the journal holds {self.snapshot_index} to {self._end.index}"
             )
-        self.sync()  # Sync first: a snapshot ahead of its log would hide that the log lost its end.
+        # Sync first, since a snapshot that is ahead of the log would hide the loss of the log's last records.
+        self.sync()
         self._write_snapshot(Snapshot(at.term, at.index, state, self._form.version))
         self.snapshot_index = at.index
         self._turn_page = True
@@ -370,7 +372,7 @@ class Journal:
             self._storage.rename(name, name + _DAMAGED)
 
     def _find_snapshot(self) -> tuple[Snapshot | None, tuple[str, ...]]:
-        """Return the newest valid snapshot, and the names of damaged newer ones. Later records must make up the difference."""
+        """Return the newest valid snapshot, and the names of newer damaged ones, whose records must then be replayed."""
         damaged: list[str] = []
         for index, name in reversed(snapshots(self._storage.names()).items()):
             snapshot = decode_snapshot(self._storage.read(name), index, self._form.version)
@@ -556,7 +558,7 @@ class GroupCommit:
     synced = durable  # This alias waits only for the local disk, even if a subclass overrides `durable`.
 
     async def _sync(self, indexes: list[int]) -> list[None]:
-        # Otherwise the previous fsync has already covered these records.
+        # Skip the fsync if the previous one has already covered these records.
         if max(indexes) > self._journal.durable_index:
             self.syncs += 1
             try:

@@ -7,8 +7,8 @@ Memory holds the snapshot's part and a few pages. No key is in two pages, so a c
 that a changed page is rewritten in full at each snapshot. `passivated_agents.py` writes less, but keeps an index line in memory
 for each key.
 
-With a buffer, a page is rewritten only when it has a removal, or changes that fill its share of the buffer. Other changes stay
-in the snapshot, and the values that they replace stay in their pages.
+With a buffer, a page is rewritten only when a key is removed from it, or when its changes fill its share of the buffer. Other
+changes stay in the snapshot, and the old values stay in their pages.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from .records import corrupt, page_name
 
 PAGE_BYTES = 64 * 2**10  # A larger page is split, unless it has only one entry.
 CACHED_PAGES = 32
-INSERTED_MAX = 1_000  # With more new keys than this, one sort replaces the single insertions.
+INSERTED_MAX = 1_000  # With more new keys than this, they are sorted once instead of inserted one by one.
 ENTRY_BYTES = 150  # The memory overhead of one change, in addition to its key and value.
 
 # Encryption recognises a journal's file by the prefix "AIP", and leaves its first 24 bytes readable (`encryption.py`).

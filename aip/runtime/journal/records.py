@@ -31,10 +31,11 @@ import msgspec
 from ...errors import Corrupt, FromLater
 
 INDEX_MAX = 2**63 - 1
-# The most bytes to checksum when searching a bad tail. Only data crafted to look like records needs more, and is refused.
+# The maximum number of bytes to checksum when searching a bad tail. Only data crafted to look like records needs more, and is
+# refused.
 SEARCH_BYTES_MAX = 2**30
 
-# Version digits overwrite the magic's letters, and five letters must remain to identify the file type.
+# The version's digits overwrite the end of the magic string, of which five letters must remain to identify the file type.
 VERSION_MAX = 999
 
 _MAGIC_BYTES = 8
@@ -312,7 +313,7 @@ def _same_record(kind: int, payload: bytes) -> tuple[int, bytes]:
 
 @dataclass(frozen=True, slots=True)
 class Lift:
-    """Migrates records and snapshots from one format version to the next. Its functions are pure, and map one record to one."""
+    """Migrates records and snapshots from one format version to the next. Its functions are pure, and map records one to one."""
 
     record: Callable[[int, bytes], tuple[int, bytes]] = _same_record  # Converts a record's kind and payload.
     state: Callable[[bytes], bytes] = _same  # Converts a snapshot's state.

@@ -8,10 +8,10 @@ It keeps two states of every file: what the process sees, and what would survive
     `power_cut()`         what was synced, and by chance more: of every file a prefix of its unsynced tail, torn
                           at any byte or followed by zeros; of the folder a prefix of its unsynced changes
     fault                 what happens
-    `crash_after`         `Crash` in the middle of the operation after that many: a write is torn
+    `crash_after`         `Crash` is raised inside the next operation after that many, tearing a write
     `fail_sync_after`     the fsync after that many raises EIO and drops its pages; later ones report success
                           over the hole, as Linux does
-    `room_bytes`          ENOSPC once so much is stored; the write in question leaves nothing behind
+    `room_bytes`          ENOSPC once that many bytes are stored; the failed write stores nothing
     `flip_bit`            a bit of a stored file changes
 """
 

@@ -39,7 +39,8 @@ SNAPSHOT_RECORDS = 10_000
 SNAPSHOT_BYTES = 16 * 2**20  # A folder holds up to three times this many bytes of records.
 SYNC_EVERY_S = 0.05
 SYNC_LATE_S = 1.0
-# The previous process may have exited before its purge. The delay lets startup work go first.
+# The delay before the first purge. One is needed soon, since the previous process may have exited before its own purge, but
+# startup work goes first.
 FIRST_PURGE_S = 60.0
 PURGE_EVERY_S = 86_400.0  # Purges are rare, since the event loop blocks while the whole state is written.
 PURGE_AGAIN_S = 60.0  # The delay before retrying a purge that failed on a full disk.
@@ -206,7 +207,7 @@ class StateJournal:
         async with self._is_taking_snapshot:
             at = self.journal.position
             if self._paged is not None and at.index == self.journal.snapshot_index:
-                # This snapshot would replace the newest, and the one before that would lose its pages.
+                # Skip this snapshot: it would replace the newest one, and the fallback snapshot would lose its pages.
                 return
             store, size_bytes = self._prepare(
                 state, lambda data: self.journal.snapshot(data, at), is_alone=False

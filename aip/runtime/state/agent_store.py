@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 # Loading an agent counts as at least this many bytes of records, since a restart has to read its page again.
 WAKING_BYTES = 4_096
-# The most page bytes to repack in one snapshot, which blocks the event loop.
+# The maximum number of page bytes to repack in one snapshot, which blocks the event loop.
 DISSOLVED_BYTES_MAX = 64 * 2**20
 
 
@@ -69,7 +69,7 @@ class AgentStore:
         self._resting = awake or {}
         self._sleepers = Sleepers(pages, directory or Directory())
         self._waiting_bytes = 0
-        # A snapshot of an earlier version contains all agents, so count them for paging out.
+        # An older version's snapshot contains all agents, so count them as waiting to be paged out.
         if directory is None:
             self._waiting_bytes = sum(
                 len(agent.state or b"") + WAKING_BYTES for agent in self._resting.values()
@@ -113,7 +113,7 @@ class AgentStore:
         return agent is not None and agent.forgets
 
     def released(self, agent: StoredAgent) -> None:
-        """Count a released agent's state towards the next snapshot, which can page it out."""
+        """Count a released agent's size towards the threshold for the next snapshot, which can page the agent out."""
         self._waiting_bytes += len(agent.state or b"")
 
     # Searches
@@ -127,7 +127,7 @@ class AgentStore:
         return [*awake, *self._sleepers.held()] if sleepers_too else awake
 
     def of_lineages(self, lineages: Set[str], flag: int = 0) -> Iterator[str]:
-        """Yield the agents of these lineages that have `flag`. No agent may be loaded during the iteration."""
+        """Yield the agents of these lineages that have `flag`. Do not load an agent while iterating."""
         sources: list[Iterable[tuple[str, int]]] = [
             ((address, agent.flags) for address, agent in self._awake())
         ]

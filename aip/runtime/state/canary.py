@@ -45,7 +45,8 @@ from ..delivery.calls import BUCKETS
 LOOKS = 10
 FALSE_ALARM = 0.01
 MEASURES = 2
-# The turns needed per version for a good verdict. A version that fails 1 turn in 20 passes 100 turns only once in 170 times.
+# The number of turns that each version needs before a canary can pass. A version that fails 1 turn in 20 gets through 100 turns
+# without a failure only once in 170 times.
 TURNS_MIN = 100
 # Durations below this bucket (a millisecond) count as equal, since they depend on the machine's load.
 FAST_BUCKET = 10
@@ -126,7 +127,7 @@ def chance(new_hits: int, new_turns: int, old_hits: int, old_turns: int) -> floa
     """Return the probability that at least `new_hits` of all hits fall on the new version's turns by chance."""
     hits, turns = new_hits + old_hits, new_turns + old_turns
     if new_hits * turns <= hits * new_turns:
-        # The new version has no more than its proportional share, so the exact value is irrelevant.
+        # The new version has at most its proportional share of the hits, so the exact probability does not matter.
         return 1.0
     # Sum the tail. Its terms decrease, and each is computed from the previous one.
     term = exp(_ways(new_turns, new_hits) + _ways(old_turns, old_hits) - _ways(turns, hits))

@@ -65,13 +65,14 @@ from .version_routing import ALL, Succession, Upgrade, Watch
 if TYPE_CHECKING:
     from ..journal.pages import Pages
 
-# The most effects in one agent's record. The oldest completed effects move to the archive; open effects never do.
+# The maximum number of effects in one agent's record. Beyond it, the oldest completed effects are archived, but never open
+# ones.
 EFFECTS_KEPT_MAX = 4_096
 
 WHOLE_BYTES = 256  # A state up to this size is journaled in full, since a delta would save nothing.
 # An upgrade becomes final this long after it has reached all agents. Their older states are kept until then.
 RETURN_S = 86_400.0
-FORGOTTEN_AT_ONCE = 1_000  # The most runs, and the most agents, in one `ForgetRecord`.
+FORGOTTEN_AT_ONCE = 1_000  # The maximum number of runs, and of agents, in one `ForgetRecord`.
 
 MADE = "made"
 _OPEN = ("begun", MADE)
@@ -186,7 +187,7 @@ decode_record: Callable[[bytes], Record] = msgspec.msgpack.Decoder(Record).decod
 
 
 class _Forgotten(msgspec.Struct, array_like=True):
-    """Upper bounds on the incarnations of deleted agents, stored in space that does not grow with their number."""
+    """Upper bounds on the incarnations of deleted agents, stored in a size that does not grow with the number of agents."""
 
     by_type: dict[str, int] = {}  # The bound for each type's agents that belong to no run.
     of_runs: int = 0
@@ -449,7 +450,7 @@ class CheckpointTable:
         if share < has:
             raise UsageError(
                 f"{successor} has {has} % of the agents already",
-                hint="a share only grows: roll the upgrade back with --back, and begin again with less",
+                hint="a share only grows: roll the upgrade back with --back, and begin again with a smaller share",
             )
         in_charge = self.in_charge(older)
         for kind in dict.fromkeys(in_charge.values()):
@@ -464,9 +465,10 @@ class CheckpointTable:
         if seen is not None and seen != in_charge:
             raise UsageError(
                 f"another upgrade of {base_type(successor)} came first",
-                hint="see which code it is to have, and upgrade again",
+                hint="check which code the agents should run, and upgrade again",
             )
-        # Include the versions in charge: a class that moved back from another module has a version that `older` does not list.
+        # Include the versions that currently run the agents: if a class moved back from another module, `older` lacks its
+        # version.
         every = [kind for kind in dict.fromkeys((*in_charge.values(), *older)) if kind != successor]
         return SuccessionRecord(successor, every, share)
 
@@ -489,12 +491,12 @@ class CheckpointTable:
         if successor not in self._succession.upgrades:
             raise NotFound(
                 f"there is no upgrade to {successor} that could be rolled back",
-                hint="it is final a day after all agents have moved: upgrade with the older code instead",
+                hint="an upgrade is final a day after all agents have moved: upgrade with the older code instead",
             )
         return ReturnRecord(successor, before)
 
     def decide_final(self, now: float) -> Iterator[FinalRecord]:
-        """Yield records that start the rollback period of completed upgrades, and that finalize upgrades whose period is over."""
+        """Yield the records that start a completed upgrade's rollback period, or make the upgrade final after that period."""
         for successor, upgrade in self._succession.upgrades.items():
             if upgrade.share == ALL and not upgrade.until_s:
                 yield FinalRecord(successor, now + RETURN_S)
@@ -621,7 +623,7 @@ class CheckpointTable:
         """
         by_cell: dict[str, dict[str, int]] = {}
         if among is None:
-            # Without an upgrade only agents with `forgets` set are outdated, and those are never paged out.
+            # Without an upgrade, only agents with `forgets` set can be outdated, and they are never paged out.
             among = self._agents.held(sleepers_too=bool(self._succession.successors))
         for agent in among:
             if self._agents.forgets(agent) or self._succession.successor(agent) or self._predecessors(agent):

@@ -1,8 +1,8 @@
 """Effects in doubt: effects that began, and whose outcome is unknown until a person has checked (semantics E3).
 
-    a cell, or the gateway     reports an effect that was cut off, or that it finds begun (`report`)
+    a cell, or the gateway     reports an effect that was interrupted, or that an earlier attempt left unfinished (`report`)
     the checkpoint shard       lists it under an id; it finds those of dead processes itself (`actors/shard/doubts.py`)
-    a run, or the broker       lets the work wait whose `EffectInDoubt` has that id, and sends it again once the id is not listed
+    a run, or the broker       holds the work whose `EffectInDoubt` has that id, and resends it once the id is no longer listed
     a person                   records the outcome: the work then gets that result, or does the effect
 
 An id identifies one try of the effect. Any new record of the effect invalidates it, so a late verdict cannot apply to the next
@@ -20,7 +20,7 @@ from ...errors import AIPError, EffectInDoubt, InvalidPayload, NotFound, UsageEr
 from .. import codec
 from ..waits import DOUBT, how_to_resolve
 
-# Doubts are held in the shard's memory. Beyond this limit, work fails instead of waiting.
+# The maximum number of effects in doubt, which the shard keeps in memory. Beyond it, work fails instead of waiting.
 DOUBTS_MAX = 10_000
 WHY_CHARS_MAX = 500
 SAYS_CHARS_MAX = 2_000
@@ -87,7 +87,7 @@ async def report(ledger: object, doubt: Doubt, *, is_audited: bool = False) -> E
         try:
             id = await ledger.doubt_effect(doubt, is_audited)
         except AIPError:
-            # The id is not listed, so the work is resent when the shard is back, and reports the effect then.
+            # Since this id is not listed, the work is resent once the shard is back, and then reports the effect again.
             id = doubt.id
     error = EffectInDoubt(
         f"effect {doubt.key!r} was begun and its outcome is not known: {doubt.why}", key=doubt.key

@@ -10,7 +10,8 @@ A generation receives an agent's effects for `GENERATION_DAYS`, and is removed a
 on the names of generations, and moves no entry. Results are stored apart from keys and in order, so looking up a new key reads
 no result, adding keys rewrites none, and an erasure removes one range.
 
-Days are counted, not read from the clock: a pause of the platform or a jump of its clock is one day, however long it is.
+Days are counted rather than read from the clock, so a pause of the platform or a clock jump counts as one day, however long it
+is.
 
 Memory holds the names of the generations, `BUFFER_BYTES` of entries, and the map's cache. A lookup reads one page for each
 generation of its agent: five, unless the agent has inherited from several versions that ran side by side.

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 PAGE_BYTES = 256 * 2**10  # Loading an agent reads its whole page; a million agents of 2 KB make 8,000 files.
 CHUNK_BYTES_MAX = 8 * 2**10  # A look-up searches one chunk, and a change copies it.
-# With more agents, chunks are compressed to about a third, since a snapshot briefly doubles the directory's memory.
+# Above this many agents, chunks are compressed to about a third, since a snapshot briefly doubles the directory's memory.
 PLAIN_AGENTS_MAX = 100_000
 
 # The flags of an agent: a cell holds it; it has a state; it has a state from before an upgrade.
@@ -100,7 +100,10 @@ class Sleepers:
         return data
 
     def drop(self, address: str) -> int | None:
-        """Delete an agent unread, and mark all pages with a copy for rewriting. Return its incarnation if it was paged out."""
+        """Delete an agent without reading it, and mark all pages with a copy of it for rewriting.
+
+        Return its incarnation if it was paged out.
+        """
         if not self.directory.pages or not can_sleep(address):
             return None
         if (line := self._line(address)) is not None:
@@ -224,7 +227,7 @@ class Sleepers:
         return _plain(self.directory.chunks[place])
 
     def _change(self, place: int, *chunks: bytes) -> None:
-        """Replace a chunk. Names mostly arrive in order, so a chunk is compressed only when another chunk changes."""
+        """Replace a chunk. It is compressed only once a different chunk changes, since names mostly arrive in order."""
         stored, last = self.directory.chunks, self._last_changed
         stored[place : place + 1], self._last_changed = chunks, self.directory.firsts[place]
         if self.directory.count > PLAIN_AGENTS_MAX:

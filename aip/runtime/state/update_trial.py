@@ -4,13 +4,13 @@ A canary runs two versions side by side (`canary.py`). An update replaces all ag
 earlier turns, and the environment may have changed meanwhile. So only errors that point at the code count against it:
 
     counts                                                      does not count
-    an exception that ends a turn                               one that tells of a connection, a time-out or a server's status,
-    a programming error in a tool, even if its model goes on    also by its cause; any `OSError` but a missing file
+    an exception that ends a turn                               an exception about a connection, a timeout or a server's status,
+    a programming error in a tool, even if its model goes on    even as a cause; any `OSError` except a missing file
     a misuse of AIP, or an answer of the wrong type             a denial, a budget, a wait, a model's outage
     a request that a model rejects, if the models were changed  a key that a model rejects
     a message that has lost its process in each attempt         a single lost process
 
-All attempts of one piece of work count once, so one bad input cannot decide.
+All attempts of one piece of work count as one, so a single bad input cannot decide the verdict.
 """
 
 from __future__ import annotations
@@ -28,11 +28,13 @@ from ..unknown_outcome import UNKNOWN
 from .canary import FALSE_ALARM, LOOKS, MEASURES, TURNS_MIN, chance
 
 FAILURES_MIN = 3
-# A lower failure rate may just be new input validation. An hour of evaluations would also find a small difference by chance.
+# The lowest failure rate that counts against an update. A lower rate may just be new input validation, or chance over an hour
+# of evaluations.
 FAILED_SHARE_MIN = 0.25
 WORSE_FACTOR_MIN = 2
-TYPES_MAX = 1_000  # The most types counted in one cell. The oldest is dropped.
-FAILED_WORK_MAX = 100  # The most failed messages remembered per type, so that their retries count once.
+TYPES_MAX = 1_000  # The maximum number of types counted in one cell. The oldest is dropped.
+# The maximum number of failed messages remembered per type, so that their retries count once.
+FAILED_WORK_MAX = 100
 
 _EXTERNAL_ERRORS = (OSError, EOFError, MemoryError)
 _PROGRAMMING = (NameError, AttributeError, TypeError, LookupError, ImportError, ZeroDivisionError)

@@ -13,8 +13,8 @@ in each upgrade, and an agent in the first 10 % is also in the first 50 %. All o
 version a message names:
 
     key        before the upgrade    share 10 %    share 100 %    rolled back
-    among      old                   new           new            old
-    not        old                   old           new            old
+    in share   old                   new           new            old
+    outside    old                   old           new            old
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ from ...base.ids import lineage, name_in_plan, type_of
 from .canary import Tally
 
 ALL = 100  # The share of a full upgrade, in percent.
-# The most versions that a message tries. An agent can move again while a message follows it, but hardly more often than this.
+# The maximum number of versions that a message tries. An agent may be upgraded again while a message follows it, but rarely
+# this often.
 MOVES_MAX = 3
 
 
@@ -38,7 +39,7 @@ def goes_first(key: str, share: int) -> bool:
 
 
 Counts = dict[str, dict[str, Tally]]
-"""Turns of versions on trial: by version, and by cell."""
+"""The turn counts of a canary, by version and then by cell."""
 
 
 class Watch(msgspec.Struct, frozen=True, array_like=True):
@@ -134,7 +135,7 @@ class Succession:
         return self._predecessors.get(successor, ())
 
     def in_charge(self, kind: str) -> str:
-        """Return the version that runs the agents of this type, or will once its canary's share is 100 %."""
+        """Return the version that runs the agents of this type, or that will run them all once its canary is promoted."""
         return self.successors.get(kind, kind)
 
     def successor(self, agent: str) -> str:

@@ -122,7 +122,7 @@ class SupervisorRunner(Generic[C]):
     # Desired state --------------------------------------------------------------------------------------------------
 
     def declare(self, children: Mapping[str, C]) -> None:
-        """Set the desired children: start missing ones and stop the rest. Too many raise `UsageError` and change nothing."""
+        """Set the desired children: start missing ones and stop the rest. If there are too many, raise `UsageError` instead."""
         self._step(Desired(tuple(child.spec for child in children.values())))
         self._children = dict(children)
         self.start_errors = {name: error for name, error in self.start_errors.items() if name in children}

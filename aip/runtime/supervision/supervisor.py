@@ -107,7 +107,7 @@ class ChildSpec:
     start_s: float | None = 120.0
 
 
-# Applies from a child's second restart within the window.
+# The restart delay, which applies from a child's second restart within the window.
 RESTART_BACKOFF = Backoff(initial_s=0.1, max_s=30.0)
 
 
@@ -214,7 +214,7 @@ class _Child:
     anew: bool = False  # True if the child was desired again before its stop had finished.
     start_not_before_s: float = 0.0
     deadline_s: float | None = None  # The deadline of the start or stop in progress.
-    # Consecutive restarts, each within the window of the previous one, excluding the first.
+    # The number of consecutive restarts that each came within the window of the previous one.
     restarts: int = 0
     restarted_s: float = float("-inf")
 

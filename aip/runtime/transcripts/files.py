@@ -35,7 +35,8 @@ INLINE_BYTES_MAX = 256 * 2**10  # Larger entries would fill the journal and the 
 WORK = re.compile(r"w-[0-9a-f]{32}\Z")
 RUN = re.compile(r"r-[0-9a-z]{18}\Z")
 _REFERENCE = b"\xc1"  # No MessagePack value begins with this byte.
-# Drafts use a fixed suffix. Those of `private_file` have random names, so after a crash only a folder listing would find them.
+# The suffix of temporary files. It is fixed because random names, as `private_file` uses, could be found after a crash only by
+# listing the folder.
 _DRAFT = ".tmp"
 
 _file = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw])
@@ -121,7 +122,8 @@ class TranscriptFiles:
                     os.unlink(path + _DRAFT)
             raise
         if not is_sealed and sealed_home_of(self.folder) is not None:
-            self._replace(contents)  # Encryption was enabled meanwhile, and may have missed these files.
+            # Encryption was enabled during the write and may have missed these files, so write them again.
+            self._replace(contents)
 
     def put_large(self, id: str, digest: str, entry: bytes) -> bytes:
         """Store an entry durably, and return the reference to it."""

@@ -87,7 +87,7 @@ def due_s(log: Log, now: float) -> int:
 
 
 def outlasts_its_run(work: Work) -> bool:
-    """Return whether the plan keeps the transcript after its run is removed. A rehearsal's time is only an upper limit."""
+    """Return whether the plan keeps the transcript after its run is removed. A rehearsal's retention is only an upper limit."""
     return LABEL in work.labels and work.capability != REHEARSAL
 
 
@@ -96,7 +96,7 @@ def is_of_task(work: Work) -> bool:
 
 
 def is_in_run(work: Work) -> bool:
-    """Return whether the work's agent ends with its run. Other agents may continue work that the run has sent them."""
+    """Return whether the work's agent ends with its run. Any other agent may continue the run's work after the run has ended."""
     return bool(work.run) and work.agent.partition("/")[2].startswith(f"{work.run}.")
 
 

@@ -32,7 +32,7 @@ from .transcript import StepsDiverged
 
 T = TypeVar("T")
 
-CLASSES_MAX = 4_096  # The most classes whose fields are cached.
+CLASSES_MAX = 4_096  # The maximum number of classes whose fields are cached.
 CONTINUE = "then `aip messages retry` or `aip retry --code current` continues the work"
 
 
@@ -247,7 +247,7 @@ def _other_names(kind: type[Enum], name: str) -> int:
 
 
 def member_mark(member: Enum) -> list[Any]:
-    """Return a member's name and a checksum of the other names, to distinguish a renamed member from a shifted value."""
+    """Return an enum member's name and a checksum of the other names, to tell a rename from a changed value."""
     return [member.name, _other_names(type(member), member.name)]
 
 

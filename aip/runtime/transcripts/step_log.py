@@ -28,11 +28,14 @@ from .transcript import State, Work
 from .transcript import StepsLost as StepsLost
 from .transcript import Superseded as Superseded
 
-WORKS_MAX = 200_000  # The most pieces of work in memory, equal to a cell's limit on agents.
+WORKS_MAX = 200_000  # The maximum number of pieces of work in memory, equal to a cell's limit on agents.
 
 
 class StepsErased(AIPError):
-    """The records of unfinished work were erased with its person's data. It stops, since it could repeat its effects."""
+    """Raised when unfinished work's records were erased with a person's data.
+
+    The work stops, since it could repeat its effects.
+    """
 
     code = "steps.erased"
     default_hint = "start it afresh with `aip retry`, or with another idempotency key"
@@ -48,7 +51,8 @@ class Log(msgspec.Struct, array_like=True):
     state: State = "running"
     started_s: float = 0.0
     touched_s: float = 0.0
-    parts: list[str] = []  # Digests of the large entries, including those whose append a crash prevented.
+    # Digests of the large entries, including any that a crash kept from being appended.
+    parts: list[str] = []
     filed_us: int = 0  # Together with `due_s`, this locates the log in the index (`index.py`).
     due_s: int = 0
     is_erased: bool = False  # If true, only the work's id and state remain.

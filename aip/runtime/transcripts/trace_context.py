@@ -3,7 +3,7 @@
     the work                              is in the trace of
     is called by other durable work       that work, which hands it on in `Envelope.trace`
     is a task                             its run
-    is any other, such as a chat's turn   its own
+    is anything else, like a chat turn    itself
 
 Ids are hashes, so all attempts in all processes agree on them, and so does a later export (`aip/telemetry/step_spans.py`). One
 span covers the attempts up to the first outcome that is not a wait. Each later retry has its own span below the first.

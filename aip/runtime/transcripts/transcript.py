@@ -1,13 +1,13 @@
 """The transcript of a piece of work: the entries that its attempts wrote, and the steps that they add up to. Pure.
 
     Attempt          an attempt begins
-    StepBegun        a model, a tool or an effect is asked; for a step that can act, written before it does
+    StepBegun        a model, a tool or an effect is called; a step with side effects gets this entry before it runs
     StepEnded        its answer or its error, written before the work goes on
     StepCancelled    the agent's code has cancelled it, also after its end
     StepSeen         the code gets an earlier outcome at this place of the order
     TimerFired       a sleep or a time-out of the code is over, or the work is cancelled
     StateNoted       the code has read or changed attributes of its agent (`inference/state_notes.py`)
-    Ungoverned       the code has made a request past the guard, or was refused one; replays ignore it
+    Ungoverned       the code has made a request that bypasses the guard, or tried to; replays ignore it
     Outcome          the attempt has ended; missing after a crash
 
 Entries are only appended. The code receives outcomes in the order of their *places*. A place is the index of an entry, or a
@@ -63,7 +63,8 @@ REHEARSAL = "aip.rehearsal"  # The label of a rehearsed turn, and the capability
 ID_CHARS = 32  # The length of a work's id: 128 bits in hex.
 BRANCH_DEPTH_MAX = 32  # Tasks that are nested deeper share the path of their parent.
 VALUE_BYTES = 6  # The size of one variable's digest.
-HELD_MAX = 16  # The most variable digests per step function. Further variables share the last digest.
+# The maximum number of variable digests per step function. Further variables share the last digest.
+HELD_MAX = 16
 CALLERS_MAX = 4
 WHERE_CHARS_MAX = 120
 SHOWN_BYTES_MAX = 2**16  # Larger arguments are still compared, but are omitted from the transcript.
@@ -109,7 +110,7 @@ class StepsLost(AIPError):
 
 # These errors leave the step's outcome unknown. An agent that continued after one might repeat the step under another key.
 CUT_OFF = (AgentLost, Fenced, PlatformUnavailable, Superseded, StepsLost, StepsDiverged, TooManySteps)
-# These errors are never shown to a model, and durable code receives only those that it names (semantics W15).
+# These errors are never shown to a model. Durable code receives only those that it declares it handles (semantics W15).
 ENDS_THE_ATTEMPT = (*WAITS, *CUT_OFF, Killed, Cancelled)
 
 _Path = Annotated[tuple[int, ...], msgspec.Meta(max_length=BRANCH_DEPTH_MAX)]
@@ -128,7 +129,8 @@ class Values(msgspec.Struct, frozen=True, array_like=True):
     given: _Digest = b""  # Digest of the arguments passed through `ctx.step` or `ctx.effect`.
     # One digest for each variable of the step's function.
     held: Annotated[bytes, msgspec.Meta(max_length=HELD_MAX * VALUE_BYTES)] = b""
-    stable: _Digest = b""  # Digest of those variables without timestamps and fresh ids, if they contain any.
+    # Digest of the function's variables without timestamps and fresh ids, if they contain any.
+    stable: _Digest = b""
     live: _Digest = b""  # Digest of the variables that the code reads after the step, or `PARTED`.
     items: _Digest = b""  # Digest of the variables of the enclosing loops.
     is_in_loop: bool = False
@@ -154,7 +156,7 @@ class Origin(msgspec.Struct, frozen=True, array_like=True):
     serial: int = 0  # The sequence number of this step or timer within the attempt.
     parent: int = 0  # The serial of the enclosing step, or 0.
     branch: _Path = ()
-    born: _Path = ()  # For each task on the `branch` path, the latest serial when that task started.
+    born: _Path = ()  # For each task on the `branch` path, the latest step serial at the task's start.
     # The codes of the errors that the code around the step handles.
     handles: Annotated[
         tuple[Annotated[str, msgspec.Meta(max_length=128)], ...], msgspec.Meta(max_length=32)
@@ -187,7 +189,7 @@ class Work(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     tenant: str = ""
     person: str = ""
     labels: dict[str, str] = {}
-    is_private: bool = False  # True if the work is, or was requested by, a person's conversation.
+    is_private: bool = False  # True if the work belongs to a person's conversation, or was requested by one.
     roles: tuple[str, ...] = ()  # The person's roles at the time, kept with `attributes` for rehearsals.
     attributes: dict[str, Any] = {}
     is_nested: bool = False  # True if another agent of the same run requested the work.
@@ -214,11 +216,12 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True, tag="a"):
     name: str = ""  # The run's name for this attempt.
     arguments: bytes | None = None  # Set only in the first attempt.
     is_retry: bool = False  # True if the previous attempt failed without an outside cause, or was rejected.
-    is_ordered: bool = False  # False in attempts recorded before lanes and `Outcome.again` existed.
+    is_ordered: bool = False  # False in attempts from releases without lanes and `Outcome.again`.
     has_notes: bool = False  # False in attempts recorded before `StateNoted` existed.
-    # False in attempts from before nodes, handoffs and nested agents were steps.
+    # False in attempts from releases that did not record nodes, handoffs and nested agents as steps.
     has_frameworks: bool = False
-    has_method_calls: bool = False  # False in attempts from before guarded methods were steps.
+    # False in attempts from releases that did not record guarded method calls.
+    has_method_calls: bool = False
     is_explicit: bool = False  # If true in the first attempt, all attempts follow the rules of `aip/v2`.
 
 
@@ -395,7 +398,8 @@ class Step:
     is_replayed: bool = False  # Whether the next attempt gets `ended`.
     is_dropped: bool = False  # True if a retry has discarded this step, to ask the model again.
     begun_place: float = 0
-    place: float = 0  # The position at which the code got the outcome or cancelled the step; else 0.
+    # The position at which the code got the outcome or cancelled the step; 0 if it did neither.
+    place: float = 0
     cancelled_s: float | None = None
     version: str = ""  # The type of the agent that began the step, including the digest of its code.
     has_notes: bool = False  # The `has_notes` of the attempt that began the step.
@@ -437,7 +441,7 @@ class Transcript:
         self.ungoverned: dict[tuple[str, bool], Ungoverned] = {}
         self.starts: list[int] = []  # The index of each attempt's first entry.
         self._count = 0
-        # The steps of an old-format attempt that failed since the last step began.
+        # In an old-format attempt, the steps that have failed since the last step began.
         self._errors: list[Step] = []
         for entry in entries:
             self.apply(entry)

@@ -53,7 +53,7 @@ def pack(value: Any, is_plain: IsPlain | None = None) -> Any:
     try:
         return value if _is_plain(value) else {TYPED: _tree(value, is_plain)}
     except RecursionError:
-        raise InvalidPayload("cannot be recorded: nested too deep, or in itself", hint=_HINT) from None
+        raise InvalidPayload("cannot be recorded: nested too deep, or contains itself", hint=_HINT) from None
 
 
 def tree_of(packed: Any) -> Any:
@@ -238,7 +238,7 @@ def _made(kind: Any, content: Any, more: Any) -> Any:
             # The attribute was probably renamed, and would get its default.
             raise record_fit.missing_field(kind, gone[0])
         value = kind.model_construct(_fields_set=set(more[0]), **content)
-        # OpenAI's models would mark all fields as set.
+        # Restore the set of assigned fields, since OpenAI's models would mark all fields as set.
         object.__setattr__(value, "__pydantic_fields_set__", set(more[0]))
         for name, item in more[1].items():
             setattr(value, name, item)
@@ -331,7 +331,7 @@ def pack_error(error: BaseException) -> bytes:
     if isinstance(headers := getattr(response := attributes.get("response"), "headers", None), Mapping):
         parts: dict[str, Any] = {}
         for name in _RESPONSE:
-            # Each library has only some of these, and a body may be unread.
+            # Each HTTP library has only some of these attributes, and the body may be unread.
             with contextlib.suppress(Exception):
                 parts[name] = getattr(response, name)
         safe_headers = {

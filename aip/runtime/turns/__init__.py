@@ -1,4 +1,4 @@
-"""Turns, in each of which one agent handles one message.
+"""Turns: a turn is one agent's handling of one message.
 
 `turn.py` holds a turn's state, `handling.py` runs it, and `actions.py` implements its `Context`.
 """

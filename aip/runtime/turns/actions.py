@@ -47,7 +47,8 @@ PART = re.compile(r"[a-z][a-z0-9_-]{0,31}\Z")
 SENT = "aip.send"
 OWN_CALL_S_MAX = 3_600.0  # The timeout of an agent's call to itself, in a turn without a deadline.
 URI_CHARS_MAX = 2_000  # Browsers reject longer URIs.
-PARTS_MAX = 256  # The most budget parts in one turn. More suggests a loop that should reuse a part.
+# The maximum number of budget parts in one turn. More suggests a loop that should reuse a part.
+PARTS_MAX = 256
 
 
 class _Done:
@@ -157,12 +158,12 @@ class Actions:
         else:
             target = await services.named(turn.run, target)
         payload = codec.encode(message, turn.cell.limits)
-        # This must be equal in every attempt at this turn, even on another replica. The payload is part of the key too, since a
-        # model may write a different text on a retry.
+        # These values must be equal in every attempt at this turn, even on another replica. The payload is part of the key too,
+        # since a model may write a different text on a retry.
         work = (question.asker(turn.agent, turn.run), cause.capability, cause.payload, turn.idempotency_key)
         # Count per scope, since a retry may skip other scopes.
         name, number = counted or turn.keys.count(SENT)
-        # Without the code digest, so that it survives an upgrade.
+        # Omit the code digest, so that the key stays the same after an upgrade.
         to = f"{base_type(target)}/{target.partition('/')[2]}"
         about = (*work, number if name == SENT else (name, number), to, capability, payload)
         if timer is not None:
@@ -213,7 +214,7 @@ class Actions:
                         falls_back = False
                         yield codec.decode(part)
                 return
-            except Upgraded as moved:  # This is raised only before the first part.
+            except Upgraded as moved:  # This is raised only before the stream's first part.
                 if move == MOVES_MAX:
                     raise
                 target = moved.details["address"]
@@ -288,7 +289,7 @@ class Actions:
         if activation.spawned >= turn.cell.limits.spawn_per_agent_max:
             raise UsageError(
                 f"{turn.agent} has spawned {activation.spawned} agents, the limit",
-                hint="spawn fewer and give each more work, or let children spawn theirs",
+                hint="spawn fewer and give each more work, or let the children spawn their own agents",
             )
         activation.spawned += 1
         own_key = turn.agent.partition("/")[2]
@@ -298,7 +299,7 @@ class Actions:
         return address
 
     def _spawned_type(self, kind: str) -> str:
-        """Resolve a type name within this agent's code. For its own class, fall back to its own configured type."""
+        """Resolve a type name within this agent's code. The name of the agent's own class falls back to the agent's own type."""
         turn = self.turn
         named, own = turn.of_own_code(kind), turn.activation.kind.name
         is_own_class = kind in (plain_type(own), type_name(type(turn.activation.instance)))
@@ -432,7 +433,7 @@ class Actions:
         self.turn.check_running()
         if not 0 < len(uri) <= URI_CHARS_MAX:
             raise UsageError(
-                f"the URI of a resource has up to {URI_CHARS_MAX} characters, this one {len(uri)}"
+                f"the URI of a resource is too long: {len(uri)} characters, limit {URI_CHARS_MAX}"
             )
         await self.turn.cell.services.resource_updated(sendable(uri))
 
@@ -483,7 +484,7 @@ class Actions:
         if not amounts:
             raise UsageError(f"split({name!r}): no amount is given", hint="such as tokens=20_000")
         account = turn.envelope.budget or self._unpaid_account()
-        # The part belongs to the piece of work, not to the attempt, so a retry does not get the spent amount again.
+        # Key the budget part by the piece of work, not by the attempt, so that a retry does not get a fresh budget.
         work = hashlib.sha256(f"{turn.agent}\0{turn.idempotency_key}".encode()).hexdigest()[:12]
         part = f"{account}/{name}.{work}"
         if part not in turn.parts and len(turn.parts) >= PARTS_MAX:

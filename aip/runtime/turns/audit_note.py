@@ -1,6 +1,6 @@
 """Builds the audit log entries that agents write with `ctx.note`.
 
-    kind       note.KIND                                    no kind of the platform begins so
+    kind       note.KIND                                    the platform's own kinds never have this prefix
     subject    the agent's address
     detail     {"id": …, "run": …, "said": {…}, "personal": …}
 
@@ -45,12 +45,12 @@ def audit_note(
     """Validate a `ctx.note`, and return the agent's part of the entry's detail with its size. Raises `UserError`."""
     if not KIND.match(kind) or len(kind) > KIND_CHARS_MAX:
         raise UsageError(
-            f"note({kind!r}): a kind is a short name in lower case",
-            hint="such as mail.sent; what varies belongs into the detail",
+            f"note({kind!r}): the kind must be a short name in lower case",
+            hint="such as mail.sent; put variable values in the detail",
         )
     if bool(person) != bool(values) or (person and not is_person(person)):
         raise UsageError(
-            f"note({kind!r}): personal values have a person, and a person has values",
+            f"note({kind!r}): `person` and `personal` must be given together",
             hint='person="ada@example.org", personal={"address": …}: the name is what `aip audit erase` takes',
         )
     detail = {"said": dict(said), **(personal(person, values) if person else {})}

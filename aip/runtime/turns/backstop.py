@@ -1,6 +1,6 @@
 """Intercepts a turn's direct requests to model vendors (`vendors.py`) below the SDKs, and reports or refuses them.
 
-AIP calls the plan's models itself, so every other such request is ungoverned (`ungoverned.py`). The checks stand at public
+AIP calls the plan's models itself, so every other such request is ungoverned (`ungoverned.py`). The checks hook public
 functions, on two levels:
 
     level        functions                                              sees
@@ -8,9 +8,9 @@ functions, on two levels:
                  http.client (urllib), websockets, grpc                 and through a proxy
     connection   socket, uvloop, the start of TLS                       the host of any other client
 
-A request that was checked opens its connection without a second check, since only the path tells a vendor's route from others
-on a shared host. Outside of turns nothing is checked. An extension with sockets of its own, such as libcurl, and a child process
-are not seen: only a sandbox confines them.
+A checked request opens its connection without a second check, since only the path distinguishes a vendor's route from others on
+a shared host. Nothing is checked outside of turns. Child processes and extensions with their own sockets, such as libcurl, are
+not seen: only a sandbox confines them.
 """
 
 from __future__ import annotations

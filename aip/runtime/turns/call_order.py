@@ -31,7 +31,7 @@ async def in_order(
     *,
     holds_others: bool,
 ) -> bytes:
-    """Make a tool `call`, and run its `action` only once the guard has allowed it and decided the group's earlier calls."""
+    """Make a tool `call`. Its `action` runs only once the guard has allowed it and has checked the group's earlier calls."""
     undecided = turn.keys.undecided
     before = undecided.get(group)
     # Resolves to the `ApprovalNeeded` of this or an earlier call, or to None if none of them has to wait.

@@ -11,7 +11,7 @@ import msgspec
 from ...errors import AIPError
 from .turn import CellTurn
 
-# The longest that an answer waits for the broker. The report then continues in the background.
+# The maximum time that an answer waits for the broker. The report then continues in the background.
 WAIT_S_MAX = 2.0
 
 

@@ -140,7 +140,7 @@ def is_unchanged(old: Picture, new: Picture) -> bool:
 
 
 def in_place(old: Picture | None, new: Picture) -> InPlace:
-    """Return the changed objects that kept their identity. List items are excluded, since a replay may have different ones."""
+    """Return the objects that were changed in place. List items are excluded, since a replay's list may have different items."""
     if (
         old is None
         or old.value is not new.value

@@ -333,7 +333,7 @@ class DurableTurn:
         self._known_by(asked, hashlib.sha256(asked.payload).digest())
 
         def make(_: str, given: str, __: None) -> Awaitable[Any]:
-            # Use the encoded request: the agent may mutate its own while the step waits.
+            # Use the encoded request, since the agent may mutate the original while the step waits.
             return self._actions.ask_effect(connector, codec.decode(asked.payload), given, timeout_s)
 
         return await self._step(asked, make)

@@ -55,7 +55,7 @@ SIGNATURES = {
 }
 _PACKAGES = (name.rpartition(".")[0] for name in HOOKS if "." in name)
 _WATCHED = dict.fromkeys([*backstop.HOOKS, *HOOKS, *private_names.PRIVATE_NAMES, *_PACKAGES])
-# LangChain tools created before the hooks were installed. User code may hold unguarded references to their functions.
+# LangChain tools that were created before the hooks were installed. User code may call their functions unguarded.
 EARLIER_TOOLS: list[str] = []
 
 

@@ -20,7 +20,7 @@ from typing import Any
 from ..transcripts.typed_values import TYPE
 from .object_forms import is_recordable, tree_of
 
-# These markers take the place of a class name in a tree, so a release that does not know them stops instead of misreading.
+# These markers replace a class name in a tree, so that a release that does not know them stops instead of misreading the data.
 PART, ITEMS, MAP, TEXT = "aip:given", "aip:given_items", "aip:given_map", "aip:given_text"
 DIGEST_CHARS = 16
 LINE_CHARS_MIN = 3  # A shorter line would match other texts by chance.

@@ -31,7 +31,7 @@ from .rules import under_own_rules
 from .state_labels import StateLabels
 from .turn import CellTurn, note_refusal
 
-# How often a blocked stream probes its client. A send to a dead client fails within this time.
+# How often a blocked stream checks that its client is alive. A send to a dead client fails within this time.
 READER_LOOK_S = 1.5
 
 
@@ -216,7 +216,8 @@ async def _send_parts(turn: CellTurn, promised: Callable[[Any], Any], parts: Any
                     while needs_receipt(data) and turn.credited < number:
                         await _wait_for_reader(turn, turn.wake)
                 if passages and (yielded := yielded + 1) % cell.limits.stream_window == 0:
-                    await asyncio.sleep(0)  # Yield, since flow control does not pause live text.
+                    # Yield to the event loop, since flow control does not pause live text.
+                    await asyncio.sleep(0)
     finally:
         # Readers already have this text, so it can wait to be sent with the reply.
         for data in passages.end() if passages else ():

@@ -12,7 +12,7 @@ from ...agent import Agent
 from ..durable.introspection import by_class
 from .object_forms import is_authors
 
-HELD_MAX = 4_096  # The most items of one list or dict that are searched for tools.
+HELD_MAX = 4_096  # The maximum number of items of one list or dict that are searched for tools.
 FRAMEWORKS = ("agents", "pydantic_ai", "langchain", "langchain_core", "langgraph")
 _CODE = (FunctionType, MethodType, functools.partial)
 # The attributes of framework objects that can lead to the user's functions.
@@ -80,7 +80,7 @@ def _may_hold_code(value: Any) -> bool:
 
 @by_class
 def role_of(kind: type) -> str:
-    """Classify a class: "own" if it is user-defined and a framework calls its objects, else "framework" or "data"."""
+    """Classify a class as "own" (user-defined, with objects that a framework calls), "framework" or "data"."""
     modules = [cls.__module__ for cls in kind.__mro__]
     if issubclass(kind, type) or any(
         module.startswith(("langchain_core.messages", "pydantic_ai.messages")) for module in modules

@@ -149,7 +149,8 @@ async def _perform(
         cell.audit.note(kind, turn.agent, about | more)
         if result is None and MAY_HAVE_ACTED not in more:
             turn.keys.effects_begun -= 1
-            with suppress(AIPError):  # On failure the effect stays listed as done, which is safer.
+            # If this fails, the effect stays listed as done, which is the safer error.
+            with suppress(AIPError):
                 await cell.services.note_effect(turn.envelope, turn.agent, key, "")
 
     if grant.status == "doubt":
@@ -286,7 +287,10 @@ def _note_guess(name: str, error: BaseException) -> None:
 
 
 def speak_only_for(name: str, error: BaseException) -> None:
-    """Tag the error with the effect that it ended, so that an enclosing effect, which may have acted, is not taken as failed."""
+    """Tag the error with the name of the failed effect.
+
+    This keeps an enclosing effect, which may have acted, from being treated as failed too.
+    """
     if isinstance(error, AIPError) and not isinstance(error, WAITS):
         error.details.setdefault(FAILED_EFFECT, name)
 
@@ -297,7 +301,7 @@ def _recorded(name: str, result: Any, arguments: bytes) -> Any:
     if arguments and arguments != result[_GIVEN]:
         raise StepsDiverged(
             f"effect {name!r} was done under this key with other arguments, so its result is not this one's",
-            hint="give another effect another key=, and read arguments that change, such as the time, in `ctx.step`",
+            hint="give each distinct effect its own key=, and read arguments that change, such as the time, in `ctx.step`",
         )
     return result[_RESULT]
 
@@ -311,7 +315,7 @@ class _Unknown(Exception):
 
 @contextmanager
 def _judged() -> Iterator[None]:
-    """Classify an exception where it is raised, because it may lose its context when it leaves a thread."""
+    """Classify an exception where it is raised, because it may lose its `__context__` when it leaves a thread."""
     handled = sys.exception()
     try:
         yield

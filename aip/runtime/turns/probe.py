@@ -1,13 +1,13 @@
-"""Probes an outage before a retry, so that unrecorded code does not rerun on every attempt (semantics Q17).
+"""Checks whether an outage is over before a retry, so that unrecorded code does not rerun on every attempt (semantics Q17).
 
 A non-durable capability, a framework's tool and a step all restart in each attempt, with all their side effects. When an error
 with an external cause passes through such code, it is marked, and names the failed call. Later attempts carry that information
 in a label (`messaging/retries.py`), and probe the cause before any user code runs:
 
-    the error was                  the probe
+    the error came from            the probe
     a spent budget                 reserves the amount that was lacking, and releases it
-    that of a model's call         is a request of two words to that model, or to its fallbacks
-    that of another call           asks for that agent's description, for which a tool server connects
+    a call to a model              sends a two-word request to that model, or to its fallbacks
+    any other call                 requests that agent's description, which makes a tool server connect
 
 A probe is a call by the message's agent, so it passes the guard and is billed like any other. The code starts unless the probe
 fails with an external cause or a kill order.

@@ -26,7 +26,7 @@ from ..durable.introspection import CODES_MAX, by_class, function_of
 from .held_code import parts_with_code
 from .object_forms import attributes_of, form_of, is_authors
 
-REACHED_MAX = 2_048  # The most objects that one breadth-first search visits.
+REACHED_MAX = 2_048  # The maximum number of objects that one breadth-first search visits.
 _LOADS = ("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_DEREF")
 _CONSTANTS = ("LOAD_CONST", "LOAD_SMALL_INT")  # Python 3.14 loads an import's level with the second.
 _RUNS_TEXT = frozenset({"__import__", "eval", "exec"})

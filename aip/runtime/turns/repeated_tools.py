@@ -7,9 +7,9 @@
 If the plan omits the list, it is empty under `aip/v2` and matches every tool under `aip/v1`. Under `aip/v2`, a tool that raised
 also counts as having no outcome.
 
-A call that user code executes itself cannot be skipped, so the work stops if that call has happened. Repeating it would bypass
-the rules, so a tool that a rule keeps a total of is never repeated in that way, whatever the plan says. Non-durable work has no
-records, so it stops before such a tool if an earlier attempt began one.
+A call that user code executes itself cannot be skipped, so the work stops if that call has happened. Repeating such a call
+would bypass the rules, so it is never repeated if a rule keeps a total for its tool, whatever the plan says. Non-durable work
+has no records, so it stops before such a tool if an earlier attempt began one.
 """
 
 from __future__ import annotations

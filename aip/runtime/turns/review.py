@@ -41,7 +41,7 @@ from .turn import CellTurn, NoteRaised, PartTurn
 if TYPE_CHECKING:
     from ...agent import Capability
 
-# The most rule evaluations per attempt. A repeat follows a race with another call for the same total.
+# The maximum number of rule evaluations per attempt. The rules are evaluated again when a concurrent call changes a total.
 JUDGEMENTS_MAX = 20
 GROWN = " (Asked again, since the total is higher than its approver saw)"
 
@@ -63,7 +63,8 @@ class Review:
         self._used = [*self._by_policy]
         self._tries: Tries | None = None  # The failed attempts of the effect or tool under review.
         self._raised_keys: set[str] = set()  # The effects within this call that have raised in this attempt.
-        # An approval that the policy required was given before the turn, for the exact payload, so it allows no correction.
+        # No correction is allowed if the policy required an approval, since that was given before the turn for the exact
+        # payload.
         self._can_correct = not self._used and (function is None or function.schema is not None)
 
     async def run(self, handle: Callable[[], Awaitable[bytes]]) -> bytes:
@@ -128,7 +129,7 @@ class Review:
         if not tries.repeat or not (acts_once(self._turn, self._terms) or key in self._raised_keys):
             again._recall = (
                 self._recall
-            )  # This attempt is already counted, and the effect has not used that reservation.
+            )  # The attempt's own reservation is still unused, so it covers this effect.
             await again._admit(recalls=False)
             again._recall = None
         else:
@@ -181,7 +182,7 @@ class Review:
         )
 
     async def _keep_files(self) -> None:
-        """Make sure that the broker has the call's files while it waits, since approvers get them as links."""
+        """Make sure that the broker stores the files of a call that waits for approval, since approvers get them as links."""
         work = msgspec.structs.replace(self._turn.envelope, payload=b"")
         for file in self._files():
             with suppress(AIPError):  # The approver is then told that the file is missing.
@@ -239,7 +240,7 @@ class Review:
         if self._grants.approvers(correction.reopened) or not self._can_correct:
             raise InvalidPayload("the original call was approved")
         if function and (function.problem or function.correction != correction.digest):
-            raise InvalidPayload(function.problem or "this tool cannot take it")
+            raise InvalidPayload(function.problem or "this tool cannot take a correction")
         before = self._validated(given)
         shown = codec.as_json(before)
         for name in correction.changes.keys() & given.keys() & shown.keys():

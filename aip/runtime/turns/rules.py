@@ -74,7 +74,7 @@ def acts_once(turn: CellTurn, terms: Terms) -> bool:
 def _callee(turn: CellTurn, spec: Capability | None, terms: Terms, function: Function | None) -> Callee:
     arguments = partial(_arguments, turn.envelope, spec)
     only_admits = bool(function and function.only_admits)
-    # Durable work repeats an admission only if it never got past it (`repeated_tools.py`).
+    # Durable work repeats a tool's admission only if no earlier attempt got past it (`repeated_tools.py`).
     is_continued = acts_once(turn, terms) or (only_admits and turn.recording is not None)
     return Callee(
         arguments,

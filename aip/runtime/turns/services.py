@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 _ONE_MESSAGE = {"messages": 1}
 STARTED_CHARS_MAX = 100  # The length limit for the name of background work that a chat turn starts.
-# How many reported names a cell caches, so that a loop of tells contacts the broker only once.
+# The number of reported names that a cell caches, so that a loop of tells contacts the broker only once.
 NOTED_MAX = 1_000
 
 
@@ -125,7 +125,7 @@ class TurnServices:
         """Return the address of the agent that has this name in the plan of `run`."""
         if not run or self._resolver is None:
             raise UsageError(
-                f"{name!r} is not an address, and this turn works for no run whose plan could name it",
+                f"{name!r} is not an address, and this turn works for no run, so no plan can resolve the name",
                 hint="an address is type/key, such as greeter/ada",
             )
         return await self._resolver.named(run, name)
@@ -241,7 +241,7 @@ class TurnServices:
         if self._effects is None:
             raise UsageError(
                 "there is no effect gateway here",
-                hint="hand ctx.effect a function to do the effect in the agent",
+                hint="pass a function to ctx.effect, to perform the effect in the agent",
             )
         return self._effects
 

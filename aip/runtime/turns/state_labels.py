@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from .activation import Labels
     from .turn import CellTurn
 
-# The most objects in a fingerprint, which takes milliseconds. A larger state counts as changed.
+# The maximum number of objects in a fingerprint, which takes milliseconds. A larger state counts as changed.
 OBJECTS_MAX = 20_000
 
 _ATOMS = (str, bytes, int, float, type(None))
@@ -54,7 +54,7 @@ class StateLabels:
     def __init__(self, instance: Agent) -> None:
         kind: type = type(instance)
         self._own, self._of_class = fingerprint(_own_data(instance)), _at_first_turn(kind)
-        self._settled: object = None  # Identifies the last turn, if it had no label that the state lacks.
+        self._settled: object = None  # Identifies the last turn, if the state already had all its labels.
         self._facts = 0  # The value of `label_facts` when all running turns were last checked.
         self._suspects: Sequence[RunningTurn] = ()  # Running turns with labels that the state lacks.
 
@@ -93,7 +93,7 @@ class StateLabels:
                 label for other in lacking if not (begins and other is turn) for label in lacking[other]
             }
             if not saves and getattr(instance, "_is_sandboxed", False):
-                # A sandbox's memory cannot be inspected, so assume that it kept secrets.
+                # A sandbox's memory cannot be inspected, so assume that it kept the turn's data. Only `untrusted` is exempt.
                 labels.discard(UNTRUSTED)
             else:
                 own, of_class = fingerprint(_own_data(instance)), fingerprint(_class_data(type(instance)))

@@ -66,7 +66,7 @@ if TYPE_CHECKING:
 CURRENT: ContextVar[CellTurn | None] = ContextVar("aip_turn", default=None)
 TURNS.append(CURRENT)
 
-# The label of an unrecorded call that is made while a recorded action has not been replayed (W2).
+# The label of a new call that is made while a recorded side effect has not been replayed yet (W2).
 DIVERGED = "aip.diverged"
 _NONE: frozenset[str] = frozenset()
 
@@ -293,7 +293,8 @@ class CellTurn:
         """End this turn from outside with `error` as its outcome."""
         if self.stopped is None:
             self.stopped = error
-            # Cancel only a started turn, and not from its own task. The others raise `stopped` themselves.
+            # Cancel the task only if the turn has started and this is a different task. Otherwise the turn raises `stopped`
+            # itself.
             if self.begun and self.task is not None and self.task is not asyncio.current_task():
                 self.task.cancel()
 
@@ -509,7 +510,7 @@ class CellTurn:
         if AGAIN in key:
             raise StepsDiverged(
                 f"a call without a key equals an earlier one of its work, and would make the effect {name} again",
-                hint="give the call idempotency_key=ctx.key(…): one key for all tries, and another for each that is to happen",
+                hint="give the call idempotency_key=ctx.key(…): the same key for retries, a new key for each intended repeat",
             )
 
     # Envelopes ------------------------------------------------------------------------------------------------------

@@ -23,9 +23,11 @@ from ...errors import AIPError, Denied, Killed
 from ..agent_error import mark_stopped_request, sendable
 
 PASSED, REFUSED = "ungoverned.passed", "ungoverned.refused"  # The kinds of the audit entries.
-REPORTS_MAX = 32  # The most reports per turn, since code could invent a new name for each request.
+# The maximum number of reports per turn, since code could invent a new name for each request.
+REPORTS_MAX = 32
 TEXT_CHARS_MAX = 200
-BUDGET_CHECK_S = 2.0  # A slower check is waiting for other reservations, so the budget is not exhausted.
+# The timeout of a budget check. A slower check is waiting for other reservations, which means that the budget is not exhausted.
+BUDGET_CHECK_S = 2.0
 REQUEST = "a request to "  # The prefix of reports from `backstop.py`.
 UNSERVED = "no model of the plan serves it"
 BLOCKS = "it is called synchronously on the event loop"
