@@ -9,9 +9,9 @@ platform's own machine, a `knowledge` folder that does not fit into the bundle i
 
 Bundles are not encrypted, and are sent to other nodes and gateways. They therefore also omit AIP's own secrets beside a plan:
 data directories, nodes' shares and replicas, and people's signing keys and recovery shares. Other private keys may belong to
-the agents, so they are copied, with a warning that names them. So are files that git ignores, which may be generated code. In
-an encrypted data directory, `knowledge` documents count towards the digest but are stored encrypted beside the bundle
-(`knowledge.py`).
+the agents, so they are copied, with a warning that names them. Files that git ignores may be generated code, and are treated
+the same. In an encrypted data directory, `knowledge` documents count towards the digest but are stored encrypted beside the
+bundle (`knowledge.py`).
 """
 
 from __future__ import annotations
@@ -47,12 +47,13 @@ ORIGIN_FILE = ".aip-origin"
 SKIPPED = frozenset({"__pycache__", "node_modules", "build", "dist"})
 _BUILT = ("build", "dist")  # These folders are not skipped inside `knowledge` and `skills` folders.
 FILES_MAX = 20_000
-# The most files that are scanned, including those of a `knowledge` folder that is read in place.
+# The maximum number of files to scan, including those of a `knowledge` folder that is read in place.
 LOOKED_AT_MAX = 120_000
-KEYS_NAMED_MAX = 10  # The most file names that one warning lists.
-# This many recent warnings are not repeated, since one command may pack a folder several times.
+KEYS_NAMED_MAX = 10  # The maximum number of file names in one warning.
+# The number of recent warnings that are remembered to avoid repeats, since one command may pack a folder several times.
 WARNINGS_MAX = 100
-SEARCHED_BYTES_MAX = 64 << 10  # Room for the digests of 1,024 bundles that were searched for private keys.
+# Enough to remember the digests of 1,024 bundles already searched for private keys.
+SEARCHED_BYTES_MAX = 64 << 10
 # A folder that contains one of these files is a virtual environment, a data directory, or a node's shares.
 _MARKS = ("pyvenv.cfg", "platform/effects.key", "holder.key")
 # The subfolders to skip if the plan is in the data directory itself.
@@ -71,7 +72,8 @@ _OF_HOME = (
 )
 _REPLICA = re.compile(r"replica-[0-9a-f]{16}")
 _RECOVERY_SHARE = b"AIP RECOVERY SHARE"
-_HEAD_BYTES = 4_096  # In a share's file, the marker comes after the names of at most 16 people.
+# The bytes read to recognise a key share's file, whose marker follows the names of up to 16 people.
+_HEAD_BYTES = 4_096
 _KEY_BYTES_MAX = 1_024  # An encrypted Ed25519 key takes 350 bytes.
 
 _without_keys: SizedCache[str, bool] = SizedCache(SEARCHED_BYTES_MAX)
@@ -86,7 +88,7 @@ class _BundleFiles(NamedTuple):
 class Origin(NamedTuple):
     """The project folder and files from which a bundle was copied.
 
-    The bundle itself cannot show this, since it also gets scratch files.
+    The bundle's own contents cannot show this, since scratch files are added to the bundle later.
     """
 
     folder: str  # The folder of the latest local submission, or "" for an upload.
@@ -506,5 +508,5 @@ def unpack(data: bytes, folder: Path) -> bool:
 def _plain_name(name: str) -> PurePosixPath:
     path = PurePosixPath(name)
     if path.is_absolute() or not path.parts or ".." in path.parts or "\\" in name or "\0" in name:
-        raise InvalidPayload(f"invalid path: a bundle has no file {name[:200]!r}")
+        raise InvalidPayload(f"invalid path: a bundle cannot contain the file {name[:200]!r}")
     return path

@@ -2,11 +2,11 @@
 
 The rule covers the copy of the code, and the working folder of a process whose plan has no `workdir`:
 
-    the file                                    aip/v1        aip/v2
-    is listed in `scratch_files`                is written    is written
-    is opened by a handler of a log             warns         warns
-    exists in the project; an effect writes     is refused    is refused
-    is any other                                warns         is refused
+    case                                        aip/v1        aip/v2
+    the file is listed in `scratch_files`       allowed       allowed
+    a logging handler opens the file            warning       warning
+    an effect writes to a file of the project   refused       refused
+    any other write                             warning       refused
 
 Existing programs keep caches beside their code, and a local run leaves those caches in the project too. `aip/v1` therefore
 refuses only a write for which an effect's receipt would falsely claim that the outside world has changed.
@@ -39,7 +39,7 @@ from .bundle import origin_of
 
 WARNED_MAX = 100  # A process warns about at most this many files, once each.
 _WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
-# For each audit event, the argument indexes of each changed path and of that path's directory descriptor.
+# Maps each audit event to the positions of its arguments: each changed path, and that path's directory descriptor.
 _CHANGED: dict[str, tuple[tuple[int, int | None], ...]] = {
     "open": ((0, None),),
     "os.truncate": ((0, None),),
@@ -134,7 +134,7 @@ class CopyGuard:
         return sqlite3.SQLITE_OK
 
     def _guarded_database(self, database: str) -> tuple[str, str]:
-        """Return a database's guarded name and, if writes are refused, its read-only URI.
+        """Return a database's file name in the project ("" if unguarded) and, if writes are refused, its read-only URI.
 
         Raises `sqlite3.OperationalError` if writes are refused and the database is not in the copy.
         """

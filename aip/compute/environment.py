@@ -32,7 +32,7 @@ class Environment(msgspec.Struct, frozen=True, omit_defaults=True):
 
     env: dict[str, str] = {}
     file_secret: str = ""
-    # When a referenced secret last changed, so that an update after `aip secret set` starts new processes.
+    # The time at which a referenced secret last changed. It makes an update after `aip secret set` start new processes.
     secrets_changed_ns: int = 0
     workdir: str = ""
     scratch_files: Sequence[str] = ()
@@ -44,7 +44,7 @@ class Environment(msgspec.Struct, frozen=True, omit_defaults=True):
         except NotFound:
             raise NotFound(
                 "the values of the plan's env_file are no longer in this data directory",
-                hint="submit the plan again; a service takes --update",
+                hint="submit the plan again; for a service, add --update",
             ) from None
         declared = {
             name: secret.resolve(text, home) if secret.is_reference(text) else text
@@ -61,7 +61,7 @@ class Environment(msgspec.Struct, frozen=True, omit_defaults=True):
             except OSError as error:
                 raise NotFound(
                     f"the plan's workdir {self.workdir} cannot be entered: {error.strerror}",
-                    hint="submit the plan again from the project's folder; a service takes --update",
+                    hint="submit the plan again from the project's folder; for a service, add --update",
                 ) from None
 
 

@@ -20,7 +20,7 @@ from ..runtime.turns.frameworks import watch_imports
 class ImportedCode:
     """The code that an embedding application has imported from `folder`.
 
-    `bundle` is the stored copy, which identifies the version and is run if the data directory moves to Ray.
+    `bundle` is the stored copy of the code. It identifies the version, and it runs if the data directory is later used on Ray.
     """
 
     folder: Path

@@ -24,7 +24,7 @@ from ..base.ids import OWN_CODE
 from ..base.system.private_file import write_private
 from ..errors import ErrorRecord, PlanInvalid, UsageError, from_record, to_record
 
-FILES_MAX = 1_000  # The most files that `find_entries` searches for agents.
+FILES_MAX = 1_000  # The maximum number of files that `find_entries` searches for agents.
 # The version of the manifest format. Caches of other versions are ignored, since a change to `aip.agent.manifest` changes the
 # manifests.
 VERSION = 2

@@ -64,7 +64,7 @@ def _named(
 
 
 def served_folders(root: Path, files: list[Path], settings: Iterable[str] = (SETTING, "skills")) -> set[Path]:
-    """Return the relative folders that a bundle's files name in these settings, except folders that contain a plan."""
+    """Return the relative folders that a bundle's plans and modules assign to `settings`, except folders that contain a plan."""
     plans = _plans(root, files)
     named = {
         Path(os.path.normpath(folder))

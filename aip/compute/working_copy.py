@@ -1,12 +1,12 @@
 """Gives running code access to its bundle's encrypted documents, through an in-memory working copy with code and documents.
 
-    /dev/shm/aip-UID-code/     only for this user
-        HASH/                  of the bundle's path; each process that uses the copy has a shared lock on it
+    /dev/shm/aip-UID-code/     accessible only to this user
+        HASH/                  named after the bundle's path; each process that uses the copy holds a shared lock on it
             DIGEST/            code and documents as plain files
             bundle             a link to the bundle, created last; files with its timestamp are unmodified
 
 The copy goes to the same folder under the temporary directory instead if shared memory is missing or full, or if it is mounted
-`noexec` and the bundle contains a library or a program. Docker's defaults cause both of the latter.
+`noexec` and the bundle contains a library or a program. By default, Docker's shared memory is both small and `noexec`.
 
 Unlocked copies are removed whenever a process creates or releases any copy, and when a platform starts or stops, so a copy left
 by `kill -9` lasts only until then. Files that the code has written there are saved to the bundle, as in an unencrypted data

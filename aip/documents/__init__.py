@@ -5,7 +5,7 @@
 
 The content decides a file's type. Plain text is decoded here. Every other type goes to a parser (`formats`, with the extra
 `documents`) in a process with limits on time and memory and an empty environment, so a file that hangs or crashes its parser
-fails alone. That process is no sandbox. No file leaves the machine, and there is no OCR.
+fails alone. That process is not a sandbox. No file leaves the machine, and there is no OCR.
 """
 
 from aip.documents.document import Document, LeftOut

@@ -17,7 +17,7 @@ SCAN = "It is a picture or a scan, whose content is not read."
 class LeftOut:
     """A part of a file that is missing from the extracted text, or may be wrong in it.
 
-    `what` is a short sentence, and `page` counts from 1; 0 is the whole file.
+    `what` is a short sentence. `page` counts from 1, and 0 means the whole file.
     """
 
     what: str

@@ -17,11 +17,11 @@ from itertools import islice
 from typing import NamedTuple
 
 HEAD_BYTES = 8192
-# The tolerated share of odd words among distinct non-ASCII words, since Western text has a few foreign names.
+# The maximum share of oddly spelled words among the distinct non-ASCII words. Western text may have a few foreign names.
 ODD_WORDS_SHARE_MAX = 0.02
 TYPING_ERRORS_MAX = 2  # A Latin text with at most this many distinct odd words is never refused.
-WORDS_MAX = 50_000  # The most non-ASCII words that are examined.
-RIVAL_BYTES_MAX = 2 << 20  # The most bytes that are decoded to try other code pages.
+WORDS_MAX = 50_000  # The maximum number of non-ASCII words to examine.
+RIVAL_BYTES_MAX = 2 << 20  # The maximum number of bytes to decode when trying other code pages.
 EXAMPLES_MAX, EXAMPLE_CHARS_MAX = 3, 24
 ASSUMED = (
     "The file does not name its encoding, so Windows-1252 is assumed. If letters or signs are wrong, as perhaps in {}, "
@@ -40,7 +40,7 @@ _MARKS = {
     (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE): "utf-32",
     (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE): "utf-16",
 }
-# Programs declare a standard encoding but write its superset. Browsers assume this too.
+# Maps encodings to their supersets. Programs often declare the former but write the latter, and browsers assume so too.
 _WIDER = {
     "iso8859-1": "cp1252",
     "iso8859-9": "cp1254",
@@ -122,7 +122,8 @@ def unicode_text(data: bytes) -> tuple[str, bool]:
     """Decode bytes as Unicode. Returns the text, and whether it was detected as UTF-16 or UTF-32."""
     head = data[:HEAD_BYTES]
     encoding = next((name for marks, name in _MARKS.items() if head.startswith(marks)), "")
-    if not encoding and head.count(0) > len(head) / 4:  # In UTF-16, half of each Latin letter is zero.
+    # In UTF-16, one of the two bytes of each Latin letter is zero.
+    if not encoding and head.count(0) > len(head) / 4:
         encoding = "utf-16-be" if head[::2].count(0) > head[1::2].count(0) else "utf-16-le"
     return data.decode(encoding or "utf-8-sig", "replace"), bool(encoding)
 

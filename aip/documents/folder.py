@@ -14,9 +14,10 @@ from aip.documents.reader import FILE_BYTES_MAX, Unreadable
 from aip.errors import UsageError
 
 FILES_MAX = 100_000
-SKIPPED_MAX = 200  # The most skipped names that are listed in an agent's configuration.
+SKIPPED_MAX = 200  # The maximum number of skipped names to list in an agent's configuration.
 _SKIPPED = (".", "~$", "__pycache__")
-_LITTER = (".git", ".aipignore", ".DS_Store", "._", ".~lock.", "~$", "__pycache__")  # Never reported.
+# Files with these names are skipped without being reported.
+_LITTER = (".git", ".aipignore", ".DS_Store", "._", ".~lock.", "~$", "__pycache__")
 _BY_NAME = "a folder with this name is not copied with the code; rename it"
 _LINK, _SPECIAL = "it is a link; put a copy in its place", "it is no plain file"
 _HIDDEN = "it is hidden"

@@ -43,7 +43,8 @@ STREAMS = {
 }
 _TEXT_SUFFIXES = {"csv": "text/csv", "md": "text/markdown", "htm": HTML, "html": HTML, "xhtml": HTML}
 _HEADERS = re.compile(r"(?:From .*\n)?(?:[!-9;-~]+:.*\n(?:[ \t].*\n)*)+")
-# Database exports contain a few control characters; in random bytes, one in 13 is one.
+# Tolerate a few control characters, since database exports contain some. In random bytes, one byte in 13 is a control
+# character.
 _STRAY_CONTROLS_MAX = 2
 
 
@@ -61,7 +62,8 @@ def mime_of(data: bytes, name: str = "") -> str:
         return next((mime for entry, mime in _ZIP_ENTRIES.items() if data.find(entry, start) >= 0), UNKNOWN)
     if data.startswith(b"\xd0\xcf\x11\xe0"):
         return next((mime for stream, mime in STREAMS.items() if stream.encode("utf-16-le") in data), UNKNOWN)
-    if b"%PDF-" in data[:1024] and data[-1024:].rstrip().endswith(b"%%EOF"):  # Viewers skip a preamble.
+    # PDF viewers accept other data before the `%PDF-` header.
+    if b"%PDF-" in data[:1024] and data[-1024:].rstrip().endswith(b"%%EOF"):
         return PDF
     head, _ = unicode_text(data[:HEAD_BYTES])
     controls = len(re.findall(r"[\x00-\x06\x0e-\x19]", head))

@@ -16,7 +16,7 @@ SEARCH, LIST, OPEN = "search_knowledge", "list_documents", "open_page"
 PART_CHARS = 12_000  # A longer page is opened in parts of this size, so that each fits in a tool result.
 PASSAGE_CHARS_MAX = 1_000  # Embedding models read about this many characters.
 OVERLAP_CHARS = 150  # Passages overlap, so that a sentence at a boundary is complete in one of them.
-TITLE_CHARS_MAX = 200  # The longest heading or table caption that passages repeat.
+TITLE_CHARS_MAX = 200  # The maximum length of a heading or table caption that passages repeat.
 HEADER_CHARS_MAX, HEADER_ROWS_MAX = 2_000, 4  # Limits on the table header that passages repeat.
 
 _HEADING_OR_FENCE = re.compile(
@@ -30,12 +30,12 @@ _AMOUNT = re.compile(r"\|[^\w|]*+(?!(?:19|20)\d\d *\|)\d[\d.,]*+[^\w|]*+(?=\|)")
 class Passage(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     file: str
     page: int = 0  # The page number in a PDF, counting from 1.
-    part: int = 0  # The part of a long page; set from the second part on.
+    part: int = 0  # The number of the part within a long page. It is set only from the second part on.
     section: str = ""  # The nearest heading, or the sheet's name.
-    headings: tuple[str, ...] = ()  # The path to the section, if there are headings above it.
+    headings: tuple[str, ...] = ()  # The headings that lead to the section, if there are any above it.
     text: str
     weak: bool = False  # Whether this search hit matches poorly.
-    left_out: str = ""  # What the file's text is missing; set only on the file's first hit.
+    left_out: str = ""  # The content missing from the file's text. It is set only on the file's first hit.
 
 
 class Span(NamedTuple):
@@ -147,7 +147,7 @@ def _pieces(text: str, start: int, last: int) -> Iterator[tuple[int, int]]:
 
 
 def _break(text: str, first: int, last: int) -> int:
-    """Return the last paragraph end in a range or, failing that, the last end of a row, sentence, line or word."""
+    """Return the offset of the last paragraph end in a range or, failing that, of the last row, sentence, line or word end."""
     for mark in ("\n\n", "|\n", ".\n", ". ", "。", "\n", " "):
         if (at := text.rfind(mark, first, last)) >= 0:
             return at + len(mark)

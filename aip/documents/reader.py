@@ -147,7 +147,8 @@ class Reader:
     def close(self) -> None:
         if process := self._process:
             self._process = None
-            with contextlib.suppress(BrokenPipeError), process:  # Closing stdin flushes unread data.
+            # Closing stdin flushes buffered data, which fails if the process has exited.
+            with contextlib.suppress(BrokenPipeError), process:
                 process.kill()
 
     def _parse(self, data: bytes, mime: str) -> Document | str:

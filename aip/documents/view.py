@@ -49,7 +49,10 @@ class FilesCall(msgspec.Struct, frozen=True):
 
 
 def view_of(data: bytes, name: str, page: int = 0) -> View:
-    """Return a file's text, or a picture of `page` if given. A file without text yields a picture of page 1. Blocks."""
+    """Return a file's text, or a picture of `page` if given. For a file without text, return a picture of page 1.
+
+    This function blocks.
+    """
     mime = mime_of(data, name)
     try:
         with closing(Reader()) as reader:
@@ -64,7 +67,7 @@ def view_of(data: bytes, name: str, page: int = 0) -> View:
 
 
 def text_of(view: View, name: str) -> tuple[str, str]:
-    """Return a file's text and, if there is none, the reason. For an image, both are empty."""
+    """Return a file's text and, if it has no text, the reason why. For an image, both strings are empty."""
     if view.text or view.problem or view.document.mime.startswith("image/"):
         return view.text, view.problem
     return "", _problem(Unreadable.of(name, "scan"))

@@ -37,12 +37,15 @@ from .store import MemoryStore, folder_of, folders, size_of
 R = TypeVar("R")
 T = TypeVar("T")
 
-HITS_MAX = 100  # The most hits per query. A model reads far fewer, and each must be ranked.
-HISTORY_MAX = 1_000  # The most items per page. With large texts, `ANSWER_BYTES_MAX` ends a page earlier.
+HITS_MAX = 100  # The maximum number of hits per query. A model reads far fewer, and each must be ranked.
+# The maximum number of items per page. With large texts, `ANSWER_BYTES_MAX` ends a page sooner.
+HISTORY_MAX = 1_000
 RELATIONS_MAX = 1_000
-ANSWER_BYTES_MAX = 4 * 2**20  # The most item bytes in one response. Callers page on with `after`.
+# The maximum size of the items in one response. Callers get the next page with `after`.
+ANSWER_BYTES_MAX = 4 * 2**20
 QUERY_CHARS_MAX = 4_000  # A longer query is a document; callers should search for its paragraphs.
-LISTED_MAX = 1_000  # The most entries per list in an erasure report. The counts include all.
+# The maximum number of entries in each list of an erasure report. The counts cover all entries.
+LISTED_MAX = 1_000
 LISTED_CHARS_MAX = 200  # Texts in an erasure report are cut to this length; `item` returns the full text.
 
 
@@ -153,7 +156,7 @@ class Memory(Agent):
         finally:
             Memory._leaving -= 1
         del self._store
-        if not Memory._leaving:  # Idle memories stop together, so only the last releases the RAM.
+        if not Memory._leaving:  # Idle memories stop together, so only the last one to stop releases the RAM.
             await asyncio.to_thread(release_free_memory)
 
     async def on_failure(self, ctx: Context, error: Exception) -> None:
@@ -199,7 +202,8 @@ class Memory(Agent):
         )
         old = [replaces] if isinstance(replaces, int) else replaces or ()
         texts: Sequence[Any] = [text] if isinstance(text, str) else text
-        # Rows have no capability of their own, so that a policy that forbids `remember` forbids imports too.
+        # Rows are stored through `remember`, not a separate capability, so that a policy that forbids `remember` forbids
+        # imports too.
         if all(isinstance(entry, str) for entry in texts):
             ids = await asyncio.to_thread(
                 self._store.remember, texts, like, old, estimated=importance is None
@@ -298,11 +302,16 @@ class Memory(Agent):
         Without a part they come in the order of their ids, and `after` is the last id of the page before.
         """
         if to and not subject:
-            raise InvalidPayload("a path needs its beginning", hint="pass subject as well as to")
+            raise InvalidPayload("a path needs a subject to start from", hint="pass subject as well as to")
         if to and (relation or object):
-            raise InvalidPayload("a path follows all relations", hint="with to, pass only subject")
+            raise InvalidPayload(
+                "a path cannot be filtered: it follows all relations", hint="with to, pass only subject"
+            )
         if after and (subject or relation or object):
-            raise InvalidPayload("after pages through all relations", hint="leave it out, and raise limit")
+            raise InvalidPayload(
+                "`after` cannot be used with a filter: it pages through all relations",
+                hint="leave it out, and raise limit",
+            )
         most = _within(limit, RELATIONS_MAX)
         if subject or relation or object:
             matches = await asyncio.to_thread(self._store.relations, subject, relation, object, to, most)
@@ -395,7 +404,8 @@ class Memory(Agent):
         if (owner and owner != person_name(ctx.principal.id)) or is_of_another(
             self._address, ctx.principal.id
         ):
-            # An administrator may erase here, but not read. Even the number of doubtful items would reveal which words occur.
+            # An administrator may erase this memory, but may not read it. Even the number of doubtful items would reveal which
+            # words occur in it.
             gone, doubtful = [], []
         await _pass_on(ctx, [*gone[:LISTED_MAX], *doubtful[:LISTED_MAX]])
         return {

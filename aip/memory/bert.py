@@ -35,7 +35,8 @@ class Bert:
         stored: Any = safe_open(file, "numpy")
         keys = stored.keys()
         names = {key.removeprefix("bert."): key for key in keys}
-        # The vocabulary stays in the mapped file: it is four fifths of a multilingual model, and few rows are used.
+        # The token embeddings stay in the memory-mapped file: they make up four fifths of a multilingual model, and few of
+        # their rows are used.
         self._vocabulary = stored.get_slice(names.pop("embeddings.word_embeddings.weight"))
         self._weights = {name: np.asarray(stored.get_tensor(key), np.float32) for name, key in names.items()}
 

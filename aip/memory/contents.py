@@ -6,11 +6,11 @@ memory holds exactly what it had acknowledged.
     remember    a text that is new         → an item with the next id
                 the same text again        → the existing item, with one more timestamp; its importance only rises
                 with `replaces`            → the older item stays for the history, and is no longer current
-    rows        a row that came before     → the existing item, even if it was corrected since
+    rows        a row imported before      → the existing item, even if it was corrected since
                 any other row              → as `remember`
     relate      the same statement again   → the existing relation
     forget      ids                        → removed, with the relations and summaries derived from them
-    erase       a person                   → the same for what is certainly theirs or names them (`persons.py`)
+    erase       a person                   → likewise for entries that certainly belong to or name the person (`persons.py`)
 
 Two texts are the same if they have the same words in the same order, from the same person. Case, spaces and a full stop at the
 end do not count. Texts that are merely alike are never merged: "500 EUR" is not "5000 EUR".
@@ -41,14 +41,16 @@ from .persons import KIND, Match, Person
 ITEMS_MAX = 250_000  # This many items take about 200 MB with their indexes. Use several memories for more.
 RELATIONS_MAX = 250_000
 RELATIONS_OF_ONE_MAX = (
-    10_000  # The most relations per entity. Hubs are useless in a search, and slow to read.
+    10_000  # The maximum number of relations per entity. Hubs are useless in a search, and slow to read.
 )
-TEXTS_MAX = 1_000  # The most texts per request, since other requests wait meanwhile.
+TEXTS_MAX = 1_000  # The maximum number of texts per request, since other requests wait meanwhile.
 TEXT_BYTES_MAX = 16 * 2**10  # A model reads the hits, so longer texts must be split into paragraphs.
-BYTES_MAX = 256 * 2**20  # The total size of all texts. Taking a snapshot doubles it in RAM.
-NAME_CHARS_MAX = 256  # The longest name of a person, session, entity or relation.
+# The limit on the total size of all texts. Taking a snapshot needs twice as much RAM.
+BYTES_MAX = 256 * 2**20
+NAME_CHARS_MAX = 256  # The maximum length of the name of a person, session, entity or relation.
 EARLIER_MAX = (
-    32  # The most earlier timestamps per item. Each change journals them all, and only greetings have more.
+    # The maximum number of past timestamps kept per item. Each change journals them all, and only greetings have more.
+    32
 )
 CALLS_MAX = 4  # The number of recent calls remembered per item to detect retries.
 ROOM_SHARE = 0.01  # The share of a full memory evicted at once, since each eviction scans every item.
@@ -94,8 +96,8 @@ class Said(NamedTuple):
     item: Item
     has_importance: bool = True
     has_time: bool = True
-    # The number of earlier corrected rows in the same file with the same words and time. They are distinct items, as in: Rome,
-    # Oslo, Rome again.
+    # The number of preceding rows in the same file that have the same words and time, and were corrected. Each is a separate
+    # item, as when a person lives in Rome, then in Oslo, and then in Rome again.
     twins: int = 0
 
 
@@ -159,7 +161,7 @@ class Contents:
                 self._check_id(id)
             digest = digest_of(row.item)
             item = change.say(row, digest, change.of_row(row, digest))
-            # A later repeat overrides the correction.
+            # If the text was said again after the row's time, the row's correction no longer applies.
             if row.item.replaced_by and item.at_s // 1 <= row.item.at_s:
                 change.correct(item, digest, row.item.replaced_by)
             ids.append(item.id)
@@ -170,7 +172,7 @@ class Contents:
         return [*self._make_room(put, kept={*ids, *change.put}), ItemsRecord(put)] if put else []
 
     def _whose(self, replaces: Collection[int]) -> str:
-        """Return the person whom the replaced items are about, or "" unless there is exactly one."""
+        """Return the person whom the replaced items are about, or "" if they are not about exactly one person."""
         persons = {self.items[id].person for id in replaces if id in self.items}
         return persons.pop() if len(persons) == 1 else ""
 
@@ -222,11 +224,11 @@ class Contents:
                     degrees[thing] += 1
                     if self._degrees[thing] + degrees[thing] > RELATIONS_OF_ONE_MAX:
                         raise MemoryFull(
-                            f"{thing[:80]!r} has {RELATIONS_OF_ONE_MAX} relations, the limit",
+                            f"{thing[:80]!r} has {RELATIONS_OF_ONE_MAX} relations, which is the limit",
                             hint="relate more specific things",
                         )
                 if len(self.relations) + len(added) >= RELATIONS_MAX:
-                    raise MemoryFull(f"the memory has {RELATIONS_MAX} relations, the limit")
+                    raise MemoryFull(f"the memory has {RELATIONS_MAX} relations, which is the limit")
                 added[statement] = replace(relation, id=self.last_id + len(added) + 1)
             ids.append(self._statements.get(statement) or added[statement].id)
         return ids, [RelationRecord(relation) for relation in added.values()]
@@ -275,7 +277,9 @@ class Contents:
 
     def _check_id(self, id: int) -> None:
         if not 0 < id <= self.last_id:
-            raise NotFound(f"this memory never had an item {id}", hint="`recall` and `history` tell the ids")
+            raise NotFound(
+                f"this memory never had an item {id}", hint="`recall` and `history` return the ids"
+            )
 
     # Apply ----------------------------------------------------------------------------------------------------------
 
@@ -406,7 +410,10 @@ class _Change:
 
 
 def is_among(said: Said, item: Item) -> bool:
-    """Return whether a row's time is one that the item has recorded, or may have dropped. Times are compared to the second."""
+    """Return whether a row's time is among the item's timestamps, or may be one that the item has dropped.
+
+    Times are compared to the second.
+    """
     if len(item.earlier) == EARLIER_MAX and (not said.has_time or said.item.at_s < item.at_s):
         return True
     if not said.has_time:

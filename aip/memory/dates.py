@@ -17,18 +17,21 @@ import numpy as np
 import numpy.typing as npt
 
 DAY_S = 86_400.0
-DATES_MAX = 4  # The most dates read from one query. A text with more is a pasted document.
-YEARS_MAX = 10  # A date without a year matches in this many years, up to that of the newest item.
-# The half-lives of closeness: people mention an event for days afterwards, but only shortly before.
+DATES_MAX = 4  # The maximum number of dates read from one query. A text with more is a pasted document.
+YEARS_MAX = 10  # A date without a year matches in this many years, ending with the year of the newest item.
+# An item's closeness to a date halves with these distances. People mention an event for days afterwards, but only shortly
+# before.
 BEFORE_HALVED_S, AFTER_HALVED_S = 0.5 * DAY_S, 2 * DAY_S
-TODAY = 0.25  # The low closeness for "today": "What shall I cook today?" seldom asks what was said today.
-OPEN_END = 0.5  # The closeness of all earlier times to "before 3 June", and of later ones to "since May".
+# The closeness for "today" is low, since "What shall I cook today?" seldom asks what was said today.
+TODAY = 0.25
+# The closeness of any time within an open-ended period, such as "before 3 June" or "since May".
+OPEN_END = 0.5
 
 _MONTHS = "january|february|march|april|may|june|july|august|september|october|november|december"
 _SHORT_MONTHS = [name[:3] for name in _MONTHS.split("|")]
 _WEEKDAYS = "monday|tuesday|wednesday|thursday|friday|saturday|sunday"
 _COUNTS = "one|two|three|four|five|six|seven|eight|nine|ten"
-# Northern seasons by first month.
+# The first month of each season in the northern hemisphere.
 _SEASONS = {"spring": 3, "summer": 6, "autumn": 9, "fall": 9, "winter": 12}
 _UNIT_DAYS = {"day": 1, "week": 7, "month": 30.5, "year": 365.25}
 

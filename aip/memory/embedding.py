@@ -2,7 +2,7 @@
 
 static              the vectors of word parts in the package wordllama, averaged; 0.03 ms a text, no network
 a folder            a transformer (transformer.py); some 10 ms a text
-OWNER/NAME          the same from huggingface.co, such as Xenova/all-MiniLM-L6-v2; @REVISION fixes its version
+OWNER/NAME          a transformer from huggingface.co, such as Xenova/all-MiniLM-L6-v2; @REVISION fixes its version
 none                no vectors
 """
 
@@ -146,7 +146,9 @@ class TransformerModel:
             )
         prompts = model.config(PROMPTS_FILE).get("prompts") or {}
         if not isinstance(prompts, dict) or not all(isinstance(text, str) for text in prompts.values()):
-            raise Unavailable(f"the prompts in {PROMPTS_FILE} of {name} are not texts by name", hint=_CHOOSE)
+            raise Unavailable(
+                f"the prompts in {PROMPTS_FILE} of {name} are not a map of names to strings", hint=_CHOOSE
+            )
         question, text = ("query: ", "passage: ") if "e5" in family else ("", "")
         self._question_prefix = prompts.get("query") or question
         self._text_prefix = prompts.get("document") or prompts.get("passage") or text

@@ -23,8 +23,8 @@ COLUMNS = (
     *("replaced_by", "sources", "earlier", "run", "subject", "relation", "object", "source"),
 )
 DELIMITERS = ",;\t|"
-LINE_CHARS_MAX = 2**22  # The longest CSV line, far more than a row with the longest texts needs.
-TITLE_LINES_MAX = 20  # The most title lines allowed above the header.
+LINE_CHARS_MAX = 2**22  # The maximum length of a CSV line, far more than a row with the longest texts needs.
+TITLE_LINES_MAX = 20  # The maximum number of title lines above the header.
 
 Record = tuple[int, dict[str, Any]]
 
@@ -116,7 +116,10 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def csv_records(text: str | Iterable[str], known: Callable[[Sequence[str]], int]) -> Iterator[Record]:
-    """Yield the CSV rows below the header. `known` counts a line's cells that name a field, and returns 0 for a non-header."""
+    """Yield the CSV rows below the header.
+
+    `known` returns how many of a line's cells are field names, or 0 if the line cannot be the header.
+    """
     lines = _lines([text] if isinstance(text, str) else text)
     above, delimiter, header = _header(first := list(islice(lines, TITLE_LINES_MAX + 1)), known)
     if len(named := [name for name in header if name]) > len(set(named)):
@@ -177,5 +180,5 @@ def _unescaped(cell: str) -> str:
 
 
 def _is_formula(text: str) -> bool:
-    # Only the length is used, since `formula_safe` drops line breaks.
+    # Use `formula_safe` only to see whether it adds a prefix. Its result is not kept, because it drops line breaks.
     return len(formula_safe(text)) > len(text)

@@ -36,7 +36,8 @@ from .reranker import reranker
 from .settings import NAME, MemorySettings
 
 PASSAGES_MAX = 600_000  # This is about 150,000 pages.
-INDEX_BYTES_MAX = 1_400 << 20  # With the models and one file being read, this totals 2 GiB.
+# The size limit of the index. Together with the models and one file being read, this totals 2 GiB.
+INDEX_BYTES_MAX = 1_400 << 20
 SHARDS = 64
 TEXT_FORM = 4  # Increment this when a parser's output changes.
 PASSING = ("time", "crash", "extra")  # Transient failure causes, which are not the file's fault.
@@ -75,7 +76,7 @@ class FolderIndex:
         return self._passages
 
     def read_next(self) -> bool:
-        """Add one more file, and return False after the last."""
+        """Add the next file to the index. Return False once all files have been added."""
         with self._lock:
             if self._failure:  # A partial index must not be mistaken for a complete one.
                 raise self._failure
@@ -160,7 +161,7 @@ class FolderIndex:
         return fits
 
     def _file(self, reader: Reader, name: str, key: str, read: Read) -> tuple[str, IndexedFile]:
-        """Return a file's cache key and record. The key may differ from `key` if the file has changed since."""
+        """Return a file's cache key and record. The key differs from `key` if the file has changed since `key` was computed."""
         outcome = stored = self._load(key)
         if outcome is None:
             key = self._key(name, data := read())

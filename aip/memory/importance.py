@@ -16,7 +16,7 @@ import re
 
 import regex
 
-# The range of estimates, so that an explicit 0 or 0.9 ranks below or above all of them.
+# The range of estimates. An explicit importance of 0 ranks below every estimate, and 0.9 ranks above.
 LEAST, MOST = 0.1, 0.8
 READ_CHARS_MAX = 1_000  # Only this much is read, since a longer text scores near the maximum anyway.
 BIAS, LENGTH, STATED, NAMES, NUMBERS, SPEAKER, LISTENER, TIMES = -1.3, 0.3, 0.2, 0.4, 0.6, 0.8, -0.5, 0.8

@@ -4,7 +4,8 @@ Guarantees
   - A file with an invalid row is refused before the first call.
   - An import that is repeated, after completing or being interrupted, adds only what is missing (`Contents.decide_rows`).
   - A corrected item is never found, even before its correction has arrived.
-  - Items get new ids, and corrections, summaries and relations follow them. So an erasure still removes derived items.
+  - Items get new ids, and corrections, summaries and relations refer to those.
+  So an erasure still removes derived items.
 """
 
 from __future__ import annotations
@@ -44,7 +45,8 @@ FILE_BYTES_MAX = 2 * BYTES_MAX  # Large enough for the export of a full memory.
 ROWS_MAX = ITEMS_MAX + RELATIONS_MAX
 PIECE_BYTES = 2**20
 BATCH_BYTES_MAX = 2**20  # Far below the message size limit, even if JSON escapes every character.
-TWINS_MAX = 1_000  # The most corrected rows with the same words, since they are compared pairwise.
+# The maximum number of corrected rows with the same words, since they are compared pairwise.
+TWINS_MAX = 1_000
 
 PARTS = ("subject", "relation", "object")
 # Column names that other programs use for each field, the most specific first.
@@ -98,7 +100,9 @@ class Import(NamedTuple):
 
 
 def bounded(file: IO[bytes], encoding: str, options: Options) -> bytes:
-    """Read a file's bytes. Raises `InvalidPayload` for too many bytes or rows, which it counts in a streaming pass first.
+    """Read a file's bytes, after counting its bytes and rows in a streaming pass.
+
+    Raises `InvalidPayload` if there are too many.
 
     During that pass, only a pipe's bytes are buffered, since a pipe cannot be read twice.
     """
@@ -248,7 +252,7 @@ class _Checker:
                 self._degrees[thing] > RELATIONS_OF_ONE_MAX for thing in things
             ):
                 raise InvalidPayload(
-                    f"too many relations: the limit is {RELATIONS_MAX}, and {RELATIONS_OF_ONE_MAX} of one thing"
+                    f"too many relations: the limit is {RELATIONS_MAX}, and {RELATIONS_OF_ONE_MAX} per entity"
                 )
         return Row(line, fields, "", (_text("source", given["source"]),) if "source" in given else ())
 

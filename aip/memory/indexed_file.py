@@ -25,7 +25,7 @@ from .embedding import EmbeddingModel, Embeddings
 from .terms import term_counts
 
 FORM = 1  # Increment this when passages, terms or this record change.
-LEFT_OUT_CHARS_MAX = 2_000  # The longest description of an opened page's omissions.
+LEFT_OUT_CHARS_MAX = 2_000  # The maximum length of the note on what is missing from an opened page.
 COUNT_MAX = 255  # The cap on a term's count in a passage.
 STEPS = 254  # Quantization steps per 1.0 of a vector component; components rarely exceed 0.5.
 OBJECT_BYTES = 200  # Python's approximate overhead per part or context, excluding its text.

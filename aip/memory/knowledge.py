@@ -34,7 +34,8 @@ HITS_MAX = 10
 HITS_CHARS_MAX = 18_000  # This many characters fit in a tool result.
 INDEXING_S_MAX = 3_600.0
 REPORT_EVERY_S = 0.2
-NAMED_AT_ONCE, NAMED_MAX = 100, 1_000  # The most warnings per report part, and in total. The log has all.
+# The maximum number of warnings in each part of the progress report, and in the whole report. The log has all warnings.
+NAMED_AT_ONCE, NAMED_MAX = 100, 1_000
 LEFT_OUT_CHARS_MAX, IN_HIT_CHARS_MAX = 2_000, 300
 
 # Runs and code versions with the same documents share an index. The latest index outlives its agents, for the next run.

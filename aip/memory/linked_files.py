@@ -22,7 +22,8 @@ from .agent import QUERY_CHARS_MAX
 from .indexed_file import indexed
 from .passage_search import PassageSearch, Shard
 
-CHARS_MAX = 16_000_000  # The most text that one call reads, newest files first. Other files are only named.
+# The maximum amount of text that one call reads, newest files first. Other files are only named.
+CHARS_MAX = 16_000_000
 HITS_MAX = 10
 NOTE_CHARS_MAX = 300
 
@@ -32,9 +33,11 @@ async def answer(encoded: bytes, view_of: Callable[[str], Awaitable[bytes]]) -> 
     try:
         call = msgspec.msgpack.decode(encoded, type=FilesCall)
     except msgspec.DecodeError as error:  # The call may come from a sandbox.
-        raise InvalidPayload(f"not a call for files: {error}") from None
+        raise InvalidPayload(f"invalid call of a file-reading tool: {error}") from None
     if not 0 < len(call.links) <= (1 if call.tool == OPEN else LINKS_MAX):
-        raise InvalidPayload(f"a call for {len(call.links)} files: limit {LINKS_MAX}, and one for {OPEN}")
+        raise InvalidPayload(
+            f"wrong number of files in a call: {len(call.links)}; the limit is {LINKS_MAX}, and {OPEN} takes one"
+        )
     views, room = dict[str, View](), CHARS_MAX
     for name, link in reversed(call.links.items()):
         view = View(Document("", ()), problem=f"there is too much text before {name}; ask for it as `file`")

@@ -44,8 +44,10 @@ from .words import LENGTH_SATURATION, LENGTH_WEIGHT, Scores
 PAGE, SYNONYMS, PHRASES, LABEL, LINE = 0.2, 0.3, 1.2, 1.5, 0.3
 VECTORS_STATIC, VECTORS_TRANSFORMER = 0.5, 1.5
 CANDIDATES = 50
-POSTINGS_MAX = 1_000_000  # The most postings read per query. The least informative terms are skipped.
-# Skip a common term with more postings than both POSTINGS_MIN and its share of the query times POSTINGS_A_SHARE.
+# The maximum number of postings read per query. The least informative terms are skipped.
+POSTINGS_MAX = 1_000_000
+# A common term is skipped if its number of postings exceeds both POSTINGS_MIN and POSTINGS_A_SHARE times the term's share of
+# the query's weight.
 POSTINGS_MIN, POSTINGS_A_SHARE = (
     20_000,
     4_000_000,
@@ -196,7 +198,10 @@ class PassageSearch:
         return [msgspec.structs.replace(hits[row], weak=is_weak(row)) for row in ranked()[:limit]]
 
     def _by_words(self, question: str) -> tuple[Scores, Scores, Scores, dict[str, float]]:
-        """Score each passage by its words, its page and its synonyms. Also returns each query term's share of the information."""
+        """Score each passage by its words, its page and its synonyms.
+
+        Also return each query term's share of the total IDF weight.
+        """
         alike = {} if self._model is None or is_foreign(question) else synonyms(question)
         possible: list[str] = []
         question_terms(question, possible.append)
@@ -268,7 +273,9 @@ class PassageSearch:
         return math.log1p((len(self) - having + 0.5) / (having + 0.5))
 
     def _by_meaning(self, question: str, rows: Rows) -> tuple[Scores, float]:
-        """Return the vector similarity of these rows and the nearest neighbours, and how far the query's vector is trusted."""
+        """Return the vector similarity of these rows and of the query's nearest neighbours, and the weight of the query's
+        vector.
+        """
         has_vector = np.concatenate([shard.has_vector for shard in self._shards])
         if self._model is None or not has_vector.any():
             return np.zeros(len(self), np.float32), 0.0

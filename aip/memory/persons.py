@@ -31,7 +31,8 @@ _WITH_KIND = re.compile(r"[a-z]+:\S+")
 _TELEPHONE = re.compile(r"\+[0-9]{8,}")
 _ESCAPED_SPACE = re.compile(r"\\[nrt]")  # Matches whitespace escapes in embedded JSON.
 _POSSESSIVE = re.compile("['\u2019]s(?![a-z0-9])")
-# Punctuation that joins the parts of an id. `mailto:` may precede an address, and only a longer domain continues one.
+# Punctuation that can join the parts of an id. A colon before an address does not count, because of `mailto:`. After an
+# address, only a longer domain counts.
 _JOIN_BEFORE = ".-+@'\u2019"
 _JOIN_AFTER = f"{_JOIN_BEFORE}:"
 _JOIN_DOMAIN = ".-"
@@ -63,7 +64,7 @@ class Person:
     def in_item(self, item: Item) -> Match:
         if self.has_id(item.person):
             return Match.CERTAIN
-        # If the item's person is another address, this id being a substring of it is not a mention.
+        # If the item belongs to another address that merely contains this id, that is not a mention.
         other = (
             Match.NO if _ADDRESS.fullmatch(item.person) else min(self.in_text(item.person), Match.DOUBTFUL)
         )
@@ -89,8 +90,8 @@ class Person:
 class Mentions:
     """Finds certain mentions of a person in other people's data: events, messages, transcripts and log lines.
 
-    The platform itself writes an approver's id, such as `user:ada`, into the work that they decided on. So that form counts
-    only in `given`, the content that a sender supplied.
+    The platform itself writes an approver's id, such as `user:ada`, into the work that they approved or denied. An id in that
+    form therefore counts only in `given`, the content that a sender supplied.
     """
 
     def __init__(self, id: str) -> None:
@@ -154,7 +155,10 @@ def _mentions(id: str, text: str) -> Iterator[Match]:
 
 
 def _ends(id: str, beyond: str, joining: str) -> Match:
-    """Grade whether the id ends where the adjacent text `beyond` begins. Reverse both to test the id's start."""
+    """Grade how certain it is that the id ends where the adjacent text `beyond` begins.
+
+    To test the id's start, pass the id and the preceding text reversed.
+    """
     last, first = id[-1], beyond[:1]
     if last.isdigit() and first.isdigit():
         return Match.NO  # The id is part of a longer number.

@@ -1,11 +1,11 @@
 """Scores memory hits. A score is a sum of the following components, which a hit reports as its `reasons`.
 
-    words          the question's information that is in the text
-    meaning        the similarity of their vectors, and synonyms; until a text has a vector, its words count for it
-    conversation   the turns around it, the question that it answers, and the best of its session
-    relation       its closeness to a thing that the question names, and names that it shares with the best hits
-    speaker        the question names its speaker, or a speaker whom it is about
-    time           it was said around a date of the question; newer items come first among equal ones
+    words          the share of the question's terms, weighted by rarity, that the text contains
+    meaning        vector similarity and synonyms; until a text has a vector, its `words` score is used instead
+    conversation   the scores of the turns around the text, of the question that it answers, and of its session's best turn
+    relation       the text's closeness to an entity that the question names, and names that it shares with the best hits
+    speaker        the question names the text's speaker, or a speaker whom the text is about
+    time           the text was said near a date in the question; on a tie, the newer item comes first
     reranker       the judgement of a cross-encoder, if there is one
 
 An item without a session is its own context, so facts and messages compete on equal terms. The weights were chosen with the
@@ -34,8 +34,10 @@ COVERED = 0.7  # The weight of the query terms that the surrounding turns cover 
 NEIGHBOUR = 0.5  # The weight of the best surrounding turn.
 ANSWER = 0.7  # The weight of a question directly before the turn.
 SESSION = 0.9  # The weight of the session's best turn.
-ALONE = 1 + COVERED + NEIGHBOUR + SESSION  # Multiplies the words and meaning of an item without a session.
-# People share news early in a session, and in the first person. Other turns lose these fractions of their context score.
+# An item without a session has no context, so its scores are multiplied by this.
+ALONE = 1 + COVERED + NEIGHBOUR + SESSION
+# People tend to share news early in a session, and in the first person. A turn that is late, impersonal or addressed to the
+# listener loses the corresponding fraction of its context score.
 LATE, IMPERSONAL, ADDRESSING = 0.2, 0.2, 0.08
 
 # These weights multiply a turn's relevance plus BASE, so that a name or a date alone does not beat an answer.

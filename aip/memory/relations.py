@@ -21,7 +21,7 @@ NEIGHBOURS_MAX = (
     50  # Only an entity's newest neighbours are followed. More would cost time and rank far lower.
 )
 PAGERANK_STEPS = 20  # Each step brings the ranks 15 % closer to convergence.
-NAME_WORDS_MAX = 4  # The most words in an entity name that is recognized in a query.
+NAME_WORDS_MAX = 4  # The maximum number of words in an entity name that is recognized in a query.
 
 
 class Near(NamedTuple):
@@ -93,7 +93,7 @@ class Relations:
         return [name for name in dict.fromkeys(names) if name in self._graph]
 
     def near(self, things: Iterable[str]) -> list[Near]:
-        """Return the entities within `HOPS` relations of the given entities, excluding those."""
+        """Return the other entities that are within `HOPS` relations of the given entities."""
         starts = [thing for thing in map(folded, things) if thing in self._graph]
         visited: dict[str, Near] = {thing: Near(thing, 1.0, [], (thing,)) for thing in starts}
         frontier = list(starts)

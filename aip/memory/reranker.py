@@ -44,7 +44,7 @@ def load(name: str) -> Reranker | None:
     model = Transformer(name)
     if model.output_shape != (1, 1):
         raise Unavailable(
-            f"{name} is no cross-encoder: it does not give one score for a pair of texts",
+            f"{name} is not a cross-encoder: it does not give one score for a pair of texts",
             hint=f"set memory.reranker to none, or to a model such as {SUGGESTED}",
         )
 

@@ -18,9 +18,10 @@ from .contents import EARLIER_MAX, Said, check_item, check_relation
 from .items import Item, Relation
 
 AHEAD_S_MAX = (
-    86_400.0  # Allows for local times read as UTC. An item further in the future would stay the newest.
+    # A time may be this far in the future, since local times may be read as UTC. A later item would stay the newest.
+    86_400.0
 )
-LABELS_MAX = 64  # The most labels per row, since a run that reads the row can carry no more.
+LABELS_MAX = 64  # The maximum number of labels per row, since a run that reads the row can carry no more.
 EARLIEST_S = datetime(1000, 1, 1, tzinfo=UTC).timestamp()
 
 
@@ -98,7 +99,7 @@ def _labels(given: Iterable[str], known: Iterable[str]) -> tuple[str, ...]:
     for label in labels:
         if not LABEL.match(label):
             raise InvalidPayload(
-                f"not a label of data: {label[:80]!r}", hint="such as secret, pii or internal"
+                f"invalid data label: {label[:80]!r}", hint="such as secret, pii or internal"
             )
     if len(labels) > LABELS_MAX:
         raise InvalidPayload(f"too many labels: {len(labels)}, limit {LABELS_MAX}")

@@ -33,29 +33,32 @@ from .turns import NONE, Flags, Turns
 from .vectors import Vectors
 from .words import Match, Postings, Rows, Scores, Words, grown
 
-HITS_MAX = 1_000  # The most hits per search; more than a model or a person reads.
-# Vector candidates per requested hit, and their minimum; words add half as many. They contain 99.8 % of the true top ten.
+HITS_MAX = 1_000  # The maximum number of hits per search, which is more than a model or a person reads.
+# The number of candidates found by vector for each requested hit, and the minimum number. Word search adds half as many again.
+# Together, the candidates contain 99.8 % of the true top ten.
 CANDIDATES, CANDIDATES_MIN = 4, 400
 
-SCORED = 100  # This many more candidates are scored than hits were requested.
+SCORED = 100  # The number of candidates that are scored in addition to the requested number of hits.
 TALKING = 30  # The surrounding turns of this many top candidates are scored too.
-# The best hits boost items that share names with them, by up to a multiple of their own score.
+# The top LINKING hits boost items that share names with them. LINKED is the weight of that boost, and LINKED_MOST caps it at a
+# multiple of the hit's own score.
 LINKING, LINKED, LINKED_MOST = 5, 10.0, 1.5
 LINKED_IN_SESSION = 0.3  # The link weight for chat messages, whose rare words are less often names.
 NEAR = 1.4  # The boost for the entity closest to those that the query names.
 # The number of hits reranked, and the reranker's weight. Reranking more was slower and no better.
 RERANKED, RERANKER = 24, 4.0
-# Among this many top hits, those that match the same query words tie if their scores are within this share.
+# Two of the top TIES_AMONG hits are tied if they match the same query words, and their scores differ by less than the fraction
+# TIE.
 TIES_AMONG, TIE = (
     10,
     0.03,
 )
 TIE_LOG_ODDS = 3.0  # A larger difference in the reranker's log-odds breaks a tie.
 LOG_ODDS_MAX = 12.0  # A reranker's scores are clipped to plus or minus this value.
-CONTEXT_CHARS_MAX = 160  # How much of the question before a hit the reranker sees.
+CONTEXT_CHARS_MAX = 160  # The maximum length of the preceding question that the reranker sees with a hit.
 WHOLE = 3.0  # The scale that maps sums to scores below 1; a sum of this size scores 0.63.
-# A hit with less support is weak. On the tuning data, this marks 1 to 13 % of correct hits, and 92 % of the best hits for
-# unrelated queries.
+# A hit whose support (its match with the query) is below this value is weak. On the tuning data, this flags 1 to 13 % of
+# correct hits, and 92 % of the best hits for unrelated queries.
 STRONG = 0.25
 STRONG_BY_PARTS = 0.15  # The threshold without vectors, where compounds and inflections match only partly.
 
@@ -359,7 +362,7 @@ class MemorySearch:
 
 
 def _score(total: Scores) -> Scores:
-    """Map summed components to scores below 1. Rounding keeps the order independent of the memory's edit history."""
+    """Map summed components to scores below 1. They are rounded, so that their order does not depend on past edits."""
     return np.asarray(np.round(-np.expm1(-total / WHOLE), 5), np.float32)
 
 

@@ -79,7 +79,7 @@ def _folder_name(skill: str) -> str:
 
 def _text(path: Path) -> str:
     data = bytes_of(path, path.name)
-    # In a skill, these are templates: return the source.
+    # In a skill, HTML and mail files are templates, so return their source instead of their text.
     is_template = mime_of(data, path.name) in (HTML, MAIL)
     return cut(decode(data)[0] if is_template else read(data, path.name).text, KEPT_CHARS_MAX)
 

@@ -16,8 +16,8 @@ from .items import Item
 from .terms import STOP_WEIGHT, question_terms
 from .words import Postings, Rows
 
-NAMED_MAX = 8  # The most speakers recognized in one query.
-UNSPACED_CHARS_MAX = 6  # The longest name in a script without spaces, or with attached particles.
+NAMED_MAX = 8  # The maximum number of speakers recognized in one query.
+UNSPACED_CHARS_MAX = 6  # The maximum length of a name in a script without spaces, or with attached particles.
 
 _WORD = regex.compile(r"([\p{L}\p{M}\p{N}]{2,})(?:['\u2019]s\b|@[\w.-]+)?")
 _UNSPACED = regex.compile(r"[\p{Han}\p{Hiragana}\p{Katakana}\p{Hangul}\p{Thai}]")

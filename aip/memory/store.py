@@ -156,7 +156,7 @@ class MemoryStore:
     def remember(
         self, texts: Sequence[str], like: Item, replaces: Collection[int] = (), *, estimated: bool = False
     ) -> list[int]:
-        """Store texts and return their ids. Other fields come from `like`; with `estimated`, importance is estimated instead."""
+        """Store texts and return their ids. Other fields come from `like`. With `estimated`, the importance is estimated."""
         with self._changing():
             ids, records = self.contents.decide_remember(texts, like, replaces, estimated=estimated)
             self._write(records)
@@ -273,7 +273,7 @@ class MemoryStore:
         is_large = self._behind_bytes >= max(SNAPSHOT_BYTES, self._snapshot_bytes)
         if is_large or journal.last_index - journal.snapshot_index >= SNAPSHOT_RECORDS:
             with suppress(DiskFull):  # The records are already stored, and the next write retries.
-                # An ordinary snapshot would leave deleted data in an older snapshot.
+                # If data was deleted, compact instead: an ordinary snapshot would leave that data in an older snapshot file.
                 if self.contents.has_forgotten:
                     self._compact(journal)
                 else:

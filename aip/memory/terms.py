@@ -39,8 +39,8 @@ COMPOUND_CHARS_MIN = 11
 
 # The weights of query terms, relative to a weight of 1 for an ordinary word.
 STOP_WEIGHT = 0.05  # Stop words keep a small weight, so that "The Who" is found.
-# The combined weight of a word's parts; its stem gets the rest. The three values apply normally, to a keyword that may be
-# English, and when no text has the stem.
+# The combined weight of a word's parts; its stem gets the rest. The first value is the default, the second applies to a keyword
+# that may be English, and the third applies when no text has the stem.
 PARTS_WEIGHT, KEYWORD_PARTS_WEIGHT, ONLY_PARTS_WEIGHT = 0.5, 0.2, 0.9
 CHARACTER_WEIGHT = 0.4  # The weight of a Chinese character or a Korean syllable.
 SOUND_WEIGHT = 0.15  # The weight of a kana or Thai character, which has no meaning alone.
@@ -158,7 +158,10 @@ def question_terms(text: str, indexed: Callable[[str], object] = bool) -> Mappin
 
 
 def is_foreign(text: str) -> bool:
-    """Return whether a text's stop words or script indicate a language other than English. Bare Latin keywords do not."""
+    """Return whether a text's stop words or script indicate a language other than English.
+
+    Keywords in Latin letters without any stop words count as English.
+    """
     words = _words(text)
     if _language(words) not in (_ENGLISH, _UNKNOWN):
         return True
@@ -244,7 +247,10 @@ def _analyze_short(word: str, language: str) -> _Word:
 
 
 def _parts(word: str, length: int = PART_CHARS) -> list[str]:
-    """Return a word's character n-grams, marked to differ from stems. Word boundaries count, so "Tee" ends like "Grüntee"."""
+    """Return a word's character n-grams, marked so that they differ from stems.
+
+    The n-grams include the word's boundaries, so "Tee" shares its last n-gram with "Grüntee".
+    """
     word = f"<{word}>"
     return [sys.intern(f"#{word[start : start + length]}") for start in range(len(word) - length + 1)]
 
@@ -290,7 +296,10 @@ def _korean_start(run: str) -> tuple[str, ...]:
 
 
 def _ask_run(run: str, indexed: Callable[[str], object]) -> Iterator[tuple[str, float]]:
-    """Yield weighted characters and character pairs. Stop words only get less weight, since other words contain them."""
+    """Yield weighted characters and character pairs.
+
+    Stop words get less weight but are kept, since they may be part of other words.
+    """
     masked = _STOP_PATTERN.sub(lambda stop: " " * len(stop[0]), run)
     if masked[0] != " ":
         yield from ((start, SOUND_WEIGHT) for start in _korean_start(run) if indexed(start))

@@ -22,7 +22,8 @@ if TYPE_CHECKING:
     from tokenizers import Tokenizer
 
 TOKENS_MAX = 256  # MiniLM was trained on this length, and static vectors blur the meaning of longer texts.
-# The largest monolingual vocabulary: BERT has 30,522, RoBERTa 50,265, multilingual models over 100,000.
+# A larger vocabulary indicates a multilingual model. BERT has 30,522 tokens, RoBERTa 50,265, and multilingual models over
+# 100,000.
 ONE_LANGUAGE_TOKENS_MAX = 55_000
 ONNX_FILES = ("onnx/model_quantized.onnx", "onnx/model.onnx", "model.onnx")
 SAFETENSORS_FILE, TOKENIZER_FILE, CONFIG_FILE = "model.safetensors", "tokenizer.json", "config.json"
@@ -68,7 +69,9 @@ class Transformer:
         try:
             return dict(json.loads(path.read_bytes())) if path.is_file() else {}
         except (OSError, TypeError, ValueError) as error:
-            raise Unavailable(f"{path} is no JSON object: {error}", hint="download the model again") from None
+            raise Unavailable(
+                f"{path} is not a JSON object: {error}", hint="download the model again"
+            ) from None
 
     def run(self, texts: Sequence[str] | Sequence[tuple[str, str]]) -> tuple[Floats, Tokens]:
         """Run the model on one batch. Returns the output and the attention mask, which is 0 for padding.
@@ -132,7 +135,7 @@ def _download(name: str) -> Path:
             return Path(hub.hf_hub_download(repository, TOKENIZER_FILE, revision=revision)).parent
     except Exception as error:  # The hub library lets its HTTP client's errors through.
         raise Unavailable(
-            f"the model {name!r} is neither a folder nor to be had from huggingface.co: {error}",
+            f"the model {name!r} is not a folder, and cannot be downloaded from huggingface.co: {error}",
             hint="under `memory:` in aip.yaml, name a folder, OWNER/NAME or OWNER/NAME@REVISION",
         ) from error
     raise Unavailable(f"{name} has no model that this installation can run", hint=_NEEDS)

@@ -28,7 +28,7 @@ class Vectors:
     def __init__(self, dimensions: int) -> None:
         # Half precision does not change the ranking in any way that matters.
         self._vectors = np.zeros((0, dimensions), np.float16)
-        # Decodes faster than numpy.
+        # faiss converts half-precision values faster than numpy does.
         self._halves = faiss.ScalarQuantizer(dimensions, faiss.ScalarQuantizer.QT_fp16)
         self._has = np.zeros(0, np.bool_)
         self._index = faiss.IndexIDMap(faiss.IndexFlatIP(dimensions))

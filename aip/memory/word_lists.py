@@ -69,8 +69,8 @@ STOP_PATTERNS = r"""
     กับ ได้ ให้ ไม่ การ ความ แล้ว จะ ใน มี
 """
 
-# A question asks "did she buy" where the text says "bought", and no stemmer joins these. The base form comes first.
-# Forms with a second common meaning, such as "left" and "rose", are not listed.
+# The forms of irregular verbs, base form first. A question asks "did she buy" where the text says "bought", and no stemmer maps
+# these to one stem. Forms with a second common meaning, such as "left" and "rose", are not listed.
 IRREGULAR_ENGLISH = """become/became begin/began/begun break/broke/broken bring/brought build/built buy/bought catch/caught
     child/children choose/chose/chosen come/came deal/dealt dig/dug draw/drawn drink/drank drive/drove/driven eat/ate/eaten
     fall/fell/fallen feed/fed feel/felt fight/fought find/found fly/flew/flown foot/feet forget/forgot/forgotten

@@ -64,7 +64,7 @@ class Postings:
 
 
 class Match(NamedTuple):
-    """The BM25 scores of all rows: the share of a question's information in each text, discounted for long texts."""
+    """The BM25 score of each row: the share of the question's IDF weight that its text matches, discounted for long texts."""
 
     exact: Scores
     similar: Scores  # The additional share matched through synonyms.
@@ -99,7 +99,7 @@ class Words:
         self._count -= len(texts)
 
     def match(self, question: str, synonyms: Mapping[str, Mapping[str, float]], count: int) -> Match:
-        """Score all `count` rows against a question. If a text has several synonyms of a term, the most similar counts."""
+        """Score all `count` rows against a question. If a text has several synonyms of a term, only the closest one is scored."""
         weights = question_terms(question, self._postings.count)
         information = {term: weight * self._information(term) for term, weight in weights.items()}
         total = sum(information.values())
@@ -125,7 +125,7 @@ class Words:
         )
 
     def linked(self, texts: Sequence[str], question: str) -> list[tuple[Rows, Scores]]:
-        """For each text, return the rows that share rare terms with it, and the share of its information that each row has.
+        """For each text, return the rows that share rare terms with it, and the share of its IDF weight that each row matches.
 
         Each term's information is divided among the texts that have it. The question's own terms do not count: a query for
         Ada's employer finds the text that names Ada, and through it other texts that name the employer.

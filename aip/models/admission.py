@@ -1,16 +1,15 @@
-"""Adapts a vendor's gate (`routing/vendor_gate.py`), which limits concurrency and rate, to the outcome of each model
-call.
+"""Adjusts a vendor's concurrency and rate limiter (its gate, `routing/vendor_gate.py`) after each model call.
 
 outcome                                   the gate                      the call
-a prompt answer                           widens its window
-a late one, from a server that queues     narrows it
-a time-out, 503 or 529                    halves it                     uses one of its `retries`
-429                                       pauses, and finds the rate    waits in its place, or goes to its fallback
-429 among many answers, or the fourth     goes on                       waits by itself
-429 for this call alone                   goes on                       waits by itself
-429 longer than a chat may wait           goes on                       fails, and its turn with it
-429 that asks for more than `WAIT_S_MAX`  goes on                       fails: a quota is spent
-only 429s for `WAIT_S_MAX`                ends its waiting calls        fails
+a quick answer                            allows more calls at once
+a late answer from a server that queues   allows fewer
+a time-out, 503 or 529                    allows half as many           uses one of its `retries`
+429                                       pauses, and finds the rate    keeps its place in the queue, or falls back
+a rare 429, or a call's fourth            is unchanged                  waits by itself
+429 for this call alone                   is unchanged                  waits by itself
+429 longer than a chat may wait           is unchanged                  fails, and so does the chat turn
+429 that asks for more than `WAIT_S_MAX`  is unchanged                  fails, since a quota is used up
+only 429s for `WAIT_S_MAX`                fails its waiting calls       fails
 
 A vendor may refuse a single request for its size, but report that as a rate limit. So a long or repeated pause stops the gate
 only if another call was also refused, or is waiting for the rate limit. One call causes at most one long pause of the gate.
@@ -39,10 +38,12 @@ WAIT_S_MAX = 900.0
 UNUSED_S_MAX = 2.0
 ASKED_S_MIN = 0.1
 FALLBACK_AFTER_S = 1.0
-CHAT_LOOK_S = 5.0  # How often a waiting chat checks whether its gate is paused for too long.
-PAUSES_MAX = 3  # The most gate pauses per call, so that an oversized request cannot block the others.
-REFUSALS_MAX = 30  # The most 429s for one call. Reaching it takes about twenty minutes.
-# Some 429s do not pause the gate: the allowance earned per request, the most in a row, and the longest pause they may request.
+CHAT_LOOK_S = 5.0  # How often a waiting chat checks whether the vendor's gate is paused for too long.
+# The maximum number of times that one call may pause the vendor's gate, so that an oversized request cannot block the others.
+PAUSES_MAX = 3
+REFUSALS_MAX = 30  # The maximum number of 429 responses for one call. Reaching it takes about twenty minutes.
+# Occasional 429 responses do not pause the vendor's gate. Each request earns an allowance of TOLERATED such responses, up to
+# about TOLERANCE_MAX. A 429 that asks for a pause above TOLERATED_S_MAX is never tolerated.
 TOLERATED, TOLERANCE_MAX, TOLERATED_S_MAX = 0.1, 3.0, 2.0
 # Fractions of the timeout below which an answer is early, and above which it is late.
 EARLY, LATE = 1 / 16, 1 / 4
@@ -50,7 +51,7 @@ BACKOFF = Backoff(initial_s=0.25, max_s=60.0)
 
 
 def lane_of(config: ModelConfig) -> Lane:
-    """Return a model's lane. The vendor account is identified by the names of its secrets."""
+    """Return the `Lane` that identifies a model's queue. The vendor account is identified by the names of its secrets."""
     headers: Mapping[str, str] = {name.lower(): value for name, value in config.headers.items()}
     account = sorted(
         header for header in headers.items() if header[0] in ACCOUNT_HEADERS or reference_in(header[1])
@@ -142,7 +143,7 @@ class Admission:
     def streaming(self) -> None:
         if self._strain is None:
             self._strain = (self._now() - self._sent_at) / self._config.idle_timeout_s
-            # A quick first chunk already shows spare capacity.
+            # A first chunk that arrives quickly already shows that the server has spare capacity.
             self._queue.news.widen += self._strain < EARLY
 
     def answered(self, usage: Usage) -> None:
@@ -158,7 +159,10 @@ class Admission:
             queue.news.widen += -1 if strain > max(LATE, 1.5 * queue.quickest) else 1
 
     def failed(self, error: ModelFailed) -> bool:
-        """Update the gate after a failed attempt. Return True if the call should wait, which uses none of its `retries`."""
+        """Update the vendor's gate after a failed attempt.
+
+        Return True if the call should wait without using one of its `retries`.
+        """
         queue = self._queue
         if isinstance(error, RateLimited):
             return self._refused(error)

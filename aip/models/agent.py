@@ -34,7 +34,8 @@ from .exchange import Exchange, SharedModel
 from .routing.fallback import model_name
 from .routing.vendor_call import vendor_call
 
-WAITING_MAX = 50_000  # The most waiting calls per run, model and node. Each keeps its prompt in memory.
+# The maximum number of waiting calls per run, model and node. Each keeps its prompt in memory.
+WAITING_MAX = 50_000
 LIMIT_UNITS = ("tokens", "usd_micro")
 
 
@@ -56,9 +57,9 @@ class ChatAnswer(TypedDict):
     # The model's context window (`tokens`, `output_tokens_max`), if known.
     window: NotRequired[dict[str, int]]
     files: NotRequired[int]  # The number of files that the messages link to.
-    # Sentences for the user on which file content the model did not receive.
+    # Sentences that tell the user which file content the model did not receive.
     left_out: NotRequired[list[str]]
-    # The `model` and error `code` of each model that failed first.
+    # The `model` and error `code` of each model that failed before a fallback answered.
     instead_of: NotRequired[list[dict[str, str]]]
 
 

@@ -1,9 +1,9 @@
 """`ApiKey`: the key of one model, which may change while the model runs.
 
-    the key is fetched                        meanwhile, calls
+    the key is fetched                        meanwhile, model calls
     for the first request, and when expired   wait for it
     `AHEAD_S` before it expires               use the old key, even if the fetch fails
-    after the endpoint has refused it         are sent once more if it has changed; a refusal costs nothing
+    after the endpoint has refused it         are resent once if the key has changed (a refused call is not billed)
 
 Only one fetch runs at a time, in a thread, and all calls share its outcome. Cancelling a call does not cancel the fetch. The
 key comes from a secret (`aip/secret.py`) or from the machine's cloud credentials (`cloud.py`).
@@ -28,7 +28,8 @@ EXPIRED_S = 30.0  # A key with less time left might expire in transit, or by the
 # The pause between optional fetches, so that an endpoint that refuses every key cannot flood the login service.
 PAUSE_S = 10.0
 WAIT_S_MAX = 30.0  # The longest that a call waits for a key. A slower login service is considered down.
-HIDDEN_MAX = 16  # The most recent keys to redact from errors. A request outlives only a few keys.
+# The number of recent keys that are redacted from errors. A request outlives only a few keys.
+HIDDEN_MAX = 16
 REFUSED = (401, 403)  # AWS answers 403 to credentials that have expired.
 
 _log = logging.getLogger("aip.models")
@@ -131,10 +132,10 @@ class ApiKey:
         await asyncio.wait([reading], timeout=wait_s)
         if not reading.done():
             raise Unreachable(
-                f"the model's key did not come within {wait_s:.3g} s",
+                f"the model's key could not be fetched within {wait_s:.3g} s",
                 hint="can this machine reach the login service, or the keyring?",
             )
         if (error := reading.result()) is not None:
-            # Each call gets its own error object, of a class for which nothing is charged.
+            # Each call gets its own error object, of a class that is not charged to the budget.
             kind: type[ModelFailed] = Unreachable if isinstance(error, Unreachable) else Rejected
             raise kind(error.message, hint=error.hint, is_of_key=True)

@@ -7,8 +7,8 @@ A model may invent tool names, repeat itself and write invalid JSON. It gets a w
     more calls at once than CALLS_AT_ONCE_MAX  `refused: …`
     arguments that do not fit the tool         `error: …`                in the third step in a row: BadArguments
     the same call again, without progress      its result, and a note    after `repeats_max` of them: Looped
-    an effect that has raised, under `aip/v2`  its error, and a note     likewise
-    the same effect a third time, likewise     `refused: …`              likewise
+    a failed effect, repeated (`aip/v2`)       its error, and a note     after `repeats_max` of them: Looped
+    the same effect a third time (`aip/v2`)    `refused: …`              after `repeats_max` of them: Looped
 
 Progress means a call that is new in this ask, or a new result for an earlier call. So polling a job that advances, or running
 the tests after each edit, is not a loop. Time is ignored, because a replay must reach the same verdict.
@@ -31,10 +31,10 @@ from .input.tool_list import ends_the_ask
 STEPS_MAX = 2_000  # The hard limit, regardless of configuration.
 REPEATS = 6  # The default of `repeats_max`.
 REPEATS_NOTED = 3  # The model is warned from this repetition on.
-# The most identical effects without progress. A third is more likely a duplicate refund than a poll.
+# The maximum number of identical effects without progress. A third is more likely a duplicate refund than a poll.
 SAME_EFFECT_MAX = 2
-SLIPS_MAX = 2  # The most consecutive steps in which one tool gets only invalid arguments.
-CALLS_AT_ONCE_MAX = 16  # The most tool calls per answer. They run concurrently.
+SLIPS_MAX = 2  # The maximum number of consecutive steps in which one tool gets only invalid arguments.
+CALLS_AT_ONCE_MAX = 16  # The maximum number of tool calls per answer. They run concurrently.
 EFFECT_REFUSED = "refused: this was done twice already with these arguments, and is not done again"
 
 
@@ -60,7 +60,8 @@ class AskLimits:
     steps: int = 0
     refused: int = 0
     _seen: set[tuple[str, int]] = field(default_factory=set)  # The key and result hash of each call so far.
-    _repeats: Counter[str] = field(default_factory=Counter)  # Steps with each call since the last progress.
+    # How many steps have repeated each call since the last progress.
+    _repeats: Counter[str] = field(default_factory=Counter)
     _done: Counter[str] = field(default_factory=Counter)  # Successful calls since the last progress.
     # The errors of failed calls that may have had an effect.
     _raised: dict[str, str] = field(default_factory=dict)

@@ -3,11 +3,11 @@
 
 A refused request is retried in the next of these forms, so that no file can break a conversation:
 
-1. all texts and pictures, and small PDFs as they are where the vendor reads them and its window bounds their cost;
-2. other pictures scaled (`large_pictures.py`), and then texts in place of the PDFs;
-3. fewer pictures: first without single ones, since one may be the cause, and last without any;
-4. no tools for reading, if the caller has no others: the model may take none;
-5. a quarter of the texts, and then a sixteenth.
+1. all texts and pictures; small PDFs are sent whole if the vendor reads them and the context window bounds their cost;
+2. with the other pictures scaled down (`large_pictures.py`), and then with the text of each PDF instead of the PDF;
+3. with fewer pictures: first omitting one at a time, since it may be the cause, and finally omitting all;
+4. without the file-reading tools if the caller has no other tools, since the model may not support tools;
+5. with a quarter of the text, and then a sixteenth.
 
 Each text gets a minimum share of the space, and the rest goes to the newest message's files first. The model is told what is
 missing from each file, and the answer's `left_out` reports the same to the user.
@@ -40,11 +40,11 @@ from .input.reading_tools import is_reading_tool, linked, opened_pictures, viewe
 from .large_pictures import data_url, has_large_pictures, with_scaled_pictures
 from .meter import PdfPart
 
-SHOWN_MAX = 40  # The most files, and the most pictures, in one request.
-SCANS_MAX = 8  # The most scanned pages per file that are shown without being requested.
-SUSPECTS_MAX = 6  # The most pictures that are omitted one at a time to find a refused one.
+SHOWN_MAX = 40  # The maximum number of files, and also of pictures, in one request.
+SCANS_MAX = 8  # The maximum number of scanned pages per file that are shown without being requested.
+SUSPECTS_MAX = 6  # The maximum number of pictures that are omitted one at a time to find the refused picture.
 RAW_BYTES_MAX = 15 * 2**20  # Encoded in base64, this many bytes fit a request of 20 MiB.
-# About fifteen pages of text. Vendors bill each page as a picture.
+# Larger PDFs are sent as text, since vendors bill each page as a picture. The character limit is about fifteen pages.
 PDF_CHARS_MAX, PDF_PAGES_MAX = 40_000, 100
 TEXT_CHARS = 400_000  # The space for file texts if the context window is unknown.
 CHARS_PER_TOKEN = 2  # With this ratio, file texts fill about half of the context window.
@@ -57,7 +57,7 @@ TABLES = (*PLAIN_TABLES, ".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
 OF_WORKSPACE = "user's attachments are in /attachments"
 READ_PDF = ("openai", "anthropic")
 NOT_TAKEN = "The model, its window or the budget does not take it as a picture."
-# Local servers report these with status 500.
+# Matches errors about pictures, which local servers report with status 500.
 _OF_PICTURES = re.compile("image|vision|multimodal", re.IGNORECASE)
 
 
@@ -350,7 +350,10 @@ def _with_parts(request: Request, added: dict[int, list[Any]]) -> tuple[Any, ...
 
 
 def _with_tools(request: Request, is_needed: bool) -> Request:
-    """Drop the file-reading tools, which callers offer with every file, unless there is more to read or they were used."""
+    """Remove the file-reading tools from a request, unless there is more to read or the model has already used them.
+
+    Callers offer these tools whenever a message has a file.
+    """
     readers = {tool["function"]["name"] for tool in request.tools if is_reading_tool(tool)}
     if not readers:
         return request

@@ -117,20 +117,20 @@ def in_force(given: Mapping[str, Any], config: ModelConfig) -> dict[str, Any]:
     }
     for name in requested.keys() & LACKING[config.api]:
         raise Rejected(
-            f"{name}: {config.model} cannot obey it, because `api: {config.api}` has no such setting",
+            f"{name}: {config.model} cannot apply this setting, because `api: {config.api}` has no such setting",
             hint="leave it out in the code, or let a model with `api: chat` answer",
         )
     effort = requested.get("reasoning_effort", "none")
     if isinstance(effort, int) and config.api != "messages":
         raise Rejected(
-            f"thinking of {effort} tokens: {config.model} takes an effort, and no number of tokens",
-            hint="write such as `reasoning: medium` for this model in the plan, which goes before the code's",
+            f"thinking of {effort} tokens: {config.model} takes an effort level, not a number of tokens",
+            hint="set, for example, `reasoning: medium` for this model in the plan, which overrides the code",
         )
     is_thinking = isinstance(effort, str) and effort != "none"
     if is_thinking and config.api == "messages" and traits_of(config.model).reasoning_as == "tokens":
         raise Rejected(
-            f"reasoning_effort: {config.model} takes a number of tokens, and no effort",
-            hint="write `reasoning: 4096` or `reasoning: none` for this model in the plan, which goes before the code's",
+            f"reasoning_effort: {config.model} takes a number of tokens, not an effort level",
+            hint="write `reasoning: 4096` or `reasoning: none` for this model in the plan, which overrides the code",
         )
     return planned | requested
 

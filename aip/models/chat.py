@@ -56,12 +56,14 @@ if TYPE_CHECKING:
     from .config import ModelConfig
 
 ANSWER_BYTES_MAX = 16 * 2**20  # Any real answer is far smaller. This limit stops a runaway server.
-LINE_BYTES_MAX = 4 * 2**20  # The longest event in a stream.
-TOOL_CALLS_MAX = 128  # The most tool calls in one answer.
-PARTS_MAX = 4_096  # The most blocks or items in one answer. A text with citations has a block per citation.
-# The most checks for complete arguments per stream. Each check parses all of a call's arguments.
+LINE_BYTES_MAX = 4 * 2**20  # The size limit of one event in a stream.
+TOOL_CALLS_MAX = 128  # The maximum number of tool calls in one answer.
+# The maximum number of blocks or items in one answer. A text with citations has a block per citation.
+PARTS_MAX = 4_096
+# The maximum number of times per stream that a tool call's arguments are checked for completeness. Each check parses all of
+# them.
 CHECKS_MAX = 4 * TOOL_CALLS_MAX
-NAME_CHARS_MAX = 200  # The longest tool name. Endpoints accept 64 characters.
+NAME_CHARS_MAX = 200  # The maximum length of a tool name. Endpoints accept 64 characters.
 MESSAGES_MAX = 10_000
 TOOLS_MAX = 512  # Endpoints accept at most 128 tools; this only bounds the work of measuring a request.
 # The size limit for one answer's extra fields: about 500,000 tokens of thinking, which every later step resends.
@@ -80,7 +82,7 @@ class Request:
     max_output_tokens: int | None = None
     temperature: float | None = None
     stop: tuple[str, ...] = ()
-    # None: the endpoint's own default, which is "auto" where there are tools.
+    # None selects the endpoint's own default, which is "auto" if the request has tools.
     tool_choice: ToolChoice | None = None
     settings: Mapping[str, Any] = field(default_factory=dict)  # See `call_settings.py`.
     # The options of the vendor's search, if the model may use it.
@@ -187,7 +189,7 @@ def _check_tool_choice(choice: ToolChoice, tools: list[dict[str, Any]]) -> None:
                 f"tool_choice: {choice[:80]!r}; use {', '.join(TOOL_CHOICES)}, or name a function"
             )
         if choice == "required" and not tools:
-            raise InvalidPayload("tool_choice: required, and there are no tools to choose from")
+            raise InvalidPayload("tool_choice: required, but there are no tools to choose from")
         return
     function = choice.get("function")
     name = function.get("name") if isinstance(function, Mapping) else None
@@ -535,7 +537,7 @@ class StreamedAnswer(EventStream):
     def _add_parts(self, parts: list[Any]) -> None:
         """Append parts after the plain text received since the previous parts.
 
-        Mistral sends thinking as parts, answers as text.
+        Mistral sends its thinking as parts, and its answer as plain text.
         """
         if text := "".join(self._text[self._texts_in_parts :]):
             self._parts.append({"type": "text", "text": text})
@@ -543,7 +545,7 @@ class StreamedAnswer(EventStream):
         self._texts_in_parts = len(self._text)
 
     def _broken(self, error: Any) -> Exception:
-        """Build the error for a failure within the stream. Nothing is charged if it has a status and precedes all output."""
+        """Build the error for a failure within the stream. The call is free if the error has a status and precedes all output."""
         failure = endpoint_error(error)
         begun = self._text or self._calls or self._usage
         failure.cost_unknown = bool(begun) or "status" not in failure.details
@@ -736,7 +738,7 @@ def check_extra_size(*fields: Any) -> None:
     size = sum(len(msgspec.json.encode(value)) for value in fields)
     if size > EXTRA_BYTES_MAX:
         raise Garbage(
-            f"the endpoint's answer has {size} bytes of extra fields; at most {EXTRA_BYTES_MAX} are carried back"
+            f"the endpoint's answer has {size} bytes of extra fields; at most {EXTRA_BYTES_MAX} can be sent back"
         )
 
 

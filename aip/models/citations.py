@@ -21,7 +21,10 @@ def pages_in(listed: Any) -> Iterator[Mapping[str, Any]]:
 
 
 def citations_in(parts: Iterable[tuple[str, Any]]) -> tuple[Citation, ...]:
-    """Collect the citations from pairs of a text and its vendor's citation list. One without indices covers its entire text."""
+    """Collect the citations from pairs of a text and its vendor's citation list.
+
+    A citation without indices covers its entire text.
+    """
     citations, offset = [], 0
     for text, listed in parts:
         for page in pages_in(listed):

@@ -35,11 +35,11 @@ from .errors import ModelFailed, Rejected, Unreachable
 ORIGINS_VARIABLE = "AIP_CLOUD_ORIGINS"
 AZURE_SCOPE = "https://cognitiveservices.azure.com/.default"
 GOOGLE_SCOPE = "https://www.googleapis.com/auth/cloud-platform"
-# Replaces `messages.VERSION` (docs.anthropic.com, "Claude on Vertex AI").
+# Vertex needs this API version instead of `messages.VERSION` (docs.anthropic.com, "Claude on Vertex AI").
 VERTEX_VERSION = "vertex-2023-10-16"
 # A Bedrock key expires with the credentials that signed it, and botocore renews those 15 minutes before they expire.
 BEDROCK_KEY_S = 900
-CAUSES_MAX = 16  # The most causes of an error to follow, since they may form a cycle.
+CAUSES_MAX = 16  # The maximum length of the chain of an error's causes to follow, since it may form a cycle.
 # The codes of Entra, OAuth (RFC 6749, 5.2) and AWS for credentials that were refused.
 _CODES = re.compile(
     r"\b(AADSTS\d{4,9}|invalid_(?:client|grant|request|scope)|unauthorized_client|access_denied"
@@ -167,7 +167,7 @@ def check_destination(name: str, base_url: str, origins: str) -> None:
     origin = f"{parts.scheme}://{parts.netloc}"
     if origin not in (entry.strip().rstrip("/") for entry in origins.lower().split(",")):
         raise Denied(
-            f"the machine's credentials for {name} are not sent to {origin}, which is not that cloud's",
+            f"the machine's credentials for {name} are not sent to {origin}, which is not a host of that cloud",
             hint=f"write a base_url such as {CLOUDS[name].example}; for a proxy of your own, start the platform "
             f"with {ORIGINS_VARIABLE}={origin}",
         )

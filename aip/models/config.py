@@ -28,14 +28,14 @@ from .prices import Prices as Prices
 from .profiles.catalogue import with_listed
 from .profiles.names import with_defaults
 
-# The most connections from one process to one endpoint. More would exhaust file descriptors.
+# The maximum number of connections from one process to one endpoint. More would exhaust file descriptors.
 CONCURRENCY_MAX = 1_000
 RETRIES_MAX = 10
 TOKENS_MAX = 100_000_000  # No context window is nearly this large, so a larger number is a typo.
 SEED_MAX = 2**53 - 1  # The largest integer that every JSON parser represents exactly.
 FALLBACKS_MAX = 8
 CLOUD_PREFIX = "cloud:"
-# Keys from the machine's credentials (`cloud.py`).
+# The `api_key` values that take a key from the machine's cloud credentials (`cloud.py`).
 CLOUD_KEYS = ("cloud:azure", "cloud:vertex", "cloud:bedrock")
 
 
@@ -64,10 +64,10 @@ class ModelConfig(BaseModel):
     # schema that the endpoint refuses.
     structured_output: Literal["json_schema", "validate"] = "json_schema"
     timeout_s: float = Field(default=120.0, gt=0, le=3_600)  # The time limit for one complete attempt.
-    # The longest silence within a streamed answer.
+    # The time limit between two chunks of a streamed answer.
     idle_timeout_s: float = Field(default=30.0, gt=0, le=3_600)
     retries: int = Field(default=3, ge=0, le=RETRIES_MAX)
-    # The most concurrent requests across all runs. None adapts to the vendor's capacity (`admission.py`).
+    # The maximum number of concurrent requests across all runs. With None, it adapts to the vendor's capacity (`admission.py`).
     concurrency: int | None = Field(default=None, ge=1, le=CONCURRENCY_MAX)
     # The node that sends requests; by default the caller's, if possible.
     calls_from: Literal["caller", "control"] | None = None
@@ -113,7 +113,7 @@ class ModelConfig(BaseModel):
             raise ValueError("write it with its scheme, such as https://api.example.com/v1")
         if parts.username or parts.password or parts.query or parts.fragment:
             raise ValueError(
-                "no credentials, query or fragment in it: the key belongs in api_key: secret:NAME, "
+                "it must have no credentials, query or fragment: the key belongs in api_key: secret:NAME, "
                 "Azure's version in api_version"
             )
         return value.rstrip("/")

@@ -17,7 +17,8 @@ from .input.window import size_bytes
 EXTRA_BYTES_MAX = 1 * 2**20
 WORK_BYTES_MAX = 16 * 2**10  # The size limit for one turn's tool calls. The latest ones are kept.
 RESULT_CHARS_MAX = 2_000
-STATE_VERSION = 3  # Version 2 had no extra fields. Details, and all keys but `turns`, are optional.
+# Version 2 had no extra fields. A turn's details, and all keys except `turns`, are optional.
+STATE_VERSION = 3
 
 
 class Conversation:
@@ -34,11 +35,13 @@ class Conversation:
 
     def __init__(self, turns_max: int, bytes_max: int) -> None:
         self.summary = ""  # A summary of the dropped turns, if the agent requests one.
-        self.room_bytes = 0  # The most history that fits the model's window (`window.py`), or 0 if unknown.
+        # How many bytes of history fit the model's window (`window.py`), or 0 if unknown.
+        self.room_bytes = 0
         self.cleared_at_s = 0.0  # When the history was cleared. Chat turns before then are hidden too.
         self.has_gap = False  # Whether turns were dropped without a summary.
         self._turns: deque[Exchange] = deque()
-        self._frames: deque[bytes] = deque()  # The encoded turns, preceded by `_forgotten` dropped ones.
+        # The encoded turns. The first `_forgotten` of them have already been dropped from the history.
+        self._frames: deque[bytes] = deque()
         self._forgotten = 0
         self._bytes = 0
         self._extra_bytes = 0

@@ -8,13 +8,13 @@ configured. A refusal that names one of these fields changes all later requests 
     max_completion_tokens (Mistral, older servers)              max_tokens
     stream_options (Mistral, which reports usage without it)    nothing
     include (Responses, a model without reasoning)              nothing
-    an extra field of its own earlier answers                   those answers without it
+    an extra field from the endpoint's earlier answers          those answers without that field
 
-These change one request only:
+These refusals change only the current request:
 
     a prompt and a limit that do not fit into the window        a limit that surely fits
-    reasoning that belongs to another history or key            none of earlier turns; then none at all
-    answers of another model, which lack this one's reasoning   the vendor's placeholder for it
+    reasoning that belongs to another history or key            no reasoning from earlier turns; then no reasoning at all
+    another model's answers, which lack a reasoning field       the vendor's placeholder for that field
 
 A field that the caller set is never dropped: a refused `temperature` is an error.
 """

@@ -31,7 +31,7 @@ PATH = "/embeddings"
 TEXTS_MAX = 256  # This many vectors fit one message at 3,072 dimensions, OpenAI's and Gemini's maximum.
 GEMINI_TEXTS_MAX = 100
 GEMINI_VERB = ":batchEmbedContents"
-# The most numbers in all vectors. At 9 bytes each, they fit a message of 8 MiB.
+# The maximum number of floats in all vectors together. At 9 bytes each, they fit a message of 8 MiB.
 NUMBERS_MAX = TEXTS_MAX * 3_072
 # The limit for all texts together. OpenAI's own limit of 300,000 tokens is lower.
 TEXTS_BYTES_MAX = 2 * 2**20
@@ -129,7 +129,7 @@ def body(request: EmbedRequest, config: ModelConfig) -> dict[str, Any]:
 
 
 def bound(request: EmbedRequest, config: ModelConfig) -> Bound:
-    """Return the most tokens and money that `request` can use. Tokenizers normalise a text first, which may lengthen it.
+    """Return upper bounds on the tokens and cost of `request`. Tokenizers normalise a text first, which may lengthen it.
 
     Raises `InvalidPayload` for a setting that the endpoint does not have.
     """
@@ -163,7 +163,7 @@ def read_answer(data: bytes, request: EmbedRequest) -> Embeddings:
             }
         items = msgspec.convert(document["data"], list[_Item])
     except (msgspec.ValidationError, KeyError, TypeError, OverflowError):
-        raise _garbage("`data` is no list of embeddings") from None
+        raise _garbage("`data` is not a list of embeddings") from None
     if any(item.index for item in items):
         items.sort(key=lambda item: item.index or 0)
         if [item.index or 0 for item in items] != list(range(len(items))):

@@ -59,13 +59,16 @@ if TYPE_CHECKING:
 # How long to wait for the body's end after a stream's last event. They usually arrive together.
 END_S_MAX = 0.05
 CONNECT_S_MAX = 10.0  # A host that takes longer to connect is considered down.
-ERROR_BYTES_MAX = 2**20  # The most bytes to read from an error response.
-SINGLE_MAX = 8  # This many first deltas are not batched, so that a short answer still streams.
+ERROR_BYTES_MAX = 2**20  # The maximum number of bytes to read from an error response.
+# The number of deltas at the start of a stream that are not batched, so that a short answer still streams.
+SINGLE_MAX = 8
 # Later deltas of all streams are sent together at multiples of this interval, since each frame wakes every process on its path.
 JOIN_S = 0.1
-# With many open streams, ticks are skipped to stay near this many deltas a second. No delta waits longer than `JOIN_S_MAX`.
+# With many open streams, batches are sent less often, to stay near TEXTS_PER_S deltas a second. No delta waits longer than
+# `JOIN_S_MAX`.
 TEXTS_PER_S, JOIN_S_MAX = 500, 1.0
-# Stay below the five seconds of common servers, because a request on a closing connection is charged in full.
+# Idle connections close before the five-second timeout of common servers, because a request sent on a closing connection would
+# be charged in full.
 KEEP_ALIVE_S = 4.0
 
 
@@ -131,7 +134,8 @@ class Endpoint:
         proxy = proxy_for(self._config.base_url)
         is_plain = self._config.base_url.startswith("http:")
         tls = is_plain or _tls(os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR"))
-        # aiohttp's pool finds a connection in constant time. The vendor's gate limits the number of connections.
+        # aiohttp's pool finds a connection in constant time. The pool needs no limit, since the vendor's gate limits concurrent
+        # calls.
         self._new_client: Callable[[], ClientSession] = lambda: aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=KEEP_ALIVE_S, ssl=tls),
             headers={"user-agent": "aip", "accept": "application/json", "content-type": "application/json"},

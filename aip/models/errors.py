@@ -6,14 +6,14 @@
     Unable              model.unable         no                  no: a 5xx that would recur
     CutOff              model.cut_off        yes                 yes: it stalled, or broke off in the middle
     Garbage             model.garbage        yes                 yes: its reply is malformed
-    Rejected            model.rejected       no                  no: the request is wrong, or its key
+    Rejected            model.rejected       no                  no: the request or its key is wrong
     QuotaExhausted      model.quota          no                  no: the account behind the key has no credit
     PromptTooLong       model.too_long       no                  no: the prompt does not fit into the model's window
-    Filtered            model.filtered       no                  as reported; no where the prompt was refused
-    Declined            model.declined       no                  as reported: the model refused, in words
-    OutputLimitReached  model.output_limit   no                  as reported: the limit ended it too early
+    Filtered            model.filtered       no                  as reported; nothing if the prompt was refused
+    Declined            model.declined       no                  as reported: the model wrote a refusal
+    OutputLimitReached  model.output_limit   no                  as reported: the output limit cut the answer short
     EmptyAnswer         model.empty          no                  as reported: no text and no tool call
-    Unstructured        model.unstructured   one repair before   yes, and its usage is known
+    Unstructured        model.unstructured   after one repair    yes, and its usage is known
     Unpriced            model.unpriced       no                  nothing was sent
     Unbounded           model.unbounded      no                  nothing was sent
 
@@ -30,7 +30,7 @@ fault gets the same class in every case. Sources for the formats that are not Op
   `finish_reason: content_filter` for an answer.
 - Gemini: errors are google.rpc.Status, in a list at its OpenAI-compatible endpoint; the pause is in a google.rpc.RetryInfo. Its
   rate limits say "You exceeded your current quota", so that prose never decides between a rate limit and an empty account.
-- Anthropic, "Errors": an error within a stream has only its `type`; an empty account is a 400, known by its words.
+- Anthropic, "Errors": an error within a stream has only its `type`; a lack of credit is a 400, recognized by its text.
 - OpenAI's Responses: the codes of a failed response (the `openai` package, `types/responses/response_error.py`).
 - LiteLLM, `litellm_core_utils/exception_mapping_utils.py` and `core_helpers.py`: vendors' texts for a prompt that is too long,
   and their words for `finish_reason`.
@@ -44,7 +44,7 @@ from typing import Any, ClassVar
 
 from ..errors import AgentFailed, Refused
 
-# The longest quote of an endpoint: enough to understand it, and too short to flood a log.
+# The maximum length of a quote from an endpoint: enough to understand it, and too short to flood a log.
 QUOTE_CHARS_MAX = 500
 
 
@@ -352,7 +352,7 @@ def endpoint_error(
     message = f"{where} answered {status}: {text}" if status else f"{where} reports an error: {text}"
     words = text.lower()
     details: dict[str, Any] = {"status": status} if status else {}
-    # Detect Gemini's daily quota. Its retry delay only reaches the next minute, so it would not help.
+    # Detect Gemini's daily quota. The retry delay that it reports ends within a minute, so waiting would not help.
     is_daily = re.search(r"'quotaId': '\w{0,100}PerDay", str(more))
     if status == 402 or codes & QUOTA_CODES or QUOTA_WORDS.search(words) or is_daily:
         return QuotaExhausted(message, **details)

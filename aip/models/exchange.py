@@ -41,7 +41,7 @@ from .paused import Continuation
 from .profiles.traits import traits_of
 
 SCHEMA_UNKNOWN = (400, 404, 415, 422, 501)  # Statuses that may indicate an unsupported field.
-# The most refused schemas to remember. Forgetting one only causes another refusal, which is free.
+# The maximum number of refused schemas to remember. Forgetting one only causes another refusal, which is free.
 SCHEMAS_MAX = 1_000
 ATTEMPT_S_MIN = 0.1  # With less time left, an attempt would cost money and not finish in time.
 # If an endpoint requests a longer delay, the plan's retry handles it (`orchestration/retry.py`).
@@ -89,7 +89,7 @@ class SharedModel:
     @property
     def takes_forced_tool(self) -> bool:
         when, reasoning = traits_of(self.config.model).forced_tool, self.config.reasoning
-        # Claude refuses a forced tool together with a thinking budget in tokens.
+        # Claude refuses a forced tool choice if the request also has a thinking budget in tokens.
         is_refused = self.refuses_forced_tool or when == "never" or isinstance(reasoning, int)
         return not is_refused and (when == "always" or reasoning == "none")
 
@@ -255,14 +255,14 @@ class Exchange:
         """Parse an answer and return its value and problems. If it is not JSON, later requests put the schema in the prompt."""
         value, problems = structured_output.parsed(answer.text, schema)
         if answer.finish != "length" and problems and problems[0].startswith(structured_output.NOT_JSON):
-            # The endpoint ignores the field, so each call would be paid twice.
+            # The endpoint ignores the schema field, so each later call would otherwise need a paid repair too.
             self.model.remember_refused(schema)
         return value, problems or structured_output.cut_problems(answer.text, answer.finish)
 
     def _whole(self, pieces: Continuation, piece: Answer, request: Request) -> Answer | None:
         """Return the complete answer, or None if the vendor paused it.
 
-        An unusable answer raises, and is paid for but not retried.
+        An unusable answer raises an error. It is paid for, but not retried.
         """
         if (answer := pieces.add(piece)) is None:
             return None
@@ -274,7 +274,7 @@ class Exchange:
     async def _pause(self, error: ModelFailed, failures: int) -> None:
         """Wait for the next attempt, or raise `error` if this was the last."""
         self._count_on(error, failures)
-        # The gate has already handled rate limits, except those that arrived within a possibly billed answer.
+        # The vendor's gate has already handled rate limits, except those that arrived within a possibly billed answer.
         is_retried = error.cost_unknown if isinstance(error, RateLimited) else error.retried
         if not is_retried or failures > self.model.config.retries:
             raise error
@@ -333,9 +333,9 @@ class Exchange:
                         raise
 
     async def _begin(self, held: HeldBudget, bound: Bound) -> float:
-        """Return the timeout for an attempt that has passed the gate and reserved its budget.
+        """Return the timeout for an attempt that the vendor's gate has admitted and that has reserved its budget.
 
-        If it cannot start, charge nothing.
+        If the attempt cannot start, nothing is charged.
         """
         try:
             await self.gate.sending()

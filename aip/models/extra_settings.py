@@ -69,7 +69,7 @@ TRANSPORT_HEADERS = frozenset(
 KEY_HEADERS = frozenset({"authorization", "api-key", "x-api-key"})
 SECRET_NAME = re.compile(r"(key|token|secret|auth|authorization|cookie|password|signature)$")
 SECRET_VALUE = re.compile(r"(bearer|basic) |sk-", re.IGNORECASE)
-# Bedrock and Vertex select a price tier by these.
+# Matches the headers by which Bedrock and Vertex select a price tier.
 TIER_HEADER = re.compile(r"service-tier|shared-request-type")
 
 

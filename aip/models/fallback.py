@@ -53,7 +53,10 @@ def _named(ctx: Context, config: ModelConfig, answer: Mapping[str, Any]) -> dict
 
 
 def _for_caller(ctx: Context, config: ModelConfig, error: AIPError) -> Fallback:
-    """Return the fallback for a caller without a turn. Raises `error` for other callers, or if it is not an outage."""
+    """Return the `Fallback` to use for a task or a client, which has no turn to try fallbacks itself.
+
+    Raises `error` if the caller is an agent, or if the error is not an outage.
+    """
     if not config.fallback or error.code not in OUTAGES:
         raise error
     error.details[NEXT] = list(config.fallback)

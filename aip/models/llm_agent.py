@@ -110,9 +110,10 @@ from .team import CHILDREN_MAX, DEPTH_MAX, TEAM, AskBudget, Children, Members, T
 
 CALL_S_MAX = 86_400.0  # The time limit of a model call, unless its turn ends earlier.
 TURNS_MAX = 1_000
-# The largest stored conversation. Every checkpoint carries it, so more belongs in a memory store.
+# The size limit of the stored conversation. Every checkpoint carries it, so anything larger belongs in a memory store.
 BYTES_MAX = 1 * 2**20
-RECALLED_MAX = 50  # The most recalled memories. The model reads them again at each step of an ask.
+# The maximum number of recalled memories. The model reads them again at each step of an ask.
+RECALLED_MAX = 50
 REMEMBERED_BYTES_MAX = 16 * 2**10  # The longest text that a memory store accepts.
 QUESTION_CHARS_MAX = 4_000  # The longest query that a memory store accepts.
 CLASS_SETTINGS = (
@@ -160,8 +161,8 @@ class LLMConfig(BaseModel):
     skills: str | None = Field(default=None, min_length=1, json_schema_extra=FOLDER)
     workspace: bool = Field(default=False, strict=True, json_schema_extra=HAS_WORKSPACE)
     output: dict[str, Any] | None = None  # The JSON Schema of the answer. Without it, the answer is text.
-    steps_max: int = Field(default=8, ge=1, le=STEPS_MAX)  # The most model calls per ask.
-    # The most repeats of a tool call without progress.
+    steps_max: int = Field(default=8, ge=1, le=STEPS_MAX)  # The maximum number of model calls per ask.
+    # The maximum number of times that a tool call may be repeated without progress.
     repeats_max: int = Field(default=REPEATS, ge=2, le=STEPS_MAX)
     max_output_tokens: int | None = Field(default=None, ge=1)
     temperature: float | None = Field(default=None, ge=0, le=2)
@@ -169,7 +170,7 @@ class LLMConfig(BaseModel):
     memory: Memory = Memory()
     team: Members = {}
     depth_max: int = Field(default=2, ge=1, le=DEPTH_MAX)  # Levels of children below this agent.
-    children_max: int = Field(default=8, ge=1, le=CHILDREN_MAX)  # The most children per ask.
+    children_max: int = Field(default=8, ge=1, le=CHILDREN_MAX)  # The maximum number of children per ask.
 
 
 class LLMAgent(Agent):
@@ -196,7 +197,7 @@ class LLMAgent(Agent):
         ):
             return
 
-        # The `on_start` of a plain agent needs no `super().on_start(ctx)`, so authors leave it out here too.
+        # Authors often omit `super().on_start(ctx)`, since a plain agent does not need it. So wrap their method.
         @functools.wraps(own)
         async def on_start(self: LLMAgent, ctx: Context) -> None:
             await own(self, ctx)
@@ -211,7 +212,8 @@ class LLMAgent(Agent):
         of_class = _settings_of(kind, [name for name in CLASS_SETTINGS if name not in configured], ctx)
         self._has_team_of_class = "team" in of_class
         config = self.config = self.config.model_copy(update=of_class)
-        for name in _attributes(kind, NOT_SETTINGS):  # Only warn, because the author's own code may use it.
+        # Only warn, because the author's own code may use this attribute.
+        for name in _attributes(kind, NOT_SETTINGS):
             ctx.log.warning(
                 "%s.%s is not a setting of an LLMAgent: write %s", kind.__name__, name, NOT_SETTINGS[name]
             )
@@ -304,7 +306,7 @@ class LLMAgent(Agent):
                             part.update({"left_out": [*part.get("left_out", ()), *gaps]} if gaps else {})
                         yield part
         except (AIPError, asyncio.CancelledError) as error:
-            # Work that waits is suspended by a cancellation.
+            # Durable work that has to wait is suspended by cancelling it, so check for that case too.
             if isinstance(error, AIPError) or isinstance(getattr(turn_of(ctx), "stopped", None), WAITS):
                 await self._report(ctx, spent)
             raise
@@ -371,7 +373,7 @@ class LLMAgent(Agent):
                 if reading
                 else request
             )
-            # Without the reading tools, the model would have had to answer.
+            # On the last step, a model that has only the reading tools must answer instead of using them.
             if reading and not tools and limits.steps == limits.steps_max:
                 step["tool_choice"] = "none"
             await ctx.progress(limits.steps / (limits.steps_max + 1), f"step {limits.steps}")
@@ -645,7 +647,7 @@ class LLMAgent(Agent):
             try:
                 self._members = await self._team.tools(ctx)
             except (NotFound, UsageError) as error:
-                # The author's `team` may mean something else.
+                # The author's class may use the attribute `team` for something else.
                 is_foreign = isinstance(error, NotFound) or not ctx.run
                 if not (self._has_team_of_class and is_foreign) or self._team.capabilities:
                     raise
@@ -674,7 +676,7 @@ class LLMAgent(Agent):
     ) -> AsyncGenerator[tuple[int, str], None]:
         """Run the calls concurrently, yielding each one's index and text as it finishes.
 
-        Then raise any error that ends the ask.
+        If a call's error ends the ask, it is raised after all calls have finished.
         """
         ended: asyncio.Queue[tuple[int, asyncio.Task[Any]]] = asyncio.Queue()
         tasks, errors, keys = list[asyncio.Task[Any]](), dict[int, AIPError](), dict[int, str]()

@@ -7,9 +7,9 @@ Source: the `anthropic` package (`types`, `lib/streaming`).
 System messages are joined into `system`. Tool results become blocks of a user message, and adjacent messages of the same role
 are merged. Thinking blocks are sent back unchanged and in their original positions (`history.py`).
 
-**The prompt cache** covers only the prefix up to a marked block, and a request may have four marks. Two are on the last tool
-and the system text, which other conversations share. One is on the last block, for the next request to read. One is on the last
-block of the previous request, because the endpoint looks back only 20 blocks from a mark.
+**The prompt cache** covers only the prefix up to a cache breakpoint, and a request may have four breakpoints. Two are on the
+last tool and the system text, which other conversations share. One is on the last block, for the next request to read. One is
+on the last block of the previous request, because the endpoint looks back only 20 blocks from a breakpoint.
 
 A stream without `message_stop` was cut off. Unknown events are skipped, as the API's versioning rules require.
 """
@@ -195,7 +195,10 @@ def _thinking(
 
 
 def _closed(schema: Any) -> Any:
-    """Forbid additional properties in the schema's objects, as the API requires. Any value valid for the result fits `schema`."""
+    """Forbid additional properties in the schema's objects, as the API requires.
+
+    Any value that fits the returned schema also fits `schema`.
+    """
     if not isinstance(schema, Mapping):
         return schema
     closed = dict(schema)

@@ -39,8 +39,8 @@ from .profiles.traits import traits_of
 REQUEST_TOKENS = 512
 MESSAGE_TOKENS = 16
 TOOL_TOKENS = 64
-# The most tokens per picture. OpenAI's gpt-4o-mini counts the most: 2,833, plus 5,667 for each of up to 8 tiles (its guide
-# "Images and vision", as implemented in agentscope's token/_openai_token_counter.py).
+# The upper bound on a picture's tokens. OpenAI's gpt-4o-mini uses the most: 2,833, plus 5,667 for each of up to 8 tiles (its
+# guide "Images and vision", as implemented in agentscope's token/_openai_token_counter.py).
 PICTURE_TOKENS = 49_152
 REASONING_TOKENS = 16_384  # An estimate, not a bound, for reasoning that the output limit does not cover.
 BYTES_PER_TOKEN = 3  # English has about 4, source code and CJK about 3.
@@ -97,7 +97,7 @@ class Usage:
 
 @dataclass(frozen=True, slots=True)
 class Bound:
-    """The most that one request can use. `usd_micro` is None where the model has no price."""
+    """The upper bounds on one request's tokens and cost. `usd_micro` is None if the model has no price."""
 
     input_tokens: int
     output_tokens: int
@@ -111,7 +111,7 @@ class Bound:
 
 
 class StreamMeter:
-    """Estimates the most that a stream has used when its reader stops it. Endpoints report usage only at the end.
+    """Estimates an upper bound on the usage of a stream that its reader stops early. Endpoints report usage only at the end.
 
     Each byte of text counts as a token. While no text arrives, the model is assumed to be thinking or writing a tool call.
     """
@@ -178,7 +178,7 @@ def _is_picture(part: Any) -> bool:
 
 
 def _file_tokens(request: Request) -> int:
-    """Return the most tokens that a request's pictures and PDFs can use. Raises `InvalidPayload` for unbounded parts."""
+    """Return an upper bound on the tokens of a request's pictures and PDFs. Raises `InvalidPayload` for unbounded parts."""
     count = window = 0
     for index, message in enumerate(request.messages):
         content = message.get("content")
@@ -208,7 +208,7 @@ def _template_tokens(request: Request) -> int:
 
 
 def bound(request: Request, config: ModelConfig) -> Bound:
-    """Return the most tokens and money that `request` can use with this model."""
+    """Return upper bounds on the tokens and cost of `request` with this model."""
     prompt = prompt_tokens_max(request)
     output = output_limit(request, config) + reasoning_allowance(config.model, config.reasoning)
     total = prompt + output
@@ -234,7 +234,8 @@ def most_usd_micro(prices: Prices | None, prompt: int, output: int, total: int |
 
 
 def _most_at(rates: Rates, prompt: int, output: int, total: int) -> int:
-    # The window may not hold both maximums. The costliest split gives as much as possible to the more expensive kind.
+    # The window may not hold both the largest prompt and the largest output. The cost is highest if the more expensive of the
+    # two gets as many tokens as possible.
     if rates.dearest_output >= rates.dearest_input:
         prompt = min(prompt, total - output)
     else:
@@ -321,7 +322,10 @@ def measured(
 
 
 def _stated(usage: Mapping[str, Any], provider: str) -> tuple[int | None, bool]:
-    """Return the cost in usd_micro that a usage states, and whether it is surely the full bill. A 0 may mean unknown."""
+    """Return the cost in usd_micro that a usage object states, and whether that is certainly the full cost.
+
+    A cost of 0 may mean that it is unknown.
+    """
     if (ticks := _usd_micro(usage.get("cost_in_usd_ticks"), TICKS_PER_USD)) is not None:
         return ticks, ticks > 0
     stated = usage.get("cost")
@@ -353,7 +357,7 @@ def _counts(reported: Mapping[str, Any] | None) -> _Counts | None:
         # No request has an empty prompt: the template alone makes tokens. Zero means "not counted".
         return None
     output = max(completion or 0, (total or 0) - prompt)
-    # DeepSeek uses the latter.
+    # DeepSeek reports cached tokens as `prompt_cache_hit_tokens`.
     cached = _detail(reported, "prompt", "cached_tokens", "prompt_cache_hit_tokens")
     written = _detail(reported, "prompt", "cache_write_tokens", "cache_creation_input_tokens")  # LiteLLM.
     written_1h = min(_detail(reported, "prompt", "cache_write_1h_tokens"), prompt)

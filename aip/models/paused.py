@@ -38,7 +38,7 @@ class Continuation:
             return replace(answer, finish="tool_calls")
         if self._count >= CONTINUATIONS_MAX:
             raise OutputLimitReached(
-                f"the answer is still paused ({PAUSED}) after {CONTINUATIONS_MAX} continuations, the limit",
+                f"the answer is still paused ({PAUSED}) after {CONTINUATIONS_MAX} continuations, which is the limit",
                 hint="ask a narrower question",
             )
         self._paused, self._count = answer, self._count + 1

@@ -80,7 +80,7 @@ class TieredRates(Rates):
         return next((tier for tier in reversed(self.tiers) if tokens > tier.above), self)
 
     def up_to(self, tokens: int) -> Iterator[tuple[Rates, int]]:
-        """Yield each tier's rates that a prompt of up to `tokens` can reach, with the longest such prompt in that tier."""
+        """Yield the rates of each tier that a prompt of up to `tokens` can reach, with the longest such prompt in that tier."""
         rates: Rates = self
         for tier in self.tiers:
             if tokens > tier.above:

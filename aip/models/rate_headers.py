@@ -20,7 +20,7 @@ from .meter import Usage
 
 LOW = 0.5  # Calls are paced only when less than this fraction of an allowance is left.
 KEPT = 0.03  # This fraction of an allowance stays unused, so that a chat's large prompt fits at once.
-# Spread the remaining allowance over this long, or two answer times, the age of the headers.
+# The remaining allowance is spread over at least this long, or over two response times, since the headers are that old.
 AHEAD_S_MIN = 2.0
 _NAMES = {  # Each header pattern, with whether it counts requests, input tokens and output tokens.
     "x-ratelimit-{}-requests": (1, 0, 0),

@@ -91,7 +91,7 @@ def request_body(request: Request, config: ModelConfig, limit: int) -> dict[str,
 
 
 def _is_instruction(message: Message) -> bool:
-    """Return whether a message can go into `instructions`, which accepts only text. One with a picture stays an input item."""
+    """Return whether a message can go into `instructions`, which accepts only text. A message with a picture cannot."""
     return message["role"] == "system" and all(isinstance(part, str) for part in content_of(message))
 
 
@@ -109,7 +109,7 @@ def _tool(function: Message) -> dict[str, Any]:
 def _items(message: Message) -> list[Message]:
     if message["role"] == "assistant":
         items = [_own_item(part, value) for part, value in laid_out(message, "message", "function_call")]
-        # Reasoning is refused without the item after it.
+        # The API refuses a reasoning item that is not followed by another item.
         while items and items[-1].get("type") == "reasoning":
             items.pop()
         return items
@@ -194,7 +194,8 @@ def _tool_call(item: Mapping[str, Any], index: int) -> ToolCall:
 
 def _kept(items: list[Mapping[str, Any]]) -> dict[str, Any]:
     """Return the extra field with everything, besides text and tool calls, that the next request must send back."""
-    # Reasoning that has only an id refers to a stored response, and so do the ids of the items after it. Both are then dropped.
+    # A reasoning item with only an id refers to a stored response, and so do the ids of the items after it. In that case, drop
+    # the reasoning and those ids.
     thoughts = [item for item in items if item["type"] == "reasoning"]
     with_ids = bool(thoughts) and all(
         item.get("encrypted_content") or item.get("content") for item in thoughts

@@ -89,7 +89,7 @@ class ScriptedModel(AgentType):
             vectors = msgspec.convert(entry, list[list[float]])
         except msgspec.ValidationError:
             raise Garbage(
-                f"answer {len(self.requests)} of {self.name} is for `embed`, and is no list of vectors",
+                f"answer {len(self.requests)} of {self.name} is for `embed`, but is not a list of vectors",
                 hint="write one list of numbers for each text",
             ) from None
         embeddings.check_vectors(vectors, checked)

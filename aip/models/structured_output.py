@@ -20,7 +20,7 @@ from .chat import Request
 
 PROBLEM_CHARS_MAX = 300
 PROBLEMS_MAX = 10
-# The most repairs of an agent's answer. A model learns a validator's rules only by breaking them.
+# The maximum number of repair rounds for an agent's answer. A model learns a validator's rules only by breaking them.
 REPAIRS_MAX = 2
 NOT_JSON = "it is not JSON"
 _MASK = b'"**********"'  # Pydantic writes this in place of a secret.

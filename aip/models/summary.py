@@ -10,10 +10,10 @@ from ..errors import AIPError
 from .errors import PromptTooLong
 
 CHARS_MIN = 400
-CHARS_MAX = 4_000  # The longest summary. Every later request includes it.
+CHARS_MAX = 4_000  # The maximum length of a summary. Every later request includes it.
 ROOM_PART = 4  # A summary takes at most a quarter of a known window.
 CHARS_PER_WORD = 10  # This overestimates word length, since models write more than they are asked to.
-CALLS_MAX = 24  # The most model calls for one summary, including requests that were too long.
+CALLS_MAX = 24  # The maximum number of model calls for one summary, including requests that were too long.
 INCOMPLETE = "\n[The summary breaks off here. The rest is missing.]"
 INSTRUCTIONS = (
     "Summarise the record of a conversation for the assistant that continues it, in at most {words} words. "

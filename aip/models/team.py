@@ -3,9 +3,9 @@
 Each member of a team is a tool of the model. Each call of that tool gets a child of its own:
 
     spawn    a new agent of the member's type, under the member's name in the plan, so that policies and kill orders apply to it
-    split    a part of the budget. A child that has used it up fails, and its parent's model reads that
-    only     the capabilities of the member's `may`, within those of the parent
-    call     with the rest of the parent's time, so that a cancellation or a kill of the parent ends it
+    split    a part of the budget. A child that uses it up fails, and the parent's model is told so
+    only     the child may use only the capabilities in the member's `may` that the parent has too
+    call     the child is called with the parent's remaining time; cancelling or killing the parent ends it
 
 A child's key is derived from the idempotency key of its call. So a retried attempt of the parent finds the same child, with its
 records, its effects and its remaining budget. The key also holds the number of levels allowed below the child, which no model
@@ -30,16 +30,18 @@ from ..runtime.guard.credential import CAPABILITIES_FORM, PATTERNS_MAX
 from ..runtime.transcripts.transcript import party
 from .input.model_tools import DOC_CHARS_MAX, Found, Reference, chosen
 
-# The most levels of children, as in the strict policy. Each adds two levels of budget accounts.
+# The maximum depth of children, as in the strict policy. Each level adds two levels of budget accounts.
 DEPTH_MAX = 4
-# The most per ask, as in the strict policy. Each may get a sub-budget; a turn has at most 256.
+# The maximum number of children per ask, as in the strict policy. Each may get a sub-budget, and a turn can have at most 256 of
+# those.
 CHILDREN_MAX = 100
-LOST_MAX = 3  # How often one child may be lost in one attempt before the parent's attempt fails too.
-# Multiplied by the number of losses, this is the wait for the child's cell to be replaced.
+# How often a child's process may be lost within one attempt, before the parent's attempt fails too.
+LOST_MAX = 3
+# The wait for a lost child's cell to be replaced. It is multiplied by the number of losses so far.
 LOST_PAUSE_S = 0.2
 CHILD_S_MAX = 3_600.0  # The time limit of a child in a turn without a deadline.
 MARK_CHARS = 16
-TEAM = "aip.team"  # The agent name in a team member's tool, which has no fixed agent.
+TEAM = "aip.team"  # A placeholder agent name for team members' tools, since each call gets a new child agent.
 ASK = "ask"
 
 
@@ -72,7 +74,9 @@ def _as_map(team: Any) -> Any:
     if isinstance(team, list | tuple) and all(isinstance(name, str) for name in team):
         team = dict.fromkeys(team)
     if not isinstance(team, Mapping):
-        raise ValueError("a team is a list of the plan's names for agents, or a map of these to their terms")
+        raise ValueError(
+            "a team is a list of the plan's names for agents, or a map of these to their options"
+        )
     return {name: {} if terms is None else terms for name, terms in team.items()}
 
 

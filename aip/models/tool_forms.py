@@ -18,7 +18,7 @@ from .chat import Request, as_mapping
 Schema = Mapping[str, Any]
 
 NOT_ON_TOP = ("anyOf", "oneOf", "allOf", "not", "enum", "const", "$ref")
-BRANCHES_MAX = 200  # The most branches to visit in one schema, since references can form cycles.
+BRANCHES_MAX = 200  # The maximum number of branches to visit in one schema, since references can form cycles.
 SHORT_DOC_CHARS_MAX = 1_024  # Some deployments of Azure OpenAI refuse a longer description.
 _INTO_THE_TOP = re.compile(r'("\$ref": "#)(?=/(anyOf|oneOf|allOf|not)\b)')
 

@@ -70,7 +70,7 @@ def test_questions_and_texts_get_the_prefixes_of_their_model(tmp_path: Path) -> 
     ("file", "content", "said"),
     [
         (POOLING_FILE, '{"pooling_mode_max_tokens": true}', "pools by max"),
-        (POOLING_FILE, "{", "no JSON object"),
+        (POOLING_FILE, "{", "not a JSON object"),
         (PROMPTS_FILE, '{"prompts": ["query"]}', "prompts"),
         (CONFIG_FILE, '{"model_type": "mpnet"}', "only in ONNX form"),
         ("model.safetensors", "", "cannot be loaded"),

@@ -72,7 +72,7 @@ async def test_key_fetch_outlives_cancelled_callers() -> None:
     source = Source()
     source.may_answer.clear()
     cancelled = asyncio.create_task(source.key.current(WAIT_S))
-    with pytest.raises(Unreachable, match="did not come within"):
+    with pytest.raises(Unreachable, match="could not be fetched within"):
         await source.key.current(0.01)
     cancelled.cancel()
     source.may_answer.set()

@@ -45,7 +45,7 @@ class Evidence(msgspec.Struct, frozen=True):
 
 
 def ask_kernel(data: bytes, reports: Path = REPORTS) -> Evidence:
-    """Request this machine's evidence over 64 bytes of data, which may take seconds. Raises `Unavailable` if unsupported."""
+    """Request evidence that includes the 64 bytes of `data`, which may take seconds. Raises `Unavailable` if unsupported."""
     require_linux(
         "attestation of this machine", "`aip attest verify` checks the evidence of other machines here too"
     )

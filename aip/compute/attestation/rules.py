@@ -27,7 +27,7 @@ from . import sev_snp, tdx
 from .claims import SEV_SNP, TDX, Claims, NotAttested
 from .evidence import Evidence
 
-IMAGES_MAX = 100  # The most image versions that the rules can allow at the same time.
+IMAGES_MAX = 100  # The maximum number of image versions that the rules can allow at the same time.
 FILES_MAX = 100
 FILE_BYTES_MAX = 2**20
 EXAMPLE = "docs/operate/security.md has an example; `aip attest show` on the machine prints rules for it"
@@ -121,7 +121,7 @@ class Rules:
 def load(path: Path) -> Rules:
     """Load a rules file. Raises `NotFound`, or `SettingsInvalid` with all problems and their positions."""
     if not path.is_file():
-        raise NotFound(f"there are no rules {path}", hint=EXAMPLE)
+        raise NotFound(f"there are no rules at {path}", hint=EXAMPLE)
     try:
         sections: dict[str, Any] = read_other(path, {SEV_SNP: SnpRules, TDX: TdxRules})
     except SettingsInvalid as error:
@@ -145,7 +145,7 @@ def verify(evidence: Evidence, rules: Rules, at_s: float, data: bytes | None = N
         claims = _verify_tdx(evidence, rules, at_s)
     if data is not None and data.hex().ljust(len(claims.data), "0") != claims.data:
         raise NotAttested(
-            "the evidence is over other data: it was made for another challenge, or for another key",
+            "the evidence covers other data: it was made for another challenge, or for another key",
             hint="evidence cannot be used twice: ask the machine for new evidence",
             data=claims.data,
         )
@@ -169,7 +169,7 @@ def _verify_snp(evidence: Evidence, rules: Rules, at_s: float) -> Claims:
         if version < lowest[name]:
             raise NotAttested(
                 f"the firmware is too old: {name} {version}, and the rules demand {lowest[name]}",
-                hint="update the machine's firmware, then start the guest anew",
+                hint="update the machine's firmware, then restart the guest",
             )
     return claims
 
@@ -221,7 +221,7 @@ def _file(rules: Rules, name: str) -> bytes:
         ) from None
     if len(data) > FILE_BYTES_MAX:
         raise NotFound(
-            f"{rules.path} names {path}, which has more than {FILE_BYTES_MAX} bytes: it is another file"
+            f"{rules.path} names {path}, which has more than {FILE_BYTES_MAX} bytes: it must be the wrong file"
         )
     return data
 

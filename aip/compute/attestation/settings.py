@@ -26,7 +26,7 @@ class NodeKind(Section):
 
 
 class NodeSettings(Section):
-    """Nodes that get the platform's keys only with evidence. Changes apply to each node that joins."""
+    """The nodes that must pass attestation to get the platform's keys. A changed setting applies to nodes that join later."""
 
     model_config = ConfigDict(
         extra="allow", json_schema_extra={"examples": [{"confidential": {"attest": "rules.yaml"}}]}

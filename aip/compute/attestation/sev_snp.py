@@ -74,7 +74,7 @@ def claims_of(report: bytes) -> Claims:
     (version,) = struct.unpack_from("<I", report)
     if version not in VERSIONS:
         raise NotAttested(
-            f"this is no report of SEV-SNP, or one of a later form (version {version})",
+            f"this is not a SEV-SNP report, or its format is too new (version {version})",
             hint="evidence is binary: copy it whole, or as hexadecimal text",
         )
     if version > 2 and (report[0x188], report[0x189]) >= (ZEN_5, VENICE_MODEL):
@@ -189,7 +189,7 @@ def _signer(report: bytes, certificates: Iterable[x509.Certificate]) -> x509.Cer
             return certificate
     if has_candidate:
         raise NotAttested(
-            "the signature of the report is not valid: it was altered, or the certificate is of another chip or firmware",
+            "the signature of the report is not valid: it was altered, or the certificate belongs to another chip or firmware",
             hint=_certificate_hint(report),
         )
     raise NotAttested("the certificate of the chip's key is missing", hint=_certificate_hint(report))
@@ -222,7 +222,7 @@ def _check_binding(certificate: x509.Certificate, report: bytes) -> None:
         # Skip the tag and length bytes of the DER INTEGER.
         if int.from_bytes(value(COMPONENTS[name])[2:], "big") != version:
             raise NotAttested(
-                f"the report claims {name} {version}, but the key that signed it is of another version",
+                f"the report claims {name} {version}, but the key that signed it belongs to another version",
                 hint="do not trust this machine: its firmware lies",
             )
     chip = value(CHIP)
@@ -230,7 +230,7 @@ def _check_binding(certificate: x509.Certificate, report: bytes) -> None:
     chip = chip[2:] if len(chip) in (10, 66) else chip
     named = report[0x1A0 : 0x1A0 + len(chip)]
     if any(named) and named != chip:
-        raise NotAttested("the report names another chip than the key that signed it")
+        raise NotAttested("the report names another chip than the one whose key signed it")
 
 
 def _certificate_hint(report: bytes) -> str:

@@ -53,7 +53,7 @@ def verify(quote: bytes, collateral: str, at_s: float) -> Claims:
         parsed = library.QuoteCollateralV3.from_json(collateral)
     except ValueError as error:
         raise NotAttested(
-            f"the collateral is not valid: {error}", hint="fetch it anew (docs/operate/security.md)"
+            f"the collateral is not valid: {error}", hint="fetch it again (docs/operate/security.md)"
         ) from None
     try:
         verified = library.QuoteVerifier().verify_with_policy(
@@ -62,7 +62,7 @@ def verify(quote: bytes, collateral: str, at_s: float) -> Claims:
     except ValueError as error:
         raise NotAttested(
             f"the quote is not valid: {str(error).removeprefix('Verification failed: ')}",
-            hint="collateral is valid for 30 days and one kind of machine: fetch it anew, or give the evidence's own time",
+            hint="collateral is valid for 30 days and one kind of machine: fetch it again, or give the evidence's own time",
         ) from None
     verdict = json.loads(verified.to_json())["tcb"]
     return Claims(

@@ -1,14 +1,14 @@
 """The steps that confine a sandboxed process, in order. If a step fails, the process exits.
 
-    step         by         effect                                                          feature
-    enter        launcher   namespaces, the map of users                                    user, pids, network, ipc, names
-    root         agent's    a root of its own, read-only, pivoted to; the old one removed   mounts
-    identity     agent's    transient uid, no groups; no capability, now or later           user
-    tied         agent's    dies with the launcher (`launcher.py`)
-    privileges   agent's    no new ones                                                     no_new_privs
-    limits       agent's    of memory, time, files, threads                                 limits
-    files        agent's    Landlock                                                        landlock
-    calls        agent's    the filter of system calls, which forbids most of the above     seccomp
+    step         process    effect                                                          feature
+    enter        launcher   creates the namespaces and maps the user ids                    user, pids, network, ipc, names
+    root         agent      switches to a private read-only root, and removes the old root  mounts
+    identity     agent      takes a transient uid; drops groups and capabilities for good   user
+    tied         agent      makes the process die with the launcher (`launcher.py`)
+    privileges   agent      forbids gaining new privileges                                  no_new_privs
+    limits       agent      limits memory, time, files and threads                          limits
+    files        agent      restricts file access with Landlock                             landlock
+    calls        agent      filters system calls, which also forbids most of these steps    seccomp
 
 There is no best effort: a `LaunchSpec` names the features, and either each is enforced or the process exits with the name of
 the failed step. The agent's process never gets /proc, /sys, a program to run, or any descriptor except its socket and its
@@ -73,7 +73,7 @@ class LaunchSpec(msgspec.Struct, frozen=True):
 
     features: list[str]  # `HostFeature` values to enforce.
     user: str  # TRANSIENT or NAMESPACE.
-    uid: int  # The agent's uid: transient on the host, or the one within its user namespace.
+    uid: int  # The agent's uid: a temporary uid on the host, or its uid inside its user namespace.
     machine: str
     landlock_abi: int
     socket: int  # The child's end of the socketpair.

@@ -371,7 +371,8 @@ class Guest:
                 promised = promise(part)
                 await turn.room.acquire()
                 self.send(wire.Part(turn.number, data := codec.encode(promised)))
-                # Wait until the window is entirely free, which means that the host has passed the part on.
+                # Wait until the flow-control window is empty, which means that the parent has forwarded this part of the
+                # stream.
                 if needs_receipt(data):
                     for _ in range(STREAM_WINDOW):
                         await turn.room.acquire()
@@ -405,10 +406,11 @@ class Guest:
         origin: Origin | None,
         action: Callable[[], Any] | None = None,
     ) -> Any:
-        # Calls that run the agent's code use separate semaphores, or no slot might be left for the calls that this code makes.
+        # Host calls that run the agent's code have separate semaphores. Otherwise they could take every slot, and leave none
+        # for the host calls which that code makes.
         slots = self._effecting if verb == "effect" else self._nesting if verb in NESTING else self._asking
         if verb == "timer" and (slots := self._timing).locked():
-            raise UsageError(f"too many timers: {TIMERS_MAX} timers are set, the limit")
+            raise UsageError(f"too many timers: {TIMERS_MAX} timers are set, which is the limit")
         async with slots:
             number = next(self._numbers)
             if action is not None:
@@ -564,7 +566,7 @@ class GuestTurn:
         self.code: Branches | None = None
         self.stopped: Literal["", "waiting", "cut"] = ""
         self.instance = guest.agent_at(about.agent)
-        if guest.is_playback:  # An agent needs `find` in order to lead a team.
+        if guest.is_playback:  # An agent that leads a team calls `find`, so a replay must provide it.
             self.find = functools.partial(self._host_call, "find")
         self._began = time.monotonic()
         self._until = float("inf") if about.remaining_s is None else time.monotonic() + about.remaining_s

@@ -1,16 +1,16 @@
 """Host calls: a sandboxed agent's requests, which its parent serves within the agent's turn so that the guard checks each.
 
-    verb         arguments                                       done as
+    verb         arguments                                       served as
     call         target, capability, arguments, timeout_s, key   ctx.call
-    call_own     capability, arguments, key, has_action, needs   ctx.call_own; an action is done by the child
+    call_own     capability, arguments, key, has_action, needs   ctx.call_own; the child runs the action
     tell         target, capability, arguments                   ctx.tell
     stream       target, capability, arguments, timeout_s        ctx.stream, one part for each `Next`
     step         name                                            ctx.step, whose function is run by the child
-    update       name, key                                       ctx.update in durable work, likewise
+    update       name, key                                       ctx.update in durable work; the child runs the function
     sleep        name, duration_s                                ctx.sleep
     event        step, name, timeout_s                           ctx.wait_for_event
     timer        name, delay_s                                   a timer of asyncio in durable work
-    drain                                                        lets the branches of failed durable work end
+    drain                                                        waits for the branches of failed durable work to end
     ask_caller   asked                                           ctx.question, ctx.sample, ctx.roots
     spawn        kind, key                                       ctx.spawn
     kill         target, reason                                  ctx.kill
@@ -18,9 +18,9 @@
     effect       name, key, idempotent, timeout_s, arguments     ctx.effect, whose action is done by the child
     ask_effect   connector, request, key, timeout_s              ctx.effect, done by the effect gateway
     spend        amounts                                         ctx.spend
-    hold         amounts                                         ctx.reserve; gives a number
-    unhold       number, spent                                   its settlement
-    split        name, amounts                                   ctx.split; gives a number, the `part` of later calls
+    hold         amounts                                         ctx.reserve; returns a reservation number
+    unhold       number, spent                                   the settlement of that reservation
+    split        name, amounts                                   ctx.split; returns a number that later calls pass as `part`
     updated      uri                                             ctx.resource_updated
     store_file   name, data, is_read                             an aip.File that is returned or attached
     read_file    link                                            ctx.files, and parameters of that type
@@ -28,7 +28,7 @@
     read_files   "", call                                        a model's tools for reading
     untrusted, by_agent                                          `aip/agent/files.py`
     labels       more                                            ctx.data_labels, only for trusted code in a rehearsal
-    find         target, capability                              the address of a team's member, likewise
+    find         target, capability                              the lookup of a team member, only in a rehearsal too
     models                                                       `aip/adapters/model_choice.py`
     send         target, message, capability, timer              ctx.send, ctx.cancel_timer
     add_tasks    tasks                                           ctx.add_tasks
@@ -249,7 +249,7 @@ Send = Callable[[wire.ToChild], Awaitable[None]]
 class HostCalls:
     """Serves the host calls of one turn.
 
-    `send` sends a frame to the child; `saved` is called with each checkpoint once durable.
+    `send` sends a frame to the child. `saved` is called with each checkpoint once the checkpoint is durable.
     """
 
     def __init__(self, ctx: Context, send: Send, saved: Callable[[Any], None], turn: int = 0) -> None:
@@ -268,7 +268,7 @@ class HostCalls:
         self._argument_bytes = 0
         self._number = 0
         self._given: set[str] = set()  # The codes of the errors sent to the child in this turn.
-        self._asking: dict[str, ErrorRecord] = {}  # For each code, the latest error that makes the work wait.
+        self._asking: dict[str, ErrorRecord] = {}  # The latest error that suspends the work, by error code.
 
     def _unwind(self, place: float) -> None:
         self._unwinding = place
@@ -296,7 +296,7 @@ class HostCalls:
             not is_timer and len(self._tasks) - len(self._timers) >= HOST_CALLS_MAX
         ):
             raise wire.BrokenFrame(
-                f"host call {call.number}: known already, or one of more than {HOST_CALLS_MAX}"
+                f"host call {call.number}: its number is in use, or more than {HOST_CALLS_MAX} calls are pending"
             )
         if is_timer:
             self._timers.add(call.number)
@@ -439,7 +439,7 @@ class HostCalls:
     async def _timer(self, ctx: Context, call: wire.HostCall) -> None:
         args, timer = _read(call, _Sleep), getattr(turn_of(ctx), "timer", None)
         if timer is None or not args.name.startswith(("sleep ", "timeout ")):
-            raise UsageError(f"{args.name!r} is no timer of durable work")
+            raise UsageError(f"{args.name!r} is not a timer of durable work")
         await timer(self.code.origin(), args.name, args.duration_s)
 
     async def _labels(self, ctx: Context, call: wire.HostCall) -> Any:
@@ -526,7 +526,9 @@ class HostCalls:
     async def _split(self, ctx: Context, call: wire.HostCall) -> int:
         args = _read(call, _Split)
         if len(self._contexts) > PARTS_MAX:
-            raise UsageError(f"too many budget parts: {PARTS_MAX} parts are split off in one turn, the limit")
+            raise UsageError(
+                f"too many budget parts: {PARTS_MAX} parts are split off in one turn, which is the limit"
+            )
         part = await ctx.split(args.name, **args.amounts)
         self._number += 1
         self._contexts[self._number] = part
@@ -579,7 +581,7 @@ def trusted_error(record: ErrorRecord, given: Collection[str] = ()) -> AIPError:
     )
     kind = error.details.get("type")
     if isinstance(error, AgentFailed) and isinstance(kind, str) and "." not in kind:
-        # Add a prefix, because a type without a module would pass for one of the platform's.
+        # Add a prefix, because a type name without a module could be mistaken for one of the platform's own types.
         error.details["type"] = f"sandboxed.{kind}"
     if isinstance(error, AgentFailed | UserError | EffectFailed | StepsDiverged) or code in given:
         return error

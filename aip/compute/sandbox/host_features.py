@@ -1,16 +1,16 @@
 """The host features that confine a sandboxed process, and the check that a machine has the required ones. No I/O is done here.
 
-    feature        what it keeps from the agent                                  how
-    user           signals to others, files of others                            a transient uid, or a user namespace
-    mounts         all files but libraries, its code and a private /tmp          mount namespace, pivot_root, read-only
-    pids           other processes, to be seen, signalled or traced              pid namespace
-    network        interfaces, addresses, abstract sockets                       network namespace
-    ipc            shared memory, semaphores and queues of others                ipc namespace
-    names          the host's name, to be changed                                uts namespace
-    limits         more memory, processor time, files, threads than its share    setrlimit
-    no_new_privs   rights by running a program that has them                     prctl
-    seccomp        sockets, processes, the calls of break-outs (`seccomp.py`)    a filter in the kernel
-    landlock       the same files, TCP, sockets and signals a second time        Landlock, as far as its ABI has it
+    feature        what the agent cannot do                                      how
+    user           signal other users, or use their files                        a transient uid, or a user namespace
+    mounts         see any file except libraries, its code and a private /tmp    mount namespace, pivot_root, read-only
+    pids           see, signal or trace other processes                          pid namespace
+    network        use interfaces, addresses or abstract sockets                 network namespace
+    ipc            use others' shared memory, semaphores or queues               ipc namespace
+    names          change the host's name                                        uts namespace
+    limits         exceed its limits on memory, CPU time, files and threads      setrlimit
+    no_new_privs   gain privileges by running a privileged program               prctl
+    seccomp        open sockets, fork, or make dangerous calls (`seccomp.py`)    a filter in the kernel
+    landlock       use those files, TCP, sockets or signals (a second barrier)   Landlock, as far as its ABI allows
 
 A delegated `cgroup` is detected and reported but not used: a sandbox is a single process, so its resource limits suffice.
 `podman` confines image containers with its own mechanisms (`image/`), all of which must work; a `Demand` does not cover them.
@@ -87,7 +87,7 @@ class HostFeatures:
             reasons = "; ".join(f"{feature} ({why})" for feature, why in missing.items())
             raise HostFeatureMissing(
                 f"isolation: container cannot be enforced here: missing {reasons}",
-                hint="run on a Linux where they are there (docs/guides/sandbox.md); `aip doctor` lists what this machine has",
+                hint="use a Linux host with these features (docs/guides/sandbox.md); `aip doctor` lists what this machine has",
                 missing=missing,
             )
 

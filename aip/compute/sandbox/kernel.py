@@ -61,7 +61,7 @@ def _syscall(number: int, what: str, *arguments: int | bytes | None) -> int:
 def _own(name: str) -> int:
     numbers = _NUMBERS.get(machine())
     if numbers is None:
-        raise OSError(f"{name}: not known for {platform.machine()}")
+        raise OSError(f"{name}: the system call's number is not known for {platform.machine()}")
     return numbers[name]
 
 
@@ -95,7 +95,7 @@ def _prctl(what: str, *arguments: int) -> None:
 
 
 def die_with_parent(signal: int) -> None:
-    """Have the kernel send `signal` when the parent dies. A change of credentials clears this, so call it afterwards."""
+    """Have the kernel send `signal` when the parent dies. Call this after changing credentials, which clears the setting."""
     _prctl("PR_SET_PDEATHSIG", _PR_SET_PDEATHSIG, signal)
 
 
@@ -119,7 +119,7 @@ def not_dumpable() -> None:
 
 
 def drop_bounding_set() -> None:
-    """Deny all capabilities to programs run later. This needs a capability itself, so call it before `drop_capabilities`."""
+    """Deny all Linux capabilities to programs run later. Call this before `drop_capabilities`, since it needs a capability."""
     for capability in range(_CAPABILITIES_MAX):
         try:
             _prctl("PR_CAPBSET_DROP", _PR_CAPBSET_DROP, capability)
@@ -147,7 +147,7 @@ def filter_calls(program: bytes, *, all_threads: bool = True) -> None:
     header = struct.pack("=HxxxxxxQ", len(program) // 8, ctypes.addressof(buffer))
     arguments = (_SECCOMP_SET_MODE_FILTER, _SECCOMP_FILTER_FLAG_TSYNC * all_threads, header)
     if thread := _syscall(_own("seccomp"), "seccomp", *arguments):
-        raise OSError(f"seccomp: thread {thread} cannot be brought under the filter")
+        raise OSError(f"seccomp: thread {thread} could not take on the filter")
 
 
 def landlock_abi() -> int:

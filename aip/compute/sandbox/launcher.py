@@ -138,7 +138,7 @@ def _confined(spec: LaunchSpec) -> bool:
 def _tied(_: LaunchSpec) -> None:
     """Ask the kernel to kill this process when the launcher dies.
 
-    Check afterwards that it is alive, so that no death is missed.
+    Then check that the launcher is still alive, since it may have died before the request.
     """
     kernel.die_with_parent(signal.SIGKILL)
     os.write(_REQUESTED, b"w")
@@ -152,7 +152,8 @@ def _tied(_: LaunchSpec) -> None:
 _STEPS: tuple[tuple[str, HostFeature | None, Callable[[LaunchSpec], None]], ...] = (
     ("root", HostFeature.MOUNTS, confinement.root),
     ("identity", HostFeature.USER, confinement.identity),
-    ("tied", None, _tied),  # This must follow the last change of credentials, which would clear the request.
+    # This step must follow the last change of credentials, which clears the parent-death signal.
+    ("tied", None, _tied),
     ("privileges", HostFeature.NO_NEW_PRIVS, lambda _: kernel.no_new_privs()),
     ("limits", HostFeature.LIMITS, confinement.limit),
     ("files", HostFeature.LANDLOCK, confinement.files),

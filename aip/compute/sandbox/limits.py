@@ -10,27 +10,30 @@ MIB = 2**20
 
 # The pipe between parent and child ----------------------------------------------------------------------------------
 
-# The largest value, plus room for the frame around it.
+# The size limit of a frame: the largest allowed value, plus room for the frame's own fields.
 FRAME_BYTES_MAX = DEFAULT_LIMITS.checkpoint_bytes_max + 64 * 2**10
-HOST_CALLS_MAX = 128  # The most concurrent host calls of one child. The child queues further calls.
+# The maximum number of concurrent host calls of one child. The child queues further calls.
+HOST_CALLS_MAX = 128
 # The total size of the arguments of all pending host calls. A call beyond this limit gets an error.
 HOST_CALL_BYTES_MAX = 64 * MIB
-# The most concurrent effects. They are counted separately, so that slots remain for the host calls of an effect's action.
+# The maximum number of concurrent effects. They are counted separately, so that slots remain for the host calls of an effect's
+# action.
 EFFECTS_MAX = 16
-# The most concurrent own calls and steps, during which the agent's code makes further host calls.
+# The maximum number of concurrent `call_own` calls and steps, during which the agent's code makes further host calls.
 NESTING_MAX = 64
-# The most timers of durable work, counted apart from other host calls. The child's own loop fires any others.
+# The maximum number of timers in durable work, counted separately from other host calls. The child's own event loop fires any
+# further timers.
 TIMERS_MAX = 1_024
-PARTS_MAX = 256  # The most budgets that one turn may split off, as in a cell.
+PARTS_MAX = 256  # The maximum number of budgets that one turn may split off, as in a cell.
 FRAMES_PER_S = 2_000  # A child that exceeds this rate, averaged over one second, is read more slowly.
 BYTES_PER_S = 128 * MIB
-STREAM_WINDOW = 8  # The most parts that a stream may be ahead of its reader.
-UNSENT_BYTES_MAX = 2 * FRAME_BYTES_MAX  # A child with more unread bytes than this is killed.
+STREAM_WINDOW = 8  # The maximum number of parts by which a stream may be ahead of its reader.
+UNSENT_BYTES_MAX = 2 * FRAME_BYTES_MAX  # A child is killed if more bytes than this wait for it to read them.
 ERROR_BYTES_MAX = 64 * 2**10  # The size limit of an error's details. Larger details are dropped.
 CODE_CHARS_MAX = 128  # The length limit of an error code.
 MANIFEST_BYTES_MAX = 2**20  # Manifests are limited because they go into plan checks and the registry.
 LOG_CHARS_MAX = 2_000  # The length limit of one log line, or one piece of output.
-# The most turns, including finished ones, whose threads can still write to their run's log.
+# The maximum number of turns, including finished ones, whose threads can still write to their run's log.
 CONTEXTS_MAX = 64
 # How much of a child's latest output is kept for the error message when it dies.
 OUTPUT_KEPT_BYTES = 4 * 2**10
@@ -48,7 +51,7 @@ PROBE_S = 20.0
 
 # Limits of an agent in an image, including all its programs -------------------------------------------
 
-# The most processes and threads, which is enough for a compiler's helpers and an interpreter's threads.
+# The maximum number of processes and threads. It is enough for a compiler's helpers and an interpreter's threads.
 IMAGE_PROCESSES_MAX = 128
 IMAGE_CORES = 1  # The number of cores that a container may use at a time.
 IMAGE_FILES_MAX = 1_024  # The open file limit per process, set to the value that programs expect.
@@ -56,14 +59,15 @@ IMAGE_SHARED_BYTES = 16 * MIB  # The size of /dev/shm, which Python's `multiproc
 
 
 class SandboxLimits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The limits of one sandboxed process. It has no children, so they bound all that the agent uses."""
+    """The limits of one sandboxed process. The process has no children, so these limits cover everything that the agent uses."""
 
-    # The address space. The interpreter and `aip` map 41 MiB, each thread's stack 8 MiB.
+    # The limit on the address space. The interpreter and `aip` map 41 MiB, and each thread's stack maps 8 MiB.
     memory_bytes: int = 1_024 * MIB
     # The total CPU time of the process. Turns have deadlines, but this also covers work between turns.
     cpu_s: int = 3_600
-    files: int = 64  # The most files open at the same time.
-    # Enough for a cell's `limits.threads_max` synchronous capabilities, plus as many threads of the agent's own.
+    files: int = 64  # The maximum number of open files.
+    # The thread limit allows `limits.threads_max` synchronous capabilities, as in a cell, plus as many threads that the agent
+    # starts itself.
     threads: int = 32
     tmp_bytes: int = 64 * MIB  # The size of /tmp, which is in memory.
     tmp_files: int = 4_096

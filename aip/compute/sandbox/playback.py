@@ -1,9 +1,9 @@
 """Confines trusted code during a rehearsal or a replay, so that it cannot cause side effects.
 
     the code runs in             reads                                                   writes
-    a sandbox, for a rehearsal   its folder, and its parent's import path, environment   a scratch folder, and a copy of
-                                 and the files that this names, as the parent's user     its data folder
-    a thread, for a replay       all that its user can, so that a debugger works         a scratch folder
+    a sandbox, for a rehearsal   its folder, the parent's import path and environment,   a scratch folder, and a copy of
+                                 and files named by those variables (as the same user)   its data folder
+    a thread, for a replay       all that the user can read, so that a debugger works    a scratch folder
 
 In both cases the code has no network and cannot start programs. `aip/runtime/durable/blocked_io.py` finds the source line of
 each blocked attempt.

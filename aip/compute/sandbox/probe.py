@@ -30,7 +30,7 @@ _ERROR_BYTES_MAX = 400
 def probe() -> HostFeatures:
     """Return this machine's features.
 
-    They are tried in a child, since this process may have threads and must keep its namespaces.
+    The features are tried in a child process, since this process may have threads and must keep its namespaces.
     """
     if sys.platform != "linux":
         return HostFeatures(frozenset(), why=dict.fromkeys(HostFeature, "Linux only"))
@@ -131,7 +131,7 @@ def _mounts(user: str) -> None:
     confinement.enter(spec)
     confinement.root(spec)
     if set(os.listdir("/")) != {"code", "dev", "tmp"}:
-        raise OSError("the old root shows through")
+        raise OSError("the old root is still visible")
 
 
 def _entered(feature: HostFeature) -> Callable[[str], None]:

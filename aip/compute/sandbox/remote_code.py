@@ -21,13 +21,14 @@ ORIGIN: ContextVar[Origin | None] = ContextVar(
 class RemoteCode:
     """Implements `Code` for durable code that runs in a sandboxed child.
 
-    A child that lies about its branches disturbs only its own replay, because each step still passes the guard.
+    A child that lies about its branches disturbs only its own replay, because the guard still checks each step.
     """
 
     is_remote = has_begun = True
 
     def __init__(self, ask_child: Callable[[bool], Awaitable[None]], unwind: Callable[[float], None]) -> None:
-        self.places: dict[int, float] = {}  # The record positions of outcomes not yet sent, by serial number.
+        # For each outcome not yet sent to the child, its position in the records, by serial number.
+        self.places: dict[int, float] = {}
         self.behind = 0  # This value is sent to the child in `Act` and `Answer` frames.
         self._ask_child, self._unwind = ask_child, unwind
         self._answer: asyncio.Future[Sequence[int]] | None = None
@@ -48,7 +49,7 @@ class RemoteCode:
         self.places[origin.serial] = place
 
     def performs(self) -> None:
-        """Do nothing, because the `Act` frame notifies the child."""
+        """Do nothing, because the `Act` frame already tells the child that a step is being performed."""
 
     def cancel(self, place: float) -> None:
         self._unwind(place)

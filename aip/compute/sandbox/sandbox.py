@@ -1,13 +1,13 @@
 """Runs an agent's turns in a sandboxed process, serves its host calls, and kills the process if it misbehaves.
 
-    the process                                    what follows
+    if the process                                 then
     answers                                        the turn has its result
-    makes a host call                              it is done in that turn (`host_calls.py`)
-    sends an invalid frame, or too much            killed; its turns fail with `SandboxLost`
-    does not read its socket                       killed, once `UNSENT_BYTES_MAX` wait
-    does not end a turn that was ended             (cancel, deadline, kill order) killed `CANCEL_S` later
+    makes a host call                              the call is served within that turn (`host_calls.py`)
+    sends an invalid frame, or too much            it is killed, and its turns fail with `SandboxLost`
+    does not read its socket                       it is killed once `UNSENT_BYTES_MAX` bytes are waiting
+    does not stop a cancelled turn                 it is killed `CANCEL_S` after the cancel, deadline or kill order
     dies                                           its turns fail with `SandboxLost`; an effect under way is in doubt
-    sends without pause                            is read more slowly
+    sends without pause                            it is read more slowly
 
 Values from the sandbox are plain values, within the limits of any message. The process checks them against the agent's schemas,
 but that check cannot be trusted: the schemas are its own, and matching an untrusted pattern may never finish. Receivers
@@ -131,7 +131,7 @@ class Sandbox:
     ) -> dict[str, Any]:
         """Import the agent's class, create the agent if there is a configuration, and return its manifest.
 
-        If `agent` is an address, the sandbox is shared between agents, and the already known manifest is not returned.
+        If `agent` is an address, several agents share the sandbox. The manifest is then already known, and is not returned.
         """
         await self._send(wire.Load(entry, config, agent))
         try:
@@ -254,7 +254,7 @@ class Sandbox:
             raise await self._end(None) from None
 
     async def _serve(self) -> None:
-        """Read frames until there are no more or one is invalid."""
+        """Read frames from the child until the socket closes or a frame is invalid."""
         loop = asyncio.get_running_loop()
         allowance = TokenBucket(per_s=1.0, burst=1.0, now=loop.time())  # See `wire.cost_s`.
         broken: wire.BrokenFrame | None = None
@@ -308,7 +308,7 @@ class Sandbox:
             case wire.Part():
                 running.unread += 1
                 if running.unread > STREAM_WINDOW:
-                    raise wire.BrokenFrame(f"more than {STREAM_WINDOW} parts ahead of their reader")
+                    raise wire.BrokenFrame(f"a stream is more than {STREAM_WINDOW} parts ahead of its reader")
                 running.outcomes.put_nowait(frame)
             case wire.Done():
                 running.outcomes.put_nowait(frame)

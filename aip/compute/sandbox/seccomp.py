@@ -2,15 +2,15 @@
 
 **A sandboxed process** runs under a table of system calls:
 
-    system call                                              answer
-    of another architecture, or of the x32 table             the process is killed
-    `fatal`: break-outs need them and agents do not          the process is killed
-    `allowed`                                                done
-    `clone` of a thread; `clone3`                            done; ENOSYS, so that libc falls back to `clone`
-    `socketpair(AF_UNIX)`                                    done: an event loop wakes itself with it, and it leads nowhere
-    `prctl`, `ioctl`                                         done for the harmless requests listed here
-    `tgkill`, `prlimit64` of the process itself              done
-    any other, or with any other argument                    EPERM: `socket`, `connect`, `execve`, `fork`, `kill` and later ones
+    system call                                          answer
+    of another architecture, or of the x32 table         the process is killed
+    `fatal`: needed for sandbox escapes, not by agents   the process is killed
+    `allowed`                                            allowed
+    `clone` of a thread; `clone3`                        allowed; `clone3` gets ENOSYS, so that libc falls back to `clone`
+    `socketpair(AF_UNIX)`                                allowed: event loops need it, and it reaches nothing outside
+    `prctl`, `ioctl`                                     allowed for the harmless requests listed here
+    `tgkill`, `prlimit64` of the process itself          allowed
+    any other, or with any other argument                EPERM: `socket`, `connect`, `execve`, `fork`, `kill` and future calls
 
 An argument is compared in its whole 64 bits, or in the 32 that the kernel reads. Pointers are never compared, since their
 targets can change after the check. A filter stays for the life of the process and its threads, and cannot be removed.
@@ -101,8 +101,8 @@ flistxattr=196/13 removexattr=197/14 lremovexattr=198/15 fremovexattr=199/16 tee
 readahead=187/213 sched_rr_get_interval=148/127 sched_getattr=315/275 sched_setattr=314/274 set_mempolicy=238/237
 mbind=237/235 ioprio_get=252/31 ioprio_set=251/30 capget=125/90
 """
-# These calls are allowed only in containers, which have a control group: they use memory that no process is charged for, or the
-# host's disks.
+# These calls use the host's disks, or memory that is not charged to any process. They are therefore allowed only in containers,
+# which have a control group.
 _WITH_A_CGROUP = """
 memfd_create sync syncfs shmget shmat shmdt shmctl semget semop semctl semtimedop msgget msgsnd msgrcv msgctl mq_open
 mq_unlink mq_timedsend mq_timedreceive mq_notify mq_getsetattr
@@ -199,7 +199,11 @@ def _program(
     answers: Sequence[tuple[Mapping[str, int], int]],
     otherwise: int,
 ) -> list[Instruction]:
-    """Assemble a BPF program. A call is decided by its instructions in `judged`, or else by the first table that lists it."""
+    """Assemble a BPF program that decides each system call.
+
+    A call in `judged` is decided by its instructions there. Any other call gets the action of the first table in `answers` that
+    lists it, or else `otherwise`.
+    """
     program: list[Instruction] = [
         (_LOAD, 0, 0, _ARCHITECTURE),
         (_EQUAL, 1, 0, _ARCHITECTURES[machine]),
@@ -296,7 +300,7 @@ def container_profile(machine: str) -> bytes:
 
 
 def _patterns_except(first: int, second: int) -> Iterator[tuple[int, int]]:
-    """Yield pairs of a mask and its bits that together match every 32-bit value but these two.
+    """Yield (mask, bits) pairs that together match every 32-bit value except `first` and `second`.
 
     Two `SCMP_CMP_NE` conditions would allow everything, since runc makes a rule of each condition on the same argument
     (`matchCall` in libcontainer/seccomp). Masks also ignore the upper 32 bits, as the kernel does for a request of `ioctl`.

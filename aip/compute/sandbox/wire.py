@@ -27,7 +27,8 @@ _LENGTH = struct.Struct(">I")
 HEADER_BYTES = _LENGTH.size
 
 Number = Annotated[int, Meta(ge=0, le=2**48)]
-# In a replay, this error detail holds the encoded exception, and whether that is only the cause.
+# In a replay, the error detail with this key holds the encoded exception, and a flag for whether the exception is only the
+# cause of the error.
 RAISED = "aip.raised"
 Name = Annotated[str, Meta(max_length=256)]
 Line = Annotated[str, Meta(max_length=LOG_CHARS_MAX)]
@@ -64,7 +65,7 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     labels: dict[str, str]
     remaining_s: float | None
     restored: bytes | None = None
-    # The person for whom the turn acts, with their roles and attributes. The credential itself stays outside.
+    # The person for whom the turn acts, with their roles and attributes. Their credential is never sent into the sandbox.
     person: str = ""
     roles: tuple[str, ...] = ()
     attributes: dict[str, Any] = {}
@@ -174,7 +175,7 @@ class HostCall(Frame, frozen=True):
     verb: Name
     arguments: bytes
     only: Annotated[list[Narrowed], Meta(max_length=CONDITIONS_MAX)] = []
-    # Together with `single`, this forms a `Scope` of `turn_keys.py`.
+    # `scope` and `single` together describe the call's `Scope` for idempotency keys (`turn_keys.py`).
     scope: Annotated[str, Meta(max_length=1_024)] = ""
     single: bool = False
     origin: Origin | None = None  # Set if the call is a step of durable work.
@@ -211,7 +212,7 @@ class Log(Frame, frozen=True):
 
 
 class Print(Frame, frozen=True):
-    """A piece of a turn's output: lines and parts of lines."""
+    """A piece of a turn's printed output, which may begin or end in the middle of a line."""
 
     turn: Number
     stream: Literal["stdout", "stderr"]
@@ -263,7 +264,7 @@ def length_of(header: bytes) -> int:
     """Return the body length from a frame's header. Raises `BrokenFrame` for an invalid length, before memory is allocated."""
     length: int = _LENGTH.unpack(header)[0]
     if not 0 < length <= FRAME_BYTES_MAX:
-        raise BrokenFrame(f"invalid frame length: {length} bytes, allowed are 1 to {FRAME_BYTES_MAX}")
+        raise BrokenFrame(f"invalid frame length: {length} bytes, expected 1 to {FRAME_BYTES_MAX}")
     return length
 
 
@@ -291,5 +292,5 @@ def printed(text: str) -> str:
 
 
 def cost_s(size_bytes: int, count: int = 1) -> float:
-    """Return the fraction of a second's rate limit that a child's frames use (`FRAMES_PER_S`, `BYTES_PER_S`)."""
+    """Return how many seconds of a child's rate allowance these frames use up (`FRAMES_PER_S`, `BYTES_PER_S`)."""
     return count / FRAMES_PER_S + size_bytes / BYTES_PER_S

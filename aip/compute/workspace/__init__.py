@@ -14,7 +14,7 @@ In a chat, each step belongs to a turn, and a turn sees the steps of its own bra
 the same files as the original answer did. Other work has a single sequence of steps.
 
 Each workspace is an agent, whose key the runtime derives from its caller's work (`runtime/turns/turn.py`). Its calls therefore
-pass the guard like any others, and its mailbox serializes them.
+are checked by the guard like any others, and its mailbox serializes them.
 
     agent.py      the tools
     tree.py       a tree and its stored form; pure

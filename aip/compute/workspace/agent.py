@@ -28,7 +28,8 @@ from .tree import Changes, WrongCall, digest_of, entry_at, file_entry, listing, 
 CALL_S_MAX = 3_600.0
 COMMAND_BYTES_MAX = 120_000  # Linux limits a single argument to 128 KiB.
 OUTPUT_BYTES_MAX = 2**20
-# The most attempts at a step. A step is retried if a replaced instance of the agent appended a late step.
+# The maximum number of attempts at a step. A step is retried if an old, replaced instance of this agent has appended a step in
+# the meantime.
 TRIES_MAX = 3
 SKILLS_KEPT_MAX = 8  # The number of configurations whose skills one process caches.
 # The modification time of skill files. Any fixed time after 1980, the earliest date in ZIP files, works.
@@ -232,7 +233,7 @@ async def _written(stored: Stored, place: bytes, data: bytes) -> Changes:
 
 
 async def _attached(stored: Stored, files: list[File]) -> tuple[list[str], Changes]:
-    """Add files to /attachments, and return the names left out and the changes.
+    """Add files to /attachments. Return the names of the files that were left out, and the changes to the tree.
 
     If names collide, the first file keeps the name. Attachments from earlier calls come last.
     """

@@ -21,8 +21,8 @@ from .stored import Stored, WorkspaceFull, too_many_bytes
 from .tree import Changes, shown, used_by
 
 UNIT = "workspace_s"  # The budget unit for the seconds that commands run.
-# A folder has more space than its limits allow. A command that fills it thus exceeds a limit and is undone, instead of leaving
-# a half-written file.
+# A folder has more space than the workspace's limits allow. A command that fills the folder therefore exceeds a limit and is
+# undone, instead of leaving a half-written file.
 SPARE_BYTES, SPARE_ENTRIES = 2**20, 64
 STORING_S = 2.0  # The part of the caller's time that is reserved for storing a command's changes.
 STOPPED = 137  # The exit code that a shell reports after SIGKILL.
@@ -169,7 +169,7 @@ async def _paid(ctx: Context, keeper: Keeper, run: Run) -> Ended:
 
 
 async def _store_chunks(keeper: Keeper, stored: Stored, changes: Changes) -> None:
-    """Store the changed files' chunks that the tree lacks, so that a moved or copied file is not sent again."""
+    """Store those chunks of the changed files that the tree lacks, so that a moved or copied file is not sent again."""
     digests = (
         {digest for entry in stored.tree.entries.values() for digest in entry.chunks} if changes else set()
     )

@@ -10,8 +10,8 @@ from typing import Protocol
 from ...errors import NotFound
 from ...runtime.envelope import Envelope
 
-# This label of a rehearsed turn holds the recorded turn's id, so that its workspace starts from the same state as the recorded
-# turn's.
+# On a rehearsed turn, this label holds the id of the recorded turn, so that the workspace starts from the same state as it did
+# in the recording.
 BEFORE = "aip.workspace_before"
 BATCH_BYTES = 16 * 2**20  # A request or response ends with the first object that takes it over this size.
 BATCH_OBJECTS_MAX = 256
@@ -20,7 +20,7 @@ BATCH_OBJECTS_MAX = 256
 class StepLog:
     """The log of a workspace's steps.
 
-    Each step has a turn, a key and the digest of its record; outside chats there is one turn.
+    Each step has a turn, a key and the digest of its record. Outside chats, all steps belong to a single turn.
     """
 
     def __init__(self, steps: Iterable[Sequence[str]] = ()) -> None:

@@ -40,7 +40,10 @@ class Skills:
 
 
 class Stored:
-    """A workspace's `tree` as of the record `base`. Passing an earlier call's instance as `before` avoids reloading the tree."""
+    """A workspace's `tree`, as it was after the step whose record is `base`.
+
+    Pass the instance of an earlier call as `before` to avoid reloading the tree.
+    """
 
     def __init__(
         self, store: Workspaces, work: Envelope, limits: Limits, before: Stored | None, skills: Skills

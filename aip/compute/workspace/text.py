@@ -9,7 +9,8 @@ from ... import documents
 from ...models.input.model_tools import PICTURE_MIMES, mime_of
 from .tree import WrongCall
 
-CHARS_MAX = 16_000  # The length limit of one result, which is within what a model reads of any tool's result.
+# The length limit of one result. It is below the length at which tool results are cut for a model.
+CHARS_MAX = 16_000
 PICTURE_BYTES_MAX = 3_750_000  # The lowest image size limit among model vendors.
 
 

@@ -20,7 +20,7 @@ from ...errors import NotFound, UsageError
 from ..sandbox.commands.wire import CHUNK_BYTES, PATH_BYTES_MAX, READ_ONLY, WRITABLE, Entry
 
 PARTS = 64
-NAME_BYTES_MAX = 255  # This limit and the next are those of Linux.
+NAME_BYTES_MAX = 255  # Linux has the same limit on names, and also on the links in a path (`LINKS_MAX`).
 LINKS_MAX = 40
 FOLDER = Entry("folder")
 
@@ -35,7 +35,10 @@ class WrongCall(UsageError):
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
-    """The record of one step: the resulting tree, as a digest for each part (empty for an empty part), and the call's result."""
+    """The record of one step: the resulting tree, and the call's result.
+
+    The tree is stored as one digest for each of its parts. An empty part has an empty digest.
+    """
 
     parts: tuple[bytes, ...]
     result: Any

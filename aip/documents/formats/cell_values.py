@@ -41,7 +41,7 @@ COMPARE = {
     "<>": operator.ne,
 }
 _DAY_MS = 86_400_000
-_DAYS_MAX = 2_957_000  # The year 9995.
+_DAYS_MAX = 2_957_000  # The largest date value, in days, which falls in the year 9995.
 
 
 class _Section(NamedTuple):
@@ -106,7 +106,10 @@ def _section_for(value: float, code: str) -> _Section:
 
 @cache
 def distortion(code: str) -> str:
-    """Return how a format distorts numbers (`SCALED` or `REVERSED`), or "". A sheet's titles refer to the displayed numbers."""
+    """Return how a number format changes the displayed value: `SCALED`, `REVERSED`, or "" if it does not.
+
+    This matters because a sheet's titles refer to the displayed numbers, not the stored ones.
+    """
     first, *others = _sections(code)
     if first.is_scaled and not first.condition and not first.mask:
         return SCALED

@@ -21,9 +21,10 @@ _SHEET_LOSSES = (
 
 def markdown(data: bytes) -> str:
     try:
-        # A file with a password hides its format, and any of the parsers reports the encryption.
+        # The format of a password-protected file cannot be detected, so pick any parser: each of them reports the encryption.
         kind = anydoc.format_from_bytes(data) or "docx"
-        return anydoc.to_markdown_bytes(data, kind, ocr="reject").strip()  # "hosted" would upload it.
+        # `ocr="hosted"` would upload the file.
+        return anydoc.to_markdown_bytes(data, kind, ocr="reject").strip()
     except anydoc.EncryptedError:
         raise Refusal("encrypted") from None
     except anydoc.ResourceLimitError:

@@ -20,7 +20,8 @@ Modifiers = dict[int, bytes]
 
 # Indexes into the FibRgFcLcb97 structure of [MS-DOC].
 _STYLES, _MARGINS, _RUNS, _PARAGRAPHS, _FONTS, _PIECES, _LISTS, _LIST_USES = 1, 11, 12, 13, 15, 33, 73, 74
-# For each kind of note: its reference table, its text table, the size of a reference, and its story.
+# For each kind of note: its reference table, its text table, the size of a reference, and its story (Word's term for a text
+# flow).
 _NOTES = {
     "footnote": (2, 3, 2, 1),
     "comment": (4, 5, 30, 4),
@@ -144,7 +145,7 @@ class _Doc:
                 parts[f"{kind}s"].append(
                     self._story(starts[story] + start, starts[story] + end).element(kind, id=place)
                 )
-        # The first six stories are footnote and endnote separators.
+        # Skip the first six text ranges, which hold the separators of footnotes and endnotes.
         margins = pairwise(_places(self._structure(_MARGINS), 0)[6:-1])
         for at, (start, end) in enumerate(margins):
             kind = "footer" if at % 6 in (2, 3, 5) else "header"

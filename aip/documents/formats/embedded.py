@@ -10,7 +10,7 @@ from aip.documents.document import Document
 from aip.documents.formats import attempt
 from aip.documents.formats.markup import Omissions
 
-DEPTH_MAX = 8  # The deepest nesting of embedded files.
+DEPTH_MAX = 8  # The maximum nesting depth of embedded files.
 
 
 class _InProcessReader(reader.Reader):

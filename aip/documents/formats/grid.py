@@ -18,11 +18,12 @@ from aip.documents.document import Refusal
 from aip.documents.formats.markup import Omissions, paragraph
 
 CELLS_MAX = (
-    12_000_000  # The most cells per grid, empty ones included: a small file can repeat a cell endlessly.
+    # The maximum number of cells per grid, including empty ones. A small file can repeat a cell endlessly.
+    12_000_000
 )
 LABEL_CHARS_MAX = 100  # A longer text is not repeated across merged cells.
 SAMPLED_ROWS = 20  # The number of rows sampled to infer a column's type.
-DOUBTS_MAX = 5  # The most warnings about uncertain headers per sheet.
+DOUBTS_MAX = 5  # The maximum number of warnings about uncertain headers per sheet.
 
 _AMOUNT = re.compile(r"(?:[A-Z]{3}\b)?[^\w]*\d[\d\s.,']*[^\w]*(?:[^\W\d]{1,3}\W*)?")
 _YEAR = re.compile(r"(?:19|20)\d\d")
@@ -188,7 +189,7 @@ class Grid:
             # The first column holds the labels of a form.
             return True
         numbers = [text for text in cells.values() if _is_amount(text)]
-        # Headers may count 1, 2, 3, as months do.
+        # A header row may number its columns 1, 2, 3, for example for months.
         is_numbered = numbers[2:] and numbers == [str(index + 1) for index in range(len(numbers))]
         if is_numbered or min(cells) > min(self.rows[body[0]], default=0):
             return False

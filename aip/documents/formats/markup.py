@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 from aip.documents.document import Document, LeftOut
 
-PLACES_MAX = 10  # The most locations named in one sentence about omissions.
-RED_MAX = 40  # The most red numbers listed in one sentence.
+PLACES_MAX = 10  # The maximum number of locations named in one sentence about omissions.
+RED_MAX = 40  # The maximum number of red numbers listed in one sentence.
 CHECKED, UNCHECKED = "☒", "☐"
 UNKNOWN = "\ufffd"
 DELETED = "tracked deletion", "left out: the text is read with all changes accepted"
@@ -145,7 +145,7 @@ class Omissions:
         self._places.setdefault((thing, fate), []).append(self.place)
 
     def colours(self, blocks: list[str], colours: Iterable[str]) -> None:
-        """Record a cell that contains only a red number, since tables from Excel may show a loss that way."""
+        """Record a cell whose only content is a number in red, since tables from Excel may use red for negative amounts."""
         if len(blocks) == 1 and UNSIGNED.fullmatch(blocks[0]) and any(map(is_red, colours)):
             self._red.append(blocks[0])
 

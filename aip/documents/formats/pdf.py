@@ -28,18 +28,19 @@ from aip.documents.formats.pdf_tables import pipe_table
 ARRANGED_CHARS_MAX = (
     4_000_000  # About 1,500 pages. Later pages skip layout analysis, so that parsing ends in time.
 )
-PATH_POINTS_MAX = 50_000  # The most path points read per page. A page with more is a map or a chart.
+# The maximum number of path points read per page. A page with more is a map or a chart.
+PATH_POINTS_MAX = 50_000
 DRAWING_POINTS_MIN = 600  # This many curve points indicate a chart, or text converted to outlines.
 NESTING_MAX = 8
 PICTURE_SHARE_MIN = 0.005  # A picture that covers a smaller share of the page counts as an icon.
 SCAN_CHARS_MAX = 300  # A scanned page may still have this much text, such as a scanner's stamp or a header.
 RULE_WIDTH_MAX = 3.0
-NAMED_MAX = 40  # The most words quoted in one warning.
+NAMED_MAX = 40  # The maximum number of words quoted in one warning.
 
 Box = tuple[float, float, float, float]  # Left, bottom, right and top, as in the file.
 Matrix = tuple[float, float, float, float, float, float]
 
-_ASKEW = 4  # Marks slanted text; the values 0 to 3 are quarter turns.
+_ASKEW = 4  # The rotation value for slanted text. The values 0 to 3 are quarter turns.
 _WORD = re.compile(r"[^\s\0]+")
 _UNSIGNED = re.compile(r"[$€£¥]?\d[\d.,'’]*[%$€£]?")
 _BOLD = re.compile(rb"(?i)bold|black|heavy|demi|cmbx|-medi$")
@@ -58,7 +59,10 @@ _MARKUP = {
 
 
 def _by_address(function: Any, result: Any, pointers: int) -> Callable[..., Any]:
-    """Wrap a PDFium function of a handle and an index to take raw addresses, making per-character calls four times as fast."""
+    """Wrap a PDFium function that takes a handle and an index, so that it accepts raw addresses.
+
+    This makes the calls for each character four times as fast.
+    """
     kind = ctypes.PYFUNCTYPE(result, ctypes.c_void_p, ctypes.c_int, *[ctypes.c_void_p] * pointers)
     return ctypes.cast(function, kind)
 
@@ -432,7 +436,7 @@ def _is_vertical_writing(words: list[Word]) -> bool:
 
 
 def _placed(words: list[Word], own: int, turn: int, rules: Rules, upright: list[Word]) -> Block:
-    """Add rotated words in ruled cells, such as narrow headers, to `upright`. Returns the other words as a block."""
+    """Add to `upright` the rotated words that lie in ruled cells, such as narrow headers. Return the other words as a block."""
     if own == _ASKEW:
         return Block(" ".join(word.text for word in words))
     phrases: list[Word] = []

@@ -23,12 +23,12 @@ from aip.documents.formats.pdf_seams import (
 )
 from aip.documents.formats.pdf_tables import HEADER_LINES_MAX, Table, is_value, pipe_table, table_of
 
-SPLITS_MAX = 6  # The deepest recursion when splitting a page into columns.
-GUTTERS_MAX = 8  # The most candidate gaps between columns that are tried.
-PROSE_WIDTH_MIN = 9  # This width and the next two pitches are multiples of the font size.
+SPLITS_MAX = 6  # The maximum recursion depth when splitting a page into columns.
+GUTTERS_MAX = 8  # The maximum number of gaps to try as a boundary between columns.
+PROSE_WIDTH_MIN = 9  # This width and the two line spacings below are multiples of the font size.
 PARAGRAPH_PITCH = 1.6
 TABLE_PITCH = 2.6
-LOOSE_LINES_MAX = 6  # The most single-cell lines allowed between two rows of a table.
+LOOSE_LINES_MAX = 6  # The maximum number of single-cell lines between two rows of a table.
 HEADING_CHARS_MAX = 150
 HEADING_LEVELS_MAX = 4
 
@@ -224,7 +224,10 @@ def _runs(lines: list[Line]) -> Iterator[list[Line]]:
 
 
 def _is_above_a_name(line: Line, below: Line) -> bool:
-    """Return whether a lone text aligns with one inner column header. Above an outer column, it would be a title or unit."""
+    """Return whether a line's only text aligns with one inner column header in the line below.
+
+    Text above the first or last column is more likely a title or a unit.
+    """
     cell = line.cells[0]
     under = [name for name in below.cells if name.x0 < cell.x1 and cell.x0 < name.x1]
     if len(under) != 1 or under[0] not in below.cells[1:-1] or not cell.text[0].isalnum():

@@ -21,12 +21,13 @@ from aip.documents.formats.pdf_lines import SNAP_POINTS, Cell, Line, Rules, is_a
 from aip.documents.formats.pdf_tables import NAME_CHARS_MAX, Table, amount_columns, fits, is_value
 
 WIDE_GAP_MIN = 1.5  # A gap is wide if it is this many times the other gaps between rows or columns.
-TOTALS_MAX = 3  # The most trailing rows, such as totals, that fill only the last columns.
-LABEL_LINES_MAX = 2  # The most lines in a row group's label. Longer text separates two tables.
+TOTALS_MAX = 3  # The maximum number of trailing rows, such as totals, that fill only the last columns.
+LABEL_LINES_MAX = 2  # The maximum number of lines in a row group's label. Longer text separates two tables.
 HEADING_SIZE_MIN = 1.15  # A heading's font is at least this many times the body's size.
-FULL_HEADER_LINES_MAX = 3  # The most header lines that fill every column. Further such lines are rows.
+# The maximum number of header lines that fill every column. Further such lines are rows.
+FULL_HEADER_LINES_MAX = 3
 ALIGNED_POINTS = 2
-DOUBTS_MAX = 5  # The most rows of one table that warnings name.
+DOUBTS_MAX = 5  # The maximum number of rows of one table that warnings name.
 MAY_BE_HEADER = 'The row "{}" may be the header of another table, so the values below it may have the wrong names of columns.'
 MAY_BE_ROW = 'The header "{}" may be a row that continues the table of the page before.'
 MAY_BE_SPLIT = (
@@ -207,7 +208,7 @@ def _is_terse(line: Line) -> bool:
 
 
 def _has_moved(line: Line, above: list[Line], below: list[Line]) -> bool:
-    """Return whether a cell of the line aligns with the rows below it in a way that it aligns with no row above."""
+    """Return whether a cell has an alignment (left, right, centre) with the rows below that it has with no row above."""
     for cell in line.cells[1:]:
         ways = set.intersection(*(_alignments(cell, row) for row in below))
         if ways and not any(ways & _alignments(cell, row) for row in above):
@@ -246,7 +247,7 @@ def _has_names(line: Line) -> bool:
 
 
 def _covers(line: Line, below: Line) -> bool:
-    """Return whether a line names each cell below it, except the row label, or begins a bold multi-line header."""
+    """Return whether a line has a name above each cell of `below` except the row label, or begins a bold multi-line header."""
     has_no_label = line.cells[0].x0 > below.cells[0].x1
     is_upper = _has_names(below) and all(_font(row.cells)[0] for row in (line, below))
     return is_upper or len(line.cells) + has_no_label >= len(below.cells)
@@ -328,7 +329,7 @@ def _seam(table: Table, lines: list[Line], rules: Rules, above: Line | None) -> 
 
 
 def _is_written_apart(left: list[list[Cell]], right: list[list[Cell]]) -> bool:
-    """Return whether the file stores one side entirely before the other, each row by row."""
+    """Return whether the file stores all rows of one side of a table before the rows of the other side."""
     first, other = (
         [[cell.words[0].order for cell in row] for row in side if row[1:]] for side in (left, right)
     )
@@ -354,7 +355,10 @@ def _has_captions(lines: list[Line], above: Line | None, table: Table, at: int) 
 
 
 def _has_other_font(left: list[list[Cell]], right: list[list[Cell]]) -> bool:
-    """Return whether each side uses one font size that differs from the other's. A single smaller column does not count."""
+    """Return whether the left and right sides each use one font size, and the two sizes differ.
+
+    A single column in a smaller font does not count.
+    """
     first, other = ({_font([cell])[1] for row in side[1:] for cell in row} for side in (left, right))
     return len(first) == len(other) == 1 and first != other
 

@@ -19,8 +19,8 @@ from itertools import pairwise
 from aip.documents.formats.pdf_lines import Cell, Line, Rules, is_amount
 
 HEADER_LINES_MAX = 8
-NAME_CHARS_MAX = 40  # The most characters of a column name quoted in a warning.
-WRAPPED_PITCH_MAX = 1.5  # The most distance between the lines of a wrapped name, in font sizes.
+NAME_CHARS_MAX = 40  # The maximum number of characters of a column name quoted in a warning.
+WRAPPED_PITCH_MAX = 1.5  # The maximum distance between the lines of a wrapped name, in font sizes.
 ASTRIDE_SHARE_MAX = 0.2  # A table is irregular if a larger share of its cells spans several columns.
 UNCLEAR_REACH = 'It is a guess which columns of a table the header "{}" stands above.'
 IRREGULAR = "A table or form is irregular, so a value may be in the wrong row or column."
@@ -100,7 +100,8 @@ def _widen(line: Line, after: Line, heads: list[Row], rules: Rules, columns: lis
     repeated, unclear = _repeated(below), []
     names = [{row[at] for at in group} - {""} for group in repeated]
     if any(len(group) != 1 for group in names) or len(set[str]().union(*names)) < len(names):
-        # Each group needs exactly one distinct name. Mere units under wrapped names also repeat.
+        # Repeating columns count as groups only if each group has exactly one distinct name, since units under wrapped names
+        # also repeat.
         repeated = []
     for cell, reach in reaches.items():
         under = [
@@ -154,7 +155,7 @@ def _repeated(names: Row) -> list[list[int]]:
 
 
 def _is_tier(line: Line, after: Line, named: list[int], columns: range) -> bool:
-    """Return whether a header line is a separate tier: it has its own font, is spaced apart, or groups the columns evenly."""
+    """Return whether a header line is its own header level: it has its own font, is spaced apart, or groups columns evenly."""
     fonts = [
         {(word.is_bold, round(word.size)) for cell in row.cells for word in cell.words}
         for row in (line, after)
@@ -274,7 +275,10 @@ def _columns(lines: list[Line]) -> list[Span]:
 
 
 def _parted(cell: Cell, line: Line, columns: list[Span]) -> list[Cell]:
-    """Split a cell that spans columns, before a word that aligns with a column's left edge or an amount that fits a column."""
+    """Split a cell that spans several columns.
+
+    The split comes before a word that aligns with a column's left edge, or before an amount that fits a column.
+    """
     if len(cell.words) < 2 or len(line.cells) < 2 or len(_overlapped((cell.x0, cell.x1), columns)) < 2:
         return [cell]
     if _GROUPED.fullmatch(cell.text):

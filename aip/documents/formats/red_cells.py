@@ -17,7 +17,8 @@ from aip.documents.formats.cell_values import COMPARE
 from aip.documents.formats.grid import Grid
 from aip.documents.formats.markup import PLACES_MAX, Omissions, is_red
 
-CHECKS_MAX = 2_000_000  # The most cell checks per sheet. Later rules are reported but not evaluated.
+# The maximum number of cell checks per sheet. Later rules are reported but not evaluated.
+CHECKS_MAX = 2_000_000
 CONDITIONAL, TABLE_STYLE = "Conditional formatting", "The style of a table"
 MAY_BE_RED = "Sheet {}: {} may show numbers of {} in red, which may mean a loss. The text does not show that."
 # The order matches the operator numbers in [MS-XLS] 2.4.42.
@@ -72,7 +73,7 @@ def cell_name(row: int, column: int) -> str:
 
 
 def comparison(operator: str, operands: Sequence[str]) -> Test | None:
-    """Return a predicate that compares a value with the operands, or None unless they are constants."""
+    """Return a predicate that compares a value with the operands, or None if an operand is not a constant."""
     if operator == "=" and operands and operands[0].startswith('"'):
         return lambda _: False  # A number never equals a string.
     try:

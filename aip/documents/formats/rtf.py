@@ -87,7 +87,8 @@ class _Group:
     depth: int = 0
     font: int = 0
     fallback_chars: int = 1  # The number of fallback characters after each Unicode character.
-    collected: list[str] | None = None  # Collects text that is not part of a story.
+    # Collects text that is not part of the body, a header, a note or a text box.
+    collected: list[str] | None = None
     table: str = ""  # Set inside the font, style or colour table.
     is_skipped: bool = False
     on_end: Callable[[], object] | None = None

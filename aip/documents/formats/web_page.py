@@ -25,7 +25,7 @@ from aip.documents.formats.markup import (
 )
 from aip.documents.formats.package import integer
 
-DEPTH_MAX = 150  # The deepest nesting. Deeper elements, mostly from unclosed tags, become siblings.
+DEPTH_MAX = 150  # The maximum nesting depth. Deeper elements, mostly from unclosed tags, become siblings.
 SPAN_MAX = 1000  # The largest `colspan`, as in browsers.
 COLUMNS_MAX = 1 << 32  # The column index for hidden cells, beyond all visible columns.
 
@@ -139,7 +139,8 @@ class _Flow:
         self._blocks: list[str] = []
         self._runs: list[Run] = []
         self._label = ""
-        self._lists: list[tuple[int, int, str]] = []  # The next number, the step and the kind.
+        # For each open list: its next number, its step and its kind.
+        self._lists: list[tuple[int, int, str]] = []
 
     def of(self, element: Element, style: Style) -> list[str]:
         """Return the blocks within an element, without adding them to this flow."""

@@ -72,7 +72,7 @@ class _Word:
         self._part, self._fields = part, []
         blocks = [block for block in self._blocks(root) if block]
         if not all(field.is_result for field in self._fields):
-            raise ValueError("an unterminated field has taken the rest of the text")
+            raise ValueError("an unterminated field has swallowed the rest of the text")
         return blocks
 
     def _margins(self, root: Element, kind: str) -> list[str]:

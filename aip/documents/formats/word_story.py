@@ -11,7 +11,7 @@ from aip.documents.document import Document
 from aip.documents.formats import word
 from aip.documents.formats.package import NOTHING, Package, Relation
 
-DEPTH_MAX = 20  # The deepest nesting of tables.
+DEPTH_MAX = 20  # The maximum nesting depth of tables.
 _EDGE_TWIPS = 40  # Cell borders closer than this count as the same border.
 
 Properties = Mapping[str, object]  # Property values keyed by XML path, such as `numPr/ilvl`.

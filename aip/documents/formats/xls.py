@@ -131,7 +131,10 @@ def _rules(stream: bytes, book: Any) -> dict[int, list[Rule]]:
 
 
 def _constant(formula: bytes) -> str:
-    """Return the text of a formula that is a single, possibly negated number; a quote for a string; otherwise ""."""
+    """Return a formula's text if it is a single, possibly negated number.
+
+    Return a quotation mark if the formula is a string, and "" for any other formula.
+    """
     kind, size = {0x1E: ("<H", 3), 0x1F: ("<d", 9)}.get(formula[0], ("", 0))
     if kind and len(formula) >= size and formula[size:] in (b"", b"\x13"):
         return "-" * len(formula[size:]) + str(unpack_from(kind, formula, 1)[0])

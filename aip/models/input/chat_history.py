@@ -20,7 +20,7 @@ from ...errors import InvalidPayload
 
 History = list[dict[str, Any]]
 
-# The mark is part of the answer's text, because only the text reaches every client, calling agent and later turn.
+# This notice is appended to the answer's text, because only the text reaches every client, calling agent and later turn.
 CUT_MARK = "\n\n[The answer is cut off here: the model has reached its limit of output tokens.]"
 SHORTENED = "aip.history_shortened"  # A turn has this label if its history lacks the oldest turns.
 
@@ -48,7 +48,7 @@ def exchanges(history: Iterable[Mapping[str, Any]]) -> list[Exchange]:
         role, content, extra = message.get("role"), message.get("content"), message.get("extra") or {}
         if role not in ("user", "assistant") or not isinstance(content, str) or not isinstance(extra, dict):
             raise InvalidPayload(
-                f"message {place} of the history is no text of the user or the assistant",
+                f"message {place} of the history is not a text from the user or the assistant",
                 hint='write {"role": "user" or "assistant", "content": TEXT}',
             )
         if role == "user" or not pairs:

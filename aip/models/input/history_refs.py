@@ -25,7 +25,7 @@ from .chat_history import History, alternating, model_messages
 LABEL, REFERENCE = "aip.history", "aip_history"
 INLINE_BYTES_MAX = 2_000  # Shorter arguments are stored in full.
 BEGINNING_CHARS = 60  # Messages are matched by this many leading characters, which survive truncation.
-END_CHARS_MAX = 200  # The longest mark that the window appends to a truncated text.
+END_CHARS_MAX = 200  # The maximum length of the notice that the window appends to a truncated text.
 GONE = "[This message has expired with its conversation.]"
 
 
@@ -93,7 +93,7 @@ def _key(message: Any) -> bytes:
 
 
 def refers(first: Entry) -> bool:
-    """Return whether the labelled work that begins with this transcript entry uses references."""
+    """Return whether the work that begins with this transcript entry stores its history as references."""
     arguments = codec.decode(first.arguments) if isinstance(first, Attempt) and first.arguments else {}
     return isinstance(arguments, dict) and arguments.get("history", ()) is None
 

@@ -4,11 +4,11 @@ An `LLMAgent` and agents of other frameworks name their tools in the same way:
 
     researcher               every capability of the plan's agent
     researcher.web.search    one of them
-    researcher.web           those of a domain
+    researcher.web           its capabilities in the domain `web`
     tools.git                every tool of an outside server
     tools.git.git_log        one of them
     tools.git.resources      its resources
-    capability:web.search    of whichever agent has it, as the registry finds one at each call
+    capability:web.search    that capability of any agent that has it, looked up in the registry at each call
 
 A tool's parameters come from its agent's own description (`aip.describe`). Endpoints allow only letters, digits, `_` and `-` in
 a function name, so `web.search` is offered as `web_search`. If two names collide, the agent's name is prepended. A model can
@@ -18,13 +18,13 @@ The model reads a call's result or error as text of limited length (`result_text
 end its agent's turn (`ENDS_THE_TURN`: the budget, a needed approval, a question for the caller, a kill, a cancellation, an effect
 in doubt), so that it cannot try to work around them.
 
-Pictures, sounds and files in a result become marks in its text, such as `[picture 1f0c…: image/png, 60 kB]`. `Pictures` adds
+Pictures, sounds and files in a result become placeholders, such as `[picture 1f0c…: image/png, 60 kB]`. `Pictures` adds
 the pictures of one turn to the messages for a model that accepts pictures. Endpoints differ in where they accept them, and this
 cannot be queried. So each form is tried until one is accepted (a refusal costs nothing):
 
     after the tools' results, as a message of the user     OpenAI, Azure, Gemini, Ollama, vLLM
-    within the result of its tool                          Mistral, which takes no user's message there
-    not at all: a note says so; mark and caption remain    text-only models, budgets that have no room for a picture
+    within the result of its tool                          Mistral, which accepts no user message after a result
+    omitted, with a note; the placeholder and caption stay text-only models, budgets that have no room for a picture
 """
 
 from __future__ import annotations
@@ -60,9 +60,11 @@ from ...runtime.state.doubt import doubt_id
 
 TOOLS_MAX = 128  # The limit of OpenAI's endpoint. Models already choose badly among far fewer tools.
 NAME_CHARS_MAX = 64  # The limit of OpenAI's endpoint for a function's name.
-DOC_CHARS_MAX = 32_000  # A longer description is cut, with a mark.
-RESULT_CHARS_MAX = 20_000  # The longest result: it is sent and paid for again at every later step.
-KEPT_CHARS_MAX = 1_000_000  # The longest result that is kept for the model to read in pages (`window.py`).
+DOC_CHARS_MAX = 32_000  # A longer description is truncated, with a notice.
+# The length limit of a result, which is sent and paid for again at every later step.
+RESULT_CHARS_MAX = 20_000
+# The length limit of a result that is kept for the model to read in pages (`window.py`).
+KEPT_CHARS_MAX = 1_000_000
 PICTURES_MAX = 16  # Only the newest pictures are shown, since each is paid for again at every later step.
 # The limit for all pictures together, in base64. A message between agents holds at most 8 MiB.
 PICTURE_CHARS_MAX = 6 * 2**20
@@ -78,7 +80,10 @@ _OPEN: dict[str, Any] = {"type": "object", "additionalProperties": True}
 
 @dataclass(frozen=True, slots=True)
 class Reference:
-    """A tool as named in a configuration. `agent` None means any agent with the capability; `capability` "" means all."""
+    """A tool as named in a configuration.
+
+    If `agent` is None, any agent with the capability matches. If `capability` is "", all of the agent's capabilities match.
+    """
 
     agent: str | None
     capability: str
@@ -108,7 +113,7 @@ def references(tools: Iterable[Any]) -> list[Reference]:
 
 @dataclass(frozen=True, slots=True)
 class Tool:
-    """An offered tool. `agent` is "" for the agent's own capabilities, None for any agent that has the capability."""
+    """A tool offered to a model. `agent` is "" for the agent's own capability, and None for any agent that has it."""
 
     name: str
     agent: str | None
@@ -124,7 +129,8 @@ class Tool:
         if self.is_effect and isinstance(error, DeadlineExceeded):
             return EffectInDoubt(
                 f"{self.agent}.{self.capability} was cut off, and its outcome is not known: {error.message}",
-                # Nothing is recorded under this id, so the work is redelivered once and checks the effect's own record.
+                # Nothing is recorded under this id. The work is therefore redelivered once, and then checks the effect's own
+                # record.
                 doubt=doubt_id(f"{self.agent}.{self.capability}"),
             )
         return error
@@ -162,7 +168,10 @@ def chosen(reference: Reference, description: Mapping[str, Any] | None) -> list[
 
 
 def _meant(named: str, known: Mapping[str, Any]) -> list[str]:
-    """Resolve a name to the exact capability, or else to the only one spelled alike, or else to all in that domain."""
+    """Return the capabilities that a name refers to.
+
+    This is the exact match, or else the only capability that is spelled alike, or else all capabilities in that domain.
+    """
     if named in known:
         return [named]
     normal = normal_name(named)
@@ -238,7 +247,7 @@ def result_text(result: Any) -> str:
 
 
 def text_and_pictures(result: Any, pictures: dict[str, str], chars_max: int = RESULT_CHARS_MAX) -> str:
-    """Convert a result to text. Its pictures are added to `pictures` as data URLs, keyed by the names in their marks."""
+    """Convert a result to text. Its pictures are added to `pictures` as data URLs, keyed by their placeholders' names."""
     marked = _marked(result, pictures)
     if marked is not result and isinstance(marked, list):  # A tool server returns a list of parts.
         marked = "\n".join(part if isinstance(part, str) else _part_text(part) for part in marked)
@@ -258,7 +267,7 @@ def _part_text(part: Any) -> str:
 
 
 def _marked(value: Any, pictures: dict[str, str]) -> Any:
-    """Replace pictures and other binary data in `value` with marks. Return the same object if there are none."""
+    """Replace pictures and other binary data in `value` with placeholders. Return the same object if there are none."""
     match value:
         case str() if url := _DATA_URL.match(value):
             return _mark(url[1], url[2], "", pictures) + value[url.end() :]
@@ -310,7 +319,7 @@ class Pictures:
     """Collects the pictures in one turn's tool results, and finds the form in which the model accepts them."""
 
     def __init__(self) -> None:
-        self._urls: dict[str, str] = {}  # Name in the mark -> data URL, the oldest first.
+        self._urls: dict[str, str] = {}  # Data URLs by the name in their placeholder, oldest first.
         self._forms = [_after_the_tools, _within_the_result]
         self._shown = False
 
@@ -324,7 +333,7 @@ class Pictures:
         return text
 
     def shown(self, messages: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-        """Return `messages` with the pictures added whose marks appear in the tool results."""
+        """Return `messages` with a picture added for each placeholder in the tool results."""
         room, urls = PICTURE_CHARS_MAX, {}
         for name, url in [*reversed(self._urls.items())][:PICTURES_MAX]:
             if len(url) <= room:
@@ -365,7 +374,7 @@ def _with_unseen(message: Mapping[str, Any], unseen: Container[str]) -> Mapping[
 
 
 def _parts_in(message: Mapping[str, Any], urls: Mapping[str, str]) -> list[dict[str, Any]]:
-    """Return the pictures whose marks appear in a tool result, as message parts."""
+    """Return the pictures whose placeholders appear in a tool result, as message parts."""
     content = message.get("content")
     if message.get("role") != "tool" or not isinstance(content, str):
         return []

@@ -25,7 +25,7 @@ from ...errors import InvalidPayload, NotFound
 from ...file import SCHEME, File, links_in
 from .model_tools import TOOLS_MAX, Tool, free_name
 
-FILES = "files"  # The agent name of these tools, which have no real agent.
+FILES = "files"  # A placeholder agent name for these tools, since no real agent serves them.
 
 _FILE = {"type": "string", "description": "The name of a document."}
 _TOOLS: dict[str, tuple[str, dict[str, Any], list[str]]] = {
@@ -113,7 +113,10 @@ class Library:
                 self._files[next(name for name in names if name not in self._files)] = file
 
     def offered(self, taken: list[str], messages: Iterable[Mapping[str, Any]]) -> dict[str, Tool]:
-        """Return the reading tools to add to those `taken`: none if there are no files, or if `knowledge` provides them."""
+        """Return the reading tools to offer besides the tools named in `taken`.
+
+        The result is empty if there are no files, or if `knowledge` already provides the tools.
+        """
         if not (self._has_read or (self._files and any(map(linked, messages)))):
             return {}
         if self._of_knowledge & {*taken} or len(taken) + len(_TOOLS) >= TOOLS_MAX:

@@ -24,8 +24,8 @@ from ...runtime.transcripts.transcript import REHEARSAL
 from .model_tools import Found, Reference, chosen
 
 SERVERS = "tools."
-START_S_MAX = 60.0  # The longest wait for a server, but never more than half of the ask's remaining time.
-SILENT_S_MAX = 5.0  # The longest wait for a server that timed out last time.
+START_S_MAX = 60.0  # The time limit for a server to start. It is capped at half of the ask's remaining time.
+SILENT_S_MAX = 5.0  # The time limit for a server that timed out last time.
 # The parts of a description that `offered` reads.
 RECORDED = (
     "doc",
@@ -65,7 +65,7 @@ class ToolList:
         self._silent: set[str] = set()
 
     async def found(self, ctx: Context, gaps: list[str] | None = None) -> list[Found]:
-        """Return the tools of this ask in the order of their references, and add a line to `gaps` for those that are missing."""
+        """Return the tools of this ask in the order of their references. Missing tools are reported by a line in `gaps`."""
         for agent in self._others:
             if agent not in self._described:
                 self._described[agent] = await ctx.call(agent, "aip.describe")
@@ -115,7 +115,7 @@ class ToolList:
         try:
             described[server] = await ctx.call(server, "aip.describe", timeout_s=timeout_s)
         except NotReplayed:
-            return  # A rehearsal starts no program, and takes its tools from the record.
+            return  # A rehearsal starts no server, and takes its tools from the recording.
         except AIPError as error:
             if isinstance(error, DeadlineExceeded):
                 self._silent.add(server)

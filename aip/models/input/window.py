@@ -10,8 +10,8 @@ The window is only a view: the conversation keeps everything. Parts are removed 
     4. recalled memories, the ends of the last results `shorten`: all of these, after the endpoint has refused a request
     5. the summary, whole rounds, more of the results
 
-A truncated text ends in a mark that lets the model read the rest: `READ` is offered as a tool from then on. Turns that are
-dropped without a summary are replaced by the mark `GAP`.
+A truncated text ends in a notice that lets the model read the rest: `READ` is offered as a tool from then on. Turns that are
+dropped without a summary are replaced by the notice `GAP`.
 
 The instructions, the prompt and the last round's calls always stay. Each call keeps a result, since endpoints refuse one
 without the other.
@@ -46,12 +46,13 @@ ANSWER_PART = 4  # At most a quarter of the window is kept free for the answer.
 FREED_PART = 3  # `shorten` removes a third of the request at once.
 # The characters kept of an old result. A short one, such as "refunded", stays complete.
 OLD_RESULT_CHARS = 80
-# The characters kept of the last round's results while anything else can be removed.
+# The last round's results keep this many characters for as long as anything else can be removed.
 LAST_RESULT_CHARS = 1_000
 ROUNDS_KEPT = 10  # This many rounds are kept until the endpoint refuses the request.
 LARGE_PART = 4  # A text that fills a quarter of the window is truncated before any turn is dropped.
 WINDOW_BYTES_MAX = 4 * 2**20  # The limit for any model, since a message between agents holds at most 8 MiB.
-READABLE_CHARS_MAX = 16 * 2**20  # The total size of the most recently truncated texts that stay readable.
+# The size limit for the full texts that are kept after truncation, so that the model can still read them.
+READABLE_CHARS_MAX = 16 * 2**20
 MARK_CHARS = 100
 READ = "read_more"
 READ_TOOL = {
@@ -226,7 +227,10 @@ class Window:
         return self.greeting and f"[{GREETING}\n{cut(self.greeting, GREETING_CHARS_MAX)}]\n\n"
 
     def size_bytes(self) -> int:
-        """Return the request's size without the lead-in. A replay must truncate exactly as releases without a lead-in did."""
+        """Return the request's size without the lead-in, the text that `_lead_in` prepends to the first prompt.
+
+        The lead-in is not counted, so that a replay truncates exactly as the releases without a lead-in did.
+        """
         return self._fixed_bytes + _sizes(self.messages(has_lead_in=False))
 
     def bound_turns(self, turns_max: int, bytes_max: int, *, halves: bool) -> None:

@@ -34,7 +34,10 @@ async def attach(
 
 
 def without_undone(earlier: Sequence[Exchange], tools: Mapping[str, Tool]) -> list[Exchange]:
-    """Remove the workspace calls of replaced turns. They were undone, but the model is told that such calls remain in effect."""
+    """Remove the workspace calls of replaced turns from the history.
+
+    Their changes were undone, whereas the model is told that the calls it sees remain in effect.
+    """
     names, turns = _names(tools), []
     for turn in earlier:
         if turn.details.number or not (names and turn.details.work):

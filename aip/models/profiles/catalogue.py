@@ -120,7 +120,7 @@ def _is_counted(price: ModelPrice) -> bool:
 
 
 def _tiered(price: ModelPrice) -> Json:
-    """Regroup the library's tiers per rate into the rates per tier that `Prices` uses."""
+    """Convert the library's prices, which list tiers for each rate, to the form of `Prices`, which lists rates for each tier."""
     listed = {ours: (getattr(price, theirs), scale) for ours, (theirs, scale) in _RATES.items()}
     listed = {ours: pair for ours, pair in listed.items() if pair[0] is not None}
     starts = sorted({tier.start for value, _ in listed.values() for tier in getattr(value, "tiers", ())})

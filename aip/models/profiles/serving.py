@@ -3,10 +3,10 @@
     models:
       writer: {model: "anthropic:claude-sonnet-5-5", serves: ["gpt-4*", "claude-*"]}
 
-    rule   the plan's model                                     for code with an address of its own
-    1      has a pattern in `serves` that matches the name      applies too
-    2      has that name, in the plan or at its endpoint        only if it is at that address
-    3      is the usual one: `writer`, or the only chat model   never
+    rule   the plan's model                                     if the code sets its own base URL
+    1      has a pattern in `serves` that matches the name      the rule still applies
+    2      has that name, in the plan or at its endpoint        the model must be at that URL
+    3      is the usual one: `writer`, or the only chat model   the rule does not apply
 
 So a request for a private model goes to another endpoint only if the plan says so. The caller decides whether to apply rule 3
 (`aip/adapters/model_choice.py`).
@@ -113,10 +113,10 @@ def usual_model(models: Sequence[Served]) -> Served | None:
 
 
 def embedders(models: Sequence[Served]) -> list[Served]:
-    """Return the models that may serve embeddings, so that a broad pattern such as `gemini-*` sends none to a chat model.
+    """Return the models that may serve embeddings, so that a broad pattern such as `gemini-*` does not select a chat model.
 
-    A model unknown to `traits.py`, unless it is `writer`, is included with its patterns that are exact or name embedding
-    models.
+    A model that `traits.py` does not know is included too, unless it is `writer`. It keeps only those of its patterns that are
+    exact or that name embedding models.
     """
     usable = []
     for model in models:

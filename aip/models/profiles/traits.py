@@ -14,11 +14,12 @@ import re
 from functools import lru_cache
 from typing import Any, Literal, NamedTuple
 
-NAMES_MAX = 1_000  # The most model names whose traits are cached.
+NAMES_MAX = 1_000  # The maximum number of model names whose traits are cached.
 
 
 class Traits(NamedTuple):
-    output_tokens_max: int | None = None  # The longest answer, including thinking. Reservations rely on it.
+    # The model's limit on output tokens, including thinking. Reservations rely on it.
+    output_tokens_max: int | None = None
     thinks: bool = False  # The model may think, and so needs more tokens and time.
     # The thinking type to send for `reasoning: none`, or None if the model always thinks.
     thinking_off: str | None = "disabled"

@@ -13,10 +13,10 @@ from ..chat import Answer, as_mapping
 from ..dialect import CODECS
 from ..errors import Garbage, ModelFailed
 
-# The largest response or event. It fits 2,048 embeddings of 3,072 numbers as text.
+# The size limit of a response or event. It fits 2,048 embeddings of 3,072 numbers as text.
 BUFFER_BYTES_MAX = 128 * 2**20
 EVENT_ENDS = (b"\n\n", b"\r\n\r\n")
-IDS_MAX = 256  # The most ids to collect from one response and its items.
+IDS_MAX = 256  # The maximum number of ids to collect from one response and its items.
 
 # These patterns cannot match inside a JSON string, where the quotes would be escaped.
 _ID = re.compile(rb'"id": ?"([\w-]{1,200})"')
@@ -32,7 +32,8 @@ class _Embedded(msgspec.Struct):
 class AnswerReader:
     """Parses a relayed response.
 
-    `feed` returns only complete events, so an error event can follow; `rest` holds the other bytes.
+    `feed` returns only complete events, so that an error event can be appended at any time. `rest` holds the bytes of an
+    incomplete event.
 
     `hides_usage` removes the usage from a stream, if the proxy requested it and the client does not expect it.
     """

@@ -3,13 +3,13 @@
     the request                                            is charged
     is answered with a plausible usage                     that usage
     is answered with an error status, or not sent          nothing
-    is a stream of one choice, and is stopped              the most that it has used by then (`meter.StreamMeter`)
+    is a stream of one choice, and is stopped              an upper bound on its usage so far (`meter.StreamMeter`)
     is cut off otherwise, or answered without a usage      its whole reservation
 
 The proxy sets two request fields if it cannot enforce the budget without them:
 
-    `stream_options.include_usage`    of a streamed chat completion; the usage is taken out of the answer again
-    a limit of the output             as `limits.py` chooses it
+    `stream_options.include_usage`    for a streamed chat completion; the usage is then removed from the response
+    the output token limit             as `limits.py` chooses it
 
 The proxy does not retry. Each retry by the client is a new request with its own reservation.
 
@@ -60,7 +60,7 @@ class Reply(Protocol):
 
 
 class ProxyExchange:
-    """One proxied request. However `run` ends, `used` then holds the charge, and `failure` any error from the vendor."""
+    """One proxied request. After `run` ends in any way, `used` holds the charge, and `failure` holds any vendor error."""
 
     def __init__(self, upstream: Upstream, request: ProxyRequest, budget: Budget, reply: Reply) -> None:
         self.used = Usage()

@@ -40,7 +40,8 @@ def output_limits(
     least = request.thinking_tokens + min(configured or ANSWER_TOKENS, ANSWER_TOKENS)
     usual = max(least, configured or config.max_output_tokens)
     limit = usual if unchanged is None else unchanged
-    # Do not halve a context window: vendors accept neither it nor half of it as an output limit.
+    # Halve only a real output limit, never the context window: vendors accept neither the window nor half of it as an output
+    # limit.
     halves = not configured and bool(stated or largest)
     while limit > usual and (configured or not is_a_share(limit)):
         limit = max(usual, limit // 2) if halves else usual

@@ -150,7 +150,7 @@ class ProxyRequest:
         return max(filter(None, limits), default=None)
 
     def output_tokens_max(self, limit: int) -> int:
-        """Return the most output tokens for all choices together. Rejected tokens of a prediction are billed as output."""
+        """Return an upper bound on the output tokens of all choices. Rejected tokens of a prediction are billed as output."""
         predicted = len(json.dumps(self.document["prediction"])) if "prediction" in self.document else 0
         return (limit + predicted) * (self._count("n", CHOICES_MAX) or 1)
 
@@ -322,7 +322,10 @@ class PromptBound:
                     self._parts(inner)
 
     def _reasoning(self, id: Any) -> None:
-        """Count stored reasoning, which frameworks refer to by id. All items of unknown size together count as one window."""
+        """Add the tokens of stored reasoning, which frameworks refer to by id.
+
+        All items of unknown size together count as one full context window.
+        """
         if self._window is not None and self._stored(str(id)) is None:
             self.tokens, self._window = self.tokens + self._window, 0
         else:

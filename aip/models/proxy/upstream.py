@@ -27,8 +27,9 @@ from .request import ProxyRequest
 KEY_HEADER = "x-api-key"
 SILENT_S_MAX = 600.0  # The read timeout, the same as in the vendors' own SDKs.
 KEY_CHARS_MIN = 12  # Shorter keys are placeholders such as `ollama`, and are not redacted.
-MODELS_MAX = 1_000  # The most models whose settings are cached.
-STORED_MAX = 100_000  # The most responses and items whose sizes are remembered, at about 200 bytes each.
+MODELS_MAX = 1_000  # The maximum number of models whose settings are cached.
+# The maximum number of responses and items whose sizes are remembered, at about 200 bytes each.
+STORED_MAX = 100_000
 
 
 class Upstream:
@@ -100,7 +101,7 @@ class Upstream:
     async def send(self, request: ProxyRequest, body: bytes) -> aiohttp.ClientResponse:
         """Send a request and await the response headers.
 
-        Raises `ModelFailed` for a free failure, and aiohttp's errors otherwise.
+        Raises `ModelFailed` for a failure that the vendor does not bill, and aiohttp's errors otherwise.
         """
         key = await self.key.current(CONNECT_S_MAX)
         response = await self._send(request, body, key)

@@ -1,4 +1,7 @@
-"""One turn's call to a vendor: its priority at the gate, kill order checks after waiting, and suspended deadlines (D1)."""
+"""One turn's call to a model vendor, while it waits at the vendor's gate (`vendor_gate.py`).
+
+This module sets the call's priority, suspends its deadlines during the wait (D1), and checks kill orders afterwards.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from .model_calls import ModelCalls
 from .vendor_gate import Lane
 from .vendor_queue import LaneQueue, Place
 
-# The ranks of work that has begun; lower goes first. New work has its rank plus 1.
+# The priorities of work that has already begun; lower goes first. For new work, add 1.
 CHAT, CLIENT, BATCH = 0, 2, 4
 WAIT_S_MIN = 0.5  # After a shorter wait, extending the callers' deadlines is not worth the messages.
 STEP_S_MAX = 15.0  # The longest interval between two deadline extensions.
@@ -59,7 +62,10 @@ class VendorCall:
             turn.cell.postpone(turn.envelope.id, since, now)
 
     async def enter(self) -> None:
-        """Wait to pass the gate; the caller must then call `queue.leave`. A call held back by a kill order occupies no slot."""
+        """Wait until the vendor's gate admits this call. The caller must then call `queue.leave`.
+
+        A call that a kill order holds back occupies no slot.
+        """
         queue, turn = self.queue, self._turn
         has_waited = self._place is not None
         if self._place is None:
@@ -104,7 +110,7 @@ def vendor_call(turn: CellTurn, lane: Lane) -> Iterator[VendorCall]:
 
 @asynccontextmanager
 async def vendor_slot(turn: CellTurn, lane: Lane) -> AsyncIterator[None]:
-    """Hold one slot at the gate, for a call that does not report its outcome."""
+    """Hold one slot at the vendor's gate, for a call that does not report its outcome."""
     with vendor_call(turn, lane) as call:
         await call.enter()
         try:

@@ -51,7 +51,8 @@ class Report(msgspec.Struct, array_like=True):
     slots: int = 0
     running: int = 0
     waiting: list[int] = msgspec.field(default_factory=lambda: [0] * RANKS)
-    runs: list[tuple[str, str, bool, int]] = []  # Waiting calls, by run, name, and whether they were refused.
+    # The number of waiting calls for each run, agent name and flag of whether the vendor refused them.
+    runs: list[tuple[str, str, bool, int]] = []
     sent: int = 0
     refused: int = 0
     pause_s: float | None = None
@@ -71,8 +72,8 @@ class Share(msgspec.Struct, frozen=True, array_like=True):
 class _Holder:
     report: Report
     at: float
-    slots: int = 0  # The most slots that the cell may be using.
-    starts: int = 0  # The starts to grant at the cell's next report.
+    slots: int = 0  # An upper bound on the slots that the cell is using.
+    starts: int = 0  # The number of calls that the cell will be allowed to start at its next report.
     served_at: float = 0.0
 
 
@@ -123,7 +124,7 @@ class _Rate:
         """Estimate the rate at the end of a pause, when all refusals are known."""
         self._is_measured = self._found < math.inf
         if self._is_measured:
-            # A vendor that allows no bursts does not make up for the paused time.
+            # If a vendor allows no bursts, its allowance does not accumulate during the pause.
             span_s = self._span_s - 1.0 if self._span_s > 4.0 else max(self._span_s, REPORT_S)
             self._found = max(PER_S_MIN, max(1.0, self._accepted) / span_s)
         else:
@@ -186,7 +187,8 @@ class _Gate:
             limit = self._window = max(limit, min(wider, max(window, 2 * sum(demands)), WINDOW_MAX))
         chat = divide(limit, [sum(peer.report.waiting[:2]) for peer in same])
         rest = divide(limit - sum(chat), [all - first for all, first in zip(demands, chat, strict=True)])
-        # Hand out half of the unused slots, so calls can start without a request. Keep the rest for cells that have none.
+        # Hand out half of the unused slots, so that calls can start without asking first. Keep the rest for cells that have no
+        # slot.
         spare = math.ceil((limit - sum(chat) - sum(rest)) / 2 / len(same))
         others = (peer for peer in self.holders.values() if peer is not holder and peer.report.lane == lane)
         index = same.index(holder)
@@ -232,8 +234,8 @@ def divide(total: int, demands: Sequence[int]) -> list[int]:
 class VendorGates:
     """All vendor gates of a platform.
 
-    Until `grows_at`, no cell gets more slots of a configured `concurrency`, because other cells may still hold slots from an
-    earlier orchestrator.
+    Until `grows_at`, no cell gets additional slots under a configured `concurrency`, because other cells may still hold slots
+    that the previous orchestrator granted.
     """
 
     def __init__(self, grows_at: float = -math.inf) -> None:

@@ -27,8 +27,9 @@ Place = tuple[int, int, int]  # A queue position: rank, the run's round-robin tu
 
 QUIET_REPORT_S = 0.5
 IDLE_S = 2.0  # A lane releases its slots after this long without calls.
-CONNECTIONS_MAX = 2_000  # The limit per lane and cell. One core cannot read more responses in time.
-BEGUN_MAX = 50_000  # The most pieces of begun work to remember, at about 200 bytes each.
+# The maximum number of connections per lane and cell. One core cannot read more responses in time.
+CONNECTIONS_MAX = 2_000
+BEGUN_MAX = 50_000  # The maximum number of started pieces of work to remember, at about 200 bytes each.
 
 
 class LaneQueue:
@@ -45,7 +46,7 @@ class LaneQueue:
         # The time and call of the last 429, until a later request succeeds.
         self.last_refusal: tuple[float, object] | None = None
         self.tolerance = 0.0  # How many more 429s are tolerated without pausing the gate.
-        # The position of each piece of work's first call.
+        # For each piece of work, the queue position of its first call.
         self.begun: OrderedDict[str, Place] = OrderedDict()
         self._hurry = hurry
         self._slots_max = min(CONNECTIONS_MAX, (open_files_max(os.getpid()) or 2 * CONNECTIONS_MAX) // 2)
@@ -54,7 +55,7 @@ class LaneQueue:
         self._heap: list[tuple[Place, int, asyncio.Future[AIPError | None]]] = []
         self._waiting = [0] * RANKS
         self._runs: Counter[tuple[str, str, bool]] = Counter()
-        self._turns: dict[tuple[int, str], int] = {}  # Each run's latest turn in each rank.
+        self._turns: dict[tuple[int, str], int] = {}  # The latest round-robin turn of each run, in each rank.
         self._served = [0] * RANKS
         self._numbers = count()
 
@@ -73,7 +74,9 @@ class LaneQueue:
 
     @property
     def crowding(self) -> float:
-        """A factor for polling intervals, so that many waiting calls together cost no more than a few hundred."""
+        """The factor by which polling intervals are stretched, so that many waiting calls cost no more than a few hundred
+        would.
+        """
         return 1 + self.calls / 200
 
     @property
@@ -81,7 +84,7 @@ class LaneQueue:
         return any(self._waiting) and (self.is_paced or not self._slots) and self.pause_s < QUIET_REPORT_S
 
     def place(self, rank: int, run: str, work: str) -> Place:
-        """Return a call's queue position. Begun work has `rank` and keeps its original order; new work has `rank + 1`."""
+        """Return a call's queue position. Work that has begun gets `rank` and keeps its order; new work gets `rank + 1`."""
         if (first := self.begun.get(work)) is not None:
             return rank, first[1], first[2]
         rank += 1
@@ -98,7 +101,10 @@ class LaneQueue:
         return True
 
     async def enter(self, place: Place) -> AIPError | None:
-        """Wait for a slot and a start, after which the caller must call `leave`. After `give_up`, return its error instead."""
+        """Wait until the call has a slot and the rate limit lets it start. The caller must then call `leave`.
+
+        If `give_up` is called meanwhile, return its error instead.
+        """
         if self.try_enter():
             return None
         future: asyncio.Future[AIPError | None] = asyncio.get_running_loop().create_future()
@@ -167,7 +173,8 @@ class LaneQueue:
         if self.running <= share.slots <= self._slots // 2 < self._slots:
             self._hurry()  # Another cell is waiting for the freed slots.
         self._slots = min(share.slots, self._slots_max)
-        if self.news.pause_s is None:  # Otherwise the share predates the latest 429.
+        # Otherwise this grant was computed before the latest 429, so it is out of date.
+        if self.news.pause_s is None:
             self._starts, self.paused_until = share.starts, self._now() + share.pause_s
         self._admit()
 

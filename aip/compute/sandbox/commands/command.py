@@ -59,7 +59,7 @@ class Usage:
         self._known: dict[str, bool] = {}
 
     def passed(self, run: Run) -> Limit:
-        """Return the limit that the command's processes exceed, or ""."""
+        """Return the limit that the command's processes exceed, or "" if they exceed none."""
         listed = [name for name in os.listdir(self._proc) if name.isdigit()]
         self._known = {name: self._known[name] for name in listed if name in self._known}
         statuses = [self._status(name) for name in listed if name != self._keeper and self._is_below(name)]

@@ -94,7 +94,8 @@ class Folder:
         for path, status in self._walk():
             kind, mode = stat.S_IFMT(status.st_mode), status.st_mode & 0o777
             if kind == stat.S_IFREG:
-                # Count the full size: holes and hard links take no space here, but do once they are stored.
+                # Count the full size: sparse files and hard links take no extra space in tmpfs, but they do once they are
+                # stored.
                 if (size_bytes := size_bytes + status.st_size) > self._spec.size_bytes:
                     raise TooLarge("bytes")
                 ended.has_hard_links |= status.st_nlink > 1

@@ -1,10 +1,10 @@
 """Builds the file system that a command sees, and confines the command. `../confinement.py` explains each step.
 
-    /workspace, /tmp         the folder; only these are stored
-    /attachments, /skills    the folder too, but read-only
-    /usr, Python, packages   those of the host under their own paths, read-only
+    /workspace, /tmp         writable parts of the keeper's folder; only these are stored
+    /attachments, /skills    read-only parts of the keeper's folder
+    /usr, Python, packages   the host's directories, read-only and under the same paths
     /dev                     devices without state, and an empty /dev/shm
-    /proc                    the command's own processes; empty where a container hides parts of the host's
+    /proc                    the command's own processes; empty if a container hides parts of the host's /proc
 
 A command inherits none of the platform's environment variables.
 """
@@ -71,7 +71,10 @@ def view_and_environment() -> tuple[list[str], dict[str, str]]:
 
 
 def build(spec: Open) -> set[bytes]:
-    """Switch to a new root and change into the folder, whose top level has no path. Return its paths that host mounts cover."""
+    """Switch to a new root and change into the keeper's folder. Return the paths in the folder that host mounts hide.
+
+    The folder's top level has no path in the new root.
+    """
     launch = spec.launch
     confinement.begin_root()
     os.mkdir(_FOLDER)
@@ -157,7 +160,7 @@ def confine(spec: Open, run: Run, calls: bytes) -> None:
     kernel.no_new_privs()
     confinement.set_limits(
         {
-            # This applies per process, so that a large allocation fails at once.
+            # This limit applies to each process, so that a large allocation fails at once.
             resource.RLIMIT_DATA: run.memory_bytes,
             resource.RLIMIT_NPROC: run.processes_max + SPARE_PROCESSES,
             resource.RLIMIT_NOFILE: OPEN_FILES_MAX,

@@ -44,14 +44,14 @@ class Open(msgspec.Struct, frozen=True):
 
 
 class Put(msgspec.Struct, frozen=True, tag=True):
-    """A request to remove paths and then write entries, each with the number and bytes of one chunk. The response is None."""
+    """A request to remove paths and then write entries, each with one chunk's index and bytes. The response is None."""
 
     removed: list[bytes]
     written: list[tuple[bytes, Entry, int, bytes]]
 
 
 class Get(msgspec.Struct, frozen=True, tag=True):
-    """A request to read chunks by path and number. The response is a list of their bytes."""
+    """A request to read chunks, each given by its file's path and its index. The response is a list of their bytes."""
 
     chunks: list[tuple[bytes, int]]
 

@@ -1,6 +1,6 @@
 """Runs agents in an image (`image: NAME@sha256:…`), with the same guest and parent as a sandbox, but in a podman container.
 
-    cell ─ spec, lifeline ─→ monitor ─┬─→ pause process: first of the container's pid namespace, ends with the monitor
+    cell ─ spec, lifeline ─→ monitor ─┬─→ pause process: PID 1 of the container; it exits with the monitor
                                       └─→ podman run ─→ conmon ─→ python3 of the image: `entrypoint.py`, then `guest.py`
 
 An image is a file system with programs that an agent may run, so its limits differ from those of `confinement.py`, where no

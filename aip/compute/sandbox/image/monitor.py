@@ -2,9 +2,9 @@
 
 It gets a `ContainerSpec` and reports the same events:
 
-    `ready`     the image's Python has `aip`, and every limit was seen from outside; no code of the agent has run
-    `failed`    at `podman` (with its output), `python` (that of the image does not fit) or `walls` (with the missing limits)
-    `ended`     by an exit code or a signal
+    `ready`     the image's Python has `aip`, and every limit was verified from outside; no agent code has run
+    `failed`    at the step `podman` (with its output), `python` (unsuitable Python) or `walls` (with the missing limits)
+    `ended`     the container has exited, with an exit code or a signal
 
 Its input closes when the cell has exited or finished. It then stops the pause process, and the kernel kills the container.
 
@@ -69,7 +69,7 @@ def main() -> None:
 
 
 def _moved(descriptor: int) -> int:
-    """Move a descriptor out of the range that podman passes on by number."""
+    """Renumber a descriptor, so that it is not among the low numbers that podman passes to the container."""
     free = fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, _FREE)
     os.close(descriptor)
     return free
@@ -119,7 +119,7 @@ class _Container:
 
     def __init__(self, lifeline: IO[bytes]) -> None:
         self._lifeline = lifeline
-        self._process: int | None = None  # The process that reported `ready`, as a pidfd.
+        self._process: int | None = None  # A pidfd of the process that reported `ready`.
         self.is_ended_by_us = False
         self.patience_ms: float | None = None  # How long to wait for podman.
 
@@ -171,7 +171,10 @@ def _follow(
 
 
 def _read_status(reports: socket.socket, container: _Container, limits: SandboxLimits) -> Event:
-    """Read the first message from the image's Python and check the sender's limits. Return `gone` if it exited without one."""
+    """Read the first message from the image's Python, and check that process's limits.
+
+    Return a `gone` event if the process exited without a message.
+    """
     if sys.platform != "linux":
         raise OSError("Linux only")
     data, about, _, _ = reports.recvmsg(STATUS_BYTES_MAX, socket.CMSG_SPACE(_CREDENTIALS.size))

@@ -45,8 +45,8 @@ IMPORTED = (
     "typing_extensions",
     "typing_inspection",
 )
-# The variables that podman needs to find its store and the user's control groups. Its configuration is omitted, because that
-# may add variables, folders or devices to all of the user's containers.
+# The variables that podman needs to find its store and the user's control groups. Variables that select a podman configuration
+# are omitted, because a configuration may add variables, folders or devices to all of the user's containers.
 _KEPT = (
     "PATH",
     "HOME",
@@ -200,7 +200,8 @@ def require_image(podman: str, image: str) -> None:
     result = _asked(podman, "image", "exists", image)
     if result.returncode == 1:
         raise ImageUnavailable(
-            f"image: {image} is not on this machine, and AIP downloads none", hint=f"podman pull {image}"
+            f"image: {image} is not on this machine, and AIP never downloads images",
+            hint=f"podman pull {image}",
         )
     if result.returncode:
         raise ImageUnavailable(
