@@ -1,4 +1,4 @@
-"""`PublishedPlan`: a plan that its owner has published, as an agent. Each call is a run of it.
+"""`PublishedPlan`: an agent that represents a published plan. Each call to the agent starts a run of the plan.
 
 A published plan is a type of agents like a deployed class (`aip/client/deployment/publish.py` declares it), so every client
 that can call agents can start its runs: as a tool of an MCP client, through `/v1`, from the command line. The plan was checked
@@ -6,19 +6,19 @@ when it was published, and its code packed.
 
     the caller                         the run
     waits                              reports its progress
-    cancels, or ends                   is cancelled
-    has set a deadline, which passes   goes on; the error names it
-    calls again with the same key      is found again
-    waits for a time, as MCP clients   goes on; the answer names it, and they may wait for it again (`long_runs.py`)
+    cancels, or exits                   is cancelled
+    has set a deadline, which passes   continues, and the error names the run
+    calls again with the same key      is reused
+    waits only briefly (MCP clients)   continues; the answer names the run, so that the caller can wait again (`long_runs.py`)
 
-**Gates.** The questions of the run's gates, also those of its agents, go to the caller (`aip/runtime/guard/question.py`): the
-call ends with a question and is repeated with the answer, while the run goes on. Callers decide with their own rights. If they
-may not, or do not answer, the run waits for `aip approve`, and the call for the run. No call is open between a question and its
-answer, so a caller who leaves then has not answered, and cancels nothing.
+**Gates.** The questions of the run's gates and of its agents go to the caller (`aip/runtime/guard/question.py`). The call ends
+with a question and is repeated with the answer, while the run continues. Callers decide with their own rights. If they are not
+allowed to, or do not answer, the run waits for `aip approve`, and the call waits for the run. No call is open between a
+question and its answer, so a caller who leaves at that point has not answered, and cancels nothing.
 
 The run counts against the quota of the data directory's own project, and its messages are sent on behalf of the person who
-called. Only clients can call: for an agent, the run would neither spend its caller's budget nor be bound by the limits of its
-credential. In a plan, a task with `plan:` does both.
+called. Only clients can call a published plan. If an agent could, the run would neither spend that agent's budget nor be bound
+by the limits of its credential. Within a plan, use a task with `plan:`, which does both.
 """
 
 from __future__ import annotations
@@ -69,9 +69,10 @@ from .records.running import find, sockets_of
 from .runs.sub_run import outputs_of, views
 
 CLIENT = "client/"  # The address prefix of senders that are not agents.
-REASON_S = 0.2  # This much of the caller's time is reserved to tell it which run continues.
+# The wait ends this long before the caller's deadline, to leave time to report which run is still going.
+REASON_S = 0.2
 PROGRESS_EVERY_S = 0.25  # The pause between progress reports, which are meant for people.
-RUNNING_SHOWN_MAX = 3  # The most task names in a progress message.
+RUNNING_SHOWN_MAX = 3  # The maximum number of task names in a progress message.
 ACT_S = 10.0  # A passivated run's process starts within this time.
 APPROVE = "approve"
 DECISION = {"type": "string", "enum": [APPROVE, "deny"]}
@@ -136,7 +137,7 @@ class PublishedPlan(Agent):
         try:
             return await self._outcome_in_time(await asyncio.shield(submitted), wait.seconds, ctx)
         except asyncio.CancelledError:
-            if not self._is_leaving and ctx.remaining_s > 0:  # A deadline cancels the turn, and not the run.
+            if not self._is_leaving and ctx.remaining_s > 0:  # A deadline cancels only the turn, not the run.
                 with contextlib.suppress(AIPError):  # The run was refused, or has ended.
                     run = await self._revived(await submitted, "cancel")
                     await run.act("cancel", ctx.principal.id, reason="its caller no longer waits")
@@ -166,7 +167,7 @@ class PublishedPlan(Agent):
                 ):
                     return run
         raise NotFound(
-            f"{run[:40]!r} is no run that you began by a call of this plan",
+            f"{run[:40]!r} is not a run that you began by a call of this plan",
             hint="give the id from the earlier answer, or none to start a new run",
         )
 
@@ -218,7 +219,10 @@ class PublishedPlan(Agent):
         return outputs_of(view, run)
 
     async def _decide(self, run: str, gate: GateView, name: str, ctx: Context) -> bool:
-        """Ask the caller a gate's question and submit the answer. Return False if they may not decide, or decline."""
+        """Ask the caller a gate's question and submit the answer.
+
+        Return False if the caller is not allowed to decide, or declines to answer.
+        """
         person = ctx.principal
         if not is_decidable(of_gate(run, gate)["kind"]):
             return False
@@ -250,7 +254,7 @@ def _wait_in(given: Any) -> Wait:
         return Wait(math.inf) if given is None else msgspec.convert(given, Wait)
     except msgspec.ValidationError as error:
         raise InvalidPayload(
-            f"cannot wait for this run: {error}", hint="give the id of a run as a text"
+            f"cannot wait for this run: {error}", hint="give the id of a run as a string"
         ) from None
 
 

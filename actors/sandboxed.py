@@ -1,4 +1,4 @@
-"""`Sandboxed`: an untrusted agent as its cell sees it. The agent's own code runs in a sandbox.
+"""`Sandboxed`: the proxy for an untrusted agent in its cell. The agent's own code runs in a sandbox.
 
     types    {"worker.…@…": "aip.actors.sandboxed:Sandboxed"}      whatever `use:` in the plan says
     configs  {"worker.…@…": {entry, code_root, config, manifest, limits, demand, image}}
@@ -15,8 +15,8 @@ back as host calls of that turn.
     dies more than 5 times a minute         `SandboxDown` until the minute has passed
     is not needed for a while               passivation stops it, the next message starts it
 
-Cost and time limit of a capability are those of the manifest, and are enforced here. The manifest is the untrusted code's own
-statement; deployment reads it in a sandbox too (`inspect_sandboxed`).
+A capability's cost and time limit come from the manifest, and are enforced here. The untrusted code itself produces the
+manifest, so deployment reads it in a sandbox too (`inspect_sandboxed`).
 """
 
 from __future__ import annotations
@@ -52,13 +52,14 @@ from aip.runtime.terms import API_VERSIONS, PLAIN, STATED_VERSION, V2, Approval,
 
 from .records.pool import SANDBOXED, SANDBOXED_REENTRANT
 
-LOSSES_MAX = 5  # More losses within the window are a crash loop, in which each start costs 0.2 s.
+# More sandbox deaths than this within the window count as a crash loop. Each restart costs 0.2 s.
+LOSSES_MAX = 5
 LOSS_WINDOW_S = 60.0
 CAPABILITIES_MAX = 1_000
 
 
 class SandboxDown(Unavailable):
-    """The agent's sandbox died more than five times in a minute, and is not started for now."""
+    """The agent's sandbox died more than five times in a minute, so it is temporarily not restarted."""
 
     code = "user.unavailable.sandbox_down"
 
@@ -238,7 +239,7 @@ class Sandboxed(Agent):
             if self._losses.too_many(clock()):
                 raise SandboxDown(
                     f"the sandbox of {ctx.agent} died more than {LOSSES_MAX} times in {LOSS_WINDOW_S:g} s and is not started",
-                    hint="see why in the details of the earlier errors; it is tried again when the minute has passed",
+                    hint="the details of the earlier errors say why; the sandbox is started again when the minute has passed",
                 )
             self._is_loss_counted = False
             self._last_will.detach()
@@ -262,7 +263,7 @@ class Sandboxed(Agent):
         except BaseException:
             await sandbox.close()
             raise
-        # An activation that is fenced is dropped without `on_stop`; its process must not outlive it.
+        # A fenced activation is dropped without `on_stop`, so this finalizer ensures that its sandbox process ends too.
         self._last_will = weakref.finalize(self, sandbox.abandon)
         return sandbox
 

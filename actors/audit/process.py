@@ -1,10 +1,10 @@
 """The audit log process: receives batches of entries, makes them durable, signs checkpoints and has witnesses cosign them.
 
-It also hosts the keeper of the keys that nodes hold (`keys/keeper.py`).
+The process also hosts the key keeper, which manages the keys that are secret-shared among nodes (`keys/keeper.py`).
 
-An entry is signed within a second, or after a thousand entries. One checkpoint is signed at a time, so that under load each
-covers all that came during the last one. Witnesses cosign the latest checkpoint in the background (`nodes/witnesses.py`): a
-slow one delays nothing. Sealed segments are compressed in the background too.
+An entry is signed within a second, or after a thousand entries. One checkpoint is signed at a time, so under load each
+checkpoint covers all entries that arrived while the previous one was being signed. Witnesses cosign the latest checkpoint in
+the background (`nodes/witnesses.py`), so a slow witness delays nothing. Closed segments are compressed in the background too.
 
 Content and personal values are encrypted before they are written (`sealing.py`). If the log cannot be opened or its disk fails,
 `append` does not return. Every effect waits for its record, so no effects happen then. On a nearly full disk the remaining
@@ -62,7 +62,8 @@ if TYPE_CHECKING:
 
 CHECKPOINT_EVERY_S = 1.0  # An entry is protected by the hash chain alone until a signature covers it.
 CHECKPOINT_ENTRIES = 1_000
-INDEX_EVERY_S = 5.0  # A query updates the index first; periodic updates keep that step short.
+# Every query first updates the index. Updating it at this interval keeps that step short.
+INDEX_EVERY_S = 5.0
 COMPRESS_EVERY_S = 5.0
 COMPRESS_AGAIN_S = 60.0  # The pause after a failed compression, such as on a full disk.
 
@@ -81,7 +82,7 @@ class AuditLog(Process):
         self._message_records = MessageRecordWriter(
             log_path(home.audit), self._settings.value.keep_messages_mib * MIB
         )
-        self._message_records.trim()  # The setting may have become smaller.
+        self._message_records.trim()  # The configured limit may have been lowered since the last start.
         self._messages_error = ""  # The last error from storing messages. A failure is reported only once.
         self._syncing, self._signing, self._sealing = asyncio.Lock(), asyncio.Lock(), asyncio.Lock()
         self._moving = asyncio.Lock()  # Held to compress, archive or drop segments.
@@ -137,7 +138,7 @@ class AuditLog(Process):
         if not batch.durable and self._reserve.is_low():
             raise DiskFull("the disk has no room for the audit log")
         if any(map(self._sealer.is_needed, batch.notes)):
-            # In a thread: a person who is new to the log gets a key, which takes two fsyncs.
+            # Encrypt in a thread, because creating the key of a person who is new to the log takes two fsyncs.
             async with self._sealing:
                 sealed = await asyncio.to_thread(lambda: [self._sealer.sealed(note) for note in batch.notes])
             batch = msgspec.structs.replace(batch, notes=sealed)
@@ -161,7 +162,7 @@ class AuditLog(Process):
             self._messages_error = ""
 
     async def _sync(self) -> None:
-        """Make all written entries durable; with replicas, on a majority."""
+        """Make all written entries durable. If there are replicas, wait until a majority has the entries."""
         await (self._sync_disk() if self.replicas is None else self.replicas.majority(self._sync_disk()))
 
     async def _sync_disk(self) -> None:
@@ -192,7 +193,8 @@ class AuditLog(Process):
                     await self._sign()
                     trouble = ""
                 except (OSError, LogUnwritable) as error:
-                    if not trouble:  # Reported once: a full disk has no room for a report every second.
+                    # Report the failure only once, since a full disk has no room for a report every second.
+                    if not trouble:
                         self.feed.note("audit.not_signed", self.name, {"error": str(error)[:500]})
                     trouble = str(error)
 
@@ -289,7 +291,7 @@ class AuditLog(Process):
 
     async def closing(self) -> None:
         await self._sign()
-        # The feed flushes after this, through `_append`, and needs the open file.
+        # The audit feed is flushed later through `_append`, so the log file must stay open.
 
 
 def _catch_up(folder: Path) -> None:

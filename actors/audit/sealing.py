@@ -20,7 +20,7 @@ from aip.storage.settings import Home
 
 from ..ipc.platform_keys import credentials_of
 
-RUNS_MAX = 10_000  # The most runs whose submitters are cached.
+RUNS_MAX = 10_000  # The maximum number of runs whose submitters are cached.
 
 
 class Sealer:
@@ -46,7 +46,7 @@ class Sealer:
 
     @cached_property
     def _open_keys(self) -> dict[str, str]:
-        """Map the keys of unfinished effects to their logged form.
+        """Map the idempotency key of each unfinished effect to the form in which that key was logged.
 
         An effect must end under the key that it began with, and older logs hold keys unmasked.
         """

@@ -6,14 +6,15 @@ The money enters the books through `outside:x402`. The payer's address is the ke
 
 Guarantees
   - One payment, one call: of two requests with the same payment one is refused, even if both arrive at once.
-  - An answer is handed over only when it is paid. A call that fails costs nothing, and its payment can be used again.
+  - An answer is returned only after it is paid for. A call that fails costs nothing, and its payment can be used again.
   - An unanswered settlement is in doubt. It is on disk before it is requested, and is retried until it is answered.
     A payer who repeats the request meanwhile gets the answer as soon as it is settled.
   - If the gateway exits before it has sent an answer, the payer gets it by sending the same request again. It must be the same
     call, because a payment that was settled can be read on the chain.
 
-A refusal proves nothing once a settlement was in doubt: the facilitator may have settled it the first time, and call a signature
-that was used invalid. Then the platform's owner looks at the chain and decides (`aip bank doubts`).
+Once a settlement has been in doubt, a refusal proves nothing: the facilitator may have settled the first request, and then
+reject the signature because it is already used. In that case the platform's owner checks the blockchain and decides (`aip bank
+doubts`).
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ ACCOUNT = "outside:x402"
 SETTLE_S = 30.0  # A payment must remain valid for this long after the call.
 AGAIN = Backoff(initial_s=5.0, max_s=3_600.0)
 SENT_WITHIN_S = 5.0  # An answer counts as lost if the gateway has not confirmed sending it within this time.
-ASKED_AT_ONCE = 10  # The most in-doubt settlements that are retried in one round.
+ASKED_AT_ONCE = 10  # The maximum number of in-doubt settlements that are retried in one round.
 
 
 class _Asked(msgspec.Struct, frozen=True):
@@ -95,7 +96,7 @@ class PaidCalls:
     ) -> Sold:
         """Call the public `offer` (PROJECT/NAME). Return the answer, its cost, the transaction and the sale id for `sent`.
 
-        `buyer` and `key` are the payer and the id of the `payment`, which fits the terms that the gateway has named. Raises
+        `buyer` is the payer of `payment` and `key` is its id. The payment matches the terms that the gateway quoted. Raises
         `NotFound`, `PaymentNeeded`, `FacilitatorFailed`, `SettlementInDoubt`, and the agent's error.
         """
         base = f"x402-{key}"
@@ -132,7 +133,7 @@ class PaidCalls:
             if books.paid(id):
                 raise _used()
             if payment.usd_micro != sold.usd_micro:
-                raise PaymentNeeded("the price has changed", hint="pay the new one", reason="amount")
+                raise PaymentNeeded("the price has changed", hint="pay the new price", reason="amount")
             timeout_s = min(timeout_s, payment.left_s(bank.clock(), SETTLE_S))
             await self._facilitator(facilitator).verify(payment.request, payment.payer)
             now = bank.clock()
@@ -169,15 +170,15 @@ class PaidCalls:
     # Settlements ----------------------------------------------------------------------------------------------------
 
     async def _settled(self, id: str, *, is_first: bool = False) -> None:
-        """Return when the money has moved. Raises `PaymentNeeded`, `FacilitatorFailed`, `SettlementInDoubt`.
+        """Wait until the payment is settled. Raises `PaymentNeeded`, `FacilitatorFailed`, `SettlementInDoubt`.
 
-        A settlement goes on when its request is cancelled.
+        The settlement continues even if the request is cancelled.
         """
         outcome = await asyncio.shield(self._settle(id, is_first=is_first))
         if outcome.state is State.REFUSED:
             raise PaymentNeeded(
                 f"the payment was not settled: {outcome.word}",
-                hint="sign a new one",
+                hint="sign a new payment",
                 reason="settlement",
                 word=outcome.word,
             )
@@ -264,7 +265,9 @@ class PaidCalls:
         if id not in self._in_doubt():
             raise NotFound(f"no settlement {id[:80]!r} is in doubt", hint="see `aip bank doubts`")
         if id in self._settling:
-            raise UsageError(f"{id} is being asked for at this moment", hint="try again in a minute")
+            raise UsageError(
+                f"the settlement {id} is being retried at this moment", hint="try again in a minute"
+            )
         now, settlement, usd_micro = bank.clock(), books.settlements[id], books.held[id].usd_micro
         await books.commit(
             books.post(id, usd_micro, now) if is_paid else [*books.void(id, now), *books.close(id)]
@@ -293,7 +296,7 @@ class PaidCalls:
         return LiveSettings(self._bank.site.home, NAME, FacilitatorSettings(), self._bank.feed.note)
 
     def _note_fault(self, error: AIPError) -> None:
-        """Audit a fault once, however many anonymous clients run into it."""
+        """Write a fault to the audit log only once, however many anonymous clients encounter it."""
         if error.message != self._fault:
             self._fault = error.message
             self._bank.feed.note("settings.refused", FILE, {"section": NAME, "error": str(error)})

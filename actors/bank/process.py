@@ -62,7 +62,7 @@ class Bank(Process):
         now = self.clock()
         for id in self.books.held.keys() - self.books.settlements.keys():
             if not id.startswith(slots.SLOTS) or self.books.held[id].until <= now:
-                # These sales ended with the previous bank process.
+                # These sales were aborted when the previous bank process exited.
                 self.books.write(self.books.void(id, now))
         self.task(with_room(self._upkeep))
 
@@ -98,7 +98,7 @@ class Bank(Process):
             *[record for outcome in decided if isinstance(outcome, list) for record in outcome]
         )
         answers = list(map(self._apply, payments, decided))
-        # A repeated payment waits too, since it may arrive before the first is on disk.
+        # A duplicate payment also waits for the disk, since the original may not be durable yet.
         await self.books.journal.durable()
         return answers
 

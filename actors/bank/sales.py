@@ -1,4 +1,4 @@
-"""Sales: a project calls an agent of another one, and pays for it.
+"""Sales: one project calls an agent of another project, and pays for the call.
 
     offer → price → hold the buyer's money → call the agent, as a client of the seller's project → pay, or free the money
 
@@ -7,7 +7,7 @@ its agent's work from its own quota, and receives the price. The buyer's name is
 Anonymous clients buy through `paid_calls.py`.
 
 Guarantees
-  - An answer is handed over only when it is paid. A call that fails costs nothing.
+  - An answer is returned only after it is paid for. A call that fails costs nothing.
   - The same idempotency key is never paid twice. After a crash, money that was held but not paid is released.
   - A seller with a stake pays for broken promises (`stakes.py`).
 """
@@ -43,12 +43,12 @@ from ..records.name_resolution import resolve_type
 from .books import StoredBooks
 from .stakes import PromiseBroken, Stakes
 
-TIMEOUT_S_MAX = 3_600.0  # The same limit applies to one attempt at a message.
-GRACE_S = 30.0  # A hold on money outlasts its call by this long.
+TIMEOUT_S_MAX = 3_600.0  # The maximum timeout of a sale. It equals the limit for one delivery attempt.
+GRACE_S = 30.0  # Money stays reserved for this long after the call's timeout.
 DEPTH, DEPTH_MAX = "sales", 4  # The label and limit for nested sales. The limit stops cycles.
-ATTEMPTS_MAX = 1_000  # The most attempts with one idempotency key.
+ATTEMPTS_MAX = 1_000  # The maximum number of attempts with one idempotency key.
 TYPES_FOR_S = 1.0  # Agent types are cached this long, so a new version is sold after at most this delay.
-TYPES_MAX = 10_000  # The most agent types in that cache.
+TYPES_MAX = 10_000  # The maximum number of agent types in that cache.
 
 
 class PriceTooHigh(Refused):
@@ -81,7 +81,7 @@ class Sales:
     ) -> Sold:
         """Call `offer` (PROJECT/NAME) for the project `buyer`. Return the answer and its cost.
 
-        `by` is the person on whose behalf it is bought, `depth` the number of sales from which this one follows.
+        `by` is the person on whose behalf the call is bought. `depth` is the number of sales in which this one is nested.
         Raises `NotFound`, `PriceTooHigh`, `NoFunds`, `OfferClosed`, `PromiseBroken`, and the agent's error.
         """
         if depth >= DEPTH_MAX:
@@ -151,7 +151,7 @@ class Sales:
         for attempt in range(1, ATTEMPTS_MAX + 1):
             if self._books.paid(id := f"{base}.{attempt}") != 0:
                 return id
-        raise UsageError(f"{ATTEMPTS_MAX} calls with this idempotency key have failed", hint="use a new one")
+        raise UsageError(f"{ATTEMPTS_MAX} calls with this idempotency key have failed", hint="use a new key")
 
     async def call(
         self,

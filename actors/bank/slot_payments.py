@@ -1,4 +1,4 @@
-"""Requests from the orchestrator to the bank, by which runs pay for slots on a kind of node (`aip/economy/slots.py`)."""
+"""The orchestrator's requests to the bank, through which runs pay for their node slots (`aip/economy/slots.py`)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from .books import StoredBooks
 
 
 class SlotPayments:
-    """The bank's side, which only the orchestrator may use."""
+    """Handles slot payments in the bank. Only the orchestrator may send these requests."""
 
     def __init__(self, books: StoredBooks, clock: Clock) -> None:
         self._books = books

@@ -1,11 +1,11 @@
-"""Stakes: a seller promises answers that are in time and fit their schema, and pays for those that are not.
+"""Stakes: a seller deposits money to guarantee that its answers arrive in time and match their schema.
 
     aip project offer acme translate translator.translate --price 0.002 --stake 5 --within 2s
 
-A broken promise costs the buyer nothing, and the seller ten times the price, which the buyer gets from the stake.
+If the seller breaks that promise, the call is free, and the buyer receives ten times the price from the stake.
 
 Guarantees
-  - The seller's possible penalty is held before the call begins. An offer whose stake has less is closed.
+  - The seller's possible penalty is held before the call begins. An offer whose stake cannot cover it is closed.
   - The sale measures the time itself, and checks the answer against the schema that the agent's type has declared.
   - Calls of one buyer run one after the other, so none is late because of the others. Arguments can make a call late: a seller
     should limit them.
@@ -43,20 +43,23 @@ from ..clients.registry import RegistryClient
 from ..ipc.request import handles
 from .books import StoredBooks
 
-# The most (offer, buyer) pairs whose good answers are counted, and the most cached schemas.
+# The maximum number of (offer, buyer) pairs whose good answers are counted, and of cached schemas.
 KEPT_MAX = 10_000
 LATE, INVALID = "late", "schema"
 
 
 class OfferClosed(Refused):
-    """The offer's stake cannot back another call. Nothing was called."""
+    """The offer's stake is too small to cover the penalty for another call. Nothing was called."""
 
     code = "refused.stake"
     default_hint = "try again when other calls have ended; its seller adds to the stake with `aip project offer … --stake`"
 
 
 class PromiseBroken(AIPError):
-    """The answer came late, or broke its schema. The call is free, and the seller's stake has paid `usd_micro` to the buyer."""
+    """The answer was late or did not match its schema.
+
+    The call is free, and the buyer has received `usd_micro` from the seller's stake.
+    """
 
     code = "agent.promise_broken"
     retryable = True
@@ -84,7 +87,7 @@ class Stakes:
             bank.feed.note("bank.stake", offer, {"usd_micro": usd_micro, "by": by})
 
     def return_withdrawn(self) -> None:
-        """Return to their projects the stakes that no longer back an offer."""
+        """Return each stake whose offer has been withdrawn to the project that deposited it."""
         books, now, offers = self._books, self._bank.clock(), self._projects.page()
         for stake in books.stakes():
             offer, free = stake.account.partition(":")[2], stake.usd_micro - stake.held
@@ -95,7 +98,7 @@ class Stakes:
                 books.write(books.transfer(Entry(id, now, stake.account, project, free, f"{offer} stake")))
 
     def check(self, offer: str, sold: Offer) -> None:
-        """Raise `OfferClosed` if the stake does not back another call."""
+        """Raise `OfferClosed` if the stake is too small to cover the penalty for another call."""
         stake, usd_micro = self._books.balance(stake_of(offer)), PENALTY_TIMES * sold.usd_micro
         if sold.stake and stake.usd_micro - stake.held < usd_micro:
             raise OfferClosed(f"the stake of {offer} has less than the {dollars(usd_micro)} that back a call")

@@ -24,7 +24,8 @@ from aip.storage.settings import Home
 from ..ipc.paths import CONTROL, NodePaths
 from ..ipc.peers import by_name
 
-QUESTIONS_FIRST = 4  # Time requests at startup. The first also opens the connection; the fastest is used.
+# The number of time requests at startup. The first also opens the connection, and the fastest reply is used.
+QUESTIONS_FIRST = 4
 # Clocks drift apart by less than a millisecond in this interval. If the control node's clock is changed, the next lease renewal
 # is refused, and the node agent synchronises at once.
 ASK_EVERY_S = 5.0
@@ -76,7 +77,10 @@ class ClockSync:
         return time.time() - self._time()
 
     def compare(self, note: Callable[[str, str, Mapping[str, Any]], None]) -> None:
-        """Audit once when the wall clock goes wrong and once when it is right again. Other programs on the node depend on it."""
+        """Write one audit entry when the wall clock deviates from platform time, and one when it recovers.
+
+        Other programs on the node depend on the wall clock.
+        """
         ahead_s = self.ahead_s()
         if (abs(ahead_s) > OFF_S_TOLD) != self._is_off:
             self._is_off = not self._is_off

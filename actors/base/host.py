@@ -38,22 +38,22 @@ class ProcessHost(ABC):
 
     @abstractmethod
     def children(self, site: NodePaths) -> ChildProcesses[Any]:
-        """Return the port through which a supervisor starts, watches and ends its children."""
+        """Return the interface through which a supervisor starts, watches and stops its children."""
 
     @abstractmethod
     def survivors(self) -> list[str]:
-        """Return the names of the living processes, for an orchestrator that starts."""
+        """Return the names of the processes that are still running, so that a starting orchestrator can adopt them."""
 
     @abstractmethod
     def clock(self, site: NodePaths) -> Clock: ...
 
     @abstractmethod
     def opening(self, process: Any) -> None:
-        """Set the interpreter up for a `Process` that opens."""
+        """Prepare the interpreter for a `Process` that is starting."""
 
     @abstractmethod
     def depart(self, name: str) -> None:
-        """Schedule a call of the calling process's `leave`."""
+        """Schedule a graceful shutdown (`leave`) of the calling process."""
 
     @abstractmethod
     def exit(self) -> None:
@@ -77,7 +77,7 @@ class ProcessHost(ABC):
 
     @abstractmethod
     def slots(self) -> int:
-        """Return the slots of all nodes, including used ones."""
+        """Return the total number of agent slots on all nodes, whether free or in use."""
 
     @abstractmethod
     def check_run(self, run: RunSpec) -> None:
@@ -91,11 +91,11 @@ class ProcessHost(ABC):
 
     @abstractmethod
     def opening_cell(self, site: NodePaths, pool: PoolSpec, code_root: str) -> None:
-        """Set the interpreter and the running loop up for the agents of a pool, whose code is stored in `code_root`."""
+        """Prepare the interpreter and the running loop for a pool's agents. Their code is stored in `code_root`."""
 
     @abstractmethod
     def agent_type(self, pool: PoolSpec, kind: AgentType) -> AgentType:
-        """Return the type with the source of its class on this host."""
+        """Return the agent type, adjusted to say where this host loads its class from."""
 
     @abstractmethod
     async def until_deployed(self) -> None:
@@ -108,12 +108,13 @@ EMBEDDED: dict[str, ProcessHost] = {}  # The hosts in this interpreter, by the i
 def host_for(site: NodePaths) -> ProcessHost:
     if site.is_embedded:
         return EMBEDDED[site.platform_id]
-    host: ProcessHost = import_module(".ray_host", __package__).RAY  # An application never imports Ray.
+    # Imported late, so that an application that embeds AIP never imports Ray.
+    host: ProcessHost = import_module(".ray_host", __package__).RAY
     return host
 
 
 def on_node(ray_node: str, **how: Any) -> Mapping[str, Any]:
-    """Return Ray's options for an actor on this node, and by default on no other."""
+    """Return the Ray options that place an actor on this node. By default, Ray may not fall back to another node."""
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
     return {"scheduling_strategy": NodeAffinitySchedulingStrategy(ray_node, **{"soft": False, **how})}

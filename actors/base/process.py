@@ -1,4 +1,6 @@
-"""The base of all actors: a name, a generation, an endpoint, a health page, an audit feed, and a way to be watched.
+"""The base class of all actors.
+
+It provides a name, a generation, an endpoint, a health page, an audit feed and exit monitoring.
 
 open()    prepares the process; called once by its supervisor
 serve()   answers requests through Ray, which carry a signature; the Unix socket has the same methods
@@ -63,14 +65,15 @@ from ..records.health import BEAT_S, HealthPage, Pulse, read_pulses
 from .host import host_for
 from .metrics import MetricsReporter
 
-ADMITTED_WITHIN_S = 120.0  # A process may start on a new node before that node's agent does.
+# How long to wait for the node agent, since a process may start on a new node before that agent does.
+ADMITTED_WITHIN_S = 120.0
 # At Python's default threshold of 700, a process with thousands of calls in flight spends a fifth of its time in GC.
 GC_THRESHOLDS = 20_000, 2, 10
-# The node agent counts as frozen after this long while it has a kill order to enforce.
+# A node agent that has a kill order to enforce counts as frozen after being unresponsive for this long.
 ENFORCER_FROZEN_S = 10.0
 # Unauthenticated requests are audited at most this often, so that they cannot fill the log.
 REFUSALS_NOTED_EVERY_S = 1.0
-REASONS_NOTED_MAX = 16  # The most distinct refusal reasons in one such audit entry.
+REASONS_NOTED_MAX = 16  # The maximum number of distinct refusal reasons in one such audit entry.
 
 
 class _RayRequest(NamedTuple):
@@ -108,8 +111,8 @@ class Process:
     role = "process"
     # Whether requests may wait for a majority of replicas, and so need a time limit.
     waits_for_replicas = True
-    # The node agent watches all other processes. On the control node, only processes with this flag watch the node agent in
-    # turn; on other nodes, all do.
+    # The node agent watches all other processes, and this flag makes a process watch the node agent too. The flag matters only
+    # on the control node: on other nodes, every process watches the node agent.
     watches_node_agent = False
     beat_s = BEAT_S
 
@@ -139,7 +142,7 @@ class Process:
         return self._opened
 
     async def open(self) -> dict[str, Any]:
-        """Prepare the process. A repeated call has no effect, since a restarted supervisor repeats it."""
+        """Prepare the process. Calling this again has no effect, which matters because a restarted supervisor does so."""
         if not self._opened:
             if not self.site.is_control:
                 await self._admitted()
@@ -209,14 +212,14 @@ class Process:
         deadline = time.monotonic() + ADMITTED_WITHIN_S
         while not is_admitted(self.site.home):
             if time.monotonic() > deadline:
-                raise PlatformUnavailable(f"{self.site.node} has no agent that would admit {self.name}")
+                raise PlatformUnavailable(f"{self.site.node} has no node agent to admit {self.name}")
             await asyncio.sleep(0.05)
 
     async def _ask_labels(self, node: str, known: int) -> list[Fact]:
         return await NodeClient(self.peers, node, timeout_s=10.0).sightings(known)
 
     async def opened(self) -> None:
-        """Restore state. The endpoint opens after this."""
+        """Restore the process's state. This hook runs before the endpoint opens."""
 
     def begin(self) -> None:
         """Start background work, before the first request is handled."""
@@ -225,7 +228,7 @@ class Process:
         """Finish pending work while the endpoint is still open."""
 
     def places(self) -> tuple[str, ...]:
-        """Return the kill order targets that match the location of this process."""
+        """Return the targets by which a kill order can address this process's location."""
         return (f"node:{self.site.node}",)
 
     def counts(self) -> tuple[int, int, int, int]:
@@ -265,11 +268,14 @@ class Process:
         return answer, self.label_sync.position()
 
     async def serve_encoded(self, request: bytes) -> bytes:
-        """Call `serve` with an encoded request and reply. Ray passes bytes as they are, but serialises other arguments singly."""
+        """Call `serve` with an encoded request, and return the encoded reply.
+
+        Ray passes bytes unchanged, whereas it would serialise other arguments one by one.
+        """
         return msgspec.msgpack.encode(await self.serve(*_request.decode(request)))
 
     def _refuse(self, refusal: Refused) -> None:
-        """Count a request whose sender proved no identity."""
+        """Count a request that was refused because its sender was not authenticated."""
         if len(self._refused) < REASONS_NOTED_MAX or refusal.message in self._refused:
             self._refused[refusal.message] += 1
         if not self._noting:
@@ -300,7 +306,8 @@ class Process:
         await self.endpoint.close()
         with contextlib.suppress(OSError):
             self.page.path.unlink()
-        self._left.set()  # Ray ends an actor only when none of its calls is running, and `watch` always is.
+        # This makes `watch` return, since Ray ends an actor only when none of its calls is running.
+        self._left.set()
         self.host.exit()
 
     def task(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
@@ -331,7 +338,10 @@ class Process:
             await next_tick(self.beat_s)
 
     async def _watch_node_agent(self) -> None:
-        """Kill the node agent if it freezes. Watch the orchestrator too: while that is frozen, no new agent starts to kill it."""
+        """Kill the node agent if it freezes.
+
+        Also watch the orchestrator, because a frozen orchestrator cannot start the new node agent that would kill it.
+        """
         node, frozen_s = self.site.node, self.site.limits.frozen_s
 
         def patience(pulse: Pulse) -> Patience:
@@ -351,19 +361,19 @@ def _limit_waiting(handler: Handler, payload: bytes) -> Awaitable[bytes]:
     return within_patience(handler, payload) if PEER.get() == VISITOR else handler(payload)
 
 
-# The limit for a log message and for a traceback's tail. Log collectors cut longer lines arbitrarily.
+# The maximum length of a log message or of a traceback's tail. Log collectors cut longer lines arbitrarily.
 TEXT_CHARS_MAX = 8_000
 
 
 class JsonLogHandler(logging.Handler):
-    """Writes warnings and errors as JSON lines to stderr, which is in Ray's log of the worker, where log collectors read it.
+    """Writes warnings and errors to stderr as JSON lines. Log collectors read them from Ray's log of the worker.
 
         {"at": 1797487473.8, "level": "ERROR", "logger": "asyncio", "text": "…", "process": "cell-2b50-0", "generation": 3,
          "node": "node-0", "run": "r-…", "task": "draft", "agent": "writer@…/r-….critic.0", "error": "Traceback …"}
 
-    `run`, `task` and `agent` are those of the current turn, and empty without one. Lower levels are in the run's log
-    (`run_log.py`), actions of the platform in the audit log. Output of a sandboxed agent goes to its run's log only, since
-    this log has no limit and untrusted code could fill the disk.
+    `run`, `task` and `agent` describe the current turn, and are empty outside a turn. Lower log levels go to the run's log
+    (`run_log.py`), and actions of the platform go to the audit log. Output of a sandboxed agent goes only to its run's log,
+    since Ray's log has no size limit and untrusted code could fill the disk.
     """
 
     def __init__(self, process: Process) -> None:

@@ -1,6 +1,7 @@
 """Runs the platform's processes as named, detached Ray actors, each of which owns its interpreter (`host.py`).
 
-A supervisor watches an actor with a `watch()` call that never returns: its failure is the exit notice.
+A supervisor watches an actor through a pending `watch()` call. When that call fails, the supervisor knows that the actor has
+exited.
 """
 
 from __future__ import annotations

@@ -7,9 +7,9 @@ The turn's context variable alone decides which run a line belongs to: a cell se
 another's lines. Output outside of a run stays in Ray's worker log.
 
     a partial line   waits for its end, separately for each turn, and is written as it is when the turn is over
-    a progress bar   (`\r`) counts as a terminal shows it: the last state of the line
+    a progress bar   (`\r`) is logged as a terminal would show it: only the last state of the line
     a long line      is cut at `LINE_CHARS_MAX`
-    a run's log      keeps the latest lines: at half of `LOG_BYTES_MAX` a new file begins, and one old one is kept
+    a run's log      keeps the latest lines: at half of `LOG_BYTES_MAX` a new file begins, and the previous file is kept
 
 Each line is one `write()` in append mode, so that the cells of a run can share the file. Lines are encrypted if the data
 directory is.
@@ -56,9 +56,10 @@ from aip.storage.at_rest.lines import LineWriter, has_sealed, line_opener
 LINE_CHARS_MAX = 8_000
 LOG_BYTES_MAX = 64 * 2**20
 OPEN_FILES_MAX = 64
-# Twice the number of agents in a cell. Beyond this, the oldest partial line is written.
+# The maximum number of buffered partial lines, two for each agent of a cell. Beyond it, the oldest is written.
 PARTIAL_LINES_MAX = 1_000
-HALF_LINE_S = 0.05  # Partial lines wait this long after their turn, since threads may still print.
+# A partial line is buffered this long after its turn ends, since the turn's threads may still print.
+HALF_LINE_S = 0.05
 
 
 def log_path(runs: Path, run: str) -> Path:
@@ -142,7 +143,10 @@ class RunLogs:
                 self._files.popitem()[1].close()
 
     def write_partial_lines(self) -> None:
-        """Schedule partial lines on the running loop. A child forked by multiprocessing has no loop, and writes them at exit."""
+        """Schedule the writing of partial lines on the running loop.
+
+        A child forked by multiprocessing has no loop, so it writes them at exit.
+        """
         self._loop = asyncio.get_running_loop()
         os.register_at_fork(after_in_child=self._forked)
         register_after_fork(self, lambda logs: Finalize(None, logs.flush, exitpriority=0))
@@ -232,7 +236,7 @@ class RunLogs:
                 self._write_partial_line(key)
 
     def _look(self) -> None:
-        """Write partial lines of finished turns, repeatedly while there are any."""
+        """Write the partial lines of finished turns, and repeat this while any partial lines remain."""
         before = time.monotonic() - HALF_LINE_S
         with self._lock:
             for key, (_, last) in list(self._partial_lines.items()):
@@ -289,7 +293,7 @@ class RunLogHandler(logging.Handler):
 
 
 class RunLogStream(OutputStream):
-    """Replaces stdout and stderr of a cell: output of a turn goes to its run's log, other output to the former stream."""
+    """Replaces a cell's stdout or stderr. A turn's output goes to its run's log, and all else to the original stream."""
 
     def __init__(self, logs: RunLogs, beneath: TextIO, level: str) -> None:
         super().__init__(beneath)
@@ -363,7 +367,7 @@ def listening(runs: Path, clock: Clock) -> Callable[[], None]:
 def tell_in_own_context(loop: asyncio.AbstractEventLoop, told: dict[str, Any]) -> None:
     """Log the error of a task that was never awaited, using that task's context.
 
-    asyncio notices the error when the task is collected, in any context, and so possibly in a turn of another run.
+    asyncio reports the error when the task is garbage-collected, which may happen during a turn of another run.
     """
     task = told.get("task") or told.get("future")
     context = contextvars.copy_context() if task is None else context_of(task)

@@ -43,7 +43,7 @@ class BrokerApprovals:
         self._broker = broker
         self._store = store
         self._book = ProjectStore(broker.site.home)
-        # This lock ensures that only the winner of two concurrent decisions is logged.
+        # If two decisions arrive at once, this lock ensures that only the one that takes effect is logged.
         self._deciding = asyncio.Lock()
 
     @handles(BrokerClient.take_over)

@@ -92,7 +92,8 @@ class BrokerChat:
             raise UsageError("a message needs an agent or a conversation", hint="name one of them")
         agent = agent or messages.chats.get(sender, conversation).agent
         await project.journal.keep_up()
-        await self._store.admitted([])  # Admitting an empty batch loads the placement that the guard needs.
+        # Admitting an empty batch loads the agent placement, which the guard needs.
+        await self._store.admitted([])
         record = await self._store.types.current(who.tenant, agent)
         if not chats.is_for_chat(record.manifest):
             raise UsageError(
@@ -171,7 +172,7 @@ class BrokerChat:
     def _pass_labels(
         self, project: ProjectMessages, chat: Chat, trunk: Chat | None, given: Sequence[Exchange]
     ) -> None:
-        """Copy data labels to a conversation from the conversations whose answers a client includes in its history."""
+        """Copy data labels into a conversation from other conversations whose answers appear in the client's history."""
         labels, to = self._store.guard.policy.labels, unversioned(chat.address)
         if trunk is not None:
             labels.pass_on(unversioned(trunk.address), to)
@@ -235,7 +236,8 @@ class BrokerChat:
         target = _turn_of(chat, turn)
         if all(chat.turns[at] is not target for at in chat.branch()):
             project.turns.stop(turn)
-        elif not target.pauses:  # The stream of an overtaken turn may have been opened for another one.
+        # If another turn has overtaken this one, the stream may have been opened for that other turn.
+        elif not target.pauses:
             project.turns.leave(chat, target, stops)
 
     @handles(BrokerClient.chat_events)
@@ -339,7 +341,8 @@ class BrokerChat:
         ids = {answer.id.partition("/")[0] for answer in answers}
         if len(ids) != 1:
             raise UsageError(
-                "give answers to the interrupts of one turn", hint="take their ids from its events"
+                "give answers to the interrupts of one turn",
+                hint="take the interrupt ids from the turn's events",
             )
         turn = _turn_of(chat, ids.pop())
         waiting = {interrupt["id"]: interrupt for interrupt in self._interrupts(who, project, turn)}
@@ -347,7 +350,7 @@ class BrokerChat:
         for answer in answers:
             if answer.id not in waiting:
                 _check_repeated(project, turn, answer)
-            # This raises a refusal before any other answer takes effect.
+            # This raises the refusal now, before any of the other answers takes effect.
             elif not waiting[answer.id]["mine"]:
                 await self._decide(who, project, turn, answer)
             else:
@@ -510,7 +513,10 @@ def _place(
     branch: bool,
     now: float,
 ) -> tuple[Place | None, Chat | None]:
-    """Return `(place, None)` for a new turn, or `(None, trunk)` if it starts a new conversation, forked from any `trunk`."""
+    """Return `(place, None)` if the turn continues a conversation, or `(None, trunk)` if it starts a new one.
+
+    `trunk` is the conversation that the new one forks from, if any.
+    """
     if id:
         chat = known.find(sender, chats.check_id(id))
         if chat is None or (branch and (chat.agent, chat.user or user) != (agent, user)):
@@ -530,9 +536,9 @@ def _place(
 
 
 def _give_way(project: ProjectMessages, chat: Chat, *, is_front_end: bool, is_named: bool) -> None:
-    """Stop the turns that the user has abandoned for the newest one.
+    """Stop the earlier turns that the user abandoned by sending the newest turn.
 
-    A turn that has announced that it is waiting continues, unless it is replaced.
+    A turn that has reported that it is waiting is stopped only if the new turn replaces it.
     """
     earlier = chat.open_turns()[:-1]
     on_branch = {chat.turns[at].id for at in chat.branch()} if earlier else ()
@@ -548,7 +554,10 @@ def _give_way(project: ProjectMessages, chat: Chat, *, is_front_end: bool, is_na
 
 
 def _doubt_of(project: ProjectMessages, turn: Turn) -> dict[str, Any] | None:
-    """Return the error of an in-doubt effect that holds a turn. It is not an interrupt, since no chat answer resolves it."""
+    """Return the error of the in-doubt effect that blocks a turn.
+
+    This is not an interrupt, since no answer in the chat can resolve it.
+    """
     waits = project.messages.get(turn.id)[1].waits if turn.state == State.HELD else ()
     return chat_views.error(next((wait.error for wait in waits if wait.kind == "doubt"), None))
 
@@ -566,11 +575,12 @@ def _notice_of(project: ProjectMessages, chat: Chat, turn: Turn) -> str:
 def _check_next(chat: Chat, agent: str) -> None:
     if chat.agent != agent:
         raise UsageError(
-            f"the conversation {chat.id} is with {chat.agent}, not with {agent}", hint="begin a new one"
+            f"the conversation {chat.id} is with {chat.agent}, not with {agent}",
+            hint="begin a new conversation",
         )
     if len(chat.open_turns()) >= chats.OPEN_MAX:
         raise QueueFull(
-            f"{chats.OPEN_MAX} messages wait in this conversation, the limit",
+            f"{chats.OPEN_MAX} messages wait in this conversation, which is the limit",
             hint="wait for their answers, or stop them",
             retry_after_s=RETRY_AFTER_S,
         )

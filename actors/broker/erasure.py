@@ -1,4 +1,7 @@
-"""The broker's part of a data erasure (`aip/client/erasure.py`): a person's messages, and others' that mention the person."""
+"""The broker's part of a data erasure (`aip/client/erasure.py`).
+
+It covers a person's own messages, and other messages that mention the person.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from ..clients.broker import BrokerClient, Naming
 from ..ipc.request import handles
 from .store import MessageStore
 
-SEARCHED_AT_ONCE_MAX = 100  # The most messages searched before yielding to other requests.
+SEARCHED_AT_ONCE_MAX = 100  # The maximum number of messages searched before yielding to other requests.
 
 
 class BrokerErasure:

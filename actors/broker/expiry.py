@@ -1,4 +1,7 @@
-"""The broker's part of data retention (`actors/retention`): reports what messages still need, and expires idle conversations."""
+"""The broker's part of data retention (`actors/retention`).
+
+It reports which data is still needed by messages, and deletes idle conversations.
+"""
 
 from __future__ import annotations
 
@@ -88,7 +91,7 @@ class BrokerExpiry:
                 await project.files.erase_released()
                 await project.journal.compact()
             await project.journal.durable()
-        # Marks that still exist were used again. All others have expired, possibly before a crash.
+        # A conversation that still exists has been used again. All others have expired, possibly before a crash.
         keys = (
             key for project in self._projects.values() if left for key in project.messages.chats.agent_keys()
         )

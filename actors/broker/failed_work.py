@@ -30,8 +30,8 @@ from .project import ProjectMessages
 from .requests import WAIT_S
 from .store import MessageStore
 
-CHOSEN_MAX = 10_000  # The most messages that one request retries, which takes a few seconds.
-BATCH = 200  # The most messages in one write, after which other work may run.
+CHOSEN_MAX = 10_000  # The maximum number of messages that one request retries. That many take a few seconds.
+BATCH = 200  # The maximum number of messages in one write. Other work may run between writes.
 
 
 class FailedWork:
@@ -114,7 +114,10 @@ class FailedWork:
             self._broker.feed.note(kind, ids[0], {name: value for name, value in detail.items() if value})
 
     async def redelivered(self, project: ProjectMessages, id: str) -> str:
-        """Resume the message of a redelivered event, and return its id or the id of its retry. A denial stays final."""
+        """Resume the message of an event that was delivered again.
+
+        Return the id of the message or of its retry. A denied message is not retried.
+        """
         messages = project.messages
         if id in messages.dead_letters:
             message, progress = messages.get(id)
@@ -123,7 +126,7 @@ class FailedWork:
                 (result,) = await self._retried(project, [id], message.budget)
                 if isinstance(result, str):
                     return result
-                # The sender retries such an error. Otherwise the message stays a dead letter.
+                # A retryable error makes the sender try again. After any other error the message stays a dead letter.
                 if result.retryable:
                     raise result
         elif id in messages:
@@ -168,7 +171,10 @@ class FailedWork:
         return msgspec.structs.replace(again, work="", key=f"{id}/{FRESH}") if fresh else again
 
     async def _continued(self, project: ProjectMessages, id: str, again: Message) -> Message:
-        """Accept the retry of a clean-up or of diverged work, keeping its answers, its approvals and any chat history."""
+        """Accept the retry of a clean-up, or of work whose replay diverged.
+
+        The retry keeps the original's answers, approvals and chat history.
+        """
         messages, types, written = project.messages, self._store.types, []
         await types.read([again.recipient])
         message, before = self._store.find(id, None).messages.get(id)
@@ -193,7 +199,10 @@ class FailedWork:
 
 
 def _dead_letters(project: ProjectMessages, chosen: Selection) -> list[str]:
-    """Return the ids of the selected dead letters in order of acceptance, which a retry preserves for each ordering key."""
+    """Return the ids of the selected dead letters in the order of their acceptance.
+
+    Retrying them in this order preserves the order within each ordering key.
+    """
     messages = project.messages
     ids = (
         id for group, ids in messages.dead_letters.members.items() if is_chosen(group, chosen) for id in ids

@@ -41,7 +41,8 @@ class FileRequests:
         try:
             await files.put(sender, file, True)
         except Unreadable:
-            # An upload names no agent. If the file is later sent to an agent without a workspace, that message is refused.
+            # An upload is not addressed to an agent yet. If the file is later sent to an agent without a workspace, that
+            # message is refused.
             if not await self._store.types.takes_any_file(who.tenant, is_fresh=True):
                 raise
             await files.put(sender, file, False)
@@ -91,7 +92,7 @@ class FileRequests:
     async def _store_file(self, work: Envelope, name: str, data: bytes, is_read: bool) -> None:
         files, sender, chat = self.owner(work)
         await files.put(sender, file := File(name, data), is_read)
-        if not chat or self.owner(work)[2]:  # Skip the hold if the chat was deleted meanwhile.
+        if not chat or self.owner(work)[2]:  # Do not retain the file if the chat was deleted meanwhile.
             files.hold(sender, chat, [file.link])
 
     @handles(BrokerClient.read_file)

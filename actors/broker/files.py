@@ -1,13 +1,13 @@
 """People's files: an artifact store for each person of a project, in `artifacts/people/PROJECT/HASH`.
 
-    held by                 until
-    a conversation          it is deleted or expires; its turns can access no other files
-    a day, outside chats    `KEPT_DAYS` later, and while the person has a message that is not done
-    a workspace, likewise   as long after its last change, and while the run of its task has not ended (`workspaces.py`)
-    nothing                 the first sweep after an hour: an upload that no turn has followed
+    a file of               is kept
+    a conversation          until the conversation is deleted or expires; its turns can access no other files
+    work outside chats      for `KEPT_DAYS`, and while the person has a message that is not done
+    a non-chat workspace    for `KEPT_DAYS` after the last change, and until its task's run has ended (`workspaces.py`)
+    an unused upload        for an hour, until the next sweep
 
-A hold is released before the conversation's deletion is journaled, so after a crash the sweep removes the remaining files.
-Parsed views of files are cached in memory only.
+A conversation's files are released before its deletion is journaled, so after a crash the sweep removes any that remain. Parsed
+views of files are cached in memory only.
 """
 
 from __future__ import annotations
@@ -41,10 +41,11 @@ T = TypeVar("T")
 
 KEPT_DAYS = 30
 SWEEP_EVERY_S = 6 * 3_600.0
-PARSERS_MAX = 2  # The most parser processes of one project.
+PARSERS_MAX = 2  # The maximum number of parser processes of one project.
 CACHED_SIZE_MAX = 64 * 2**20  # The limit of the view cache, in characters of text plus bytes of pictures.
 CACHED_MAX = 1_000
-BLOCK_BYTES = 4_096  # The least space that a file takes on disk, and counts against a person's limit.
+# The minimum size of a file on disk. Each file counts at least this much against its owner's limit.
+BLOCK_BYTES = 4_096
 FREE_BYTES_MIN = 256 * 2**20  # This much disk space stays free for the journals.
 DAY, WORK = "day-", "work-"
 
@@ -55,7 +56,7 @@ class PeopleFiles:
     def __init__(
         self, root: Path, clock: Callable[[], float] = time.time, is_own: Callable[[str], bool] = bool
     ) -> None:
-        """Only a person's own partition may change their folder; `is_own` tests a folder name for that."""
+        """`is_own` tests whether a person's folder belongs to this partition, which alone may change it."""
         self._root, self._clock, self._is_own = root, clock, is_own
         self._disk = ThreadPoolExecutor(1, "files")
         self._parsers = ThreadPoolExecutor(PARSERS_MAX, "parser")
@@ -83,7 +84,7 @@ class PeopleFiles:
         await self.put_objects(sender, [file.data])
 
     async def check_readable(self, sender: str, chat: str, prompt: str) -> None:
-        """Raise `Unreadable` or `NotFound` for a file that the prompt brings into the chat."""
+        """Raise `Unreadable` or `NotFound` if a file that the prompt adds to the chat is unreadable or missing."""
         store = self.store_of(sender)
         held = store.held_by(_mark(chat)) if store and chat else set()
         for link in links_in(prompt):
@@ -122,7 +123,7 @@ class PeopleFiles:
                 store.hold(holder, (ArtifactRef(sha256, 0) for sha256 in new))
 
     def fork_workspace(self, trunk: Chat, given: Sequence[Exchange], chat: str, turn: str) -> None:
-        """Give a new conversation's turn the workspace that `trunk` had after this history. Call this after `hold`."""
+        """Copy the workspace that `trunk` had after the `given` history to a new conversation's turn. Call this after `hold`."""
         if (store := self.store_of(trunk.sender)) and (notes := store.notes_of(_mark(trunk.key))):
             branch = [trunk.turns[at].id for at in trunk.branch(place_in(trunk, given).after)]
             if record := StepLog.of(notes).open(branch, "")[0]:
@@ -165,7 +166,7 @@ class PeopleFiles:
                 del views[oldest := next(iter(sizes))], sizes[oldest]
 
     def release(self, chat: Chat) -> None:
-        """Release a conversation's holds on its files. `erase_released` then removes the files."""
+        """Stop retaining a conversation's files, so that `erase_released` can remove them."""
         if (store := self.store_of(chat.sender)) and (held := store.held_by(_mark(chat.key))):
             self._released.setdefault(chat.sender, {}).update(dict.fromkeys(held, time.time()))
             store.release(_mark(chat.key))

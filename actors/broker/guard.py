@@ -54,7 +54,7 @@ from ..records.name_resolution import unknown
 
 ATTEMPT_S = 3_600.0  # The deadline of one attempt. Longer work belongs in a run.
 TYPES_FOR_S = 1.0
-RECIPIENTS_MAX = 10_000  # The size of the caches of facts derived from recipient addresses.
+RECIPIENTS_MAX = 10_000  # The maximum size of each cache that is keyed by recipient address.
 LOOK_EVERY_S = 1.0  # The polling interval for messages that are due again, or whose lease or pause has ended.
 
 _parties = attrgetter("sender", "recipient", "tenant", "credential", "budget", "run")
@@ -108,7 +108,11 @@ class TypeCache:
         return record
 
     async def _read(self) -> None:
-        """Read the registry. Callers that arrive during a read share the next one; a lock would admit only one per loop cycle."""
+        """Read the registry.
+
+        Callers that arrive during a read all share the next read. A lock would be slower, since it admits only one caller per
+        loop cycle.
+        """
         if self._reading is None or self._has_begun:
             self._reading, self._has_begun = asyncio.ensure_future(self._read_after(self._reading)), False
         await asyncio.shield(self._reading)
@@ -151,7 +155,7 @@ class TypeCache:
 
 
 class BrokerGuard:
-    """Runs the guard on messages in the broker. `placement` comes from the broker's current client cell."""
+    """Applies the guard's checks to messages in the broker. `placement` comes from the broker's current client cell."""
 
     def __init__(self, broker: Process, types: TypeCache) -> None:
         self._broker = broker
@@ -247,7 +251,10 @@ class BrokerGuard:
         return credential
 
     def rules_labels(self, message: Message) -> tuple[tuple[str, str], ...]:
-        """Return the label for the current rules of the sender's plan, which may have been updated while the message waited."""
+        """Return the label that identifies the current rules of the sender's plan.
+
+        The plan may have been updated while the message waited.
+        """
         label = message.run and current_label(self._broker.site.home, message.run)
         return ((PLAN_RULES, label),) if label else ()
 
@@ -257,7 +264,9 @@ class BrokerGuard:
         return self._guard.fence.waits(_envelope(message, judged, "", now), now)
 
     def _check_sender(self, sender: str, run: str, budget: str, tenant: str) -> None:
-        """Check that a cell sends only for agents of its pool, and a client only outside runs. Both pay as for a call (B3).
+        """Check that a cell sends only for agents of its pool, and that a client sends only outside runs.
+
+        The paying account must be one that the sender could use for a call (B3).
 
         Raises `SenderNotAllowed`.
         """

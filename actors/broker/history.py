@@ -1,4 +1,7 @@
-"""The broker's part of the inbox's history (`aip/gateway/decisions.py`): audit entries for answers, and decided requests."""
+"""The broker's part of the inbox history (`aip/gateway/decisions.py`).
+
+It audits answers, and returns requests that have been approved or denied.
+"""
 
 from __future__ import annotations
 

@@ -33,9 +33,10 @@ from ..ipc.request import handles
 from .store import MessageStore
 
 EFFECTS = "effects"  # Queued effects are addressed to `effects/CONNECTOR`.
-AT_ONCE = 4  # The most concurrent sends per connector, so that a recovered receiver is not flooded.
+# The maximum number of concurrent sends per connector, so that a recovered receiver is not flooded.
+AT_ONCE = 4
 BACKOFF = Backoff(initial_s=0.5, max_s=15.0)  # The backoff while a receiver is unreachable.
-LOOK_EVERY_S = 1.0  # The polling interval for relaxed kill orders; shared memory has no notifications.
+LOOK_EVERY_S = 1.0  # How often to check whether a kill order was relaxed. Shared memory must be polled.
 
 _kept = msgspec.msgpack.Decoder(KeptEffect)
 
@@ -98,7 +99,10 @@ class KeptEffects:
         return messages.get(message.id)[0] if message.id in messages else None
 
     def _must_wait(self, message: Message) -> bool:
-        """Return whether an effect is already queued, would overtake others of its agent, or has an unreachable receiver."""
+        """Return whether an effect must wait in the queue.
+
+        It must if it is already queued, if it would overtake other effects of its agent, or if its receiver is unreachable.
+        """
         is_first = self._store.project(message.tenant).messages.head(message.line) is None
         return not is_first or self._known(message) is not None or message.recipient in self._away
 
@@ -123,7 +127,7 @@ class KeptEffects:
         }
 
     async def send(self, message: Message) -> None:
-        """Send a kept effect, as soon as its receiver can be reached. Raises the error that ended the attempt."""
+        """Send a queued effect as soon as its receiver can be reached. Raises the error that ended the attempt."""
         effect, failures = _kept.decode(message.payload), 0
         pause_s = min(effect.not_before, message.kept_until) - self._broker.clock()
         if pause_s > 0:
@@ -144,7 +148,7 @@ class KeptEffects:
                     await asyncio.sleep(error.details.get("retry_after_s", LOOK_EVERY_S))
                     continue
                 except Killed as refusal:
-                    # No liftable order applies: the effect's stamp is void (K10).
+                    # The refusal is permanent: the effect's stamp is void, and lifting an order would not help (K10).
                     if "level" not in refusal.details:
                         raise
                     raise PlatformUnavailable("a kill order holds it back") from None

@@ -1,9 +1,9 @@
-"""Makes accepted messages that meet a kill order wait until the order is lifted (semantics K12).
+"""Makes accepted messages that are blocked by a kill order wait until the order is lifted (semantics K12).
 
-    an attempt meets an order, and the message                                        then
-    is of a run that has ended, or the order is an agent's own                        it ends as `refused`
-    is one that a person waits for in a conversation, and has not waited before       it ends as `refused`
-    is any other                                                                      it waits
+    case                                                                              the message
+    the message's run has ended, or an agent issued the order                         ends as `refused`
+    a person awaits the message in a conversation, and it has not waited before       ends as `refused`
+    any other case                                                                    waits
 
 A message waits like sleeping work: outside its ordering queue, where it neither expires nor blocks others. Its error names the
 order's target. It is retried when that order changes, and every `AGAIN_S` in case its run has ended.
@@ -33,7 +33,8 @@ class OrderWaits:
         self._check = check
         self._clock = clock
         self._has_ended = has_ended
-        self._epochs: dict[ProjectMessages, int] = {}  # The kill order epoch at each project's last release.
+        # For each project, the kill order epoch at the last call of `release`.
+        self._epochs: dict[ProjectMessages, int] = {}
 
     def outcome(self, messages: Messages, message: Message, error: Killed | DeadlineExceeded) -> AIPError:
         """Return the error that ends an attempt: the original one, or one that makes the message wait."""
@@ -50,7 +51,7 @@ class OrderWaits:
         order = standing.get(str(error.details.get("target")))
         is_awaited = message.id in messages.chats or person_waits(message)
         may_wait = not is_awaited or progress.since is not None or bool(progress.answers)
-        # Other nodes learn of a lift a moment later. Whatever an order has voided stays void.
+        # Other nodes learn a moment later that an order was lifted. Anything that the order invalidated stays invalid.
         if order is None:
             return PlatformUnavailable(error.message, may_last=True) if may_wait else error
         # An agent's `ctx.stop` is permanent.

@@ -39,9 +39,9 @@ from aip.runtime.ports import CellLost, NotSent
 from ..clients.cell import CellClient
 from ..ipc.peers import Peers
 
-# The time to reconnect. OpenAI's SDKs retry after half a second, and then after one second.
+# How long a reader has to reconnect. OpenAI's SDKs retry after half a second, and then after one second.
 RECONNECT_S = 2.0
-EFFECT_S_MAX = 30.0  # The longest that a running effect may outlive its stopped turn.
+EFFECT_S_MAX = 30.0  # The maximum time for which a running effect may continue after its turn is stopped.
 EMPTY_ANSWERS_PER_S = 100  # The rate limit for empty long-poll replies, across all readers of a project.
 CATCH_UP_S = 5.0  # The timeout for fetching live text from a cell.
 CHARGES_MAX = 10_000  # This many charge ids are remembered, since a cell may send a charge twice.
@@ -74,7 +74,10 @@ class LiveTurns:
         return codec.encode({**arguments, "history": history})
 
     def labels(self, id: str) -> list[tuple[str, str]]:
-        """Return the labels for a turn's attempt: `LIVE`, and `SHORTENED` or `REPLACED` if its history is cut or has branches."""
+        """Return the labels for a turn's attempt.
+
+        They are `LIVE`, plus `SHORTENED` if the history was truncated and `REPLACED` if it has branches.
+        """
         chat, place = self._chats.place(id)
         on_branch = set(chat.branch(place))
         marks = [turn_mark(chat.turns[at].id) for at in range(place) if at not in on_branch]
@@ -83,7 +86,7 @@ class LiveTurns:
         return [*labels, (SHORTENED, "1")] if is_shortened(chat, place) else labels
 
     def charge(self, turn: Turn, id: str, usage: Mapping[str, int]) -> None:
-        """Add to the cost of a turn, even after its end, since a stopped stream is charged only then."""
+        """Add usage to a turn's cost. This also works after the turn has ended, which is when a stopped stream is charged."""
         if id in self._charges:
             return
         self._charges[id] = None
@@ -97,7 +100,7 @@ class LiveTurns:
         self._delivery.write(self._chats.say(turn.id, output, is_added=True))
 
     async def gather(self, id: str, parts: AsyncGenerator[Any, None], peers: Peers) -> bytes:
-        """Log the parts of an attempt, and return its answer."""
+        """Write the streamed parts of an attempt to the turn's log, and return the complete answer."""
         chat, place = self._chats.place(id)
         turn, self._peers = chat.turns[place], peers
         answering = self._answering[id] = Answering(turn.output, agent_state(chat, place))
@@ -143,7 +146,7 @@ class LiveTurns:
             answering.saved()
 
     def leave(self, chat: Chat, turn: Turn, stops: bool) -> None:
-        """Mark a turn as left by its reader, and wake the other readers so that they poll again."""
+        """Record that a turn's reader has disconnected, and wake the other readers so that they poll again."""
         if turn.state in OPEN:
             self._wait(turn.id, stops)
             self._wake(chat)

@@ -1,8 +1,8 @@
 """Delivers external events to the work that waits for them (`aip/messaging/outside_events.py`), and wakes that work.
 
-Waiting messages are found in the wait index. A run with a process polls for its events itself, and a passivated run is revived.
-Wake-ups are not journaled: a new broker checks all unclaimed events. The first partition stores all events; the other
-partitions report their waits to it, and it wakes those too.
+Waiting messages are found in the wait index. A run that has a process polls for its own events, and a passivated run is
+revived. Wake-ups are not journaled, so a restarted broker checks all unclaimed events. The first partition stores all events.
+The other partitions tell it which events their work waits for, and it wakes that work too.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from ..ipc.request import handles
 from .project import ProjectMessages
 from .store import MessageStore
 
-WOKEN_MAX = 100  # The most waiters woken at a time for one event name.
+WOKEN_MAX = 100  # The maximum number of waiters woken at a time for one event name.
 LOOK_AGAIN_S = 2.0  # The retry interval while an event stays unclaimed although work waits for it.
 RUNS_PAUSE_S = 0.25  # The pause between two reads of the unfinished runs.
 
@@ -104,7 +104,10 @@ class OutsideEvents:
                 await asyncio.wait_for(self._store.has_event_news.wait(), LOOK_AGAIN_S if is_open else None)
 
     async def _wake(self, project: ProjectMessages) -> None:
-        """Wake the work that waits for events. Its queues stay in `event_queues`, since it may end before claiming its event."""
+        """Wake the work that waits for events.
+
+        The queues stay in `event_queues`, because the woken work may end before it claims its event.
+        """
         looked_at, project.event_queues = project.event_queues, set()
         try:
             if first := self._store.partitions.first:

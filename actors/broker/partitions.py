@@ -1,17 +1,18 @@
 """Divides the chats among `limits.broker_partitions` broker processes (semantics Q22).
 
-    partition        journal                        has
-    0, the first     state/broker/PROJECT           all messages but turns; its share of the people
-    1, 2, …          state/partitions/PROJECT/N     its share of the people: their conversations, turns and files
+    partition        journal                        contents
+    0, the first     state/broker/PROJECT           all messages except chat turns, plus the data of its share of the people
+    1, 2, …          state/partitions/PROJECT/N     the conversations, turns and files of its share of the people
 
-A person's partition is derived from their name. A partition that receives another's request raises `OtherPartition`, and the
-client then sends it to the right one. So a client needs no settings, and cannot write to the wrong journal.
+A person's partition is derived from their name. A partition that receives a request meant for another partition raises
+`OtherPartition`, and the client then resends the request to the right one. So a client needs no settings, and cannot write to
+the wrong journal.
 
     a request about            is answered by
     a person, or their work    that person's partition, which the client remembers
-    a message, by its id       the partition that has it, which the first one finds
-    all messages               the first, which checks the caller, asks all others and merges their answers
-    anything else              the first
+    a message, by its id       the partition that has the message, which partition 0 finds
+    all messages               partition 0, which checks the caller, asks all others and merges their answers
+    anything else              partition 0
 
 While any partition is down, requests about all messages wait and then fail; they never get a partial answer. `rebalance.py`
 moves conversations when the number of partitions has changed.
@@ -116,7 +117,10 @@ OF_FIRST: tuple[Request[..., Any], ...] = (
 
 
 class Partitions:
-    """One partition's view of all partitions. The first has clients for the `others`; each other has a client for the `first`."""
+    """One partition's clients for the other partitions.
+
+    Partition 0 has a client for each of the `others`, and those have a client for partition 0 (`first`).
+    """
 
     def __init__(self, broker: Process) -> None:
         self.count = broker.site.limits.broker_partitions
@@ -189,7 +193,7 @@ class Partitions:
             lookups = {asyncio.ensure_future(other.holds(id)): at for at, other in enumerate(self.others, 1)}
             waiting = set(lookups)
             try:
-                while waiting:  # A partition that is down must not delay another's messages.
+                while waiting:  # A partition that is down must not delay the messages of other partitions.
                     done, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
                     for holder in (task for task in done if not task.exception() and task.result()):
                         raise self._other(lookups[holder])

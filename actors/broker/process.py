@@ -6,9 +6,9 @@
 `store.py` accepts messages, and this module delivers them. `guard.py` has the checks, `requests.py` the requests of people and
 protocols, `approvals.py` decisions, `failed_work.py` retries, and `chat.py` conversations.
 
-Each project has its own journal in `state/broker`, so that no project can fill another's, and its size is attributed to the
-project. The process starts at its first use. Its client cell, which keeps the platform running, disconnects when no message is
-queued or scheduled. `partitions.py` divides the chats among several broker processes.
+Each project has its own journal in `state/broker`, so that no project can fill another project's journal, and disk usage is
+attributed to the right project. The process starts at its first use. Its client cell, which keeps the platform running,
+disconnects when no message is queued or scheduled. `partitions.py` divides the chats among several broker processes.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ from .triggers import BrokerTriggers
 from .webhooks import request
 from .workspaces import BrokerWorkspaces
 
-# The most concurrent deliveries to one recipient, from different senders. Its mailbox has room for more.
+# The maximum number of concurrent deliveries to one recipient, from different senders. This is below the size of a mailbox.
 AT_ONCE = 100
 UPKEEP_EVERY_S = 5.0
 EXPIRE_EVERY_S = 600.0
@@ -195,7 +195,7 @@ class Broker(Process):
     async def _drain(self, step: Step) -> Work:
         """Drain the broker.
 
-        Cells count the attempts at their agents; a post to a URL is not awaited, since it will be repeated.
+        Deliveries to agents are counted by the agents' cells. A post to a URL is not awaited, since it will be repeated.
         """
         for project in list(self.store.projects.values()):
             project.delivery.hold()
@@ -226,15 +226,15 @@ class Broker(Process):
 
     async def _attempt(self, message: Message, answers: bytes) -> bytes | PartlyRead:
         if type_of(message.recipient) == EFFECTS:
-            async with self.store.joined():  # Joining keeps the platform running.
+            async with self.store.joined():  # A connected client cell keeps the platform running.
                 await self._kept_effects.send(message)
             return b""
         if type_of(message.recipient) == TOPIC or is_url(message.recipient):
-            # Joining provides the guard's placement and keeps the platform running.
+            # A connected client cell gives the guard the agent placement, and keeps the platform running.
             async with self.store.joined():
                 return await self._pass_on(message)
         async with self._places.acquire(message.recipient), self.store.joined() as cell:
-            await cell.gate.until_open()  # A refusal would count as a failed attempt.
+            await cell.gate.until_open()  # Wait first, because a refusal would count as a failed attempt.
             approved = self.store.approved(message)
             credential = self.store.guard.renewed(message, approved)
             if message.run:

@@ -44,7 +44,7 @@ from .live_turns import LiveTurns
 from .partitions import Partitions
 from .webhooks import WebhookSender, form_named
 
-# Makes one attempt, given the answers so far.
+# A function that makes one delivery attempt, given the message and the answers to its questions so far.
 Deliver = Callable[[Message, bytes], Awaitable[bytes | PartlyRead]]
 
 _timer_of = attrgetter("timer")
@@ -136,7 +136,7 @@ class ProjectMessages:
         await self.journal.durable()
 
     async def change(self, wait_s: float) -> None:
-        """Return at the next change of a message, and after `wait_s` at the latest."""
+        """Wait until any message changes, for at most `wait_s`."""
         self._changed = self._changed or asyncio.Event()
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._changed.wait(), wait_s)

@@ -36,7 +36,7 @@ from .partitions import LISTED_MAX
 from .project import ProjectMessages
 from .store import MessageStore
 
-LOGGED_S_MAX = 1.0  # The longest that a cancellation waits for the audit log.
+LOGGED_S_MAX = 1.0  # The maximum time for which a cancellation waits for the audit log.
 # The long-poll timeout. It is shorter than the time for which a client retries a restarting broker.
 WAIT_S = 5.0
 
@@ -194,7 +194,7 @@ class BrokerRequests:
         return [views.taken(*project.messages.get(id)) for id in taken]
 
     def hand_out(self, project: ProjectMessages, id: str, lease: tuple[int, bytes]) -> bool:
-        """Lease a message to a consumer, unless a kill order holds it back, or the guard refuses it now."""
+        """Lease a message to a consumer, unless a kill order blocks the message or the guard now refuses it."""
         message, progress = project.messages.get(id)
         if self._store.guard.holds_back(message):
             return False

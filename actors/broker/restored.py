@@ -1,4 +1,7 @@
-"""Releases, resolves or cancels messages held after a restore (`aip/messaging/restored.py`), once the decision is audited."""
+"""Releases, resolves or cancels the messages that were put on hold by a restore (`aip/messaging/restored.py`).
+
+Each decision is audited first.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +48,7 @@ class RestoredMessages:
                 delivery.write(restored.resolve(messages, id, now, until_s or now))
             else:
                 delivery.write(restored.release(messages, id, now))
-        # A turn that has ended may have kept the next one of its conversation waiting.
+        # The next turn of a conversation may have been waiting for a turn that has just ended.
         lines = {messages.get(id)[0].line for id in ids}
         delivery.serve(*lines)
         for _, recipient in lines:
@@ -54,7 +57,7 @@ class RestoredMessages:
 
 
 def _held(project: ProjectMessages, ids: Sequence[str]) -> list[str]:
-    """Return those of these messages that are held, in the order of their acceptance."""
+    """Return the ids in `ids` whose messages are on hold, in the order of their acceptance."""
     messages = project.messages
     held = (id for id in dict.fromkeys(ids) if id in messages and messages.get(id)[1].before)
     return sorted(held, key=lambda id: messages.get(id)[0].accepted_at)

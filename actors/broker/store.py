@@ -43,8 +43,8 @@ from .partitions import Partitions
 from .project import Deliver, ProjectMessages, has_ended
 from .webhooks import WebhookSender
 
-# Messages that end within this time share an audit entry. After a disk loss, a person may have to decide on a message whose end
-# was not yet logged.
+# Messages that end within this interval share one audit entry. If the disk is lost before that entry is written, a person may
+# have to decide what happens to those messages.
 TRAIL_AFTER_S = 0.1
 
 
@@ -92,13 +92,13 @@ class MessageStore:
         ]
 
     async def accept(self, given: Sequence[NewMessage]) -> list[str | AIPError]:
-        """Check the current peer's messages, and `keep` those that pass."""
+        """Check the messages from the current peer, and store the valid ones with `keep`."""
         return await self.keep(await self.admitted(given))
 
     async def admitted(self, given: Sequence[NewMessage]) -> list[Message | AIPError]:
         if not self.cell.is_there:
             async with self.joined():
-                pass  # Joining loads the placement that the guard needs.
+                pass  # Connecting the client cell loads the agent placement, which the guard needs.
         if self.guard.placement.membership.is_closed and PEER.get() == VISITOR:
             async with self.joined() as cell:
                 await cell.gate.admit(self._broker.site.limits.call_timeout_s)
@@ -125,7 +125,7 @@ class MessageStore:
                 answers += accepted
         for project, places, lines in written:
             try:
-                # Duplicates wait too, since they may arrive before the originals are on disk.
+                # Duplicates also wait for the disk, since the originals may not be durable yet.
                 await project.journal.durable()
                 project.delivery.serve(*lines)
             except AIPError as error:
@@ -140,7 +140,10 @@ class MessageStore:
             self.write_trail()
 
     def write_trail(self) -> None:
-        """Audit which messages have ended or were caused by others, so that a restore can be reconciled with the log."""
+        """Write to the audit log which messages have ended, and which were caused by other messages.
+
+        A restored backup is reconciled with these entries.
+        """
         for name, project in self.projects.items():
             rows = project.messages.take_trail()
             for start in range(0, len(rows), ROWS_MAX):

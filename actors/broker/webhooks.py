@@ -1,10 +1,10 @@
-"""Sends webhooks: only to origins that were granted to the project, and to public addresses.
+"""Sends webhooks, but only to public addresses whose origin was granted to the project.
 
 A private address is allowed only if the grant names it literally: `aip project grant acme origin:http://10.0.0.7:8080`. The
 addresses that a host name resolves to are checked for each request (`aip/governance/effects/destination.py`). Redirects are not
 followed.
 
-A URL that answers with `Retry-After` gets no request from that project until then, for any message.
+If a URL answers with `Retry-After`, the project sends it no request for any message until that time has passed.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from aip.storage.settings import Home
 
 ANSWER_S = 10.0  # The response timeout. A receiver should answer first and do its work afterwards.
 GONE = 410  # This status means that the receiver wants no more requests.
-# The most URLs whose `Retry-After` is remembered. Each message also keeps its own pause in the journal.
+# The maximum number of URLs whose `Retry-After` is remembered. Each message also keeps its own pause in the journal.
 PAUSED_MAX = 10_000
 
 # The functions that build each protocol's requests, imported at first use.
@@ -104,12 +104,12 @@ class WebhookSender:
         try:
             read = Url.of(url)
         except ValueError as error:
-            raise UsageError(f"no URL for a webhook: {error}") from None
+            raise UsageError(f"not a valid URL for a webhook: {error}") from None
         project, origin = self._projects.page().project(tenant or DEFAULT), origin_of(url)
         if not project.allows(f"origin:{origin}"):
             raise Denied(
                 f"the project {project.name} may not send webhooks to {origin}",
-                hint=f"the platform's owner allows it: aip project grant {project.name} origin:{origin}",
+                hint=f"the platform's owner can allow it: aip project grant {project.name} origin:{origin}",
             )
         return read
 

@@ -1,7 +1,7 @@
-"""Stores workspaces: their objects among a person's files, and their steps as notes in the artifact store's holder file.
+"""Stores workspaces. Their objects are kept among a person's files, and their steps in the artifact store's holder file.
 
     the workspace of    is held by            until
-    a chat              its conversation      that is deleted or expires
+    a chat              its conversation      the conversation is deleted or expires
     a task              `work-MARK.RUN`       `KEPT_DAYS` after its last change, if the run has ended
     other work          `work-MARK`           `KEPT_DAYS` after its last change
 
@@ -26,7 +26,7 @@ from ..ipc.request import handles
 from .files import WORK, PeopleFiles
 from .store import MessageStore
 
-CACHED_MAX = 256  # The most step logs cached in memory.
+CACHED_MAX = 256  # The maximum number of step logs cached in memory.
 NO_TURN = "-"
 
 Owner = Callable[[Envelope], tuple[PeopleFiles, str, str]]

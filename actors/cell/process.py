@@ -61,14 +61,15 @@ from ..records.pool import PoolSpec, is_sandboxed, node_of_cell
 from .outcomes import CellOutcomes
 from .watchdog import LOOK_EVERY_S, Watchdog
 
-# Spelled out, so that a cell need not import the plan parser.
+# The name is a string, so that a cell need not import the plan parser.
 TOOL_SERVER = "aip.protocols.mcp.tool_server:ToolServer"
 REPORT_EVERY_S = 1.0
 REPORTED_WITHIN_S = 2.0  # The timeout for the final canary report. The supervisor gives a cell 15 s to exit.
 # The time allowed for final answers and hand-overs: the first frame to another node can take more than a second.
 FLUSH_S = 4.0
 LISTED_MAX = 10_000
-# A call through Ray costs the control node more than the few steps in it, so a cell with many turns batches its requests.
+# A call through Ray costs the control node more than the few steps that it carries, so a cell with many turns batches its
+# requests.
 MANY_TURNS, GATHER_S = 100, 0.05
 
 
@@ -107,7 +108,7 @@ class CellProcess(Process):
         self._takes_frames = False
         self._folders: dict[str, str] = {}  # Local code folders by digest.
         self._environment = Environment(**(pool.environment or {}))
-        # This is deferred, so that a missing secret fails each call by name instead of failing the cell's start.
+        # This is deferred, so that a missing secret fails each call with an error that names it, and the cell still starts.
         self._enter_environment = cache(self._environment.enter)
 
     async def opened(self) -> None:
@@ -227,7 +228,8 @@ class CellProcess(Process):
     @handles(CellClient.deliver)
     async def _deliver(self, frame: bytes) -> bytes:
         if not self._takes_frames:
-            await self._joined.wait()  # Without a membership this cell would not know what it owns.
+            # Until the membership arrives, this cell does not know which agents it owns.
+            await self._joined.wait()
             await self.host.until_deployed()
             self._takes_frames = True
         return await self.cell.receive(frame)
@@ -247,7 +249,7 @@ class CellProcess(Process):
         """Send heartbeats that renew this cell's leases in the registry and report its load to the orchestrator."""
         registry, orchestrator = RegistryClient(self.peers), OrchestratorClient(self.peers)
         reported: set[str] = set()
-        reputation = 0  # The revision of the reputations that the policy uses.
+        reputation = 0  # The revision of the reputation scores that the policy currently uses.
         at, used_s = time.monotonic(), runnable_s()
         while True:
             before, at, used_before_s, used_s = at, time.monotonic(), used_s, runnable_s()

@@ -38,15 +38,18 @@ EXIT_BLOCKED = 77
 
 
 class Hold:
-    """Tracks which agent blocks the loop, and for how long. Pure."""
+    """Tracks which agent blocks the loop, and for how long. It performs no I/O."""
 
     def __init__(self) -> None:
         self._holder, self._since_s = "", 0.0
 
     def seen(self, agent: str, now_s: float, beat_s: float) -> float:
-        """Record which agent is on the loop, whose last heartbeat was at `beat_s`. Return how long that agent has held it."""
+        """Record which agent is running on the loop, and return how long it has blocked the loop.
+
+        `beat_s` is the time of the loop's last heartbeat.
+        """
         if agent != self._holder:
-            # The first agent may have held it since the last heartbeat; a later one has not.
+            # The first agent seen may have blocked the loop since the last heartbeat. For a later agent, count from now.
             self._since_s = now_s if self._holder else beat_s
             self._holder = agent
         return now_s - self._since_s

@@ -1,4 +1,4 @@
-"""Requests to the audit log. An erasure, a drop or an archiving is logged durably before it is carried out."""
+"""Requests to the audit log. Erasing, dropping or archiving entries is itself logged durably before it is carried out."""
 
 from __future__ import annotations
 
@@ -53,8 +53,8 @@ class AuditClient(Client):
 
     @idempotent
     async def retain(self, keep_days: float, short: bool = ..., by: str = ...) -> Dropped:
-        """Drop the bodies of old segments, a few at a time: a caller repeats this until none is dropped."""
+        """Drop the entry bodies of a few old segments. The caller repeats this until nothing more is dropped."""
 
     @idempotent
     async def archive(self, keep_days: float, by: str = ..., dry_run: bool = ...) -> dict[str, int]:
-        """Archive old segments, a few at a time: a caller repeats this until there are none. A `dry_run` counts all."""
+        """Archive a few old segments. The caller repeats this until none are left. A `dry_run` only counts all old segments."""

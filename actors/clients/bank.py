@@ -63,13 +63,13 @@ class BankClient(OnDemandClient):
     def pay(
         self, source: str, target: str, usd_micro: int, *, by: str, purpose: str = "", id: str = ""
     ) -> asyncio.Future[Receipt]:
-        """`transfer` money. Payments that are made at the same time share a request and an fsync."""
+        """Make a payment through `transfer`. Concurrent payments share one request and one fsync."""
         # The id is fixed here, because the request is repeated if the bank exits before it answers.
         payment = Payment(id or new_id("b", time.time(), self._rng), source, target, usd_micro, by, purpose)
         return self._payments.submit(msgspec.Raw(msgspec.msgpack.encode(payment)))
 
     async def purchase(self, order: Order | PaidOrder) -> Sold:
-        """`buy` an offer. Cancelling this ends the sale."""
+        """Buy an offer through `buy`. Cancelling this call aborts the sale."""
         try:
             sold: Sold = codec.decode(await self.buy.within(order["timeout_s"])(codec.encode(order)))
         except asyncio.CancelledError:
@@ -117,7 +117,7 @@ class BankClient(OnDemandClient):
 
     @idempotent
     async def give_up(self, offer: str, buyer: str, key: str) -> None:
-        """End a sale whose buyer no longer waits."""
+        """Abort a sale whose buyer has stopped waiting for the answer."""
 
     @idempotent
     async def quote(self, offer: str, buyer: str) -> int:

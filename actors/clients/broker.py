@@ -1,6 +1,7 @@
 """Requests to the broker, which is started by its first use.
 
-A `tenant` of None is the platform's owner, who sees all projects. With a `sender`, the messages of others are not found.
+A `tenant` of None stands for the platform's owner, who sees all projects. If a `sender` is given, only that sender's messages
+are found.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ class Naming(NamedTuple):
     """A message or a conversation that mentions a person."""
 
     id: str
-    sender: str  # The person or trigger behind it, or else the sending agent.
+    sender: str  # The person or trigger that caused the message, or else the sending agent.
     recipient: str
     is_open: bool
 
@@ -151,11 +152,11 @@ class BrokerClient(OnDemandClient):
         await orchestrator.want_broker()
 
     def submit(self, message: NewMessage) -> asyncio.Future[str]:
-        """`send` a message in one ordered batch with other concurrent messages. Return a future for its id."""
+        """Send a message in one ordered batch with other concurrent messages. Return a future for its id."""
         return self._messages.submit(msgspec.Raw(msgspec.msgpack.encode(message)))
 
     async def submit_all(self, messages: Iterable[NewMessage | AIPError]) -> list[str | AIPError]:
-        """`submit` messages, and return the id or the error for each. An error in the input keeps its position."""
+        """Submit messages, and return the id or the error for each. Errors in the input are returned at the same position."""
         sent: list[asyncio.Future[str] | AIPError] = []
         for message in messages:
             try:
@@ -193,11 +194,14 @@ class BrokerClient(OnDemandClient):
     async def exchange(
         self, message: NewMessage, wait: bool = ..., webhook: WebhookView | None = ...
     ) -> MessageView:
-        """`send` one message and return it; with `wait`, as `settled` does. A refused `webhook` also refuses the message."""
+        """Send one message and return it.
+
+        With `wait`, first wait for it as `settled` does. If the `webhook` is refused, so is the message.
+        """
 
     @idempotent
     async def take_over(self, call: NewMessage, error: ErrorRecord, answers: bytes) -> MessageView:
-        """Store a call that ended with this error as a waiting message. Repeating the call returns the same message."""
+        """Turn a call that was interrupted by `error` into a waiting message. Repeating the call returns the same message."""
 
     @idempotent
     async def kept(self) -> dict[str, KeptCount]:
@@ -220,7 +224,7 @@ class BrokerClient(OnDemandClient):
     async def settled(
         self, id: str, tenant: str | None = ..., sender: str = ..., wait_s: float = ...
     ) -> MessageView:
-        """Return a message once it has ended or waits for a person, or in its current state after at most `WAIT_S`."""
+        """Wait until a message has ended or needs a person, for at most `WAIT_S`, and return its current state."""
 
     @idempotent
     async def sent(
@@ -246,7 +250,7 @@ class BrokerClient(OnDemandClient):
     async def updates(
         self, id: str, after: int, tenant: str | None = ..., sender: str = ...
     ) -> list[MessageUpdate]:
-        """Long-poll for a message's updates after this number. Return an empty list on timeout."""
+        """Long-poll for a message's updates with a number greater than `after`. Return an empty list on timeout."""
 
     @idempotent
     async def cancel(self, id: str, tenant: str | None = ..., sender: str = ...) -> MessageView: ...
@@ -265,7 +269,10 @@ class BrokerClient(OnDemandClient):
     async def retry_failed(
         self, chosen: Selection, by: str, tenant: str | None = ..., budget: str = ...
     ) -> Retried:
-        """`retry` these dead letters in the order of their acceptance, and wake stalled messages. `by` is for the audit log."""
+        """Retry the chosen dead letters in the order of their acceptance, and wake stalled messages.
+
+        `by` is recorded in the audit log.
+        """
 
     @idempotent
     async def dismiss_failed(
@@ -292,11 +299,14 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def end_work_of(self, run: str, since_s: float) -> dict[str, str]:
-        """Refuse a service's messages that need a clean-up. Return the clean-ups that are open, or failed since `since_s`."""
+        """Refuse those messages to a service that need a clean-up.
+
+        Return the clean-ups that are unfinished or have failed since `since_s`.
+        """
 
     @idempotent
     async def erase_messages(self, person: str, tenant: str, runs: list[str]) -> int:
-        """Cancel and forget the messages that were sent for a person or by these runs. Effects that are still due stay."""
+        """Cancel and delete the messages that were sent for a person or by these runs. Effects that are still due are kept."""
 
     @idempotent
     async def messages_naming(self, person: str, tenant: str, runs: list[str]) -> list[Naming]:
@@ -308,7 +318,7 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def erase_ended(self, ids: list[str], tenant: str) -> int:
-        """Remove from disk those of these messages that have ended, and return their number."""
+        """Remove the messages in `ids` from disk if they have ended, and return how many were removed."""
 
     @idempotent
     async def erase_conversations(self, person: str, tenant: str) -> int:
@@ -367,7 +377,10 @@ class BrokerClient(OnDemandClient):
     async def end_hold(
         self, ids: Sequence[str], action: Action, by: str, comment: str = ..., until_s: float = ...
     ) -> list[str]:
-        """Decide on restored messages, and return those that were held. `until_s` is for timers that are resolved."""
+        """Apply `action` to messages that a restore put on hold, and return the ids of those that were on hold.
+
+        `until_s` applies only when the action resolves a timer.
+        """
 
     @idempotent
     async def take_resolved(self) -> None:
@@ -383,7 +396,7 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def release_events(self, work: Envelope, waits: list[tuple[str, str]]) -> None:
-        """Return the events that these waits have claimed to their queues. A wait is an event's name and an id."""
+        """Put the events that these waits have claimed back into their queues. Each wait is a pair of an event name and an id."""
 
     @idempotent
     async def ready_events(self, tenant: str, names: list[str]) -> list[str]:
@@ -391,11 +404,14 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def waits(self, reader: Reader, query: WaitQuery) -> WaitPage:
-        """Return a page of what messages are waiting for. Its cost does not depend on the total number of waits."""
+        """Return a page of the waits of messages. The query's cost does not depend on the total number of waits."""
 
     @idempotent
     async def waiting_sums(self, keys: list[str]) -> list[tuple[str, int, int]]:
-        """Return (key, count, amount) for the waiting calls that would add to these rule sums. Keys may repeat."""
+        """Return (key, count, amount) for the waiting calls that would add to the rule totals in `keys`.
+
+        A key may appear more than once.
+        """
 
     @idempotent
     async def decide(
@@ -414,7 +430,10 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def approved(self, id: str, digest: str) -> list[str]:
-        """Return who approved the action with this digest for a running message. The effect gateway checks this before acting."""
+        """Return the people who approved the action with this digest for a running message.
+
+        The effect gateway checks this before it acts.
+        """
 
     @idempotent
     async def in_use(self) -> dict[str, set[str]]: ...
@@ -428,7 +447,10 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def expire_chats(self, marks: list[str], before_s: float) -> list[str]:
-        """Delete the marked conversations that are still idle, with their messages. Return the marks that no longer exist."""
+        """Delete the conversations identified by `marks` that are still idle, with their messages.
+
+        Return the marks of the conversations that no longer exist.
+        """
 
     @idempotent
     async def chat_send(
@@ -446,7 +468,7 @@ class BrokerClient(OnDemandClient):
         tool_choice: str = ...,
         run: str = ...,
     ) -> TurnView:
-        """Accept a turn. `message` has no recipient, and the prompt as its payload.
+        """Accept a chat turn. `message` carries the prompt as its payload, and has no recipient.
 
         `context` is prepended to the prompt for this turn only. `branch` means that a front end sends the turn: it follows the
         end of `history`, and stops the turns that the user has abandoned. With `fresh`, the message's key moves from an earlier
@@ -460,13 +482,16 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def chat_effect(self, work: Envelope, id: str, name: str) -> None:
-        """Record that an agent begins an effect for this work's chat turn. An empty `name` means that it was not done."""
+        """Record that an agent is starting an effect for this work's chat turn.
+
+        An empty `name` means that the effect was not performed.
+        """
 
     @idempotent
     async def chat_leave(self, who: Who, conversation: str, turn: str, stops: bool) -> None:
-        """Report that a turn's reader disconnected.
+        """Report that a turn's reader has disconnected.
 
-        Unless one returns, the turn stops soon if `stops`, else at the next message.
+        Unless a reader reconnects, the turn is stopped: soon if `stops` is set, and otherwise when the next message arrives.
         """
 
     @idempotent
@@ -507,7 +532,7 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def chat_delete(self, who: Who, conversation: str) -> None:
-        """Remove a conversation and its messages from the disk, with those of the timers that its agent has set."""
+        """Remove a conversation from disk, together with its messages and those of the timers that its agent has set."""
 
     @idempotent
     async def upload(self, who: Who, name: str, data: bytes) -> str:
@@ -518,14 +543,20 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def decided(self, id: str, digest: str, tenant: str) -> tuple[bytes, bool]:
-        """Return a message's encoded `Decided` or None, and whether it belongs to a conversation. Raises `NotFound`."""
+        """Return a message's encoded `Decided` (or encoded None), and whether the message belongs to a conversation.
+
+        Raises `NotFound`.
+        """
 
     @idempotent
     async def origin(self, id: str, tenant: str) -> Origin: ...
 
     @idempotent
     async def open_file(self, who: Who, link: str, chat: str, as_text: bool) -> tuple[bytes, str, str]:
-        """Return a file's bytes, or with `as_text` its text and any parse problem. A `chat` limits access to its files."""
+        """Return a file's bytes or, with `as_text`, its text and any parsing problem.
+
+        If `chat` is given, only that chat's files can be opened.
+        """
 
     @idempotent
     async def store_file(self, work: Envelope, name: str, data: bytes, is_read: bool) -> None: ...
@@ -549,4 +580,7 @@ class BrokerClient(OnDemandClient):
     async def trigger(
         self, tenant: str, service: str, name: str, event: dict[str, Any], cause: str = ...
     ) -> str:
-        """Durably accept the message for a trigger's event and return its id. A redelivery gets the same id, or its retry's."""
+        """Durably accept the message for a trigger's event, and return its id.
+
+        If the event is delivered again, return the id of the same message or of its retry.
+        """

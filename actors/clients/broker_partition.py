@@ -32,7 +32,7 @@ class PartitionClient(Client):
 
     @idempotent
     async def busy_chats(self, before_s: float) -> set[str]:
-        """Return the marks of the conversations whose messages and timers had not all ended by `before_s`."""
+        """Return the identifying hashes of the conversations whose messages and timers had not all ended by `before_s`."""
 
     @idempotent
     async def busy_senders(self, tenant: str) -> set[str]:

@@ -28,7 +28,10 @@ class CellClient(Client):
 
     @idempotent
     async def membership(self, membership: Encoded, /) -> None:
-        """Adopt a `Membership`, unless a newer one is known. It is encoded once for all cells."""
+        """Apply a `Membership` unless the cell has a newer one.
+
+        It arrives encoded, so the sender encodes it once for all cells.
+        """
 
     @idempotent
     async def types(self, types: Mapping[str, str], configs: Mapping[str, dict[str, Any]]) -> None:
@@ -62,11 +65,14 @@ class CellClient(Client):
 
     @idempotent
     async def retire(self, agents: list[str]) -> list[str]:
-        """Stop the idle agents among these, whose newer versions are waiting. Return the agents that are not in this cell."""
+        """Stop those of these agents that are idle, so that their newer versions can start.
+
+        Return the agents that are not in this cell.
+        """
 
     @idempotent
     async def release_run(self, run: str) -> None:
-        """Stop the agents of a run that has ended, with `on_stop`."""
+        """Stop the agents of a run that has ended, and call their `on_stop`."""
 
     @idempotent
     async def forget_plan(self, run: str) -> None:

@@ -14,7 +14,7 @@ from aip.runtime.state.doubt import Doubt
 from ..ipc.peers import Peers
 from .shard import Intent, Outcome, ShardClient
 
-# The batching delay for outcomes of queued effects, which nothing waits for. At most a few hundred gather.
+# The batching delay for the outcomes of queued effects. No caller waits for them, and a batch has at most a few hundred.
 OUTCOMES_GATHER_S = 0.02
 
 
@@ -49,7 +49,7 @@ class ShardCheckpoints:
     def begin_for(
         self, cell: str, agent: str, incarnation: int, key: str, idempotent: bool
     ) -> asyncio.Future[EffectGrant]:
-        """Begin an effect on behalf of `cell`, which must hold the agent; without a name, on behalf of this process."""
+        """Begin an effect on behalf of `cell`, which must own the agent. An empty `cell` stands for this process."""
         return self._begins.submit((agent, incarnation, key, idempotent, cell))
 
     async def _begin_all(self, intents: list[Intent]) -> list[EffectGrant | AIPError]:
@@ -81,7 +81,8 @@ class NodeCellCheckpoints(ShardCheckpoints):
     """Checkpoints for a node cell. Its agents are active on several nodes at once, so they store nothing at the shard."""
 
     async def activate(self, agent: str, cell: str, epoch: int, force: bool) -> Activated:
-        return Activated(1)  # This incarnation is never newer than that on the control node.
+        # This incarnation number is never higher than the agent's number on the control node.
+        return Activated(1)
 
     async def release(self, agent: str, incarnation: int) -> None:
         """Do nothing, since the agent was never held at the shard."""

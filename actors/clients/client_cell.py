@@ -82,7 +82,7 @@ class Rights(TypedDict, total=False):
 
 
 class OnDemandCell:
-    """A client cell that joins on demand and leaves when idle, since a joined cell keeps the platform running."""
+    """A client cell that connects on demand and disconnects when idle, since a connected cell keeps the platform running."""
 
     def __init__(self, make: Callable[[], ClientCell]) -> None:
         self._make = make
@@ -96,7 +96,7 @@ class OnDemandCell:
         return self._cell is not None
 
     async def __aenter__(self) -> ClientCell:
-        """Return the cell, joining first if necessary. It stays joined until the block ends."""
+        """Return the cell, and connect it first if necessary. It stays connected until the block ends."""
         if self._cell is None:
             async with self._changing:
                 if self._cell is None:
@@ -111,7 +111,7 @@ class OnDemandCell:
         self._used_at = time.monotonic()
 
     async def leave(self, after_s: float) -> None:
-        """Leave the platform if the cell has been unused for `after_s`."""
+        """Disconnect from the platform if the cell has been unused for `after_s`."""
         async with self._changing:
             if self._cell is not None and not self._users and time.monotonic() - self._used_at >= after_s:
                 cell, self._cell = self._cell, None
@@ -232,7 +232,8 @@ class ClientCell:
     async def _hand_over(self, call: Envelope, waits: AIPError) -> Any:
         from . import waiting_calls
 
-        # These clients do not hand over: the broker already has the message, and a sale is paid only for an answer.
+        # These clients do not turn the call into a durable message: the broker already has one, and a sale is paid only for an
+        # answer.
         if self.name.startswith(INNER_CLIENTS):
             raise waits
         sender = sender_of(person_of(call.credential) or self._credentials.owner)
@@ -361,7 +362,10 @@ class ClientCell:
                 await self.end_lost_calls(away)
 
     async def end_lost_calls(self, away: PlatformUnavailable) -> None:
-        """Fail the calls that wait for a dead cell. No membership update reports that while the orchestrator is down."""
+        """Fail the calls that are waiting for a dead cell.
+
+        While the orchestrator is down, no membership update reports the cell's death.
+        """
         router = self._cell.router
 
         async def check(cell: str) -> None:
@@ -392,7 +396,7 @@ class ClientCell:
             self._waking[address] = asyncio.ensure_future(self._wake_now(address))
 
     async def _wake_now(self, address: str) -> None:
-        """Have the orchestrator start what the agent needs; at most once in `WAKE_AGAIN_S` for each address."""
+        """Ask the orchestrator to start the processes that the agent needs, at most once per `WAKE_AGAIN_S` and address."""
         try:
             await self.orchestrator.wake.within(TIMEOUT_S)(address)
             await asyncio.sleep(WAKE_AGAIN_S)

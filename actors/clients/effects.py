@@ -27,12 +27,16 @@ from .orchestrator import OrchestratorClient
 if TYPE_CHECKING:
     from aip.governance.effects.store_and_forward import KeptEffect
 
-# The most effects that one cell sends through a connector at once. Four such cells fit the gateway's queue.
+# The maximum number of effects that one cell sends through a connector at once. The gateway's queue has room for four times as
+# many.
 AT_ONCE = 200
 
 
 class EffectsClient(Client):
-    """The effect gateway's client. It starts the gateway at first use and after an outage, and extends no deadline."""
+    """The client of the effect gateway.
+
+    It starts the gateway at first use and after an outage, without extending the caller's deadline.
+    """
 
     process = "effects"
     late_types = {"KeptEffect": "aip.governance.effects.store_and_forward"}
@@ -77,8 +81,8 @@ class EffectsClient(Client):
 class StampedEffects:
     """Implements `Effects` for one generation of one cell, by sending stamped requests to the gateway.
 
-    The cell's key is issued when the cell opens, and again after an order that revoked it was lowered. It is not renewed
-    earlier, since stamps under a revoked key stay refused.
+    The cell's key is issued when the cell opens. If a kill order revokes the key, a new one is issued only after that order is
+    relaxed. Until then, the cell's stamps carry the revoked key and are refused.
     """
 
     def __init__(
@@ -124,14 +128,15 @@ class StampedEffects:
         key: str,
         until: float,
     ) -> Any:
-        await self._gateway.start()  # Start it first, or the stamp would grow stale.
+        # Start the gateway before making the stamp, which would otherwise go stale.
+        await self._gateway.start()
         body = codec.encode(request)
         try:
             async with asyncio.timeout(until - self._clock()) as waiting, self._places.acquire(connector):
-                # The timeout was for the semaphore. The gateway has its own for the effect.
+                # The timeout covered only the wait for the semaphore. The gateway has its own timeout for the effect.
                 waiting.reschedule(None)
                 self._count += 1
-                # Made after the wait, since an older stamp would be stale.
+                # The stamp is made after the wait, so that it is not stale.
                 stamp = stamp_of(
                     cause,
                     cell=self._cell,
@@ -157,7 +162,10 @@ class StampedEffects:
             raise DeadlineExceeded(f"not done: it timed out while queued for {connector}") from None
 
     def _issued_for(self, stamp: Stamp) -> Stamp:
-        """Return the stamp marked with the key's epoch. Issue a new key first if an order revoked it and has been lowered."""
+        """Return the stamp with the key's epoch added.
+
+        First issue a new key if a kill order revoked the old one and has since been relaxed.
+        """
         envelope = stamp.as_envelope()
         void = self._check.credential(envelope, self._issued) is not None
         if void and self._check.peek(envelope, stamp.at) is None:

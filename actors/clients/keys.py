@@ -1,4 +1,4 @@
-"""Requests to the keeper of shared keys, which lives in the audit log's process, and to the holders in the node agents."""
+"""Requests to the key keeper, which runs in the audit log's process, and to the key share holders in the node agents."""
 
 from __future__ import annotations
 
@@ -38,8 +38,8 @@ class KeyRow(TypedDict):
 class KeeperClient(Client):
     """The client of the key keeper.
 
-    A key change deals shares to `holders` holders (0 keeps the number), excluding the holders or nodes in `without`. It
-    continues even if its caller exits.
+    A key change distributes shares to `holders` holders, or to as many as before if that is 0. It excludes the holders or nodes
+    in `without`. The change continues even if its caller exits.
     """
 
     process = "audit"
@@ -57,7 +57,7 @@ class KeeperClient(Client):
 
     @at_most_once
     async def keys(self, action: Encoded, /) -> Encoded:
-        """Carry one of the requests below, encoded as its arguments plus its name in `action`."""
+        """Send one of the requests below. The encoded request holds its arguments, and its name under `action`."""
 
     @idempotent
     async def sign(self, public: bytes, document: Signable) -> bytes: ...
@@ -68,11 +68,11 @@ class KeeperClient(Client):
 
     @at_most_once
     async def spread(self, holders: int, without: Sequence[str], by: str) -> list[KeyRow]:
-        """Secret-share the issuing key."""
+        """Split the issuing key into secret shares, and distribute them to the holders."""
 
     @at_most_once
     async def refresh(self, holders: int, without: Sequence[str], by: str) -> list[KeyRow]:
-        """Deal new shares of all shared keys."""
+        """Distribute new shares of all secret-shared keys."""
 
     @at_most_once
     async def replace(self, holders: int, without: Sequence[str], by: str) -> list[KeyRow]:

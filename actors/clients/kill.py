@@ -21,7 +21,9 @@ class KillClient(Client):
         amount: int = ...,
         held: bool = ...,
     ) -> None:
-        """Tell the detectors the `amount` that a run has spent of a unit, or whether the quorum of replicas is `held`."""
+        """Report to the detectors how much of a unit a run has spent (`amount`), or whether the replicas have a quorum
+        (`held`).
+        """
 
     @idempotent
     async def lease(self, renewal: Renewal, /) -> Grant:
@@ -32,4 +34,4 @@ class KillClient(Client):
 
     @idempotent
     async def good_bye(self, node: str) -> None:
-        """Forget a node whose agent leaves because its last cell has ended."""
+        """Forget a node whose node agent is shutting down because the node's last cell has exited."""

@@ -1,6 +1,8 @@
-"""A cell's budget leases and holds, from the ledgers of runs (`runs/budget.py`) and of the platform (`root/ledger.py`).
+"""Obtains a cell's budget leases and reservations ("holds") from the ledgers of runs (`runs/budget.py`) and from the platform's
+ledger (`root/ledger.py`).
 
-A run whose plan has limits by period answers a hold with `SHARED`. The call then needs a hold at the platform's ledger too.
+If a run's plan has limits per period, the run answers a hold with `SHARED`. The call then also needs a hold at the platform's
+ledger.
 """
 
 from __future__ import annotations
@@ -41,13 +43,15 @@ from .run import RunClient
 WAITS = ErrorRecord(
     "waits", "other calls have reserved this budget"
 )  # This is a reply to a hold, and is never raised.
-SHARED = "shared"  # The code of a granted hold, whose details have the plan's `Account`.
-LISTEN_AGAIN_S = 0.02  # The pause between polls, in which the decided holds are requested again.
+# The reply code of a granted hold that the platform's ledger must grant too. Its details contain the plan's `Account`.
+SHARED = "shared"
+# The pause between polls, during which the holds that no longer have to wait are requested again.
+LISTEN_AGAIN_S = 0.02
 ASK_AGAIN_S = 10.0  # A waiting hold is requested again this often, since a restarted ledger has forgotten it.
 
 
 class Reserve(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="r"):
-    """A request to reserve the most that one call can cost. Without a `turn` it does not wait for room."""
+    """A request to reserve the maximum cost of one call. Without a `turn`, it does not wait for budget to become free."""
 
     name: str  # `cell#generation+number`
     account: str
@@ -58,7 +62,7 @@ class Reserve(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="r"):
     # The platform's ledger needs the person's pseudonym, and the plan's account unless a project pays.
     person: str = ""
     shared: Account | None = None
-    former: str = ""  # The person's pseudonym in an earlier version.
+    former: str = ""  # The pseudonym that an earlier version of AIP used for the person.
 
 
 class Release(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="u"):
@@ -90,7 +94,7 @@ class Grant(msgspec.Struct, frozen=True):
 
 
 class PayerClient(Client):
-    """Requests to the ledger of an account: the orchestrator's, or that of its run, which is revived if it is passivated."""
+    """Requests to the ledger that keeps an account: the orchestrator's ledger or a run's. A passivated run is revived first."""
 
     def __init__(self, peers: Peers, account: str) -> None:
         payer = account.partition("/")[0]
@@ -105,7 +109,7 @@ class PayerClient(Client):
     async def draw(
         self, account: str, holder: str, spent: Amounts, wanted: Amounts, at_least: Amounts
     ) -> Grant:
-        """Record what a lease has spent, then grant from `at_least` to `wanted` of each unit."""
+        """Record the spending under a lease, then grant between `at_least` and `wanted` of each unit."""
 
     @idempotent
     async def settle(self, account: str, holder: str, reservation: str, spent: dict[str, int]) -> None:
@@ -157,7 +161,8 @@ class _Holds:
     async def _send(self, changes: list[CellChange]) -> Sequence[ErrorRecord | None]:
         try:
             return await self._change(changes)
-        except AIPError as error:  # Return errors as values, since a release's turn may have ended.
+        # Return errors as values, since the turn that requested a release may have ended.
+        except AIPError as error:
             return [to_record(error)] * len(changes)
 
     async def reserve(self, hold: Reserve) -> ErrorRecord | None:
@@ -192,7 +197,7 @@ class LedgerClient:
     """
 
     def __init__(self, peers: Peers, holder: str) -> None:
-        self.gather_s = 0.0  # The batching delay, which a busy cell on another node sets.
+        self.gather_s = 0.0  # The batching delay. A busy cell on a worker node sets it.
         self.leases = BudgetLeases(holder, runs_low=self._renew_ahead)
         self._holder = holder
         self._peers = peers
@@ -203,7 +208,8 @@ class LedgerClient:
         self._numbers = count(1)
         root = PlatformLedgerClient(peers)
         self._platform = _Holds(root.shared_holds, root.decided_shared_holds, holder, lambda: self.gather_s)
-        # Holds with their ledgers, by account, person and amounts, then by turn. Equal holds are interchangeable.
+        # The open holds and their ledgers, keyed by (account, person, amounts) and then by turn. Equal holds are
+        # interchangeable.
         self._holds: dict[
             tuple[str, str, frozenset[tuple[str, int]]], dict[str, list[tuple[str, list[_Holds]]]]
         ] = {}
@@ -230,9 +236,9 @@ class LedgerClient:
         self.unhold(account, amounts, amounts, person)
 
     def _is_shared(self, account: str, amounts: Mapping[str, int]) -> bool:
-        """Return whether the platform's ledger, which grants no leases, limits any of these units.
+        """Return whether the platform's ledger limits any of these units. That ledger grants no leases.
 
-        A run's first grant names its limits.
+        For a run, these limits are known from the first lease that it grants.
         """
         if account.startswith(PROJECT_PAYS):
             return USD in amounts
@@ -241,11 +247,14 @@ class LedgerClient:
         )
 
     async def hold(self, account: str, amounts: Mapping[str, int], person: str = "") -> None:
-        """Reserve at each ledger that limits the account. It is journaled when this returns. Raises `BudgetExceeded`."""
+        """Reserve the amounts at each ledger that limits the account.
+
+        The hold is journaled when this returns. Raises `BudgetExceeded`.
+        """
         name, turn = f"{self._holder}+{next(self._numbers)}", CURRENT.get()
         caller = ("", "", ()) if turn is None else (turn.envelope.id, turn.agent, turn.envelope.chain)
         hold, is_project = Reserve(name, account, dict(amounts), *caller), account.startswith(PROJECT_PAYS)
-        ledgers: list[_Holds] = []  # Each of these may have granted the hold.
+        ledgers: list[_Holds] = []  # The ledgers that may have granted the hold.
         try:
             answer = None
             if not is_project or account.count("/") > 1:
@@ -350,7 +359,7 @@ class LedgerClient:
 
     async def close(self, account: str) -> None:
         """Report the spending of a turn to the ledger, before the turn is answered."""
-        # These are the turn's own releases, or later ones in the same or the next batch.
+        # Each future is for the turn's own releases, or for later releases in the same batch or the next.
         releases = self._released.get((account, False)), self._released.get((account, True))
         if self.leases.find(account) is not None:
             await self._ask(account, None)

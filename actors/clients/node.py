@@ -59,7 +59,7 @@ class Piece(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SyncRequest(msgspec.Struct, frozen=True):
-    """The request of a node agent: new lines of its files, and the state that it has already."""
+    """A node agent's sync request: the new lines of its files, and a summary of the state that it already has."""
 
     node: str
     policy: str = ""  # The fingerprint of the node's policy.
@@ -88,7 +88,7 @@ class ControlClient(Client):
 
     @idempotent
     async def documents(self, digest: str) -> dict[str, bytes]:
-        """Return the documents of a bundle that are encrypted at rest, which a node keeps only in memory. Raises `NotFound`."""
+        """Return those documents of a bundle that are encrypted at rest. Nodes keep them only in memory. Raises `NotFound`."""
 
     @idempotent
     async def secret(self, name: str, public: bytes) -> Encoded:

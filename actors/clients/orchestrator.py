@@ -1,4 +1,4 @@
-"""Requests to the orchestrator, and the base of clients whose process it starts on demand."""
+"""Requests to the orchestrator, and the base class for clients of processes that the orchestrator starts on demand."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class SweepReport(msgspec.Struct):
 
 
 class OrchestratorClient(Client):
-    """The orchestrator's client. In requests with `is_bound`, a run must fit its project's quota or raise `QuotaExceeded`."""
+    """The client of the orchestrator. A request with `is_bound` raises `QuotaExceeded` if the run exceeds its project's quota."""
 
     process = "orchestrator"
     late_types = {
@@ -83,7 +83,10 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def expect(self) -> None:
-        """Restart the idle timer for a program that is about to use the platform. Reading its status does not."""
+        """Restart the idle timer, because a program is about to use the platform.
+
+        Reading the status does not restart the timer.
+        """
 
     @idempotent
     async def drain(self, finish_s: float) -> Drained:
@@ -95,7 +98,7 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def admit(self) -> None:
-        """Return if new work may begin, and otherwise raise the reason. Waits for an audit log that is still starting."""
+        """Raise the reason if new work may not begin. If the audit log is still starting, wait for it first."""
 
     @idempotent
     async def audited(self) -> None:
@@ -141,15 +144,18 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def wake(self, address: str) -> None:
-        """Start a cell for an agent that has messages but whose pool has no cell. For a service's agent, start its run."""
+        """Start a cell for an agent that has messages but whose pool has no cell.
+
+        If the agent belongs to a service, start the service's run.
+        """
 
     @idempotent
     async def load(self, cell: str, agents: int, turns: int = ..., busy: float = ...) -> int:
-        """Record a cell's heartbeat. Return the epoch, so that the cell notices a membership update that it missed."""
+        """Record a cell's heartbeat. Return the membership epoch, so that the cell can detect a missed update."""
 
     @idempotent
     async def start_cells(self, run: str) -> None:
-        """Start the cells for a run's initial agents, and wait for the cells that can be started."""
+        """Start the cells for a run's initial agents, and wait for those cells that can start now."""
 
     @idempotent
     async def keep_at_control(self, cell: str, kind: str) -> None:
@@ -185,7 +191,7 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def count_spending(self, sums: list[tuple[int, str, int]]) -> None:
-        """Increase the ledger's sums to match a newer audit log. Each sum comes with the end of its period and its name."""
+        """Raise the ledger's totals to match a newer audit log. Each entry of `sums` has a period's end, a name and a total."""
 
     @idempotent
     async def project_use(self, tenant: str) -> Use:
@@ -199,11 +205,14 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def join(self, name: str, agents: int = ...) -> bytes:
-        """Subscribe a client that may host `agents` to membership updates, or renew its lease. Return the encoded membership."""
+        """Subscribe a client to membership updates, or renew its lease.
+
+        Return the encoded membership. `agents` is the number of agents that the client may host.
+        """
 
     @idempotent
     async def part(self, name: str) -> None:
-        """End the lease of a client that leaves."""
+        """End the lease of a client that disconnects."""
 
     @idempotent
     async def client_cells(self) -> list[str]:
@@ -213,7 +222,7 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def submit(self, spec: RunSpec, is_bound: bool = ...) -> str:
-        """Accept a run. Its specification is on disk and in the journal, both synced, when this returns."""
+        """Accept a run. When this returns, the run's specification file and its journal entry are both synced to disk."""
 
     @idempotent
     async def inspect(
@@ -232,8 +241,9 @@ class OrchestratorClient(Client):
     ) -> str:
         """Update this plan's service to the submitted specification, or start it if it is not running. Return its run.
 
-        Unless `of_others` is set, the service must belong to the same person. `preflight` tries its agents first. With
-        `is_watched`, the update is refused for typos, and rolled back if its work fails. Raises `UsageError` and `Denied`.
+        Unless `of_others` is set, the service must belong to the submitter. `preflight` tests the new agents first. With
+        `is_watched`, an update that has typos is refused, and an update whose work fails is rolled back. Raises `UsageError`
+        and `Denied`.
         """
 
     @idempotent
@@ -244,7 +254,10 @@ class OrchestratorClient(Client):
     async def revive(
         self, run: str, verb: str = ..., is_bound: bool = ..., usd_micro: int | None = ...
     ) -> None:
-        """Restart a run's process, which resumes from its journal. Only a timer and `cancel` skip the run queue."""
+        """Restart a run's process, which resumes from its journal.
+
+        The run waits in the run queue, unless a timer or `cancel` revives it.
+        """
 
     @idempotent
     async def bring_back(self, run: str) -> None:
@@ -270,7 +283,7 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def remove_run(self, run: str, by: str) -> list[str]:
-        """Remove a run and the runs that it has started, with the artifacts that no other run has."""
+        """Remove a run, the runs that it has started, and their artifacts that no other run uses."""
 
     # Schedules
 
@@ -292,7 +305,7 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def schedule_remove(self, name: str) -> ScheduleView:
-        """Remove a schedule. Its running runs continue."""
+        """Remove a schedule. Runs that it has already started continue."""
 
     @idempotent
     async def schedule_run(self, name: str, at: float) -> str:
@@ -302,7 +315,7 @@ class OrchestratorClient(Client):
     async def schedule_end_hold(
         self, name: str, stamp: str, action: Literal["release", "cancel", "resolve"], by: str, comment: str
     ) -> bool:
-        """Release, cancel or resolve a schedule's occurrence that is held after a restore. Return whether it was held."""
+        """Release, cancel or resolve a scheduled occurrence that a restore put on hold. Return whether it was on hold."""
 
     # The consensus group, only with replicas
 
@@ -338,7 +351,7 @@ class OnDemandClient(Client, ABC):
     """The client of a process that is started at its first use, and again after an outage."""
 
     _is_started = False
-    # The startup deadline: only the first reply may exceed the request timeout.
+    # The deadline for the process's startup. Only the first reply may take longer than the request timeout.
     _up_by_s: float | None = None
 
     def as_started(self) -> Self:

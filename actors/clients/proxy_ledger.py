@@ -21,7 +21,8 @@ from ..ipc.request import Client, idempotent
 from .orchestrator import OrchestratorClient
 
 ASK_AGAIN_S = 0.2  # The polling interval for budget that another process may have released.
-WAITS = "can_wait"  # A flag in a refusal's details: the amount fits unless running calls use up their holds.
+# A flag in a refusal's details. It means that the amount will fit unless running calls spend all that they reserved.
+WAITS = "can_wait"
 
 
 Change = Hold | Settle | Forget | Used
@@ -57,7 +58,7 @@ class ProxyLedger:
     async def _send(self, changes: list[Change]) -> list[ErrorRecord | None]:
         try:
             changed = await ProxyLedgerClient(self._peers()).change_budgets(changes)
-        except AIPError as error:  # A hold that cannot be settled counts in full.
+        except AIPError as error:  # A hold that cannot be settled is charged in full.
             return [to_record(error)] * len(changes)
         self.left |= changed.left
         return changed.refusals
@@ -88,7 +89,7 @@ class SharedBudget:
         self._settled = asyncio.Event()
 
     async def hold(self, amounts: dict[str, int], *, waits: bool = True) -> str:
-        """Reserve durably, and return the name of the hold. Raises `BudgetExceeded`."""
+        """Reserve the amounts durably, and return the name of the hold. Raises `BudgetExceeded`."""
         if not (waits and self._queue.locked()) and (name := await self._ask(amounts, waits)):
             return name
         async with self._queue:
@@ -106,7 +107,7 @@ class SharedBudget:
         try:
             refusal = await self._ledger.submit(Hold(name, self.terms, amounts))
         except asyncio.CancelledError:
-            self.settle(name, {})  # The ledger may have granted it.
+            self.settle(name, {})  # Release the hold, since the ledger may have granted it.
             raise
         if refusal is None:
             return name

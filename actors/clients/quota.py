@@ -28,12 +28,12 @@ class AgentQuota:
         self._orchestrator = OrchestratorClient(peers)
         self._cell = cell
         self._agents = agents
-        self._admitted: dict[str, str] = {}  # Address -> run, of admitted agents.
+        self._admitted: dict[str, str] = {}  # Maps the address of each admitted agent to its run.
         self._admissions = Batcher(self._ask)
         self._reporting = asyncio.Lock()
 
     async def admit(self, address: str, run: str) -> None:
-        """Return when this agent may start here. Raises `QuotaExceeded`."""
+        """Wait for permission to start this agent in this cell. Raises `QuotaExceeded`."""
         try:
             await self._admissions.submit((address, run))
         except QuotaExceeded:
@@ -41,7 +41,7 @@ class AgentQuota:
             await self._admissions.submit((address, run))
 
     async def keep(self) -> None:
-        """Report the agents once a second, even without requests."""
+        """Report the cell's agent counts once a second, even if no agent asks to start."""
         while True:
             await asyncio.sleep(REPORT_EVERY_S)
             try:

@@ -16,7 +16,10 @@ ASK_AGAIN_S = 1.0
 
 
 class ReadyGate:
-    """Keeps new work from beginning while the membership is closed (`root/readiness.py`). The orchestrator is asked only then."""
+    """Blocks new work while the membership says that the platform is not ready (`root/readiness.py`).
+
+    Only then does it query the orchestrator.
+    """
 
     def __init__(self, peers: Peers, membership: Callable[[], Membership]) -> None:
         self._orchestrator = OrchestratorClient(peers)
@@ -25,7 +28,10 @@ class ReadyGate:
 
     @property
     def is_closed(self) -> bool:
-        """Return whether new work must wait. It also waits while earlier work is waiting, which it must not overtake."""
+        """Return whether new work must wait.
+
+        This is also true while older work is still waiting, so that new work cannot overtake it.
+        """
         return self._membership().is_closed or self._asking is not None
 
     async def admit(self, timeout_s: float) -> float:
@@ -43,7 +49,11 @@ class ReadyGate:
         return timeout_s - (time.monotonic() - began_s)
 
     async def until_open(self, *, is_known_closed: bool = False) -> None:
-        """Wait without limit until work may begin. `is_known_closed` is for callers that know more than the membership."""
+        """Wait without a time limit until work may begin.
+
+        A caller sets `is_known_closed` if it knows that the platform is not ready although the membership does not show that
+        yet.
+        """
         if not (is_known_closed or self.is_closed):
             return
         while await self.refusal() is not None:  # noqa: ASYNC110 - a push may be missed

@@ -14,12 +14,15 @@ if TYPE_CHECKING:
 
     from ..records.deployed_types import TypeRecord
 
-# The minimum interval between reputation changes, since each makes cells re-evaluate that agent's messages.
+# The minimum interval between reputation changes. Each change makes cells re-evaluate the affected agent's messages.
 CHANGE_EVERY_S = 60.0
 
 
 class Updates(msgspec.Struct, frozen=True):
-    """The revision of the deployed types, and the resources changed up to update number `last`, as (project, URI) pairs."""
+    """The revision of the deployed types, and the resources that changed up to update number `last`.
+
+    Each resource is a (project, URI) pair.
+    """
 
     revision: int
     last: int
@@ -37,7 +40,7 @@ class RegistryClient(Client):
     async def declare(
         self, name: str, pool: str, manifest: dict[str, Any], in_plans_only: bool = ..., behind: str = ...
     ) -> None:
-        """Declare a type as the newest version of its name, or as a canary `behind` the current version."""
+        """Declare a type as the newest version of its name or, with `behind`, as a canary next to the current version."""
 
     @idempotent
     async def make_newest(self, name: str) -> None:
@@ -112,7 +115,10 @@ class RegistryClient(Client):
 
     @idempotent
     async def announce(self, card: bytes, project: str = ..., by: str = ..., proven: str = ...) -> Announced:
-        """Register an agent or update its card. The same card again is a heartbeat. Raises `ProofRefused`, `RegistryFull`."""
+        """Register an agent or update its card.
+
+        Resending the same card acts as a heartbeat. Raises `ProofRefused`, `RegistryFull`.
+        """
 
     @idempotent
     async def heartbeat(self, agent: str, project: str = ...) -> Announced: ...
@@ -131,4 +137,4 @@ class RegistryClient(Client):
 
     @idempotent
     async def once(self, name: str, created_s: float) -> None:
-        """Record an HTTP request signature against replay. Raise `ProofRefused` if it was, or may have been, used before."""
+        """Record an HTTP request's signature to prevent replays. Raise `ProofRefused` if it may have been used before."""

@@ -42,7 +42,10 @@ def blocking(
 def await_majority(
     home: Home, patience_s: float = MAJORITY_WITHIN_S, on_progress: Callable[[str], None] = lambda _: None
 ) -> None:
-    """Wait until a majority has all files, if a platform with replicas runs. Raises `NoMajority`, or the replicator's error."""
+    """Wait until a majority of replicas has all files.
+
+    Do nothing unless a platform with replicas is running. Raises `NoMajority`, or the replicator's error.
+    """
     platform = find(home) if home.is_replicated else None
     if platform is not None:
         blocking(platform, lambda peers: _flush(peers, patience_s, on_progress))
@@ -78,7 +81,7 @@ def is_confirmed(home: Home, within_s: float) -> bool:
 
 
 def send_rest(platform: PlatformRecord, on_progress: Callable[[str], None]) -> None:
-    """Have the audit log signed and the last changes replicated, before a platform ends."""
+    """Sign the audit log and replicate the last changes, before a platform shuts down."""
 
     async def send(peers: Peers) -> None:
         await AuditClient(peers).checkpoint.once()

@@ -21,8 +21,8 @@ from .registry import RegistryClient
 from .run import RunClient
 
 RESOLVED_FOR_S = 5.0
-RESOLVED_MAX = 10_000  # The most cached (capability, person) pairs.
-PLANS_MAX = 256  # The most runs whose agent names a cell caches.
+RESOLVED_MAX = 10_000  # The maximum number of cached (capability, person) pairs.
+PLANS_MAX = 256  # The maximum number of runs whose agent names a cell caches.
 
 Names = dict[str, tuple[str, int]]
 
@@ -64,7 +64,7 @@ class RegistryResolver:
 
     async def named(self, run: str, name: str) -> str:
         plan = self._plans.get(run)
-        if plan is None or name not in plan:  # An update may have added it just now.
+        if plan is None or name not in plan:  # An update may have just added the agent.
             if run not in self._asking:
                 self._asking[run] = asyncio.create_task(self._ask(run))
             result = await asyncio.shield(self._asking[run])
@@ -127,7 +127,7 @@ class RegistryResolver:
         return await self._broker.view_file(work, link, page)
 
     async def read_files(self, work: Envelope, call: bytes) -> Any:
-        # Its libraries are needed only when a model reads more of a file.
+        # Imported late: this module's libraries are needed only when a model reads more of a file.
         from aip.memory.linked_files import answer
 
         return await answer(call, lambda link: self.view_file(work, link, 0))
@@ -151,6 +151,6 @@ class RegistryResolver:
         await self._broker.release_events(work, waits)
 
     async def add_tasks(self, run: str, attempt: str, tasks: Mapping[str, Any]) -> None:
-        # The tasks come from an agent, so apply the types and limits of a payload.
+        # The tasks come from an agent, so they must satisfy the same type and size limits as a message payload.
         plain = codec.decode(codec.encode({"tasks": tasks}))["tasks"]
         await RunClient(self._peers, run, brings_back=True).add_tasks(attempt, plain)

@@ -22,10 +22,13 @@ class RuleMemoryClient(Client):
 
     @idempotent
     async def change_memory(self, tenant: str, changes: Sequence[Change]) -> dict[str, int]:
-        """Journal changes durably, and return the sums of a `Reserve` among them."""
+        """Journal changes durably. If one of them is a `Reserve`, return the resulting sums."""
 
     @idempotent
     async def forget_conversations(
         self, runs: Sequence[str] = (), chats: Sequence[str] = (), idle_since_s: float = 0.0
     ) -> None:
-        """Forget the conversations of these runs, those of these chats (by mark), and idle ones that belong to no run or chat."""
+        """Forget the rule state of these runs and chats, and of idle conversations that belong to neither a run nor a chat.
+
+        `chats` holds the hashes that identify the chats.
+        """

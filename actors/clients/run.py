@@ -43,7 +43,7 @@ class RunClient(Client):
 
     @idempotent
     async def view(self, after: int = ..., wait_s: float = ...) -> RunView:
-        """Return the run's view once it differs from version `after` and an update is due, or after at most `wait_s`.
+        """Return the run's view once it has changed since version `after` and the next update is due. Wait at most `wait_s`.
 
         A run that is no longer running returns its view at once.
         """
@@ -73,7 +73,7 @@ class RunClient(Client):
     ) -> RunView:
         """Perform a person's command durably: cancel, pause, resume, decide or retry. A refusal states its reason.
 
-        `role` is the role of their access key at a gateway; without one their roles are looked up.
+        `role` is the role of the person's access key at a gateway. If it is not given, the person's roles are looked up.
         """
 
     @idempotent
@@ -90,12 +90,15 @@ class RunClient(Client):
 
     @idempotent
     async def add_tasks(self, attempt: str, tasks: dict[str, Any]) -> None:
-        """Add tasks for an agent, durably. A refusal names all reasons."""
+        """Durably add the tasks that an agent requests. If they are refused, the error lists all reasons."""
 
     @idempotent
     async def approved(self, attempt: str, digest: str) -> list[str]:
-        """Return who approved the action with this digest for a running attempt. The effect gateway checks before acting."""
+        """Return the people who approved the action with this digest for a running attempt.
+
+        The effect gateway checks this before it acts.
+        """
 
     @idempotent
     async def council_decided(self, decision: Encoded, /) -> None:
-        """Durably record a council's `Decision`. It is ignored if no gate waits for it. Raises `NotProven`."""
+        """Durably record a council's `Decision`. It is ignored if no gate task is waiting for it. Raises `NotProven`."""

@@ -8,7 +8,10 @@ from ..ipc.request import Client, idempotent
 class RunHostClient(Client):
     @idempotent
     async def start(self, run: str, generation: int, epoch: int, is_nested: bool) -> int:
-        """Start a run with a membership of at least this epoch. Return its generation, which is older if it already runs."""
+        """Start a run with a membership of at least this epoch, and return its generation.
+
+        If the run is already running, that is its existing, older generation.
+        """
 
     @idempotent
     async def has(self, run: str) -> bool: ...
@@ -19,4 +22,4 @@ class RunHostClient(Client):
 
     @idempotent
     async def stop(self, run: str, generation: int) -> None:
-        """Ask a run to shut down. Its attempts in flight get no outcome."""
+        """Ask a run to shut down. No outcome is recorded for its attempts in flight."""

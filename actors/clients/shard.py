@@ -26,7 +26,9 @@ Granted = tuple[EffectGrant | None, ErrorRecord | None]
 
 
 class Forgotten(TypedDict):
-    """The result of `forget`: the number of `agents` forgotten, and the conversations kept because a cell holds their agent."""
+    """The result of `forget`: the number of forgotten `agents`, and the conversations that were kept because their agent is
+    active in a cell.
+    """
 
     agents: int
     held: list[str]
@@ -55,7 +57,10 @@ class ShardClient(Client):
 
     @at_most_once
     async def begin(self, intents: list[Intent], /) -> list[Granted]:
-        """Durably record intents of effects. Each is granted or refused separately; a repeated intent would be in doubt."""
+        """Durably record the intent to perform effects.
+
+        Each intent is granted or refused separately. Repeating an intent would put its effect in doubt.
+        """
 
     @at_most_once
     async def begin_soon(self, intents: list[Intent], /) -> list[Granted]:
@@ -98,17 +103,21 @@ class ShardClient(Client):
 
     @idempotent
     async def forget(self, runs: Sequence[str] = ..., conversations: Sequence[str] = ...) -> Forgotten:
-        """Forget the agents of runs, and of conversations by the marks in their keys, durably."""
+        """Durably forget the agents of these runs and conversations.
+
+        A conversation is identified by the hash in its agent's key.
+        """
 
     @idempotent
     async def purge(self) -> None:
-        """Remove the bytes of forgotten agents from the disk, for the orchestrator. Raises `DiskFull`."""
+        """Remove the data of forgotten agents from disk. The orchestrator sends this request. Raises `DiskFull`."""
 
     @idempotent
     async def forget_transcripts(self, runs: list[str], whatever_plans_say: bool) -> None:
-        """Remove the transcripts of runs that are being removed, for the orchestrator.
+        """Remove the transcripts of runs that are being removed. The orchestrator sends this request.
 
-        If a plan sets its own `transcripts` retention, its transcripts are kept for that long, unless `whatever_plans_say`.
+        If a plan sets its own `transcripts` retention, its transcripts are kept for that long, unless `whatever_plans_say` is
+        set.
         """
 
     @idempotent
@@ -122,7 +131,7 @@ class ShardClient(Client):
 
     @idempotent
     async def erase_work(self, transcripts: list[str], events: list[str], by: str) -> tuple[int, int]:
-        """Remove these ended transcripts from the disk, and the states of the agents that triggers have made for single events.
+        """Remove these finished transcripts from disk, and also the states of agents that a trigger created for a single event.
 
         `events` are the keys of these agents. Returns the numbers of transcripts and agents.
         """
@@ -185,4 +194,4 @@ class ShardClient(Client):
 
     @idempotent
     async def counted(self, cell: str, generation: int, tallies: Mapping[str, tuple[float, Tally]]) -> None:
-        """Record the final report of an exiting cell: for each type, the start time of its canary and its turn counts."""
+        """Record the final report of an exiting cell. For each type, it has the canary's start time and the turn counts."""

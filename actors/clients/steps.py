@@ -35,7 +35,7 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag="a"):
 
 
 class Read(msgspec.Struct, frozen=True, array_like=True, tag="r"):
-    """A request for the entries of an open transcript, from this number on."""
+    """A request for the entries of an open transcript, starting at a given entry number."""
 
     id: str
     attempt: int
@@ -55,11 +55,11 @@ Request = Open | Append | Read
 class ShardSteps(ShardClient):
     """Implements `Steps` through the checkpoint shard's process. A cell's requests are sent in ordered batches."""
 
-    gather_s = 0.0  # The batching delay, which a busy cell on another node sets.
+    gather_s = 0.0  # The batching delay. A busy cell on a worker node sets it.
 
     @idempotent
     async def steps(self, requests: list[Request], /) -> list[Answer]:
-        """Answer the requests in order, each separately, for as many as fit into the reply."""
+        """Answer the requests separately and in order. Only as many are answered as fit into one reply."""
 
     async def open(self, work: Work, first: bytes = b"") -> tuple[int, Sequence[bytes]]:
         opened = await self._submit(Open(work, first if len(first) <= FIRST_BYTES_MAX else b""))

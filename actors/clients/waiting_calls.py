@@ -51,7 +51,7 @@ async def outcome(broker: BrokerClient, sender: str, call: Envelope, waits: AIPE
         raise waits  # The agent raised this error itself, and it names no approver.
     if isinstance(waits, EffectInDoubt) and not doubt_in(waits):
         raise waits
-    # One key may be given to several calls, and stays the same across an upgrade.
+    # Several calls may share one idempotency key, and the key must still match after an upgrade.
     to = base_type(call.recipient), call.recipient.partition("/")[2]
     key = hashlib.sha256(msgspec.msgpack.encode((work, to, call.capability, call.payload))).hexdigest()
     handed = NewMessage(

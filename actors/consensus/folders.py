@@ -74,7 +74,8 @@ async def on_node(ray_node: str, work: Callable[..., T], *arguments: Any) -> T:
 
 @cache
 def _task() -> Any:
-    return ray.remote(num_cpus=0, max_retries=0, max_calls=1)(_call)  # No idle worker stays behind.
+    # `max_calls=1` leaves no idle worker behind.
+    return ray.remote(num_cpus=0, max_retries=0, max_calls=1)(_call)
 
 
 def _call(work: Callable[..., T], *arguments: Any) -> T:

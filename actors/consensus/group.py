@@ -41,10 +41,10 @@ from .replicator import ReplicatorProcess
 LOOK_EVERY_S = 1.0
 REPAIR_EVERY_S = 0.2  # The polling interval while a learner is catching up.
 ELECTION_S = 0.5  # A dead member restarts only after this time, so that the election does not wait for it.
-# Until its first majority, but at most this long, a group counts as starting, not as having lost its quorum.
+# A new group counts as starting, rather than as having lost its quorum, until it first has a majority or this time has passed.
 STARTING_S = 60.0
 START_AGAIN_S = 10.0  # The pause after a failed start.
-SHUN_S = 60.0  # A node on which no folder could be made gets no member for this long.
+SHUN_S = 60.0  # If no member folder could be created on a node, that node gets no member for this long.
 # The pause between attempts to move leadership, since each attempt pauses writes.
 LEAD, LEAD_AGAIN_S = "lead", 60.0
 TRANSFER_WITHIN_S = 10.0
@@ -227,7 +227,10 @@ class ConsensusGroup:
         return (overdue | leaving | self._to_replace) & self._members().keys()
 
     def _spare_nodes(self, going: Iterable[int]) -> list[str]:
-        """Return the nodes without a member, then the nodes of departing members, which may have lost only their disk."""
+        """Return the nodes that have no member, followed by the nodes of departing members.
+
+        Such a node may have lost only its disk.
+        """
         cluster, members = self._cluster, self._members()
         taken = {node for id, node in self._places.items() if id in members}
         free = [node for node, ids in sorted(self._found.items()) if ids is not None and node not in taken]
@@ -242,7 +245,8 @@ class ConsensusGroup:
         request = repair.next_repair(self._reports, self._record.replicas, self._lost_s(), unwanted, spare)
         if leader is None or request is None:
             return
-        living, members = self._cluster.living, self._members()  # Both may change while this waits.
+        # Both values may change while this method waits.
+        living, members = self._cluster.living, self._members()
         await request_to(self._transport, leader.id, request)
         for step, id in request.change.steps if isinstance(request, Change) else ():
             node = members.get(id) or spare[0]
@@ -327,7 +331,7 @@ class ConsensusGroup:
             raise NoMajority("the group has no majority, and cannot change without one")
         if member and member_id(member) not in leader.members.voters:
             voters = ", ".join(map(member_name, leader.members.voters))
-            raise NotFound(f"{member[:80]!r} is no voting member", hint=f"the members are {voters}")
+            raise NotFound(f"{member[:80]!r} is not a voting member", hint=f"the members are {voters}")
         return leader, member_id(member)
 
     async def replace(self, member: str) -> None:
@@ -345,7 +349,7 @@ class ConsensusGroup:
         id = id or max(followers, key=leader.matched.__getitem__, default=leader.id)
         if id not in self._reports:
             raise UsageError(
-                f"{member} does not answer", hint="choose another one of `aip consensus members`"
+                f"{member} does not answer", hint="choose another member from `aip consensus members`"
             )
         self._is_lead_chosen = True
         deadline = time.monotonic() + TRANSFER_WITHIN_S

@@ -1,8 +1,8 @@
 """Restores the files of a Raft group into a data directory, which then becomes the group's writer.
 
-The data directory is unchanged until a majority has answered. Replicated files that it already has are moved to
-`set-aside/TIME`, never merged. Its keys and secrets stay. Until the last file is synced, its record marks the restore as
-unfinished, and no platform starts there without another restore.
+The data directory is not changed until a majority has answered. Replicated files that it already has are moved to
+`set-aside/TIME`, never merged. Its keys and secrets stay. Until the last file is synced, the directory's group record marks the
+restore as unfinished, and no platform starts there without another restore.
 """
 
 from __future__ import annotations
@@ -132,7 +132,10 @@ def _require_keys(home: Home, table: FileTable) -> None:
 
 
 def set_aside(home: Home) -> str:
-    """Move aside all files that the replicas replace, and those derived from them. Return the folder, or "" if none moved."""
+    """Move aside all files that the replicas replace, and the files derived from them.
+
+    Return the folder that they were moved to, or "" if none moved.
+    """
     aside = f"{SET_ASIDE}/{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{os.urandom(2).hex()}"
     paths = list(_replaced(home.root, ""))
     for path in paths:

@@ -1,4 +1,4 @@
-"""The clerk, an object in the orchestrator: starts a council's replicas at its first use, and links them to runs and people.
+"""The clerk, an object in the orchestrator. It starts a council's replicas at first use, and connects them to runs and people.
 
 It keeps no state. A question stays on the agenda until its run has the decision on disk or stops waiting, so a restarted clerk
 finds its remaining work there. Each replica has its own supervisor, so that one that keeps failing cannot stop the others.
@@ -33,9 +33,9 @@ from ..ipc.request import handlers_of, handles
 from .client import CouncilClient
 from .replica import NO_ANSWER, CouncilReplica
 
-# The polling interval for gates that have stopped waiting. Decisions are delivered at once.
+# How often to check for gate tasks that have stopped waiting. Decisions are delivered at once.
 LOOK_EVERY_S = 5.0
-RESTARTS_MAX = 10  # The most restarts of one replica per minute.
+RESTARTS_MAX = 10  # The maximum number of restarts of one replica per minute.
 
 
 class Clerk:
@@ -55,7 +55,7 @@ class Clerk:
                 root.feed.note("council.not_started", f"council:{name}", {"error": error.message})
 
     def supervise(self, replica: str) -> None:
-        """Create a supervisor for a replica, replacing any supervisor that has given up."""
+        """Create a supervisor for a replica. It replaces any supervisor that has reached its restart limit."""
         supervisor = self._new_supervisor(replica, RESTARTS_MAX, after=self.supervisors.get(replica))
         self.supervisors[replica] = supervisor
         supervisor.add(self._children[replica])
@@ -94,7 +94,7 @@ class Clerk:
             await asyncio.sleep(LOOK_EVERY_S)
 
     async def _settle(self, client: CouncilClient, item: Item) -> None:
-        """Deliver a question's decision if there is one, and close the question once its gate stops waiting."""
+        """Deliver a question's decision if there is one, and close the question once its gate task stops waiting."""
         key = (client.council.name, item.number)
         if key in self._settling:
             return
@@ -155,7 +155,7 @@ class Clerk:
             raise Denied(f"{member[:80]} is not a member of the council {council}", hint=hint)
         await client.read()
         if (item := client.item(number)).state == "open":
-            await self._settle(client, item)  # Its gate may have ended since the last poll.
+            await self._settle(client, item)  # The question's gate task may have ended since the last poll.
         await client.vote(number, member, vote)
         if (item := client.item(number)).decision and not item.is_closed:
             self._root.task(self._settle(client, item))

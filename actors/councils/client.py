@@ -37,7 +37,8 @@ class CouncilClient:
     def __init__(self, clerk: Signer, peers: Peers) -> None:
         self.council = clerk.council
         self.agenda = Agenda()  # The newest agenda that f + 1 replicas have confirmed.
-        self.positions: dict[str, Position] = {}  # Unverified, as reported in the last round.
+        # The position that each replica reported in the last round. These are not verified.
+        self.positions: dict[str, Position] = {}
         self._executed = 0
         self._clerk = clerk
         self._peers = peers
@@ -66,7 +67,7 @@ class CouncilClient:
                 if not self.agenda.has_room(question.project):
                     raise Denied(
                         f"{question.project} has {OPEN_MAX} open questions in {self.council.name} already",
-                        hint="retry the task when the council has decided one",
+                        hint="retry the task when the council has decided a question",
                     )
                 await self._submit(Kind.ASK, self.agenda.asked + 1, encode(question))
 

@@ -31,7 +31,7 @@ from ..ipc.paths import NodePaths
 from ..ipc.request import handles
 
 TICK_S = 0.5
-# The most messages queued for one replica. It requests dropped messages through its status message.
+# The maximum number of messages queued for one replica. A replica uses its status message to request any that were dropped.
 QUEUED_MAX = 128
 SNAPSHOT_RECORDS = 1_000
 NO_ANSWER = (AIPError, NotSent, CellLost, TimeoutError)
@@ -84,7 +84,10 @@ class CouncilReplica(Process):
             await asyncio.sleep(TICK_S)
 
     async def _report(self) -> None:
-        """Enter new views and equivocations in the audit log. A proof stays in the journal until the log has it."""
+        """Write view changes and equivocations to the audit log.
+
+        The proof of an equivocation stays in the journal until it is logged.
+        """
         log = self.replica.log
         while True:
             is_primary = log.new_view is not None and log.new_view.sender == self._member

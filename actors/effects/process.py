@@ -58,8 +58,9 @@ from ..ipc.request import handles
 from ..records.run_spec import read_spec, spec_version
 from .keeper import BrokerKeeper
 
-RUNS_KEPT_MAX = 256  # The most runs whose grants are cached.
-LEAVE_S = 10.0  # The time that running effects get at shutdown. The ledger marks longer ones as in doubt.
+RUNS_KEPT_MAX = 256  # The maximum number of runs whose grants are cached.
+# How long running effects may continue at shutdown. The ledger marks those that take longer as in doubt.
+LEAVE_S = 10.0
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -83,9 +84,9 @@ class ShardLedger:
 
 
 class RunGrants:
-    """The effects that plans grant, from the specifications of runs.
+    """Reads the effects that plans grant from the specifications of their runs.
 
-    A specification is on disk before its run begins, or continues with other code.
+    A run's specification is written to disk before the run begins, and before it continues with new code.
     """
 
     def __init__(self, home: Home) -> None:
@@ -174,7 +175,9 @@ class EffectGateway(Process):
         return make_connectors(self._config, self.vault, identities=identities, proxy=Proxy(self.site.home))
 
     async def _approvals(self, run: str, attempt: str, digest: str) -> Sequence[str]:
-        """Fetch approvals from the run or the broker, since those in an agent's message are only its cell's claim.
+        """Fetch approvals from the run or the broker.
+
+        The approvals in an agent's message cannot be trusted, since its cell supplied them.
 
         `attempt` is the id of a task's attempt or of a message.
         """

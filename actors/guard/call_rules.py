@@ -1,21 +1,22 @@
-"""Applies rules on arguments, and the treatment of untrusted text, at the place where a call's arguments are final.
+"""Applies the rules on arguments and on untrusted text, at the point where a call's arguments are final.
 
     call, stream, own tool, task, delivered message   in the recipient's turn, after validation and before its code
-    tell                                              there, and in the sender's turn too, which would miss a later refusal
+    tell                                              likewise, and also in the sender's turn, which sees no later refusal
     message to a queue, a topic or a URL              in the broker
-    effect                                            in the effect gateway; an agent's own one in its turn
+    effect                                            in the effect gateway; an agent's own effect in its turn
 
 The guard has admitted the message before, without `input.conditions`. The policy decides a second time only if a rule names the
 capability, or if the call writes after untrusted text. That decision is cached by the results of the conditions.
 
-The platform assumes that MCP tools, remote agents and the functions of other frameworks both write and bring outside text, and
-that effects write. A source labels its caller's conversation before it runs, so that no crash loses the label.
+The platform assumes that MCP tools, remote agents and the functions of other frameworks both write and return external text,
+and that effects write. A source of external text labels its caller's conversation before it runs, so that no crash loses the
+label.
 
 Stateful rules get their verdicts from `recall.py`, and can be evaluated only in the recipient's turn. A rule with `mode: log`
 is evaluated too, but its result goes to the audit log instead of the policy.
 
-A plan's own rules and its `untrusted` are enforced here, like a capability's own approval: they hold under any policy, which
-never sees their results (`aip/governance/policy/plan_rules.py`).
+A plan's own rules and its `untrusted` setting are enforced here, like a capability's own approval. They apply under any policy,
+and the policy never sees their results (`aip/governance/policy/plan_rules.py`).
 """
 
 from __future__ import annotations
@@ -53,8 +54,8 @@ if TYPE_CHECKING:
     from .recall import CallRecall, Memory
     from .rule_needs import Needs
 
-CACHED_MAX = 4_096  # The most entries in each cache, at about 1 KB each.
-BOOKS_MAX = 256  # The most cached rule books that combine a plan's rules with the policy's.
+CACHED_MAX = 4_096  # The maximum number of entries in each cache, at about 1 KB each.
+BOOKS_MAX = 256  # The maximum number of cached rule books that combine a plan's rules with the policy's.
 MODEL = "model-agent"
 OUTSIDE = frozenset({"tool-server", "remote-agent", "offer"})
 KNOWLEDGE, SEARCH = "knowledge", "search_knowledge"  # A search returns external text, and writes nothing.
@@ -65,7 +66,7 @@ LOGGED = "rule.logged"  # The kind of an audit entry.
 QUESTION_CHARS, NOTE_CHARS = 200, 197  # Together these lengths fit into the question of an approval.
 ONLY_CALLS = (
     "remembers, so it can judge only the call of an agent or a tool; "
-    "let it name the capability that does this effect or sends this message"
+    "make the rule name the capability that does this effect or sends this message"
 )
 
 Note = Callable[[str, str, Mapping[str, Any]], None]
@@ -133,7 +134,7 @@ class CallRules:
         self.take({})
 
     def take(self, data: Mapping[str, Any]) -> None:
-        """Apply the rules in the data of a bundle from now on."""
+        """Use the rules in a policy bundle's data from now on."""
         self.book = RuleBook(data)
         self._needs = _needs_of(self.book)
         self._with_plan: dict[tuple[str, bool], tuple[RuleBook, Needs | None]] = {}
@@ -141,7 +142,10 @@ class CallRules:
         self._decisions: dict[Hashable, Decision] = {}
 
     def _in_force(self, envelope: Envelope | None) -> tuple[RuleBook, Needs | None]:
-        """Return the rules that apply to a message's work, the policy's plus its plan's, and what state they need."""
+        """Return the rules that apply to a message's work, and the state that they need.
+
+        They combine the policy's rules with the plan's.
+        """
         if envelope is None or not (label := envelope.labels and plan_rules(envelope)):
             return self.book, self._needs
         digest, plan = self.plans.get(label)
@@ -251,7 +255,7 @@ class CallRules:
         self._policy.labels.add(envelope, (UNTRUSTED,))
 
     def findings(self, envelope: Envelope, concern: Concern, callee: Callee) -> Findings:
-        """Evaluate the conditions that concern a call. Raises `InvalidPayload` for arguments that its recipient refuses."""
+        """Evaluate the conditions that apply to a call. Raises `InvalidPayload` if the recipient would reject the arguments."""
         is_exposed = self._is_exposed(envelope, concern)
         recall = cast("CallRecall | None", callee.recall)
         if not concern.rules and not is_exposed and not (recall and recall.uncounted):
@@ -262,7 +266,7 @@ class CallRules:
         failure = next((verdict.failure for _, verdict in enforced if verdict.failure), "")
         holding, book = [rule for rule, verdict in enforced if verdict.holds], self.book_for(envelope)
         allowing = [rule for rule in holding if rule.then == "allow"]
-        # A plan's rule exempts a write only from the plan's own treatment.
+        # An `allow` rule in a plan exempts a write only from the plan's `untrusted` setting, not from the policy's.
         by_policy = is_exposed and concern.writes and all(rule.plan for rule in allowing)
         for_plan = is_exposed and concern.writes_for_plan and not allowing
         by_plan = [rule for rule in holding if rule.plan and rule.then != "allow"]
@@ -396,7 +400,8 @@ class CallRules:
         excluded = self.excluded(envelope, decision)
         for duty in filter(is_of_rule, decision.obligations):
             if callee.demand and envelope.kind != Kind.TELL:
-                # Treat it like a capability's own approval: it shows all arguments, and one decision satisfies both.
+                # Treat this like a capability's own approval: the approver sees all arguments, and one decision satisfies both
+                # approvals.
                 needed = Approval(
                     *duty["approvers"],
                     question=duty["question"],
@@ -419,7 +424,7 @@ class CallRules:
     def check_correction(
         self, asked: Asked, arguments: Any, credential: str, tenant: str, label: str
     ) -> None:
-        """Raise `Denied` if a rule certainly denies the corrected call, so that its approver learns of it at once.
+        """Raise `Denied` if a rule is certain to deny the corrected call, so that the approver gets the refusal at once.
 
         `label` identifies the rules of the call's plan.
         """
@@ -468,7 +473,10 @@ class CallRules:
         }
 
     def on_channel(self, envelope: Envelope, leaves: bool) -> AIPError | None:
-        """Return the refusal, if any, of a message that no agent's turn will check. `leaves` means its readers are external."""
+        """Return the refusal, if any, of a message that no agent's turn will check.
+
+        `leaves` means that the message's readers are outside the platform.
+        """
         try:
             self.judge(envelope, Callee(lambda: codec.decode(envelope.payload), writes=leaves))
         except AIPError as refusal:
@@ -494,7 +502,7 @@ def _needs_of(book: RuleBook) -> Needs | None:
 
 
 class _UntrustedRule(Rule, frozen=True):
-    """A plan's treatment of a write after untrusted text, expressed as a rule whose condition is true."""
+    """A plan's setting for writes after untrusted text, expressed as a rule whose condition is always true."""
 
     @property
     def id(self) -> str:
@@ -502,7 +510,10 @@ class _UntrustedRule(Rule, frozen=True):
 
 
 def _untrusted_by_plan(setting: str, book: RuleBook) -> Rule | None:
-    """Return the stricter of the plan's `untrusted` key and the setting in its rules as a rule, or None if both allow."""
+    """Return a rule for the stricter of two settings: the plan's `untrusted` key, and the setting in the plan's rules.
+
+    Return None if both allow the write.
+    """
     in_rules = book.plan_untrusted
     then, *approvers = setting.split() or ["allow"]
     demands = {then, in_rules.then if in_rules.mode == "enforce" else "allow"}
@@ -523,7 +534,10 @@ def _untrusted_by_plan(setting: str, book: RuleBook) -> Rule | None:
 
 
 def is_of_rule(duty: Mapping[str, Any]) -> bool:
-    """Return whether an obligation is a rule's approval, which the policy keeps demanding even after it was given."""
+    """Return whether an obligation is an approval that a rule demands.
+
+    The policy keeps returning such an obligation even after the approval was given.
+    """
     return duty.get("kind") == approval.KIND and "rule" in duty
 
 

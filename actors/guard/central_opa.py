@@ -1,7 +1,9 @@
-"""Connects to the organisation's OPA server, which `opa:` in aip.yaml names, with its secret and a circuit breaker.
+"""Connects to the organisation's OPA server, as configured under `opa:` in aip.yaml.
 
-A change of the file takes effect within half a second. An invalid file changes nothing. A server that cannot be reached, or
-whose authority's certificate is missing, counts as a refusal.
+The connection uses the configured secret and a circuit breaker.
+
+A change to the file takes effect within half a second. An invalid file changes nothing. If the server cannot be reached, or its
+CA certificate is missing, that counts as a refusal.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from aip.storage.settings import Home
 from ..records.live_settings import LOOK_EVERY_S, LiveSettings
 from .local_policy import LocalPolicy
 
-# Effects wait while the circuit is open, so it is probed after one second at first, and after ten at most.
+# Effects wait while the circuit is open, so the server is probed soon: first after one second, and later at least every ten.
 CIRCUIT = BreakerConfig(window_calls=20, calls_min=5, open_s=1.0, open_max_s=10.0, half_open_calls=1)
 QUESTION = {"kind": "effect", "subject": {"type": "nobody"}, "target": {"type": "http"}, "capability": "get"}
 
@@ -50,7 +52,7 @@ class CentralOpa:
             await self.poll()
 
     async def poll(self) -> None:
-        """Apply a change of the file."""
+        """Apply any change to aip.yaml."""
         if self._settings.poll():
             await self.ask()
 

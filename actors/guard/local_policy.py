@@ -1,12 +1,12 @@
 """The policy in one process. The guard checks every message against it, and a new version replaces it at run time.
 
-    AIP_HOME/policy/versions.json   checked five times a second (one `stat`); a thread prepares a new version, then it is active
+    AIP_HOME/policy/versions.json   checked five times a second (one `stat`); new versions are prepared in a thread, then used
 
 Obligations of a decision are met here, or the message is refused:
 
-    label           the session has seen data with these labels, permanently (`session_labels.py`)
+    label           the session is permanently marked as having seen data with these labels (`session_labels.py`)
     isolation       the target's isolation was part of the input, so the decision implies it
-    record_before   the effect gateway always does so
+    record_before   the effect gateway always logs an effect before performing it
     notice          text for people; nothing to do
     approval        refused until a person has approved this very message (`governance/policy/approval.py`)
 
@@ -15,11 +15,11 @@ Changing facts are part of the input only if the active rules read them, and cos
     rates           messages of the sender in this second, counted by this process
     budget          what is left on the message's account, as far as it is known here
     kill.level      the strictest order that covers the message and lets it pass
-    now_s           the second
+    now_s           the current time in whole seconds
     subject         for a spawn: the depth in the agent's family, and the number of children
     names, outside  the names that plans give sender and recipient, and whether the recipient is an outside system
     reputation      the upper bound of the sender's reputation with the person behind the message
-    approved        who has approved; for a message by its attempt, for an effect by the run itself
+    approved        the approvers, as reported by a message's attempt or, for an effect, by the run itself
 
 Rates, budgets and reputations are rounded to steps, so that otherwise equal messages share one cached decision.
 
@@ -100,25 +100,28 @@ if TYPE_CHECKING:
 
 LOOK_EVERY_S = 0.2  # This is aligned with the heartbeat's tick, so that polling causes no extra wake-up.
 FIRST_LOOK_EVERY_S = 0.1
-FIRST_S = 60.0  # The wait for a first policy. A new data directory may have to compare policy engines first.
+# How long to wait for the first policy. A new data directory may have to compare policy engines first.
+FIRST_S = 60.0
 # These obligations are met by the decision itself, or by the message path.
 MET = frozenset({"isolation", "record_before", "notice"})
 SILENT = frozenset({"smtp", "file"})  # Connectors whose results contain no external text.
-RULED_MAX = 4_096  # The most cached effect rulings, at about 500 bytes each.
-BIRTH = "aip.start"  # The request that spawns an agent; a person's agents are not its children.
-RIGHTS_MAX = 10_000  # The most credentials whose rights are cached. Each is valid for about an hour.
+RULED_MAX = 4_096  # The maximum number of cached effect rulings, at about 500 bytes each.
+# The request that spawns an agent. Agents that a person starts do not count as that person's children.
+BIRTH = "aip.start"
+# The maximum number of credentials whose rights are cached. Each is valid for about an hour.
+RIGHTS_MAX = 10_000
 
 _encode = msgspec.msgpack.Encoder(order="deterministic").encode
 
 Isolation = Literal["cell", "process", "container"]
 # The parts of a person that the rules read: id, roles and attributes.
 Rights = tuple[bytes, tuple[str, ...], bytes]
-Elsewhere = Callable[[Input], Awaitable[Decision]]  # The organisation's own policy.
+Elsewhere = Callable[[Input], Awaitable[Decision]]  # A function that queries the organisation's own policy.
 Budget = Callable[[str], Mapping[str, int]]  # Account -> unit -> what is left.
 Approvals = Callable[[str, str, str], Awaitable[Sequence[str]]]  # Run, attempt, digest -> who has approved.
 # Returns the policy's facts about the agent at an address, apart from its type.
 Knows = Callable[[str], AgentFacts]
-Covered = Callable[[Envelope], str]  # The level of the strictest order on a message, or `none`.
+Covered = Callable[[Envelope], str]  # Returns the level of the strictest kill order on a message, or `none`.
 
 
 class UnknownObligation(PolicyError):
@@ -199,7 +202,7 @@ class LocalPolicy:
         self.check = PolicyCheck(self._serving, self, self.oblige, self.rules)
 
     def ask_also(self, elsewhere: Elsewhere | None) -> None:
-        """Have `elsewhere` decide on effects too, after the active policy has allowed them."""
+        """Also ask `elsewhere` to allow or deny each effect that the active policy has allowed."""
         self._elsewhere, self._ruled = elsewhere, {}
         self._serve_with(self._serving.reads)
 
@@ -266,7 +269,7 @@ class LocalPolicy:
         self._stamp = stamp
 
     def activate(self, engine: PolicyEngine) -> None:
-        """Decide by this engine's bundle from now on."""
+        """Use this engine's policy bundle for all decisions from now on."""
         assert engine.bundle is not None
         self.rules.take(engine.bundle.data)
         self._serving.activate(engine)
@@ -281,7 +284,7 @@ class LocalPolicy:
         # Each version was already tested on the reference engine in a child process, at its activation.
         if is_reference_only:
             return by_reference_only(bundle)
-        # Activation ran the tests and compared the engines, and the certificate proves it: a cell repeats neither.
+        # The certificate proves that activation ran the tests and compared the engines, so a cell need not repeat either.
         return prepare(bundle, certificate, passed=True, try_out=lambda *_: Trial())
 
     # For the guard ---------------------------------------------------------------------------------------------------
@@ -365,13 +368,16 @@ class LocalPolicy:
             principal = self._principal(envelope, spoken)
             if len(self._rights) >= RIGHTS_MAX:
                 self._rights.clear()
-            # The server may read the id, so it is passed as it is.
+            # The OPA server may read the person's id, so the id is passed unchanged.
             person = principal.id.encode() if self._elsewhere else self._serving.of_person(principal.id)
             rights = self._rights[source] = (person, principal.roles, _encode(principal.attributes))
         return rights
 
     def _principal(self, envelope: Envelope, spoken: bool) -> Principal:
-        """Return the person behind a message. Their roles count only for direct requests: agents have their type's rights."""
+        """Return the person on whose behalf a message is sent.
+
+        The person's roles count only for direct requests, since agents have the rights of their type.
+        """
         claims = self.credentials.of(envelope).claims
         return Principal(
             id=spelled_in(self.members(), claims.person),
@@ -418,13 +424,13 @@ class LocalPolicy:
         )
 
     def left(self, account: str) -> tuple[tuple[str, int], ...]:
-        """Return the budget left on an account, rounded down to steps."""
+        """Return the budget left on an account, rounded down to a coarse step."""
         if not account:
             return ()
         return tuple((unit, round_down(left)) for unit, left in sorted(self._budget(account).items()))
 
     async def rule(self, proposal: Proposal) -> Ruling:
-        """Decide on an effect for the gateway. Obligations that are met here are left out."""
+        """Allow or deny an effect for the gateway. The ruling omits the obligations that this process fulfils itself."""
         work, rules = _work_of(proposal), self.rules
         if not rules.applies(work):
             return await self._rule(proposal, work, NO_FINDINGS)
@@ -583,7 +589,7 @@ class LocalPolicy:
         seen = {*self.labels.of(envelope), *more}
         if len(seen) > LABELS_MAX:  # The store would silently drop the excess labels.
             raise UsageError(
-                f"{sessions_of(envelope).own[0]} has seen data with {LABELS_MAX} labels, the limit"
+                f"{sessions_of(envelope).own[0]} has seen data with {LABELS_MAX} labels, which is the limit"
             )
         self.labels.add(envelope, more)
         return sorted({*seen, *filter(None, _data_of(envelope.labels).split(","))})

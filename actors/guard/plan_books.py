@@ -1,4 +1,4 @@
-"""Finds the rules of the plan that a message works for (`aip/governance/policy/plan_rules.py`).
+"""Finds the rules of the plan that a message belongs to (`aip/governance/policy/plan_rules.py`).
 
 The label `PLAN_RULES` holds a run and the digest of its rules. A process on the control node reads unknown rules from the run's
 specification. A cell may be on another node, so it asks the orchestrator before its turn begins. If an update has replaced the
@@ -16,7 +16,7 @@ from aip.errors import NotFound, Unavailable
 from aip.governance.policy.plan_rules import PlanRules, decode_rules, rules_digest, rules_label
 from aip.storage.settings import Home
 
-CACHED_BYTES_MAX = 16 << 20  # The cache holds the encoded rules of some thousand plans.
+CACHED_BYTES_MAX = 16 << 20  # This is enough for the encoded rules of a few thousand plans.
 ENTRY_BYTES = 1_024
 RUNS_MAX = 4_096  # The rules of this many runs are remembered.
 
@@ -66,7 +66,10 @@ def stored_rules(home: Home, run: str) -> tuple[str, bytes]:
 
 
 def current_label(home: Home, run: str) -> str:
-    """Return the rules label for a run's work that starts or resumes now, or "" if the run has no rules or was removed."""
+    """Return the `PLAN_RULES` label for work of a run that starts or resumes now.
+
+    Return "" if the run has no rules or was removed.
+    """
     try:
         encoded = stored_rules(home, run)[1] if run else b""
     except NotFound:

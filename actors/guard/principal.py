@@ -1,8 +1,8 @@
 """The guard's second check: the sender of a message, its project, and the person behind it.
 
-A message names its sender. Within a platform, the cell that a message leaves is the authority on its senders: its own agents,
-or the one principal (a run, a client) that the process is. This check covers the rest: sender and tenant must be well-formed,
-and of the reserved capabilities `aip.…` only those are allowed that start and describe an agent.
+A message names its sender. Within a platform, the sending cell vouches for its senders: its own agents, or the run or client
+that its process represents. This check covers the rest. Sender and tenant must be well-formed, and the only reserved
+capabilities (`aip.…`) allowed are those that start and describe an agent.
 
 Projects are isolated. An agent's address names its project (`aip.base.ids.project_of`), so that the message alone decides, in the
 sender's cell and again in the recipient's:
@@ -44,9 +44,10 @@ RESERVED = "aip."
 OPEN = frozenset({"aip.start", "aip.describe"})
 PERSONS = frozenset({"run", "client"})  # Senders that act for a person.
 ERASE, ADMIN = "erase", "admin"
-KNOWN_MAX = 100_000  # The most cached well-formed addresses, each with its project.
+KNOWN_MAX = 100_000  # The maximum number of cached well-formed addresses, each with its project.
 
-Void = Callable[[Envelope, int], Killed | None]  # Whether a kill order revoked credentials of an epoch.
+# Returns the refusal if a kill order has revoked the credentials of an epoch.
+Void = Callable[[Envelope, int], Killed | None]
 
 
 class OtherProject(Denied):
@@ -96,7 +97,7 @@ class PrincipalCheck:
         return None
 
     def _may_reach(self, envelope: Envelope, owner: str) -> bool:
-        """Return whether a message with a valid credential, or with none, may reach a conversation of `owner`."""
+        """Return whether a message may reach a conversation of `owner`. The message's credential is valid or absent."""
         claims = self._credentials.of(envelope).claims
         if owner == owner_name(claims.person):
             return True
@@ -156,5 +157,6 @@ def _refusal(envelope: Envelope, theirs: str, its: str) -> OtherProject | None:
             f"{envelope.sender} speaks for {envelope.tenant or 'no project'}, and is of {theirs}"
         )
     if "@" not in envelope.recipient:
-        return None  # The recipient is in no pool: a run, a client, or an agent of this one process.
+        # The recipient is in no pool, so it is a run, a client, or an agent local to this process.
+        return None
     return OtherProject(f"{envelope.recipient} is not of the project {envelope.tenant or 'default'}")

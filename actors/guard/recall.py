@@ -58,9 +58,9 @@ from .rule_conditions import failed, verdict_of
 from .rule_needs import Listed, Needs, list_name
 
 AMOUNT_MAX = 10**12  # The largest amount that one call may add to a sum.
-# The limit for an earlier call's stored arguments, and for its result. A condition on a larger value fails.
+# The maximum size of the arguments, and of the result, stored for an earlier call. A condition on a larger value fails.
 VALUE_BYTES_MAX = 64 * 1024
-KNOWN_MAX = 2_000  # The most known values remembered from one result.
+KNOWN_MAX = 2_000  # The maximum number of known values remembered from one result.
 UNSEEN = "unseen"  # Marks an earlier call that may have succeeded.
 SHOWN_CHARS_MAX = 80
 _PERIODS = {"day": PER_DAY, "month": PER_MONTH, "ever": ""}
@@ -145,7 +145,7 @@ class CallRecall:
         self._approved[key] = min(total, self._approved.get(key, total))
 
     async def hear(self, session: str) -> None:
-        """Remember the person's prompt for the calls of this turn and of later ones, and forget those that it replaces."""
+        """Remember the person's prompt for the calls of this turn and later turns, and forget any prompts that it replaces."""
         arguments = self.scope["args"]
         prompt = arguments.get("prompt") if isinstance(arguments, dict) else None
         if isinstance(prompt, str) and self.scope["person"]["kind"] in ("person", ""):
@@ -203,12 +203,12 @@ class CallRecall:
         amount = value_strictly(total.of, self.scope, is_validated=is_validated)
         # A negative amount would lower the sum.
         if type(amount) not in (int, float) or not 0 <= amount <= AMOUNT_MAX:
-            raise UsageError(f"`{total.of}` is {amount!r:.40}, and no number from 0 to {AMOUNT_MAX:,}")
+            raise UsageError(f"`{total.of}` is {amount!r:.40}, not a number from 0 to {AMOUNT_MAX:,}")
         group = {"conversation": self._conversation, "person": folded(self._person), "project": ""}
         for text in (key for key in total.by if key not in group):
             value = value_strictly(text, self.scope, is_validated=is_validated)
             if not isinstance(value, str | int | float):
-                raise UsageError(f"`{text}` is no text and no number, so it names no sum")
+                raise UsageError(f"`{text}` is neither text nor a number, so it names no sum")
             # The tool may treat `C17 ` as `c17`, so it is safer to count both in one sum.
             group[text] = " ".join(unicodedata.normalize("NFKC", written(value)).casefold().split())
         name = (
@@ -334,7 +334,10 @@ class CallRecall:
             )
 
     def _as_earlier(self, entry: bytes | None, *, only_unseen: bool = False) -> Items:
-        """Return the items that record this as an earlier call. A repeat replaces the first, so conditions read the newest."""
+        """Return the items that record this call for later calls.
+
+        If the call is repeated, the new record replaces the old one, so conditions read the newest.
+        """
         call = self._call
         if (name := list_name(EARLIER, call.envelope.capability)) not in self._needs.lists:
             return []
@@ -378,7 +381,7 @@ def _unvouched(demands: Sequence[Demand], vouched: dict[Wanted, bool]) -> str:
 
 
 def _plain(result: Any) -> Any:
-    """Return a result as JSON data, parsing JSON text, which most MCP tools and many functions return."""
+    """Return a result as JSON data. JSON text is parsed, since most MCP tools and many functions return that."""
     result = codec.as_json(result)
     if isinstance(result, str) and result.lstrip().startswith(("{", "[")):
         with suppress(ValueError, RecursionError):

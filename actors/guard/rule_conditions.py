@@ -14,7 +14,7 @@ from aip.governance.policy.origin import ROLES
 from aip.governance.policy.rules import GROUPINGS, LISTS, Rule, RuleBook, Verdict, known_field
 from aip.governance.policy.spellings import texts_in
 
-# The most spellings of the person's address in one call's arguments. Each costs an evaluation.
+# The maximum number of different spellings of the person's address in one call's arguments. Each costs an evaluation.
 SPELLINGS_MAX = 8
 ROOTS, REMEMBERED = ("args", "person", "now"), ("total", *LISTS)
 PERSON = ("id", "kind", "issuer", "roles", "attributes")
@@ -35,7 +35,7 @@ def check_book(book: RuleBook) -> None:
         if kind in ROLES or not all(known_field(field)[0] for field in fields):
             raise BundleRejected(
                 f"invalid `untrusted.known.{kind}`",
-                hint=f"use another name than {', '.join(ROLES)}, and write each field as TOOL.result.FIELD",
+                hint=f"use a name other than {', '.join(ROLES)}, and write each field as TOOL.result.FIELD",
             )
     for rule in book.rules:
         try:
@@ -66,7 +66,7 @@ def _check_rule(rule: Rule, book: RuleBook) -> None:
         if pattern.startswith(CONNECTORS):
             raise UsageError(
                 f"a rule that remembers cannot judge the connector `{pattern}`",
-                hint="let it name the capability that does this effect",
+                hint="make the rule name the capability that performs this effect",
             )
 
 

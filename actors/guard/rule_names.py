@@ -1,4 +1,4 @@
-"""Finds tools and arguments that rules name but no known agent has. A rule with a wrong name would silently never match."""
+"""Finds tools and arguments that a rule refers to but that no known agent has. Such a rule would silently never match."""
 
 from __future__ import annotations
 
@@ -61,7 +61,10 @@ def unknown_server_tools(book: RuleBook, tools: Sequence[KnownTool]) -> list[str
 
 
 def unknown_names(book: RuleBook, tools: Sequence[KnownTool], unchecked: Sequence[str] = ()) -> Iterator[str]:
-    """Yield a warning for each name that `tools` lack. A pattern in `unchecked` is reported only if it looks like a typo."""
+    """Yield a warning for each name in the rules that is not in `tools`.
+
+    A pattern in `unchecked` is reported only if it looks like a typo.
+    """
     agents = [KnownAgent(tool.names, (tool.capability,)) for tool in tools]
     near = {typo.message: f"; {typo.suggestion}" for typo in typos(book, agents)}
     needs = Needs(book)

@@ -9,7 +9,7 @@ from aip.governance.session_labels import SessionLabels
 from aip.runtime.envelope import Envelope
 from aip.runtime.guard.sessions import sessions_of
 
-CACHED_MAX = 10_000  # The most cached conversations. Any new label clears the cache.
+CACHED_MAX = 10_000  # The maximum number of cached conversations. Any new label clears the cache.
 
 
 class SeenLabels:
@@ -38,7 +38,7 @@ class SeenLabels:
         return cached
 
     def add(self, envelope: Envelope, labels: Sequence[str]) -> None:
-        """Label a message's sender, durably. Raises `Corrupt`."""
+        """Durably add data labels to a message's sender. Raises `Corrupt`."""
         for session in sessions_of(envelope).own if labels else ():
             self.add_to(session, labels)
 
@@ -53,5 +53,8 @@ class SeenLabels:
         self.add_to(target, self.store.seen(source))
 
     def pass_on_common(self, sources: Iterable[str], target: str) -> None:
-        """Give `target` the labels common to all `sources`, which share a text. So a shared greeting inherits no secret label."""
+        """Give `target` only the labels that all `sources` have, since each of them contains the text.
+
+        So a greeting that many sessions contain passes on no secret label.
+        """
         self.add_to(target, sorted(set.intersection(*(set(self.store.seen(source)) for source in sources))))

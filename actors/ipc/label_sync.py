@@ -50,7 +50,8 @@ class LabelSync:
             self.labels.merge(await self._ask(node, known))
             self._known[node] = max(count, self._known[node])
             if self._folder is not None:
-                with suppress(OSError):  # Without this file the next process only fetches more facts.
+                # If this file is not written, the next process merely fetches more facts.
+                with suppress(OSError):
                     write_private(_file(self._folder, node), str(count), replace=True, sync=False)
 
     def _reached(self, node: str) -> int:

@@ -5,14 +5,14 @@ A Ray call costs about a millisecond, the same frame over a Unix socket some ten
 user alone (0700).
 
 A packet is `length u32 | request u64 | verb u8 | method length u8 | method | payload`, little endian. A connection carries many
-requests at once, which are answered in any order. If it breaks, its open requests fail with `CellLost`: they may have been
-handled. If it cannot be opened, `NotSent` says that nothing was.
+requests at once, which are answered in any order. If it breaks, its open requests fail with `CellLost`, since they may have
+been handled. If it cannot be opened, requests fail with `NotSent`, which means that nothing was handled.
 
     verb           from        payload
-    0 REQUEST      client      as the method takes it
-    1 ANSWER       server      of the request with this number
+    0 REQUEST      client      the method's arguments
+    1 ANSWER       server      the result of the request with this number
     2 FAIL         server      an `ErrorRecord`
-    3 CHALLENGE    server      random bytes, first of all; empty where the server does not authenticate its peers
+    3 CHALLENGE    server      random bytes, sent first; empty if the server does not authenticate its peers
     4 PROOF        client      the peer's identity (`delivery/peer_identity.py`); requests follow without waiting for a verdict
     5 GOAWAY       server      the number of the last request that it has read, u64
 
@@ -52,7 +52,7 @@ OnRefusal = Callable[[PeerNotAuthenticated], None]
 _HEAD = struct.Struct("<IQBB")
 REQUEST, ANSWER, FAIL, CHALLENGE, PROOF, GOAWAY = range(6)
 PACKET_BYTES_MAX = 64 * 2**20  # A frame is at most 16 MiB, so a larger packet is invalid.
-# The grace time at close: enough to acknowledge a frame, but not for long polls, which take seconds.
+# How long running requests may continue at close. It is enough to acknowledge a frame, but not for long polls.
 LAST_ANSWERS_S = 0.05
 
 _records = msgspec.msgpack.Encoder()
@@ -96,7 +96,10 @@ class _PacketProtocol(asyncio.Protocol):
             self.transport.abort()
 
     def write(self, request: int, verb: int, method: bytes, payload: bytes, is_alone: bool = False) -> None:
-        """Send a packet. If it `is_alone` on its connection, it is sent at once instead of being batched."""
+        """Send a packet.
+
+        With `is_alone`, the connection has no other traffic, so the packet is sent at once instead of being batched.
+        """
         if self.transport is not None and not self.transport.is_closing():
             head = _HEAD.pack(len(method) + len(payload), request, verb, len(method))
             if not self._outgoing:
@@ -160,7 +163,7 @@ class _ServerConnection(_PacketProtocol):
             if verifier is not None and not (self._peer is not None and verifier.is_current(self._peer)):
                 self._fail(request)
                 return
-            PEER.set(self._peer)  # The task below inherits it.
+            PEER.set(self._peer)  # The task below inherits this context variable.
             self._unanswered += 1
             # Bypass the loop's task factory, which is meant for agents' tasks (`context_propagation.py`).
             self._tasks.add(asyncio.Task(self._handle(request, method, payload), loop=self._loop))

@@ -18,7 +18,7 @@ from aip.errors import PlatformUnavailable
 from aip.storage import stores
 from aip.storage.settings import DEFAULT_LIMITS, Home, Limits
 
-CONTROL = "node-0"  # The control node, in kill orders, memberships and names.
+CONTROL = "node-0"  # The name of the control node in kill orders, memberships and process names.
 NODE_ROOT = "AIP_NODE_ROOT"
 NODE_NUMBER = "AIP_NODE_NUMBER"
 SHARES = "shares"  # The subfolder of a node's persistent folder that holds its key shares.
@@ -29,10 +29,12 @@ NAME_DIGITS = 8  # The digits of Ray's node id used in a node's name, enough to 
 class NodePaths:
     platform_id: str
     root: str  # AIP_HOME, or the folder that replaces it on this node.
-    sockets: str  # A short path: a Unix socket allows 107 bytes.
+    # The folder for sockets. Its path must be short, since a Unix socket's path is limited to 107 bytes.
+    sockets: str
     control: str = ""  # Ray's id of the control node; empty where there is no Ray.
     node: str = CONTROL
-    limits: Limits = DEFAULT_LIMITS  # From aip.yaml on the control node, when the platform started.
+    # The limits that the control node's aip.yaml had when the platform started.
+    limits: Limits = DEFAULT_LIMITS
     is_replicated: bool = False  # Whether the data directory has replicas (`aip/consensus`).
     is_embedded: bool = False  # Whether the processes are tasks of an application (`base/host.py`).
 

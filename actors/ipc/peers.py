@@ -5,8 +5,8 @@ the same methods on both paths. A name outlives its process: the next incarnatio
 shares a process has a socket too, and is reached through Ray at its host (`host_of`).
 
     process                          node
-    cells                            as the membership says; before there is one, here if their socket is here
-    node agents                      their own
+    cells                            the node in the membership; before the first membership, this node if their socket is here
+    node agents                      the node that they manage
     clients, and all others          the control node
 
 Clients have no Ray. Their requests to other nodes, and requests from there to them, go through the agent of the control node
@@ -99,7 +99,7 @@ def host_of(name: str, hosts: int) -> str:
 class Peers:
     """Connections to other processes. `request` tries once, `request_with_retry` until a deadline.
 
-    Without a `prover` the identity is a client's. `clock` has the platform's time.
+    Without a `prover`, the connections authenticate as a client. `clock` returns platform time.
     """
 
     def __init__(
@@ -109,7 +109,7 @@ class Peers:
         self._prover = prover
         self._node = node
         self._clock = clock
-        # The node of a cell, as far as it is known; set by the owner of a membership.
+        # Returns the node of a cell, if it is known. The process that holds the membership sets this.
         self.where: NodeOf = lambda cell: None
         self.run_hosts = DEFAULT_LIMITS.run_hosts
         self.label_sync: LabelSync | None = None
@@ -136,7 +136,10 @@ class Peers:
         return connection is not None and not connection.closed
 
     def has_platform_ended(self) -> bool:
-        """Return whether the platform has exited, so that waiting is useless. Only an external program can outlive it."""
+        """Return whether the platform has exited, which makes waiting useless.
+
+        Only an external program can outlive the platform.
+        """
         return False
 
     def is_local(self, name: str) -> bool:
@@ -161,7 +164,9 @@ class Peers:
         try:
             return await self._try(name, method, payload, timeout_s, (NotSent,))
         except CellLost as error:
-            raise PlatformUnavailable(f"{name} ended while it had the request", peer=name) from error
+            raise PlatformUnavailable(
+                f"{name} exited while it was handling the request", peer=name
+            ) from error
 
     async def flush_replicas(self) -> None:
         """Wait without limit until a majority of replicas has everything written to the data directory."""
@@ -181,7 +186,7 @@ class Peers:
             try:
                 return await self.request(name, method, payload)
             except again as error:
-                # Start the timeout only now, so that waiting for a frozen process leaves its replacement time.
+                # Start the timeout only now, so that time spent waiting for a frozen process is not taken from its replacement.
                 if not failures:
                     deadline = time.monotonic() + timeout_s
                 failures += 1
@@ -213,7 +218,10 @@ class Peers:
         return connection
 
     def _keep(self, name: str, opened: asyncio.Future[Connection]) -> None:
-        """Register a new connection. Its callers may have been cancelled, and it would then never be closed."""
+        """Register a new connection.
+
+        This happens here because its callers may have been cancelled, which would leave it unclosed.
+        """
         self._opening.pop(name, None)
         if not opened.cancelled() and opened.exception() is None:
             self._connections[name] = opened.result()
@@ -322,7 +330,7 @@ async def relay(peers: Peers, label_sync: LabelSync, payload: bytes) -> bytes:
     """Forward a request between a client and another node. The control node's agent serves this method."""
     request = _relayed.decode(payload)
     if not _NAME.match(request.name):
-        raise UsageError(f"{request.name!r} is no process of this platform")
+        raise UsageError(f"{request.name!r} is not a process of this platform")
     try:
         if not peers.has_ray:
             raise NotSent(request.name)

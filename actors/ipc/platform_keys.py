@@ -2,10 +2,10 @@
 
     AIP_HOME/platform/effects.key    the platform's stamp key. The effect gateway verifies stamps with it; a cell keeps only
                                      the key derived for itself (`cell_stamp_key`)
-    its link key                     derived from it: every process proves its identity with it, and verifies others
-    its credential key               derived from it: credentials of persons are issued with it, and verified by cells
-    its key for MCP's request state  derived from it: the gateway's replicas protect the state that clients carry with it
-    its seed of agents' keys         derived from it: an agent's `did:key` follows from the seed and the agent's name
+    derived: the link key            every process uses it to prove its identity and to verify other processes
+    derived: the credential key      signs the credentials of persons, which cells verify
+    derived: MCP's request state key the gateway's replicas use it to protect the state that clients carry
+    derived: the seed of agent keys  an agent's `did:key` follows from the seed and the agent's name
     AIP_HOME/platform/identity.pem   signs the tokens that prove agents to outside systems; the gateway serves its public half
     AIP_HOME/platform/issuer.pem     signs credentials and cards of agents; its public half is the platform's `did:key`.
                                      Nodes may hold it instead (`keys/`); after a recovery from them it is `issuer.key`

@@ -1,4 +1,4 @@
-"""Typed requests between processes. Each is declared once, and mypy checks its handler and its callers against that.
+"""Typed requests between processes. Each is declared once, and mypy checks its handler and its callers against the declaration.
 
     class BrokerClient(Client):                       the process
         @idempotent                                   whether the request may be repeated
@@ -214,7 +214,10 @@ def _marked(kind: type) -> list[tuple[Request[..., Any], str]]:
 
 
 class Client:
-    """The base class that declares the requests to one process. They are retried for `timeout_s` while it restarts."""
+    """The base class for declaring the requests to one process.
+
+    Requests are retried for `timeout_s` while that process restarts.
+    """
 
     process: str
     # Maps a struct's name in a declaration to its module, for modules too slow to import for every command.
@@ -230,7 +233,7 @@ class Client:
         return self
 
     async def retrying(self, request: Request[..., Any], payload: bytes, timeout_s: float | None) -> bytes:
-        """Send a request as its declaration allows. The client of a process that starts on demand extends this."""
+        """Send a request, and retry it as far as its declaration allows. Clients of on-demand processes extend this."""
         send = self.peers.request_with_retry if request.is_idempotent else self.peers.request_at_most_once
         return await send(
             self.process, request.name, payload, self.timeout_s if timeout_s is None else timeout_s

@@ -1,4 +1,6 @@
-"""Threshold keys on a platform (`aip/identity/threshold`). They have no process, and this is imported only if they are used.
+"""Threshold keys on a platform (`aip/identity/threshold`).
+
+They have no process of their own, and this package is imported only if they are used.
 
 files.py       the public records in a data directory, and the list of its keys
 holders.py     the holder in a node agent

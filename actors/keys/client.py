@@ -1,4 +1,4 @@
-"""Requests to the key keeper, and the forms of the issuing key that are not an ordinary private key."""
+"""Requests to the key keeper, and classes for an issuing key that is secret-shared or was recovered from shares."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ T = TypeVar("T")
 
 
 def with_keeper(home: Home, send: Callable[[KeeperClient], Awaitable[T]]) -> T:
-    """Send a request to the keeper and block, even on an event loop. Raises `PlatformUnavailable` or the keeper's error."""
+    """Send a request to the key keeper and block until it answers.
+
+    This works even on an event loop. Raises `PlatformUnavailable` or the keeper's error.
+    """
     if (platform := find(home)) is None:
         raise PlatformUnavailable(
             "this needs the nodes of a running platform, and no platform is running", hint="aip up"

@@ -2,7 +2,7 @@
 
 keys/issuer.json      the issuing key, once it is spread. This record takes precedence over a key file in `platform/`
 keys/home.json        the data directory's encryption key, with `at_rest: {key: nodes}`
-keys/recovery.json    the recovery key, and the owner's encryption key, encrypted with it
+keys/recovery.json    the recovery key, and the owner's encryption key encrypted with that recovery key
 """
 
 from __future__ import annotations

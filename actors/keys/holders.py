@@ -17,7 +17,7 @@ from ..ipc.paths import SHARES, lasting_folder
 
 # The timeout for one step of dealing shares, which takes seconds with BLS and many holders.
 STEP_WITHIN_S = 60.0
-REASONS_MAX = 10  # The most reasons listed in one error.
+REASONS_MAX = 10  # The maximum number of reasons listed in one error.
 
 
 class NodeHolder:
@@ -39,7 +39,7 @@ class NodeHolder:
         folder, request = msgspec.msgpack.decode(payload, type=tuple[str, msgspec.Raw])
         path = lasting_folder(self._control_home, folder) / SHARES
         try:
-            # If its folder is lost, a holder must not continue under an identity that a restart would not find.
+            # If the holder's folder is lost, create a new holder, since a restart would not find the old identity.
             if self._holder is None or self._holder[0] != folder or not (path / "holder.key").exists():
                 holder = Holder(HolderFolder(path), self._clock, os.urandom, unseals=self._unseals)
                 self._holder = folder, holder

@@ -1,4 +1,6 @@
-"""The keeper of the secret-shared keys: it finds their holders, has them sign and deal shares, and replaces lost holders.
+"""The keeper of the secret-shared keys.
+
+It finds the holders of their shares, asks them to sign and to distribute new shares, and replaces lost holders.
 
 It runs in the audit log's process from its first use on, because holders demand proofs from that log. Its only state is the
 records in the data directory. A key is changed in this order, so that a crash at any point loses nothing:
@@ -54,7 +56,8 @@ from .issuing import issuing_key, whole_issuing_key
 LOOK_EVERY_S, LOOK_AGAIN_S = 3.0, 0.2  # The polling intervals; the second applies while node agents start.
 AGENTS_WITHIN_S = 30.0  # The time that node agents get to start.
 ANSWER_WITHIN_S = 5.0
-# The most cached signatures. The cache ensures that a public card is signed and logged once, however often it is read.
+# The maximum number of cached signatures. The cache ensures that a public card is signed and logged once, however often it is
+# read.
 SIGNATURES_MAX = 1_000
 
 
@@ -95,7 +98,7 @@ class Keeper:
         self._settings: tuple[str, float] | None = None  # The holders' folder, and `replace_after_s`.
         self._records: dict[str, KeyRecord] = {}  # The records that the holders were last shown.
         self._leaving: Collection[str] = ()
-        # For each key, the last time that it had all holders or a repair was tried.
+        # For each key, the last time that all its holders were present, or that a repair was attempted.
         self._whole_at: dict[str, float] = {}
         self._signatures: dict[bytes, bytes] = {}
         self._reported: set[tuple[bytes, str]] = set()
@@ -190,7 +193,7 @@ class Keeper:
         )
 
     async def _look(self, *, everywhere: bool) -> None:
-        """Find the holders, and bring their records and those of the data directory up to date with each other."""
+        """Find the holders, and synchronise their key records with those in the data directory."""
         self._settings = self._settings or (folder_of(self._home), settings_of(self._home).replace_after_s)
         records = await asyncio.to_thread(files.records_of, self._home)
         if (is_news := records != self._records) and self._process.replicas is not None:
@@ -233,7 +236,10 @@ class Keeper:
             await self._deal("refresh", name, size, (), "platform")
 
     def _candidates(self, without: Collection[str]) -> list[bytes]:
-        """Return possible holders, best first: current holders first, and the control node last, since it has the data."""
+        """Return the possible holders, best first.
+
+        Current holders come first. The control node comes last, since it also has the data.
+        """
         nodes, excluded = self._coordinator.nodes, {*without, *self._leaving}
         present = {holder for record in self._records.values() for holder in record.committee.holders}
         liars = {holder for holder, reason in self._reported if reason != DISPUTE}
@@ -253,7 +259,9 @@ class Keeper:
             raise PlatformUnavailable(f"{node} does not answer") from None
 
     def _report(self, holder: bytes, fault: Fault) -> None:
-        """Audit each lie and dispute only once, since an entry causes a checkpoint and so another signature request."""
+        """Audit each false answer or dispute only once, since every audit entry causes a checkpoint and so another signature
+        request.
+        """
         if (fault.is_lie or fault.reason == DISPUTE) and (holder, fault.reason) not in self._reported:
             self._reported.add((holder, fault.reason))
             detail = {"node": self._coordinator.nodes.get(holder, ""), "reason": fault.reason}
@@ -269,7 +277,7 @@ class Keeper:
         return await asyncio.shield(self._change(action, holders, without, by))
 
     async def _change(self, action: str, holders: int, without: Sequence[str], by: str) -> list[KeyRow]:
-        """Spread, refresh or replace keys, as `action` says. Return the rows of the keys that were dealt."""
+        """Spread, refresh or replace keys, depending on `action`. Return the rows of the keys that got new shares."""
         async with self._changing:
             records = files.records_of(self._home)
             if action == "spread" and ISSUING in records:

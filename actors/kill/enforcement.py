@@ -6,19 +6,20 @@
     the orchestrator (`RayKillFallback`)          a process that survives SIGKILL                       `ray.kill`
     `aip kill --local` (`kill_processes`)         all processes that may work for the target            SIGKILL from outside
 
-`kill_processes` needs no running actor. The fence is already up when it is called, so only running work is left: a turn that
-does not yield, or a thread. It ends these processes:
+`kill_processes` needs no running actor. The order is already in the fence when it is called, so only running work is left: a
+turn that does not yield, or a thread. Depending on the target, it kills these processes:
 
     the platform, this node    every cell and every run
     a pool                     its cells
     a plan                     its runs; cells as below
-    any other target           runs of that name; cells that have a running turn, or are silent
+    any other target           runs of that name; cells that have a running turn, or are unresponsive
 
 A process that hosts many runs has no plan code and obeys the fence, so an order narrower than its node kills it only if it is
 unresponsive.
 
-A cell hosts agents of many runs; the others continue from their checkpoints. A pid on a health page counts only if that process
-descends from our own Ray (`records/processes.py`), so that a stale page never names a foreign process.
+A cell hosts agents of many runs. When it is killed, the agents of other runs continue from their checkpoints. A pid on a health
+page counts only if that process descends from our own Ray (`records/processes.py`), so that a stale page never names an
+unrelated process.
 """
 
 from __future__ import annotations

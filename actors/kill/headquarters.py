@@ -34,7 +34,7 @@ from ..records.live_settings import LOOK_EVERY_S, LiveSettings
 # While the connection is up, an order from headquarters takes effect here within this time.
 ASK_EVERY_S = 5.0
 ANSWER_S = 10.0
-ANSWER_BYTES_MAX = 8 * 2**20  # Some 20,000 orders.
+ANSWER_BYTES_MAX = 8 * 2**20  # This is enough for about 20,000 orders.
 # Any address is allowed: the owner configured it, and it may be in a private network.
 ANYWHERE = "0.0.0.0/0", "::/0"
 
@@ -115,6 +115,6 @@ class Headquarters:
         try:
             orders = _answer.decode(response["body"]).orders
         except msgspec.DecodeError as error:
-            raise Undelivered(f"{url.shown} answers no kill orders: {error}") from None
+            raise Undelivered(f"{url.shown} did not answer with kill orders: {error}") from None
         standing = await asyncio.to_thread(self._fence.orders)
         return list(stricter_here(orders, standing, time.time()))

@@ -1,4 +1,4 @@
-"""The process of the kill switch: reports each order to people and to the audit log, and raises orders by itself.
+"""The process of the kill switch. It reports each kill order to people and to the audit log, and issues orders automatically.
 
 An order is in force once the fence has it on disk and in shared memory (`aip.governance.kill`). `aip kill` writes it there
 directly, so killing needs no running actor. This process follows the fence, and catches up on orders that came while it was
@@ -117,7 +117,7 @@ class Progress:
 
 class KillSwitch(Process):
     role = "kill"
-    watches_node_agent = True  # This works even if the orchestrator is frozen too.
+    watches_node_agent = True  # This process can watch the node agent even if the orchestrator is frozen too.
 
     async def opened(self) -> None:
         storage = DiskStorage(stores.KILL.at(self.site.home), holder=f"{self.name}#{self.generation}")
@@ -286,7 +286,7 @@ class KillSwitch(Process):
             self._orders_changed.notify_all()
 
     def _keep(self, *records: tuple[int, bytes]) -> None:
-        """Journal records now, or once the disk has room. If the process crashes first, receivers are notified again."""
+        """Journal records now, or once the disk has room. If the process crashes before that, receivers are notified again."""
         self._unwritten += records
         with contextlib.suppress(DiskFull):
             self._journal.append(*self._unwritten)
@@ -297,7 +297,7 @@ class KillSwitch(Process):
             try:
                 await self._audit()
             except AIPError:
-                # Without a quorum the log works and only waits for replicas. This is retried shortly.
+                # Without a quorum the log is not broken, but is waiting for replicas. The write is retried shortly.
                 if self._has_quorum:
                     await self._feed(triggers.AuditAnswered(confirmed=False))
             await next_tick(LOOK_EVERY_S)
@@ -371,12 +371,12 @@ class KillSwitch(Process):
 
     async def _feed(self, event: triggers.Event) -> None:
         if isinstance(event, triggers.AuditAnswered) and not event.confirmed and self._reserve.is_low():
-            # Raise no order for a full disk: new work is refused anyway, and the order would outlast the problem.
+            # Issue no kill order for a full disk: new work is refused anyway, and the order would outlast the problem.
             event = triggers.AuditAnswered(confirmed=True)
         if isinstance(event, triggers.QuorumSeen):
             self._has_quorum = event.held
             if event.held and triggers.is_for_lost_quorum(self.kill_check.orders.standing.get(PLATFORM)):
-                with contextlib.suppress(NotFound):  # A person may have lifted it first.
+                with contextlib.suppress(NotFound):  # A person may have lifted the order already.
                     await asyncio.to_thread(
                         self.fence.lower,
                         lambda _: triggers.lift_after_quorum(self.fence.history(), time.time()),

@@ -67,7 +67,7 @@ def _unreachable(home: Home, nodes: Sequence[Node]) -> list[str]:
 
 def behind(home: Home, target: str, ended: Collection[str], issued_at: float = math.inf) -> Reach:
     """Report what a new order may not reach, ignoring `ended` processes. Unreadable files are reported, not raised."""
-    # An emergency stop must not read years of log, and running effects began in the last segments.
+    # Skip archived segments, since an emergency stop must be fast and running effects began in recent segments.
     segments = unarchived_segments(log_path(home.audit))
     nodes = NodeReports(stores.KILL.at(home)).nodes()
     unreachable = [name for name in _unreachable(home, nodes) if name not in ended]
@@ -96,7 +96,7 @@ def _touches(target: str, row: dict[str, Any]) -> bool:
 
 # Only this many of the newest runs are read, which takes about a second. With more runs, no name is reported as unknown.
 RUNS_MAX = 10_000
-FILED_WITHIN_S = 600.0  # The longest delay between a run's end and the writing of its view.
+FILED_WITHIN_S = 600.0  # The maximum delay between a run's end and the writing of its view.
 SIMILAR_MAX = 5
 SIMILARITY_MIN = 0.7  # The minimum difflib ratio, which allows two wrong letters in a short name.
 

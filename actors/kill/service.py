@@ -19,7 +19,7 @@ from aip.storage.settings import Home
 if TYPE_CHECKING:
     from aip.results.kill import Enforced, KillReport, KillStatus, OrderView, ResetView
 
-# The wait for replication. It delays only the report; the order is already in force (semantics C6).
+# How long to wait for replication. This delays only the report, since the order is already in force (semantics C6).
 REPLICATED_WITHIN_S = 5.0
 
 
@@ -34,7 +34,10 @@ class KillService:
     def kill(
         self, target: str, reason: str, level: str = "terminate", rate: float = 0.0, *, local: bool = False
     ) -> KillReport:
-        """Raise an order, and report on it. With `local`, processes that may work for the target are killed."""
+        """Issue a kill order, and return a report on it.
+
+        With `local`, also kill the processes that may be working for the target.
+        """
         home = self._home
         meant, now = operations.meant(home, target), self._clock()
         order = operations.raise_order(home, meant, reason, self._by, now, Level(level), rate)
@@ -68,7 +71,7 @@ class KillService:
     def reset_of(
         self, target: str, reason: str, life_s: int = LIFE_DEFAULT_S, level: str | None = None, rate: int = 0
     ) -> ResetView:
-        """Return a document that lowers an order, for operators to sign."""
+        """Return a document that lifts or relaxes a kill order, for operators to sign."""
         meant, remains = operations.meant(self._home, target), Level(level) if level else None
         document = operations.reset_of(self._home, meant, reason, self._clock(), life_s, remains, rate)
         plain: ResetView = msgspec.to_builtins(document)

@@ -35,7 +35,8 @@ class WaitingWork:
         self._runs = OpenRuns(process)
         self._broker = BrokerClient(self._peers, timeout_s=ASK_S)
         self._orchestrator = OrchestratorClient(self._peers, timeout_s=ASK_S)
-        self._held: list[Waiting] = []  # The waits of messages: all after a full read, otherwise those due.
+        # The waits of messages. After a full read this has all of them, and otherwise only those that are due.
+        self._held: list[Waiting] = []
         self._after, self._whole_at = "", 0.0
 
     async def read(self, is_due: Callable[[Waiting], bool]) -> tuple[list[Waiting], bool, str]:

@@ -36,7 +36,8 @@ def boot(home: Home, platform: record.PlatformRecord, idle_stop_s: float | None 
     record.check_ray_version(
         platform.versions, "use the installation that started the platform, or `aip down` and `aip up`"
     )
-    with record.locked(home):  # The lock waits for a start that is still founding replicas or restoring data.
+    # Taking the lock waits for any start that is still creating replicas or restoring data.
+    with record.locked(home):
         if home.is_replicated:
             from .replicas import refuse_unfinished
 

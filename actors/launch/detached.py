@@ -22,7 +22,8 @@ from aip.storage.settings import Home
 from ..records.platform import refuse_implicit_start
 
 POLL_S = 0.1
-OUTPUT_CHARS_MAX = 1_000  # How much of the end of a failed start's output the error includes.
+# The error of a failed start includes this many characters from the end of its output.
+OUTPUT_CHARS_MAX = 1_000
 # The environment variables that the platform inherits from the program that starts it.
 ENVIRONMENT = frozenset({"HOME", "LANG", "LOGNAME", "PATH", "SHELL", "TMPDIR", "TZ", "USER"})
 ENVIRONMENT_PREFIXES = ("LC_", "XDG_")
@@ -41,11 +42,14 @@ async def start_detached(home: Home, runs: Callable[[], Awaitable[bool]]) -> Non
 
 @asynccontextmanager
 async def _only_starter(home: Home) -> AsyncIterator[None]:
-    """Hold a lock during a start: an MCP client starts all its servers at once, and one `aip up` is enough."""
+    """Hold a lock while starting the platform.
+
+    An MCP client starts all its servers at once, and only one of them needs to run `aip up`.
+    """
     home.make()
     home.platform.mkdir(mode=0o700, exist_ok=True)
     with (home.platform / "start.lock").open("ab") as lock:
-        while not try_lock(lock):  # noqa: ASYNC110 - a file lock wakes nobody
+        while not try_lock(lock):  # noqa: ASYNC110 - a file lock must be polled
             await asyncio.sleep(POLL_S)
         yield
 
@@ -77,7 +81,7 @@ async def _aip_up(home: Home) -> None:
             stderr=output,
             start_new_session=True,
         )
-        while process.poll() is None:  # noqa: ASYNC110  # the end of a process is no event of asyncio's
+        while process.poll() is None:  # noqa: ASYNC110  # asyncio cannot await a `Popen` process
             await asyncio.sleep(POLL_S)
         output.seek(0)
         text = output.read().decode(errors="replace").strip()

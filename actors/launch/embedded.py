@@ -89,7 +89,10 @@ def _hold(home: Home, file: int) -> None:
 
 
 def _prepare(home: Home) -> PlatformRecord:
-    """Return a new platform's record. The stored copy has no address yet; it lets the next start clean up after a crash."""
+    """Create and return a new platform's record.
+
+    It is stored without an address for now, so that the next start can clean up after a crash.
+    """
     limits = launcher.clear_for_start(home, _log.info)
     keys.before_ray(home, may_restore=False)
     record = PlatformRecord(
@@ -131,10 +134,12 @@ def _clean_up(home: Home, record: PlatformRecord) -> None:
 
 
 def drop_inherited(home: Home, record: PlatformRecord) -> None:
-    """In a forked child, release the holder's locks and sockets, which would otherwise outlive the holder and block the next
-    one.
+    """In a forked child, release the locks and sockets inherited from the process that holds the data directory.
 
-    The descriptors are pointed at the null device, so that the objects which own their numbers close nothing else.
+    They would otherwise outlive that process and block its successor.
+
+    The descriptors are redirected to the null device instead of closed, so that the objects which own them cannot later close
+    an unrelated file with the same number.
     """
     root = str(home.root.resolve()) + os.sep
     files = psutil.Process().open_files()

@@ -46,7 +46,7 @@ from ..records.run_spec import RunSpec
 
 T = TypeVar("T")
 
-# Effectively unlimited: slots divide machines among cells, and here there is one machine.
+# This is effectively unlimited. Slots only serve to spread cells across machines, and here there is one machine.
 SLOTS_MAX = 1_000_000
 CANCELLED_WITHIN_S = 5.0  # A task that ignores cancellation for this long is abandoned.
 FLUSHED_WITHIN_S = 5.0
@@ -124,7 +124,7 @@ class _Hosted:
             try:
                 await self.process.leave()
                 self.has_left = True
-            except Exception:  # noqa: BLE001 - its supervisor takes this for a crash
+            except Exception:  # noqa: BLE001 - its supervisor treats this as a crash
                 _log.exception("%s has failed while it was ending", self.process.name)
             self.kill()
 
@@ -184,7 +184,7 @@ class EmbeddedHost(ProcessHost):
         self._cells.loop.call_soon_threadsafe(self._deployed.set)
 
     def close(self) -> None:
-        """Stop all processes, those on the control loop first, so that no journal records a stopped cell as a failure."""
+        """Stop all processes. Those on the control loop stop first, so that no journal records a stopped cell as a failure."""
 
         async def disconnect(of_cells: bool) -> None:
             self._is_closed = True
@@ -222,7 +222,7 @@ class EmbeddedHost(ProcessHost):
         hosted = self._hosted[name]
         await asyncio.wait([opened := asyncio.wrap_future(opening)])
         if opened.cancelled():
-            raise PlatformUnavailable(f"{name} was ended while it started")
+            raise PlatformUnavailable(f"{name} was stopped while it was starting")
         if opened.exception() is not None:
             hosted.kill()
         return Living(hosted, opened.result())
@@ -289,7 +289,7 @@ class EmbeddedHost(ProcessHost):
         _check_pool_settings(pool)
         if pool.code_root and Path(pool.code_root).name != self._code.digest:
             raise Unavailable(
-                f"this platform runs inside an application, and only the code that it has imported from {self._code.folder}",
+                f"this platform runs inside an application, and runs only the code that it imported from {self._code.folder}",
                 hint="restart it to load changed code, and list the files that it writes in .aipignore; "
                 "other code needs another --home",
             )

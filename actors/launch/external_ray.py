@@ -6,7 +6,7 @@ actors that use it run as Ray's user.
 
     which Ray        the raylet with `--head` and the requested `--gcs-address`
     is it running    the process of the recorded pid has the recorded `--node_id`, which is new for each raylet
-    its token        the raylet's environment says where it is; then ours; then ~/.ray/auth_token, as Ray searches for it
+    its token        is looked up in the raylet's environment, then in ours, then in ~/.ray/auth_token, as Ray does
     our processes    descend from that raylet and hold a socket in our private folder, or are children of such a process
 
 The token is copied to the data directory (0600), so that later changes to a shell's environment do not affect the platform. A
@@ -165,7 +165,7 @@ def _read(path: Path) -> str:
 
 
 def leave(home: Home, platform: PlatformRecord, grace_s: float) -> Stopped:
-    """End our actors and their children on this machine, and remove our files. Ray continues."""
+    """Stop our actors and their child processes on this machine, and remove our files. Ray keeps running."""
     began_s = time.monotonic()
     # List our processes first: once its actor is gone, a child process looks like any unrelated process.
     ours = owned_processes(platform)
@@ -180,7 +180,7 @@ def leave(home: Home, platform: PlatformRecord, grace_s: float) -> Stopped:
 def _end_actors(platform: PlatformRecord) -> list[str]:
     """Kill our actors on all nodes and return their names. A subprocess does this, since this process does not import Ray."""
     if not head_is_alive(platform) or not (Path(platform.temp_dir) / "aip").is_dir():
-        return []  # The orchestrator never opened: actors with our names belong to another platform.
+        return []  # The orchestrator never started, so any actors with our names belong to another platform.
     environment = {key: value for key, value in os.environ.items() if not key.startswith("RAY_")}
     result = subprocess.run(  # noqa: S603  # our own interpreter and module
         [sys.executable, "-P", "-m", "aip.actors.launch.external_ray", platform.address],
@@ -202,7 +202,10 @@ def _end_actors(platform: PlatformRecord) -> list[str]:
 
 
 def end_all_actors() -> list[str]:
-    """Kill all actors in this driver's namespace and return their names. The orchestrator goes first, as it restarts others."""
+    """Kill all actors in this driver's namespace and return their names.
+
+    The orchestrator is killed first, since it would restart the others.
+    """
     import ray
 
     from ..clients.orchestrator import OrchestratorClient

@@ -8,11 +8,11 @@ imported modules.
                                    └ fork ─ boot              `boot.py` creates the orchestrator, and ends
 
 Guarantees
-    No code of a plan       runs in the fork server: a process reads its request after the fork.
-    The policy              is only analysed here: each process verifies and loads the active policy itself.
-    No second thread        exists in it when it forks, so that no lock is copied while it is held.
-    Not needed              When it has ended, workers start as Ray starts them, only slower. On macOS they always do.
-    Ends with `ray start`   whose end of a pipe closes, even after SIGKILL.
+    - No code of a plan runs in the fork server, since a process reads its request after the fork.
+    - The policy is only analysed here. Each process verifies and loads the active policy itself.
+    - The fork server has no second thread when it forks, so that no lock is copied while it is held.
+    - The fork server is optional. Without it, and always on macOS, Ray starts workers in its usual, slower way.
+    - The fork server exits with `ray start`, even after SIGKILL, because a pipe between them closes.
 
 Source: ray_config_def.h of Ray 2.61, whose settings are read once, by `import ray`.
 """
@@ -43,8 +43,8 @@ from .worker import FORK_SERVER, TAKEN, WORKER
 
 # Other commands of `ray`. Their imports take three times as long as those of `ray start`.
 UNUSED_COMMANDS = ("ray.serve.scripts", "ray.dashboard.modules.job.cli", "ray.util.state.state_cli")
-# The actor modules that most processes need. The others import libraries that a cell does not need, and that a plan's code may
-# bring in another version.
+# The actor modules that most processes need. The other actor modules import libraries that a cell does not need, and of which a
+# plan's code may require another version.
 ACTORS = (
     "base.ray_host",
     "cell.process",
@@ -54,7 +54,8 @@ ACTORS = (
     "nodes.agent",
     "shard.process",
 )
-POLICY_ENGINE = "regopy"  # Not regorus, which `policy.engine` of aip.yaml may rule out.
+# The engine to preload. It is not regorus, since `policy.engine` in aip.yaml may forbid that one.
+POLICY_ENGINE = "regopy"
 INSPECTION = (
     "aip.compute.copy_guard",
     "aip.compute.inspection_server",
@@ -102,7 +103,8 @@ def serve(listener: socket.socket, parent: int) -> NoReturn:
         _claim_page(Home.find())
     del sys.modules[WORKER]  # Each worker runs this module again as its main module.
     gc.collect()
-    gc.freeze()  # The collector would write to the shared memory of all processes, and so copy it.
+    # Otherwise the garbage collector would write to the memory pages that all processes share, which copies them.
+    gc.freeze()
     waiting = select.poll()  # Not `select`, which refuses file descriptors from 1,024 on.
     waiting.register(listener, select.POLLIN)
     waiting.register(parent, select.POLLIN)
@@ -118,7 +120,10 @@ def serve(listener: socket.socket, parent: int) -> NoReturn:
 
 
 def _claim_page(home: Home) -> None:
-    """Claim a health page, so that the node agent kills this process if it stays suspended and blocks all new processes."""
+    """Claim a health page, so that the node agent kills this process if it stays suspended.
+
+    A suspended fork server blocks all new processes.
+    """
     from ..records.health import HealthPage
 
     with contextlib.suppress(OSError), contextlib.closing(HealthPage(home.platform / "health", PAGE)) as page:
@@ -165,7 +170,7 @@ def _run(connection: socket.socket) -> NoReturn:
         sys.stderr.flush()
     with contextlib.suppress(OSError):
         connection.send(bytes([code & 0xFF]))
-    threading._shutdown()  # type: ignore[attr-defined]  # As at the end of an interpreter, whose frames are not ours.
+    threading._shutdown()  # type: ignore[attr-defined]  # Join threads, as a normal interpreter exit would.
     atexit._run_exitfuncs()
     os._exit(code)
 
@@ -207,7 +212,7 @@ def main() -> None:
     if "--head" in sys.argv and "AIP_HOME" in os.environ:
         from ray._private.node import Node
 
-        # Ray calls this on SIGTERM, before it ends its processes. Its own wait is turned off (`ray_head.py`).
+        # Ray calls this on SIGTERM, before it stops its processes. Ray's own drain wait is turned off (`ray_head.py`).
         Node._drain_node_before_shutdown = lambda self: _drain(Home.find())
     sys.argv[0] = "ray"
     scripts.main()

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from aip.compute import inspection
 
-# Manifests are stored, so a platform of another installation or version must not write them.
+# Manifests are stored permanently, so they must not come from a platform with another AIP installation or version.
 _INSTALLATION = f"{sys.prefix}:{os.path.realpath(inspection.__file__)}:{inspection.VERSION}"
 
 

@@ -1,4 +1,4 @@
-"""Founds a replica group, or restores a data directory from one.
+"""Creates a replica group, or restores a data directory from an existing group.
 
 Run as `python -m aip.actors.launch.formation HOME MODE REPLICAS FOLDER`.
 
@@ -51,7 +51,7 @@ from .keys import needs_nodes
 from .step import NODES_WITHIN_S, ordinary_nodes, say
 
 MEMBER_WITHIN_S = 60.0
-# How long to wait for nodes to join. After that, a head that reaches more nodes may try.
+# How long to wait for nodes to join. After that, another head that can reach more nodes may try to take over.
 TAKE_OVER_WITHIN_S = 60.0
 LOOK_EVERY_S = 0.25
 
@@ -67,7 +67,8 @@ async def form(site: NodePaths, mode: str, replicas: int, folder: str) -> None:
     listed = await asyncio.gather(*(on_node(node, folders.find) for node in nodes), return_exceptions=True)
     for node, members in zip(nodes, listed, strict=True):
         if isinstance(members, BaseException):
-            if mode != RESTORE:  # The failed node may hold a group, and then no new group may be founded.
+            # The node that failed may hold a group's data, in which case no new group may be created.
+            if mode != RESTORE:
                 raise members
             continue
         for group, id in members:
@@ -126,7 +127,8 @@ async def _take_over(site: NodePaths, replicas: int, folder: str) -> None:
             except NotFound as error:
                 if error.message != NEVER_COMPLETE or not is_complete:
                     raise
-                for id, node in places.items():  # The founder ended before it had acknowledged anything.
+                # The process that created this group exited before it had acknowledged any write.
+                for id, node in places.items():
                     await on_node(node, folders.delete, group, id)
                 groups = set()
         if is_complete:
@@ -135,7 +137,7 @@ async def _take_over(site: NodePaths, replicas: int, folder: str) -> None:
         say(f"waiting for nodes: {len(nodes)} of {replicas} have joined, with {len(places)} replicas")
     raise NoMajority(
         f"too few nodes have joined within {TAKE_OVER_WITHIN_S:g} s: {len(by_node)} of {replicas}",
-        hint="a first start needs all nodes, and a later one a majority of the replicas",
+        hint="a first start needs all nodes, and a later start needs a majority of the replicas",
     )
 
 

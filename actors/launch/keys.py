@@ -67,10 +67,11 @@ def after_ray(home: Home, platform: PlatformRecord, on_progress: Progress) -> No
 
 
 def refuse_unfinished(home: Home) -> None:
-    """Raise `UsageError` if the start was killed before the nodes' key was in use."""
+    """Raise `UsageError` if the last start was killed before it had fetched and applied the key that the nodes hold."""
     if needs_nodes(home) or (sealing_of(home) is None and key_name(home) == NODES):
         raise UsageError(
-            "the last start has not got the key of this data directory", hint="run `aip down`, and repeat it"
+            "the last start did not obtain the key of this data directory",
+            hint="run `aip down`, and repeat it",
         )
 
 

@@ -1,4 +1,4 @@
-"""Starts, finds and ends a platform's own Ray: one head per AIP_HOME.
+"""Starts, finds and stops a platform's own Ray cluster, which has one head for each AIP_HOME.
 
 `start` runs `ray start --head --block` as a detached child in its own session. The head outlives the program that started it,
 until `stop` or a shutdown of the machine. This module starts Ray only; `boot` starts the actors.
@@ -80,7 +80,7 @@ from .ray_head import (
 
 
 def silent(_: str) -> None:
-    """Ignore progress."""
+    """Discard a progress message."""
 
 
 def start(home: Home, options: LaunchOptions | None = None, on_progress: Progress = silent) -> PlatformRecord:
@@ -203,7 +203,10 @@ def _make_room(home: Home) -> None:
 
 
 def _refuse_shared_nodes(home: Home) -> None:
-    """Raise `PlatformUnavailable` if the nodes of a copy would write to the replicas and key shares of the original."""
+    """Raise `PlatformUnavailable` if this data directory is a copy whose nodes would overwrite the original's data.
+
+    That data is the replicas and the key shares.
+    """
     if (original := original_of(home)) is None:
         return
     from aip.consensus.settings import folder_of  # Imported late: every command imports this module.
@@ -216,7 +219,7 @@ def _refuse_shared_nodes(home: Home) -> None:
 
 
 def _refuse_moved(home: Home, record: PlatformRecord) -> None:
-    """Raise `PlatformUnavailable` if the data directory was moved while its platform, which still runs, was using it."""
+    """Raise `PlatformUnavailable` if the data directory was moved while in use by a platform that is still running."""
     # An external Ray outlives the platform, so also check that the platform's temporary folder still exists.
     if not record.is_of(home) and head_is_alive(record) and os.path.isdir(record.temp_dir):
         raise PlatformUnavailable(
@@ -252,7 +255,7 @@ def _sign_audit_log(home: Home) -> str:
 
 
 def _forget_key(home: Home) -> None:
-    """Remove the key fetched from the nodes from memory, and delete unused decrypted working copies."""
+    """Erase the in-memory copy of the key that was fetched from the nodes, and delete unused decrypted working copies."""
     from aip.compute.working_copy import remove_unused_copies
     from aip.storage.at_rest import memory  # Imported late: every command imports this module.
 

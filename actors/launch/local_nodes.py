@@ -85,7 +85,7 @@ def find(platform: PlatformRecord, node_id: str) -> LocalNode:
     for node in nodes_of(platform):
         if node.node_id and node.node_id.startswith(node_id):
             return node
-    raise NotFound(f"no Ray node {node_id} is a process of this platform")
+    raise NotFound(f"this platform has no local Ray node {node_id}")
 
 
 def kill(platform: PlatformRecord, node: LocalNode) -> None:
@@ -102,11 +102,12 @@ def end(platform: PlatformRecord, node: LocalNode, grace_s: float) -> None:
     for _ in range(SWEEPS_MAX):
         processes = of_node(platform, node)
         if not processes:
-            shutil.rmtree(node.folder, ignore_errors=True)  # Leftovers go with the platform's folder.
+            # Any remaining files are removed with the platform's folder.
+            shutil.rmtree(node.folder, ignore_errors=True)
             return
         signal_all(processes, "kill")
         wait_until_gone(processes, time.monotonic() + KILL_WAIT_S)
-    raise PlatformUnavailable(f"node {node.number} does not end", hint="see `aip doctor`")
+    raise PlatformUnavailable(f"node {node.number} does not stop", hint="see `aip doctor`")
 
 
 def begin(
@@ -191,7 +192,7 @@ def keep_on_loopback(ray_params: Any, head: bool) -> None:
 def _wait_until_ready(
     platform: PlatformRecord, process: subprocess.Popen[bytes], node: LocalNode, timeout_s: float
 ) -> LocalNode:
-    """Wait until the node's raylet listens. It registers the node right after."""
+    """Wait until the node's raylet is listening. The raylet registers the node immediately afterwards."""
     deadline_s = time.monotonic() + timeout_s
     while time.monotonic() < deadline_s:
         if process.poll() is not None:
@@ -226,7 +227,7 @@ UNUSED_AUTOSCALER_SETTINGS = {  # Ray requires these, but uses them only for mac
     "auth": {},
     "docker": {},
 }
-AUTOSCALER_LOOK_EVERY_S = 1  # Ray's default of 5 s is for machines that take minutes.
+AUTOSCALER_LOOK_EVERY_S = 1  # Ray's default of 5 s is meant for machines that take minutes to start.
 
 
 def write_autoscaler_config(platform: PlatformRecord, options: LaunchOptions) -> None:

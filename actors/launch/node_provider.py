@@ -39,7 +39,10 @@ HEAD_TAGS = {
 
 
 class ProcessNodes(NodeProvider):  # type: ignore[misc]  # Ray's class has no types.
-    """Runs autoscaled nodes as local processes. Instance names are never reused; node numbers are, once their folder is gone."""
+    """Runs autoscaled nodes as local processes.
+
+    Instance names are never reused, but a node's number is reused once its folder is gone.
+    """
 
     def __init__(self, provider_config: dict[str, Any], cluster_name: str) -> None:
         super().__init__(provider_config, cluster_name)

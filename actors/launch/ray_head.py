@@ -41,7 +41,7 @@ from ..records.platform import (
 )
 from . import worker
 
-# The pid is the largest possible.
+# This example has the largest possible pid, so it is the longest socket path.
 SESSION_EXAMPLE = "session_2026-01-01_00-00-00_000000_4194304/sockets/plasma_store"
 HEAD_SLOTS = 100_000  # At 5 KB per agent, this is half a gigabyte. More agents need a second node.
 # Each local node takes 0.25 GiB before its first agent, and two-digit folder names keep socket paths short.
@@ -84,7 +84,8 @@ Progress = Callable[[str], None]
 class LaunchOptions:
     """Options for starting a platform. They do not affect a platform that is already running."""
 
-    address: str = ""  # A running Ray to join: HOST:PORT or `auto`. The next options apply only to a new Ray.
+    # The address of a running Ray to join: HOST:PORT or `auto`. The options below apply only to a new Ray.
+    address: str = ""
     dashboard: bool = False
     dashboard_port: int = 0  # 0 picks a free port.
     port: int = 0  # The port of Ray's control store. With 0 the kernel picks a free port, without a race.
@@ -92,12 +93,15 @@ class LaunchOptions:
     # The head's slots. None means `HEAD_SLOTS`, or 0 if there are other nodes.
     agent_slots: int | None = None
     nodes: int = 0  # The number of additional local Ray nodes. With `nodes_max`, this is the minimum.
-    nodes_max: int = 0  # The most nodes that Ray's autoscaler may start. 0 disables the autoscaler.
+    # The maximum number of nodes that Ray's autoscaler may start. 0 disables the autoscaler.
+    nodes_max: int = 0
     node_idle_s: float = 60.0  # The autoscaler ends a node that had no actor for this long.
-    # The autoscaler starts at most this multiple of the running nodes at once, but may always start five.
+    # The maximum number of nodes that the autoscaler starts at once, as a multiple of the running nodes. Five are always
+    # allowed.
     upscaling_speed: float = 1.0
     slots_per_node: int = 2_000  # Four cells of 500 agents, which need about one core and 400 MB.
-    object_store_bytes: int = 128 * 2**20  # Large values are artifacts on disk; Ray's own floor is 75 MiB.
+    # This is small, since large values are stored as artifacts on disk. Ray's minimum is 75 MiB.
+    object_store_bytes: int = 128 * 2**20
     start_timeout_s: float = 60.0
     # Additional RAY_… environment variables. Inherited ones are dropped.
     ray_environment: Mapping[str, str] = field(default_factory=dict)
@@ -108,7 +112,7 @@ class LaunchOptions:
     replicas: int = 0  # 0 uses the number in aip.yaml, or else that of the last start.
     restore: bool = False  # Restore the data directory from the replicas before starting.
     restore_if_lost: bool = False  # Restore only if the data directory is empty and the nodes have replicas.
-    # Restore as soon as a majority of the replicas has joined, or found a group if there are no replicas.
+    # Restore as soon as a majority of the replicas has joined, or create a group if there are no replicas.
     take_over: bool = False
 
     @property
@@ -227,9 +231,12 @@ def node_environment(
 def _environment(
     platform: PlatformRecord, options: LaunchOptions, inherited: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return the caller's environment plus our settings. Inherited RAY_… variables go: RAY_ADDRESS would join another cluster."""
+    """Return the caller's environment plus our settings.
+
+    Inherited RAY_… variables are dropped, since RAY_ADDRESS would join another cluster.
+    """
     environment = {key: value for key, value in inherited.items() if not key.startswith("RAY_")}
-    # Otherwise Prometheus needs Ray's token, which is also the right to run code on every node.
+    # Otherwise Prometheus would need Ray's token, which also allows running code on every node.
     environment["RAY_AUTH_SKIP_METRICS"] = "1"
     # Otherwise the control store, the raylet and the orchestrator log 12 KB for each run.
     environment["RAY_BACKEND_LOG_LEVEL"] = "warning"

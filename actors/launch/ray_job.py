@@ -19,7 +19,7 @@ from aip.errors import NotFound, PlatformUnavailable
 RECONNECTS_MAX = 30  # This tolerates about a minute without a network.
 RECONNECT_EVERY_S = 2.0
 SUBMIT_AGAIN_S = 0.5
-READY_TIMEOUT_S = 60.0  # A new head answers before it accepts jobs.
+READY_TIMEOUT_S = 60.0  # How long to wait for a new head, which responds to requests before it accepts jobs.
 STOP_WAIT_S = 3600  # A cancelled run undoes its work first, which may take long.
 VERBOSE_MODULES = (  # These modules log each upload and socket, and set their own log level.
     "ray.dashboard.modules.dashboard_sdk",
@@ -51,7 +51,7 @@ class Job:
     @classmethod
     def submit(cls, address: str, token: str, folder: Path, command: str, metadata: dict[str, str]) -> Self:
         """Start a command. Raises `PlatformUnavailable` if the server does not answer, or refuses the token."""
-        # Ray reads these when it is imported; the token goes with each request, to this cluster only.
+        # Ray reads these variables on import. The token is instead sent with each request, so it goes only to this cluster.
         os.environ |= {"RAY_AUTH_MODE": "disabled", "RAY_USAGE_STATS_ENABLED": "0"}
         from ray.job_submission import JobSubmissionClient
 
@@ -98,7 +98,7 @@ class Job:
                     broken += 1
                     if broken > RECONNECTS_MAX:
                         raise PlatformUnavailable(
-                            f"job {self.name} cannot be watched any more: {error}", hint="its run goes on"
+                            f"job {self.name} cannot be watched any more: {error}", hint="its run continues"
                         ) from error
                 time.sleep(RECONNECT_EVERY_S)
 

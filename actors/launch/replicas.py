@@ -53,7 +53,7 @@ def formation_of(home: Home, options: LaunchOptions) -> Formation:
         require_linux("replicas", "start without them: aip up --replicas 1")
     if options.restore:
         if replicas == 1:
-            raise UsageError("a restore needs replicas, and 1 is asked for", hint="add --replicas 3")
+            raise UsageError("a restore needs replicas, but only 1 was requested", hint="add --replicas 3")
         return Formation(replicas, folder, RESTORE)
     replicas = replicas or (group.replicas if group else 1)
     if options.take_over:
@@ -81,7 +81,7 @@ def refuse_change(home: Home, options: LaunchOptions) -> None:
 
 
 def refuse_unfinished(home: Home) -> None:
-    """Raise `UsageError` if the last start was killed while it was founding the group or restoring the data directory."""
+    """Raise `UsageError` if the last start was killed while it was creating the group or restoring the data directory."""
     if (group := group_of(home)) is not None and group.unfinished:
         raise UsageError("the last start was interrupted", hint="run `aip down`, and repeat it")
 
@@ -104,7 +104,7 @@ def with_nodes(home: Home, options: LaunchOptions, formation: Formation) -> Laun
 
 
 def form(home: Home, platform: PlatformRecord, formation: Formation, on_progress: Progress) -> None:
-    """Apply `formation`: found the group, restore the data directory, or update the stored group record."""
+    """Apply `formation`: create the group, restore the data directory, or update the stored group record."""
     group = group_of(home)
     if formation.mode:
         on_progress("looking for replicas on the nodes")

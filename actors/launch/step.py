@@ -104,7 +104,9 @@ def join_ray(home: Home, platform: PlatformRecord) -> NodePaths:
         is_replicated=home.is_replicated,
     )
     if platform.is_guest and _has_actor(NAME) and not (sockets_of(platform) / f"{NAME}.s").exists():
-        raise SystemExit(f"the Ray at {platform.address} carries the platform of another data directory")
+        raise SystemExit(
+            f"the Ray at {platform.address} already hosts the platform of another data directory"
+        )
     return site
 
 

@@ -11,7 +11,10 @@ from .ray_head import LaunchOptions
 
 
 def refuse_unmet(running: PlatformRecord, options: LaunchOptions, has_other_idle_stop: bool) -> None:
-    """Raise `UsageError` naming the options that the running platform does not satisfy. Repeating its start command passes."""
+    """Raise `UsageError` naming the options that the running platform does not satisfy.
+
+    The options that the platform was started with are always accepted.
+    """
     if options.nodes_max:
         lacks_nodes = not os.path.exists(autoscaler_file(running))
     else:

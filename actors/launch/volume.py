@@ -38,7 +38,10 @@ def is_of_pod_group(path: Path) -> bool:
 
 
 def undo_fs_group(home: Home) -> None:
-    """Remove group permissions from keys and secrets. A world-readable file stays so, and is rejected when it is read."""
+    """Remove group permissions from keys and secrets.
+
+    A world-readable file remains world-readable, and is rejected when it is read.
+    """
     if not home.root.is_dir() or not is_of_pod_group(home.root):
         return
     group = home.root.stat().st_gid

@@ -17,7 +17,7 @@ FORK_SERVER = "AIP_FORK_SERVER"  # The environment variable with the path of the
 WORKER = "ray._private.workers.default_worker"
 TAKEN = b"+"
 PLAIN_ENVIRONMENT = "--runtime-env-hash=0"
-# This variable marks a runtime environment that only sets variables, which Ray Serve reads on import.
+# This variable marks a runtime environment that only sets environment variables. Ray Serve reads those on import.
 SERVE = "AIP_GATEWAY"
 
 
@@ -26,7 +26,7 @@ def fork(
 ) -> socket.socket | None:
     """Ask the fork server to run a module with `files` as stdin, stdout and stderr. Return None if there is no fork server.
 
-    The connection yields the exit code, as one byte.
+    The returned connection delivers the module's exit code as one byte.
     """
     connection = socket.socket(socket.AF_UNIX)
     try:

@@ -35,7 +35,7 @@ class JoiningNode:
         return sealed_box.public_of(self._private)
 
     def opened(self, box: bytes) -> bytes:
-        """Decrypt the box. Raises `Denied` if it was encrypted for another node, or altered."""
+        """Decrypt a message that was encrypted for this node. Raises `Denied` if it was altered or is meant for another node."""
         if (secret := sealed_box.unseal(self._private, box)) is None:
             raise Denied("the data handed to this node was not encrypted for it")
         return secret

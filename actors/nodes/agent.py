@@ -10,7 +10,7 @@ checkpoints.
 
     a cell, under an order that ends turns     its answer or its page                 consequence
     answers                                    no covered turn, no thread             not asked again until the next order
-    answers                                    some                                   SIGKILL after the grace period
+    answers                                    a covered turn or a thread             SIGKILL after the grace period
     does not answer                            the page names a covered agent         SIGKILL after the grace period
     does not answer                            all its agents are covered             SIGKILL after the grace period
     silent, no answer since the order          its pool can host the target           SIGKILL after the grace period
@@ -87,7 +87,7 @@ if TYPE_CHECKING:
 LOOK_EVERY_S = 1.0
 END_GRACE_S = 5.0  # Enough time for a turn to clean up after its cancellation.
 ASK_TIMEOUT_S = 1.0
-AGENTS_NAMED_MAX = 20  # The most agents that one audit entry lists.
+AGENTS_NAMED_MAX = 20  # The maximum number of agents that one audit entry lists.
 
 
 class NodeAgent(Process):
@@ -166,12 +166,12 @@ class NodeAgent(Process):
             self.task(self._file_sync.run())
 
     async def closing(self) -> None:
-        """Send the last logs, and delete the platform's key, since the last cell of this node has ended."""
+        """Send the last logs and delete the platform's key, since the last cell on this node has exited."""
         if self.name != CONTROL:
             await asyncio.to_thread(forget_key, self.site.home)
             await self._file_sync.leave()
             self._lease_renewal.cancel()
-            # If this message is lost, the node counts as missing for a day.
+            # If this message is lost, the node is reported as missing for a day.
             with contextlib.suppress(TimeoutError, AIPError, NotSent, CellLost):
                 async with asyncio.timeout(ASK_TIMEOUT_S):
                     await KillClient(self.peers).good_bye.once(self.name)
@@ -312,7 +312,8 @@ class NodeAgent(Process):
         if not pid_exists(page.pid):
             return
         self.feed.note("cell.outlived_sigkill", page.name, {"pid": page.pid, "generation": page.generation})
-        with contextlib.suppress(AIPError):  # A restarted orchestrator checks by itself.
+        # If this report is lost, a restarted orchestrator checks for itself.
+        with contextlib.suppress(AIPError):
             await OrchestratorClient(self.peers).outlived(page.name, page.generation)
 
 
@@ -378,7 +379,7 @@ class LeaseRenewer:
         await asyncio.to_thread(self._holder.accept, grant, renewal, asked_ns)
 
 
-SILENT_NAMED_MAX = 100  # The most unresponsive processes that a node report lists.
+SILENT_NAMED_MAX = 100  # The maximum number of unresponsive processes that a node report lists.
 
 
 def count_agents(pages: Iterable[Health], epoch: int, *, has_lease: bool, ahead_s: float = 0.0) -> NodeReport:

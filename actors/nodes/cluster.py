@@ -48,7 +48,8 @@ if TYPE_CHECKING:
 LOOK_EVERY_S = 1.0
 LINGER_S = 15.0  # How long a node agent outlives its last cell, in case another cell follows soon.
 LEAVE_S = 16.0  # The time that cells need to stop before their node ends, plus one second.
-EVIDENCE_WITHIN_S = 90.0  # The kernel tries for a minute if the processor is busy.
+# The timeout for attestation evidence. The kernel retries for a minute if the processor is busy.
+EVIDENCE_WITHIN_S = 90.0
 REFUSED_AGAIN_S = 30.0  # Retry slowly: a person has to act first, and each attempt starts a process.
 ENDED_ON_PURPOSE = frozenset({1, 3, 4})  # `NodeDeathInfo` reasons: shut down, drained, and drained as idle.
 
@@ -64,7 +65,10 @@ def kinds_of(resources: Iterable[str]) -> set[str]:
 
 
 def is_ordinary(node: Mapping[str, Any]) -> bool:
-    """Return whether a node may hold replicas and key shares. Special kinds, such as `edge` or `gpu`, are remote or expensive."""
+    """Return whether a node may hold replicas and key shares.
+
+    Special nodes, such as `edge` or `gpu`, may not, since they are remote or expensive.
+    """
     return kinds_of(node["Resources"]) <= {"agent"}
 
 
@@ -193,7 +197,7 @@ class ClusterNodes:
         )
 
     async def admit(self, name: str, agent: Any) -> None:
-        """Hand the platform's key to a new actor on this node, if the node fulfils its rules."""
+        """Send the platform's key to a new actor on this node, if the node satisfies its attestation rules."""
         public = await agent.introduce.remote()
         try:
             await self._verify(name, agent, public)
@@ -207,7 +211,10 @@ class ClusterNodes:
         await agent.admit.remote(seal_for_node(public, key))
 
     async def _verify(self, name: str, agent: Any, public: bytes) -> None:
-        """Verify the evidence of a node whose kinds have rules. Raises `NotAttested`, or the error of the node."""
+        """Verify a node's attestation evidence if its kinds have attestation rules.
+
+        Raises `NotAttested`, or the node's own error.
+        """
         kinds = kinds_of(self.living[name]["Resources"])
         wanted = await asyncio.to_thread(rules_of, self._site.home, kinds)
         if not wanted or name == CONTROL:
@@ -226,6 +233,7 @@ class ClusterNodes:
 
 
 def _claims(evidence: Evidence, path: Path, data: bytes) -> Claims:
-    from aip.compute.attestation import rules  # Most platforms need neither its parser nor its cryptography.
+    # Imported late: most platforms need neither this module's parser nor its cryptography.
+    from aip.compute.attestation import rules
 
     return rules.verify(evidence, rules.load(path), time.time(), data)

@@ -42,7 +42,10 @@ def _folder() -> Path:
 
 
 def trim(folder: Path, seen: set[str], is_alive: Callable[[int], bool] = psutil.pid_exists) -> set[str]:
-    """Delete surplus logs of workers that the last call had already `seen` as exited. Return the ids of all exited workers."""
+    """Delete surplus logs of exited workers, but only of those in `seen`, the result of the previous call.
+
+    Return the ids of all exited workers.
+    """
     names = os.listdir(folder)
     outputs = (found for name in names if (found := _OUTPUT.match(name)) and not is_alive(int(found[2])))
     ended = sorted(

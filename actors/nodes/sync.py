@@ -48,7 +48,7 @@ from ..clients.node import ControlClient, NodeClient, Piece, SyncRequest, SyncRe
 from ..ipc.paths import CONTROL
 from ..ipc.request import handles
 
-PIECE_BYTES_MAX = 2**20  # The most bytes sent per file in one exchange.
+PIECE_BYTES_MAX = 2**20  # The maximum number of bytes sent per file in one exchange.
 PIECES_MAX = 64
 TRUST = "trust/"
 
@@ -107,7 +107,7 @@ class NodeSyncServer:
     def _log(self, piece: Piece) -> None:
         run = piece.name.partition("/")[0]
         if not KEY.match(run):
-            raise UsageError(f"{run[:80]!r} is no run")
+            raise UsageError(f"{run[:80]!r} is not a run")
         path = log_path(self._home.runs, run)
         if path.parent.is_dir() and not (path.exists() and path.stat().st_size > LOG_BYTES_MAX):
             with contextlib.closing(LineWriter(path)) as log:
@@ -132,7 +132,8 @@ class NodeSyncServer:
     def _policy(self) -> dict[str, bytes]:
         folder = rollout.folder(self._home)
         files = {str(path.relative_to(folder)): path.read_bytes() for path in self._policy_files()}
-        # An empty folder of trusted keys trusts no key, while no folder trusts every signer: so the folder itself is sent.
+        # An empty folder of trusted keys means that no key is trusted, whereas a missing folder means that every signer is. So
+        # the folder's existence is sent too.
         return files | ({TRUST: b""} if (folder / TRUST).is_dir() else {})
 
 
@@ -151,7 +152,7 @@ def is_others(name: str) -> bool:
 
 def _name(name: str) -> str:
     if "/" in name or name.startswith("."):
-        raise UsageError(f"{name[:80]!r} is no file of spawns")
+        raise UsageError(f"{name[:80]!r} is not a file of spawns")
     return name
 
 
@@ -248,7 +249,7 @@ class NodeSyncClient:
         return bool(spawns or logs)
 
     def _remove_log(self, name: str, sent_bytes: int) -> bool:
-        """Remove a run's folder if its log is sent and idle, and no process has it open. Returns whether the log is gone."""
+        """Remove a run's folder if its log is fully sent, idle, and not open in any process. Return whether the log is gone."""
         path = self._home.runs / name
         with contextlib.suppress(OSError):  # A writer holds the lock, or the file was renamed.
             status = path.stat()
@@ -260,7 +261,7 @@ class NodeSyncClient:
                         self._sent.forget("logs", name)
                         path.with_name(OLD_LOG_FILE).unlink(missing_ok=True)
                         path.unlink()
-                        with contextlib.suppress(OSError):  # A new log is there already.
+                        with contextlib.suppress(OSError):  # This fails if a new log already exists.
                             path.parent.rmdir()
                         return True
         return False

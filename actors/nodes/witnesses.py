@@ -33,7 +33,8 @@ from ..ipc.paths import CONTROL
 from ..ipc.peers import Peers
 from ..ipc.request import handles
 
-WITNESSES_MAX = 5  # A forger would need several nodes, and each witness costs a call a second.
+# The maximum number of witnesses. A forger would need several nodes, but each witness costs one call per second.
+WITNESSES_MAX = 5
 ANSWER_TIMEOUT_S = 2.0
 PAUSE_S = 1.0  # Witnesses cosign the latest checkpoint, not every one.
 
@@ -50,7 +51,7 @@ class NodeWitness:
         def add() -> str:
             log = Verifier.parse(key)
             if self._memory.trusted(log) != log:
-                raise NotTheLog(f"{log.name} came with another key before")
+                raise NotTheLog(f"{log.name} previously had a different key")
             return self._witness.add_checkpoint(old_size, proof, note, log, int(time.time()))
 
         async with self._one_at_a_time:
@@ -122,7 +123,7 @@ class Cosigner:
         except WitnessRefused as refusal:
             self._dispute(name, size, refusal)
         except (AIPError, NotSent, CellLost, TimeoutError):
-            return ""  # The witness is restarted, and can cosign the next checkpoint.
+            return ""  # The witness is restarting, and can cosign the next checkpoint.
         return ""
 
     async def _cosignature_of_holders(self, note: str, size: int) -> str:

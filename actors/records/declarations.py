@@ -47,9 +47,10 @@ class Removal(msgspec.Struct, frozen=True):
     """Runs or conversations that are being removed (`retention/removal.py`)."""
 
     by: str
-    before_s: float | None  # They ended or were last used before this time. None if a person chose them.
+    # The runs or conversations ended or were last used before this time. None if a person chose them.
+    before_s: float | None
     runs: tuple[str, ...] = ()
-    conversations: tuple[str, ...] = ()  # Conversation marks, as they appear in their agents' keys.
+    conversations: tuple[str, ...] = ()  # The hashes that identify the conversations in their agents' keys.
 
 
 @dataclass(slots=True)
@@ -206,7 +207,7 @@ def _schedules_above_20(kind: int, payload: bytes) -> tuple[int, bytes]:
     return (23 if kind == 7 else kind), payload
 
 
-# Version 3 takes snapshots. An earlier AIP cannot read them, and must not mistake the later records for the full state.
-# Version 4 lacks the idempotency keys of ended runs: an earlier AIP would run their submissions again.
-# Version 5 has pools with the rules of `aip/v2`, whose agents an earlier AIP would run under those of `aip/v1`.
+# Version 3 adds snapshots. An older AIP cannot read them, and must not mistake the records after a snapshot for the full state.
+# Version 4 omits the idempotency keys of ended runs, so an older AIP would run their submissions again. Version 5 has pools
+# with the rules of `aip/v2`, whose agents an older AIP would run under the rules of `aip/v1`.
 FORM = Form((Lift(record=_schedules_above_20), Lift(), Lift(), Lift()))

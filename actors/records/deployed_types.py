@@ -16,7 +16,7 @@ from aip.runtime.journal.state_journal import replay
 
 from .name_resolution import unknown
 
-# Version 2 takes snapshots, which an earlier AIP would not read.
+# Version 2 of the journal format adds snapshots, which an older AIP cannot read.
 FORM = Form((Lift(),))
 TYPE_DECLARED, TYPE_RETRACTED = 1, 2
 
@@ -82,6 +82,9 @@ def current_types(
 
 
 def may_be_durable(manifest: Mapping[str, Any], capability: str) -> bool:
-    """Return whether a capability may record its steps. An open-ended agent's undescribed capabilities count as durable."""
+    """Return whether a capability may record its steps.
+
+    If an agent accepts capabilities that its manifest does not describe, those count as durable.
+    """
     described = manifest.get("capabilities", {}).get(capability)
     return bool(manifest.get("open_ended") if described is None else described.get("durable"))

@@ -4,12 +4,12 @@ A process is frozen when its event loop has written no heartbeat for `limits.fro
 plus `GRACE_S` instead, and gateways get less. The node agent watches all other processes on its node, and is itself watched
 (`base/process.py`).
 
-    while a process does not beat                  the time counts
+    state of a process without a heartbeat         how the time is counted
     it is stopped, sleeps or waits for the disk    in full
-    it waits for a processor                       not: the machine is busy
+    it waits for a processor                       not at all, since the machine is busy
     it computes                                    as processor time; see `Patience`
     it starts, and replays its journal             only while it is stopped; its supervisor limits the start
-    its watcher does not run either                not: the whole machine is paused
+    its watcher does not run either                not at all, since the whole machine is paused
 
 Fencing: SIGKILL also ends a stopped process, and a process with a pending SIGKILL runs no more of its code. Ray can report an
 actor as dead before that, so each process also kills the previous owner of its page before it opens (`succeed`).
@@ -37,7 +37,7 @@ from ..ipc.peers import RUN, RUN_HOST
 from .health import BEAT_S, HealthPage, Pulse, read_pulses
 
 LOOK_EVERY_S = 1.0
-GAP_S_MAX = 3.0  # The most time counted between two checks. Any excess means that the watcher was paused.
+GAP_S_MAX = 3.0  # The maximum time counted between two checks. Any excess means that the watcher was paused.
 GRACE_S = 5.0  # This lets a cell's own watchdog act first, since it can report more.
 SIGKILL_GRACE_S = 5.0  # The kernel takes milliseconds, except in an uninterruptible wait.
 GONE_EVERY_S = 0.01
@@ -53,7 +53,7 @@ SHARED = ("cell-", RUN_HOST)  # Processes in which one agent or run can hold up 
 
 @dataclass(frozen=True, slots=True)
 class Patience:
-    """How long a process may go without a heartbeat, and how many of those seconds each second of its CPU time counts for."""
+    """How long a process may go without a heartbeat, and the weight with which its CPU time counts towards that limit."""
 
     limit_s: float
     cpu_weight: float = 1.0
@@ -64,7 +64,7 @@ def patience_with(pulse: Pulse, limits: Limits) -> Patience:
         SHARED
     ):  # A process that gets a fifth of a CPU counts as blocked, however busy the machine is.
         return Patience(limits.loop_fatal_s + GRACE_S, cpu_weight=5.0)
-    # Long steps are why a run gets its own process (R15).
+    # A run has its own process precisely because its steps may take long (R15).
     if pulse.name.startswith(RUN) and pulse.working_on:
         return Patience(limits.frozen_s, cpu_weight=0.0)
     return Patience(limits.frozen_s * (GATEWAY_SHARE if pulse.name.startswith(GATEWAY) else 1.0))
@@ -171,9 +171,9 @@ async def succeed(page: HealthPage) -> None:
     former = page.pulse()
     if former is not None and former.pid != os.getpid():
         _kill(former)
-        # Wait only for its locks to be released, or our start would fail. The killed process runs no more code.
+        # Wait only so that the killed process releases its locks, or this start would fail. It runs no more code.
         until_s = time.monotonic() + SIGKILL_GRACE_S
-        while is_alive(former) and time.monotonic() < until_s:  # noqa: ASYNC110 - it is no child of ours
+        while is_alive(former) and time.monotonic() < until_s:  # noqa: ASYNC110 - it is not our child process
             await asyncio.sleep(GONE_EVERY_S)
     page.claim()
 

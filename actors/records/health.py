@@ -129,7 +129,7 @@ class HealthPage:
         self._words[_BEAT] = time.monotonic_ns()
 
     def blocked(self, text: str) -> None:
-        """Record the agent that blocks the loop; "" once it is free again. Called by the watchdog's thread."""
+        """Record the agent that blocks the loop, or "" once the loop is free again. The watchdog's thread calls this."""
         data = text.encode()[: _TEXT_BYTES - 1]
         self._page[_TEXT_AT : _TEXT_AT + _TEXT_BYTES] = data.ljust(_TEXT_BYTES, b"\0")
 

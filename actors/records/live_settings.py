@@ -1,8 +1,8 @@
 """Keeps the active settings of one aip.yaml section up to date as the file changes.
 
-the file changed and is valid    in force within `LOOK_EVERY_S`; the audit log records the differences
+the file changed and is valid    the new settings apply within `LOOK_EVERY_S`; the audit log records the differences
 it is invalid                    the former settings stay in force, also for new processes; the audit log records the reason
-it was never valid               `unread` is in force, which the owner chooses on the safe side
+it was never valid               the safe defaults that the caller passes as `unread` apply
 """
 
 from __future__ import annotations

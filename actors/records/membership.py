@@ -1,4 +1,4 @@
-"""Memberships: which cell of which generation hosts which pool.
+"""Memberships: the lists of the cells that host each pool, with each cell's generation.
 
 The orchestrator builds a membership from its pools, and all other processes adopt the newest one. A cell that missed an update
 gets it in the reply to its next heartbeat. Runs and clients request the newest membership every few seconds.

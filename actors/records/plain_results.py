@@ -1,7 +1,9 @@
-"""Finds the code that commit b1c29a8d or an earlier one deployed, whose steps and effects return maps instead of models.
+"""Finds code that was deployed by AIP at commit b1c29a8d or earlier.
 
-Pools have no date, and their records did not change with that commit. Run specifications and the checkpoint shard's journal
-did, so the orchestrator inspects those once, before it starts the shard.
+Such code expects steps and effects to return maps instead of models.
+
+Pools have no date, and their records did not change with that commit. Run specifications and the checkpoint shard's journal did
+change, so the orchestrator inspects those once, before it starts the shard.
 """
 
 from __future__ import annotations
@@ -40,7 +42,10 @@ class _Spec(msgspec.Struct, frozen=True):
 
 
 def plain_pools(home: Home, pools: Collection[PoolSpec], shard: Path) -> list[str]:
-    """Return the pools whose code expects plain maps. If a later AIP has run since, only pools of runs and services are found."""
+    """Return the pools whose code expects plain maps.
+
+    If a newer AIP version has already run here, only the pools of runs and services can be found.
+    """
     names = {pool.pool for pool in pools if pool.code_root or (pool.types and pool.is_sandboxed)}
     if not names:
         return []
@@ -53,7 +58,7 @@ def plain_pools(home: Home, pools: Collection[PoolSpec], shard: Path) -> list[st
         if spec.bundle is None:
             old |= spec.pool_names()
         elif not spec.updated_by and not spec.elders:
-            break  # A later AIP submitted this run and all that follow.
+            break  # A newer AIP version submitted this run and all that follow.
     return sorted(names & old)
 
 

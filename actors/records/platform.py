@@ -114,8 +114,8 @@ def connect_environment(platform: PlatformRecord) -> dict[str, str]:
         "RAY_AUTH_MODE": "token",
         "RAY_AUTH_TOKEN_PATH": platform.token_path,
         "RAY_USAGE_STATS_ENABLED": "0",
-        # Below `uv run`, Ray would otherwise pack the driver's working folder and start each worker through uv. That folder is
-        # the platform's temporary one, so the archive would contain itself and fill the disk.
+        # Under `uv run`, Ray would otherwise pack the driver's working folder and start each worker through uv. That folder is
+        # the platform's temporary folder, so the archive would contain itself and fill the disk.
         "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0",
         # In spite of its name, this makes 127.0.0.1 the address of the node instead of its network address. So no port can be
         # reached from outside, and a laptop can change its network while the platform runs.
@@ -139,7 +139,10 @@ def record_path(home: Home) -> Path:
 
 
 def holder_lock_path(home: Home) -> Path:
-    """Return the path of the lock file that exists from when an application embeds the platform until Ray next starts it."""
+    """Return the path of the lock file that marks an embedded platform.
+
+    It exists from when an application embeds the platform until the platform next starts on Ray.
+    """
     return home.platform / "holder.lock"
 
 
@@ -169,7 +172,10 @@ def read_record(home: Home) -> PlatformRecord | None:
 
 
 def original_of(home: Home) -> Home | None:
-    """Return the data directory that this one was copied from, unless the platform that ran there has since been stopped."""
+    """Return the data directory that this one was copied from.
+
+    Return None if the platform that ran there has since been stopped.
+    """
     record = _stored(home)
     return record.home if record is not None and read_record(home) is None else None
 
@@ -252,7 +258,9 @@ def versions_of_ray(python: str) -> dict[str, str]:
         )
         ray, version = json.loads(result.stdout)
     except (OSError, subprocess.SubprocessError, ValueError) as error:
-        raise PlatformUnavailable(f"{python}, which runs Ray, does not say its versions: {error}") from error
+        raise PlatformUnavailable(
+            f"{python}, which runs Ray, does not report its versions: {error}"
+        ) from error
     return {"Ray": ray, "Python": version}
 
 

@@ -1,6 +1,6 @@
 """Pools of cells: what a pool declares, which cells it wants, which are running, and which belong to a single agent.
 
-`Pool` keeps state and decides. The orchestrator has the pool's supervisor run the cells that are `wanted`.
+`Pool` keeps the state and decides which cells are `wanted`. The orchestrator has the pool's supervisor run those cells.
 
     cell        name               its agents
     shared      cell-POOL-NUMBER   those that placement puts there; as many cells as the agents need at the pool's density
@@ -36,14 +36,15 @@ from aip.storage.settings import DEFAULT_LIMITS, Limits
 CELL_START_S = 1_200.0  # The time limit for starting a cell. An autoscaler may first have to add a machine.
 INSTALL_S = 600.0  # The time limit for installing a runtime environment, equal to Ray's own.
 ARRIVES_WITHIN_S = 5.0  # The time within which a new cell receives and reports its first agent.
-SPARE_S = 60.0  # A cell is superfluous for this long before it is drained: more work may follow soon.
+SPARE_S = 60.0  # How long a cell must be superfluous before it is drained, since more work may follow soon.
 # The idle timeout for cells whose code an update has replaced. It allows for their heartbeats, which come once a second.
 REPLACED_IDLE_S = 2.0
 SPARE_SHARE = 0.8  # Draining must leave the other cells at most this full.
 SPARE_BUSY = 0.5  # Draining must leave the other cells at most this busy.
 
 
-# The most agent names kept per type, which is more than a plan has. The oldest names, from ended runs, are dropped.
+# The maximum number of agent names kept per type, which is more than a plan has. The oldest names, from ended runs, are
+# dropped.
 NAMES_MAX = 10_000
 
 # The proxy classes that represent an untrusted agent in its cell. The `sandboxed` module defines them.
@@ -100,14 +101,17 @@ class PoolSpec(msgspec.Struct, frozen=True):
         return None if self.repeated_tools is msgspec.UNSET else self.repeated_tools
 
     def __post_init__(self) -> None:
-        if not self.code_root:  # A stored pool may have former names of our own classes.
+        if not self.code_root:  # A stored pool may refer to AIP's own classes by their former names.
             types = {kind: current(entry) for kind, entry in self.types.items()}
             if types != self.types:
                 msgspec.structs.force_setattr(self, "types", types)
 
     @property
     def is_sandboxed(self) -> bool:
-        """Whether every agent of the pool is in a sandbox. This verifies what `isolation: container` only claims."""
+        """Whether every agent of the pool runs in a sandbox.
+
+        Unlike the setting `isolation: container`, this checks the actual classes.
+        """
         entries = (entry for entry in self.types.values() if not (self.rehearses and entry == REHEARSER))
         return not self.code_root and not self.runtime_env and all(map(is_sandboxed, entries))
 
@@ -148,7 +152,7 @@ class PoolSpec(msgspec.Struct, frozen=True):
 
 
 def make_room(pools: Iterable[Pool], room: int, now: float) -> None:
-    """End idle pools, the longest idle first, while cells want more slots than there are."""
+    """Stop idle pools, the longest idle first, while the wanted cells need more slots than exist."""
     holding = [pool for pool in pools if pool.wanted]
     wanted = sum(sum(map(pool.slots, pool.wanted)) for pool in holding)
     for pool in sorted(holding, key=lambda pool: pool.idle_since):
@@ -168,24 +172,27 @@ class Pool:
         self.wanted: set[str] = set()
         self.members: dict[str, CellRecord] = {}
         self.load: dict[str, int] = {}  # cell -> its number of agents, by its last heartbeat
-        self.busy: dict[str, float] = {}  # cell -> the part of the time in which it wanted a processor
-        self.waiting = 0  # The number of calls from the pool's runs that wait at vendor gates.
-        self.waiting_since: float | None = None  # Since when calls have waited without a break.
-        # Until this time, the pool's agent count requests no new nodes.
+        # Cell -> the fraction of the time in which it was running or waiting for a CPU
+        self.busy: dict[str, float] = {}
+        # The number of calls from the pool's runs that wait at the rate limiters of model vendors.
+        self.waiting = 0
+        self.waiting_since: float | None = None  # The time since which calls have been waiting continuously.
+        # Until this time, the pool requests no new nodes on account of its number of agents.
         self.vendor_bound_until: float | None = None
-        # Wanted node cell -> when it was last running, or first wanted
+        # Maps each wanted node cell to the time at which it was last running, or was first wanted.
         self.node_cells: dict[str, float] = {}
         self.local: dict[str, dict[str, str]] = {}  # node -> type -> its node cell
         self.with_sessions: set[str] = set()  # Types of tool servers that keep state for a session.
         self.pins: dict[str, str] = {}  # address -> its dedicated cell
         self.runs: set[str] = set()  # Runs that need the pool, even if none of their agents is running.
-        self.expected: dict[str, int] = {}  # run -> its agents that run from the beginning, in shared cells
+        # Run -> the number of its agents that start with the run, in shared cells
+        self.expected: dict[str, int] = {}
         self.idle_since = now
         self._messages_at = -math.inf  # When messages from outside of runs last asked for a cell.
         self._awaited_at = -math.inf  # When such messages last waited for a cell to start.
         self.draining: set[str] = set()  # Cells whose agents are moving to others.
         self.successors: dict[str, str] = {}  # New dedicated cell that is starting -> its agent
-        self._on_leaving_nodes: set[str] = set()  # Cells whose node is about to go.
+        self._on_leaving_nodes: set[str] = set()  # Cells whose node is about to shut down.
         self._spare_since: float | None = None
 
     def slots(self, cell: str) -> int:
@@ -196,7 +203,7 @@ class Pool:
     def hold(self, run: str, agents: int) -> None:
         """Keep the pool alive for a run that starts with this many `agents`."""
         self.runs.add(run)
-        if self.spec.isolation != "process":  # Dedicated cells are wanted one by one.
+        if self.spec.isolation != "process":  # Dedicated cells are requested individually instead.
             self.expected[run] = agents
 
     def want(self, pins: Iterable[str], warm: Container[str], now: float) -> None:
@@ -210,7 +217,7 @@ class Pool:
             self.wanted.add(self._shared_cell(0))
 
     def adopt(self, cells: Iterable[str], now: float) -> None:
-        """Adopt cells that survived the last orchestrator. Messages may wait for those that are still starting."""
+        """Adopt the cells that survived the previous orchestrator. Messages may be waiting for cells that are still starting."""
         if survivors := set(cells):
             self.wanted |= survivors
             self.node_cells |= {cell: now for cell in survivors if node_of_cell(cell)}
@@ -304,7 +311,7 @@ class Pool:
         elif self._spare_since is None:
             self._spare_since = now
         elif now - self._spare_since >= SPARE_S:
-            # Prefer a cell that is alone on its node, since the node can end with it; else the newest.
+            # Prefer a cell that is alone on its node, since the node can then be removed. Otherwise choose the newest cell.
             cells_by_node = Counter(map(self._node, serving))
             self.draining.add(
                 min(serving, key=lambda cell: (cells_by_node[self._node(cell)], -_number(cell)))
@@ -365,7 +372,7 @@ class Pool:
 
     @property
     def emptying(self) -> set[str]:
-        """Cells that get no further agents: those that are drained, and those that end with their agents inside."""
+        """The cells that get no new agents: those being drained, and those that will stop while they still host agents."""
         return self.draining | (self._on_leaving_nodes - self.wanted)
 
     def _node(self, cell: str) -> str:

@@ -1,4 +1,4 @@
-"""The processes of a platform: which they are, what they cost, and how they are ended.
+"""Finds the processes of a platform, measures their memory and CPU use, and stops them.
 
 Every process inherits the marker AIP_PLATFORM_ID from the head. Ray's workers and agents call setproctitle, which overwrites the
 memory behind /proc/PID/environ, so that their marker cannot be read. A process belongs to the platform if one of these is true:
@@ -38,8 +38,10 @@ from ..ipc.paths import NODE_NUMBER
 from .platform import MARKER, POLL_S, LocalNode, PlatformRecord, nodes_of, read_record, record_path
 from .running import head_is_alive, leader_is_alive
 
-KILL_WAIT_S = 5.0  # The kernel takes moments after SIGKILL, and longer for a process in disk sleep.
-SWEEPS_MAX = 20  # A process can fork before it is killed. If processes remain after this, they are reported.
+# How long to wait after SIGKILL. It normally takes effect at once, but later for a process waiting for the disk.
+KILL_WAIT_S = 5.0
+# The maximum number of kill rounds, since a process can fork before it is killed. Survivors are reported.
+SWEEPS_MAX = 20
 RAY_COMMANDS = (
     ("aip: fork server", "fork server"),
     ("launch.fork_server start --head", "head"),
@@ -67,12 +69,16 @@ class Stopped:
     killed: tuple[str, ...] = ()  # The processes in `ended` that ignored SIGTERM.
     left: tuple[str, ...] = ()
     took_s: float = 0.0
-    unsigned: str = ""  # Why the last entries of the audit log could not be signed; empty if they are.
+    # Why the last entries of the audit log could not be signed, or "" if they were signed.
+    unsigned: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class ProcessCost:
-    """Memory and processor time of one process. `pss_bytes` counts shared pages by their share; None if unreadable."""
+    """The memory and CPU time of one process.
+
+    `pss_bytes` counts shared pages proportionally, and is None if it cannot be read.
+    """
 
     pid: int
     role: str
@@ -169,7 +175,10 @@ def _session(process: psutil.Process) -> int | None:
 
 
 def _in_session(process: psutil.Process, record: PlatformRecord, sessions: Mapping[int, bool]) -> bool:
-    """Return whether the process is ours by its session. `sessions` maps each session id to whether its leader is running."""
+    """Return whether the process's session shows that it belongs to the platform.
+
+    `sessions` maps each session id to whether its leader is running.
+    """
     session = _session(process)
     if session is None or session not in sessions or not is_alive(process):
         return False

@@ -54,7 +54,7 @@ class Rehearsal(msgspec.Struct, frozen=True):
     view: dict[str, Any]  # The `rehearsal` field of the run's view.
     allows_side_effects: bool = False  # If set, the plan's code runs without a sandbox.
     unread: list[str] = []  # Cases that are skipped because the submitter may not read them.
-    keeps_policy: bool = False  # Only the plan's own rules are new.
+    keeps_policy: bool = False  # If set, the policy stays the same and only the plan's own rules are new.
 
 
 class OnTrial(msgspec.Struct, frozen=True):
@@ -94,10 +94,10 @@ class RunSpec(msgspec.Struct, frozen=True):
     budget: dict[str, int] = {}  # The budget from the parent run; the limits of the plan apply too.
     rank_by: str = "measured"  # How ready tasks are ordered: by measured time, or by "hops".
     project: str = ""  # The run's project, or "" for the default project.
-    demand: Demand = Demand()  # What the run counts against its project's quota while it is active.
+    demand: Demand = Demand()  # The resources that count against the project's quota while the run is active.
     plan: str = ""  # The plan's name, for kill orders on all its runs.
     code_from: str = ""  # The source folder of the run's code, or "" if it came through a gateway.
-    # By type, the older versions that its agents had before the run got newer code. Stored as `elders`.
+    # For each type, the older versions that its agents ran before the run's code was updated. Stored as `elders`.
     predecessors: dict[str, list[str]] = msgspec.field(default_factory=dict, name="elders")
     submitter: Submitter | None = None  # None means a person at the command line.
     serves: tuple[str, ...] = ()  # The plan's agents that are called from outside (`runs/service.py`).
@@ -114,7 +114,8 @@ class RunSpec(msgspec.Struct, frozen=True):
     on_trial: OnTrial | None = None
     rollback: Rollback | None = None  # The most recent rollback.
     rules: bytes | msgspec.UnsetType = msgspec.UNSET  # The encoded `PlanRules`, if the plan has any.
-    causes: tuple[str, ...] = ()  # The runs, messages and firings that have started it, the nearest first.
+    # The runs, messages and schedule firings that caused this run, the most direct cause first.
+    causes: tuple[str, ...] = ()
 
     def manifests(self) -> dict[str, dict[str, Any]]:
         """Return each agent's manifest, by the agent's name in the plan."""

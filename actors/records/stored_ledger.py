@@ -70,7 +70,7 @@ def open_ledger(home: Home, holder: str) -> tuple[PlatformLedger, StateJournal]:
 
 
 def erase_spender(home: Home, person: str) -> None:
-    """Erase a person's name from the spending report and their items from the rule memory. No platform may be running."""
+    """Erase a person's name from the spending report and their items from the rule memory. The platform must be stopped."""
     ledger, opened = open_ledger(home, "an erasure")
     with closing(opened.journal) as journal:
         ledger.spending.erase(person, None)

@@ -37,7 +37,7 @@ class Trigger(msgspec.Struct, frozen=True):
     attempts: int = 0
     within_s: float = 0.0
     role: str = "operator"
-    # The name of an outside event that the trigger delivers instead of a message to its agent.
+    # If set, the trigger delivers an external event of this name, instead of sending a message to its agent.
     delivers: str = ""
 
     def call(self, manifest: Mapping[str, Any], event: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
@@ -57,7 +57,10 @@ class Trigger(msgspec.Struct, frozen=True):
 
 
 def find(types: Iterable[TypeRecord], project: str, service: str, name: str) -> tuple[TypeRecord, Trigger]:
-    """Return a service's trigger and its type, or raise `NotFound`. Other pools are ignored: user code writes their manifests."""
+    """Return a service's trigger and its type, or raise `NotFound`.
+
+    Only the pools of services are searched, since user code writes the manifests of other pools.
+    """
     pool = service_pool_name(project, service)
     for record in types:
         for fields in record.manifest.get("triggers", ()) if record.pool == pool else ():

@@ -24,7 +24,8 @@ from ..records.deployed_types import TypeRecord, current_types
 if TYPE_CHECKING:
     from aip.identity.agent_search import AgentSearch, Entry
 
-SNAPSHOT_RECORDS = 1_000  # Records between snapshots. Each record holds an agent card of up to 64 KiB.
+# The number of records between snapshots. Each record holds an agent card of up to 64 KiB.
+SNAPSHOT_RECORDS = 1_000
 
 
 class AgentDirectory:

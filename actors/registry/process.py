@@ -6,7 +6,7 @@
     records  the reputation of agents (`reputation_records.py`)
     updates  resources that agents reported as changed (`resource_updates.py`)
     outside  agents of other platforms that announced themselves (`agent_directory.py`)
-    seen     signatures of requests to the gateway, each of which counts once (`seen_signatures.py`)
+    seen     signatures of requests to the gateway, each of which is accepted only once (`seen_signatures.py`)
 
 A client that caches the types polls their `revision`, and reloads the `manifests` when it has increased.
 
@@ -53,7 +53,9 @@ from .resource_updates import ResourceUpdates
 from .seen_signatures import SeenSignatures
 
 LEASE_S = 5.0  # Five missed heartbeats.
-FOUND_MAX = 64  # Enough to spread calls; callers refresh the list every few seconds.
+# `find` returns at most this many running agents, and as many that are not running. That is enough to spread calls, since
+# callers refresh the list every few seconds.
+FOUND_MAX = 64
 
 
 class _Lease(msgspec.Struct):
@@ -272,7 +274,10 @@ class Registry(Process):
         )
 
     async def _names(self) -> Membership:
-        """Return the membership, which has the plans' names for each type. It is empty while the orchestrator is unreachable."""
+        """Return the membership, which holds the names that plans give to each type.
+
+        It is empty while the orchestrator is unreachable.
+        """
         if self._membership is not None:
             return self._membership
         declared = self._declared

@@ -1,7 +1,7 @@
 """The registry's reputation records, which have their own journal in `state/reputation`.
 
     report      a run reports its ratings of agents, once, when it ends
-    rebuild     the same from the journals of all ended runs; a report replaces the run's earlier one
+    rebuild     the ratings are read again from the journals of all ended runs, and replace those runs' earlier reports
     bounds      upper bounds for policies. Cells get them with the answers to their heartbeats, at most one change a minute
 
 The platform's owner is treated like any other person here, under their own name.
@@ -25,7 +25,8 @@ from aip.storage.settings import Home
 
 from ..clients.registry import CHANGE_EVERY_S
 
-FADE_EVERY_S = 3_600.0  # Without new evidence only time changes a reputation, and slowly.
+# How often all reputations are recomputed. Without new evidence they change only slowly, through ageing.
+FADE_EVERY_S = 3_600.0
 
 _encode = msgspec.msgpack.Encoder(order="deterministic").encode
 

@@ -12,7 +12,7 @@ from collections import OrderedDict
 
 from ..clients.registry import Updates
 
-KEPT_MAX = 10_000  # The most updates kept (about 2 MB). They need to last only a second or two.
+KEPT_MAX = 10_000  # The maximum number of updates kept (about 2 MB). They need to last only a second or two.
 
 
 class ResourceUpdates:

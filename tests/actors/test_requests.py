@@ -115,7 +115,7 @@ class Failing(Peers):
 async def test_only_an_idempotent_request_is_repeated_after_it_may_have_arrived():
     assert await ShopClient(Failing(NotSent, CellLost)).ping(b"a") == b"a"
     assert await ShopClient(Failing(NotSent, NotSent)).pay(b"a") == b"a"
-    with pytest.raises(PlatformUnavailable, match="shop ended while it had the request"):
+    with pytest.raises(PlatformUnavailable, match="shop exited while it was handling the request"):
         await ShopClient(Failing(CellLost)).pay(b"a")
 
 

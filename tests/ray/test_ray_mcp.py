@@ -167,7 +167,7 @@ async def test_a_published_plan_is_a_tool_whose_calls_are_runs(
         assert len(await asyncio.to_thread(runs)) == 4
         submitted = await asyncio.to_thread(platform.submit, folder / "plan.yaml", {"name": "Eve"})
         answer = await client.call_tool("mcp_greeting", {**asking, "wait_for_run": submitted})
-        assert "is no run that you began by a call of this plan" in answer.content[0].text
+        assert "is not a run that you began by a call of this plan" in answer.content[0].text
 
         await asyncio.to_thread(line, "plan", "unpublish", "mcp-greeting")
         await asyncio.to_thread(line, "plan", "unpublish", "mcp-greeting", code=2)

@@ -5,7 +5,7 @@ workspaces                            live, on a copy in memory of the files bef
 other calls, tells, effects           refused by the guard, unless the player has answered them
 messages, timers, checkpoints, files  dropped
 the plan's code                       runs in a sandbox (`sandbox.py`), unless side effects are allowed
-the data folder                       a copy, which ends with the cell
+the data folder                       a copy, which is deleted when the cell exits
 """
 
 from __future__ import annotations
@@ -100,8 +100,8 @@ from .player import RehearsalPlayer
 from .rule_history import NoMemory, RuleHistory
 from .sandbox import Rehearsed, SharedSandbox
 
-WORKSPACES_MAX = 64  # The most cached workspaces, far more than the turns rehearsed at a time.
-KEYS_TRIED_MAX = 1_000  # The most keys tried to find an address that maps to this cell.
+WORKSPACES_MAX = 64  # The maximum number of cached workspaces, far more than the turns rehearsed at a time.
+KEYS_TRIED_MAX = 1_000  # The maximum number of keys tried to find an address that maps to this cell.
 
 
 class Confinement:
@@ -297,13 +297,13 @@ class _Resolver(RegistryResolver):
         return self.addresses[name]
 
     async def send(self, message: NewMessage) -> str:
-        return ""  # Not refused: many agents set a timer when they start.
+        return ""  # The request is ignored instead of refused, since many agents set a timer when they start.
 
     async def store_file(self, work: Envelope, name: str, data: bytes, is_read: bool) -> None:
         """Do nothing, since the recorded turn has already stored its attachments."""
 
     async def release_events(self, work: Envelope, waits: list[tuple[str, str]]) -> None:
-        """A rehearsal claims no events, and must not release those of the recorded turn."""
+        """Do nothing: a rehearsal claims no events, and must not release those that the recorded turn claimed."""
 
     async def resource_updated(self, uri: str) -> None:
         """Do nothing, since subscribers are not notified of a rehearsal."""
@@ -403,7 +403,7 @@ class Rehearser(Agent):
 
 
 async def _play(here: Confinement, turn: CellTurn, recorded: RecordedTurn) -> Course:
-    """Rehearse a recorded turn and return its course. Raise an error if the turn cannot be rehearsed."""
+    """Rehearse a recorded turn and return what it did, as a `Course`. Raise an error if it cannot be rehearsed."""
     cell, work = here.cell, recorded.work
     order = here.process.kill_check.order_on(f"{here.plan.name}.{agent_name(work.agent)}")
     if order is not None and order.level > Level.THROTTLE:  # Real turns reach the service under this name.
@@ -449,7 +449,10 @@ async def _play(here: Confinement, turn: CellTurn, recorded: RecordedTurn) -> Co
 
 
 def _message(here: Confinement, turn: CellTurn, recorded: RecordedTurn) -> Envelope:
-    """Rebuild the recorded call for its person, in a new session. The address restricts its log lines to that person."""
+    """Rebuild the recorded call on behalf of the same person, in a new session.
+
+    The agent's address ensures that only that person can see the call's log lines.
+    """
     cell, cause, work, run = turn.cell, turn.envelope, recorded.work, here.run
     name, levels = agent_name(work.agent), levels_below(work.agent)
     kind = here.version.types[name]

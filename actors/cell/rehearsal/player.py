@@ -1,4 +1,7 @@
-"""Answers the steps of a rehearsed turn. Models and folders are live; other steps are checked and answered from the record."""
+"""Answers the steps of a rehearsed turn.
+
+Steps that use models or folders run live. Other steps are checked, and get their recorded answers.
+"""
 
 from __future__ import annotations
 
@@ -59,11 +62,11 @@ class RehearsalPlayer(Player):
         self.course = Course()
         self.is_older = not recorded.transcript.attempts[0].has_frameworks
         self.ran_methods_in_place = not recorded.transcript.attempts[0].has_method_calls
-        # An interruption that is not the version's fault, even if caught.
+        # An interruption that the rehearsed version did not cause. It is kept even if the agent catches the error.
         self.cut_off: AIPError | None = None
         self._version, self._recorded = version, recorded
         self._used: set[Step] = set()
-        # Input schemas of server tools, whose defaults the rules read.
+        # The input schemas of server tools. The rules read default values from them.
         self._schemas: dict[tuple[str, str], Any] = {}
 
     async def step(
@@ -82,7 +85,10 @@ class RehearsalPlayer(Player):
         return answer
 
     def _with_programs(self, asked: Asked, lists: dict[str, Any]) -> dict[str, Any]:
-        """Add the recorded tools of servers that are programs, since asking such a server for its tools would run its code."""
+        """Add the recorded tool lists of servers that run as local programs.
+
+        Asking such a server for its tools would run its code.
+        """
         step = next(
             (past for past in self._recorded.steps if past.begun.name == asked.name),
             None,
@@ -168,7 +174,8 @@ class RehearsalPlayer(Player):
         then = calls[match].verdict if match else Verdict()
         refusal, recall = await self._refusal(asked, terms) if asked.target else (None, None)
         is_as_recorded = bool(match and recall and recall.has_rules) and not self._version.has_own_policy
-        if is_as_recorded:  # The same rules have already judged this call, with their full memory.
+        # The same rules already checked this call when it was recorded, with their full history.
+        if is_as_recorded:
             refusal = None
         now = verdict_of([to_record(refusal)] if refusal else [])
         if is_as_recorded or (refusal is None and not (asked.target and then.capability == asked.capability)):

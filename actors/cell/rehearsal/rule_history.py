@@ -1,6 +1,7 @@
-"""Rebuilds the rules' memory as it would have been before a recorded turn, had the rehearsed rules been in force.
+"""Rebuilds the state that the rehearsed rules would have had before a recorded turn, if they had been in force then.
 
-It is built from the calls that earlier turns of the same run actually made. The platform's own memory is never touched.
+This rule memory is built from the calls that earlier turns of the same run actually made. The platform's own rule memory is
+never touched.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ TURNS_MAX = (
     5_000
 )
 PAGE = 200
-HEARD = ("sender", "attempt", "message", REPLACED)  # The labels that decide whether a prompt counts as typed.
+# The labels that decide whether a prompt counts as typed by a person.
+HEARD = ("sender", "attempt", "message", REPLACED)
 
 Timed = tuple[float, Change]
 

@@ -39,7 +39,8 @@ class SharedSandbox:
             try:
                 await self._sandbox.load(entry, config, address, playback.IMPORT_S)
             except asyncio.CancelledError:
-                await self.close()  # Its late answer would be mistaken for the next agent's.
+                # Otherwise a late answer from the sandbox would be mistaken for the next agent's answer.
+                await self.close()
                 raise
             return self._sandbox
 

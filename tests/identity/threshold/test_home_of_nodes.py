@@ -72,7 +72,7 @@ def test_no_ray_starts_with_another_key_in_the_settings(home: Home) -> None:
 
 def test_no_actor_starts_after_a_start_that_was_killed_before_it_sealed(empty: Home) -> None:
     memory.keep(empty, "5" * 64)
-    with pytest.raises(UsageError, match="has not got the key"):
+    with pytest.raises(UsageError, match="did not obtain the key"):
         keys.refuse_unfinished(empty)
 
 
