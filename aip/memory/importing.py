@@ -4,8 +4,7 @@ Guarantees
   - A file with an invalid row is refused before the first call.
   - An import that is repeated, after completing or being interrupted, adds only what is missing (`Contents.decide_rows`).
   - A corrected item is never found, even before its correction has arrived.
-  - Items get new ids, and corrections, summaries and relations refer to those.
-  So an erasure still removes derived items.
+  - Items get new ids, and corrections, summaries and relations refer to those. So an erasure still removes derived items.
 """
 
 from __future__ import annotations
