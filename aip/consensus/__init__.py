@@ -3,11 +3,11 @@
 Begin with `raft.py`. The folder `council` has the other kind of consensus: PBFT among projects that do not trust each other.
 
     files of the data directory ────► watcher.py ─► replicator.py ─► client.py ─► member.py ─► raft.py
-           (replication_rules.py says which)                                                └─► member_store.py ─► file_table.py
+           (chosen by replication_rules.py)                                                 └─► member_store.py ─► file_table.py
 
     raft.py, log.py, members.py, progress.py, messages.py     the core of Raft
     requests.py                                               the requests that members handle
-    repair.py                                                 which member is added, promoted or removed next
+    repair.py                                                 decides which member to add, promote or remove next
     settings.py                                               `consensus:` of aip.yaml, and the group of a data directory
 
 The group replicates bytes as they are on the control node's disk, not decoded records. So journals, artifacts and the audit log

@@ -28,9 +28,9 @@ from .requests import (
 )
 
 BACKOFF = Backoff(initial_s=0.01, max_s=0.5)
-# The pause doubles only after this many rounds through all members, since an election takes tens of milliseconds.
+# The retry pause doubles only after this many rounds of trying every member, since an election takes tens of milliseconds.
 ROUNDS_PER_STEP = 8
-# How long a silent member is skipped: a call to a restarting member would outlast the election.
+# How long an unresponsive member is skipped, since a call to a restarting member would take longer than the election.
 LEFT_OUT_S = 0.5
 # Followers learn the commit index within two heartbeats, and can then serve files in place of the leader.
 LEARN_COMMIT_S = 0.5
@@ -110,7 +110,7 @@ class GroupClient:
         write: Callable[[int, int, bytes], None],
         on_whole: Callable[[File], None] = lambda _: None,
     ) -> None:
-        """Fetch files of the table that `read` has returned. Raises `NotFetched`."""
+        """Fetch files that are listed in the file table returned by `read`. Raises `NotFetched`."""
         await asyncio.sleep(LEARN_COMMIT_S)
         members = sorted(await self._members(), key=lambda member: member != self._leader)
         await fetch(self._transport, members, index, [(File(), file) for file in files], write, on_whole)
@@ -124,7 +124,7 @@ async def fetch(
     write: Callable[[int, int, bytes], None],
     on_whole: Callable[[File], None],
 ) -> None:
-    """Fetch the missing bytes of files, as of `index` in the log. `write` gets blob, offset and data.
+    """Fetch the missing bytes of files, as of log index `index`. `write` is called with the blob, offset and data.
 
     A file whose checksum is wrong is fetched again from the next member. Raises `NotFetched`.
     """
@@ -143,7 +143,7 @@ async def fetch(
                         del left[blob]
                         on_whole(whole)
     if left:
-        raise NotFetched(f"no member that answers has an intact copy of {len(left)} of the files")
+        raise NotFetched(f"no reachable member has an intact copy of {len(left)} of the files")
 
 
 def _parts(spans: Iterable[Span]) -> Iterator[list[tuple[int, int, int]]]:

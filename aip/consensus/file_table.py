@@ -8,7 +8,7 @@ Guarantees
   - One writer. `Claim` begins a new term, and batches of earlier terms are refused. A claim succeeds only if it names the token
     of the last one, so a stale data directory, or an old copy, cannot overwrite newer state.
   - A repeated claim or batch has no effect. After a time-out the writer sends it again.
-  - Writes become visible together, with the batch that has `is_last`. The next claim discards the others.
+  - Writes become visible together, with the batch that has `is_last`. The next claim discards writes not yet visible.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ EMPTY = 1  # The checksum of empty data.
 
 
 class Superseded(AIPError):
-    """Another data directory has taken over the replicas."""
+    """Another data directory has become the writer of this Raft group's replicas."""
 
     code = "consensus.superseded"
     default_hint = "end this platform with `aip down`; `aip up --restore` sets its state aside and takes that of the replicas"
@@ -42,12 +42,12 @@ class File(msgspec.Struct, frozen=True, array_like=True, gc=False):
     blob: int = 0
     size_bytes: int = 0
     checksum: int = EMPTY
-    # The source file's stamp. If it is unchanged at startup, the writer need not read the file.
+    # The source file's change stamp. If it is the same at startup, the writer need not read the file.
     stamp: int = 0
 
 
 class Write(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Appends to a file, replaces it (offset 0) or removes it. `checksum` covers the complete file after the write."""
+    """A write that appends to a file, replaces it (offset 0) or removes it. `checksum` covers the whole file after the write."""
 
     path: str
     offset: int
@@ -57,7 +57,7 @@ class Write(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Claim(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Begins a writer's term under a new random token, provided that the current token is in `after`."""
+    """A request to begin a writer's term under a new random token. It succeeds only if the current token is in `after`."""
 
     token: str
     after: tuple[str, ...]
@@ -79,7 +79,7 @@ class FileTable(msgspec.Struct, array_like=True):
     token: str = ""
     term: int = 0
     batches: int = 0
-    nodes: dict[int, str] = {}  # The node that each member had when it was added.
+    nodes: dict[int, str] = {}  # The node on which each member ran when it was added.
     last_member: int = 0  # The highest member id assigned. Ids are never reused.
 
     def claim(self, claim: Claim) -> int:
@@ -97,7 +97,7 @@ class FileTable(msgspec.Struct, array_like=True):
         return (batch.term, batch.number) > (self.term, self.batches)
 
     def write(self, batch: Batch, store: Callable[[int, int, bytes], None]) -> None:
-        """Apply a batch; `store` gets blob, offset and data. Raises `Superseded` and `OutOfStep`."""
+        """Apply a batch, calling `store` with each write's blob, offset and data. Raises `Superseded` or `OutOfStep`."""
         if not self.is_new(batch):
             return
         for write in batch.writes:

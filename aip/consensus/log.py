@@ -5,8 +5,8 @@
 
     applied ≤ applying ≤ committed ≤ last
 
-New entries may replace written entries that no majority had. Until that write is acknowledged, the entries in memory take
-precedence.
+New entries may replace written entries that never reached a majority. Until the write of the new entries is acknowledged, the
+entries in memory take precedence.
 """
 
 from __future__ import annotations
@@ -167,7 +167,10 @@ class Log:
             self._writing_to = min(self._writing_to, at)
 
     def take(self, index: int, term: int, entries: Sequence[Entry], commit: int) -> int | None:
-        """Append a leader's entries after `index` and return the last matching index; None if the log lacks (`index`, `term`)."""
+        """Append a leader's entries after `index` and return the last matching index.
+
+        Return None if this log has no entry with that `index` and `term`.
+        """
         if not self.has(index, term):
             return None
         last = index + len(entries)

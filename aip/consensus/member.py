@@ -52,9 +52,9 @@ from .requests import (
 )
 
 TICK_S = 0.25
-# Elections begin after 1.5 to 3 s. This timeout is for silent nodes; a process exit is reported immediately with `Ended`.
+# Elections begin after 1.5 to 3 s. This timeout detects unresponsive nodes; a process exit is reported at once with `Ended`.
 OPTIONS = Options(election_ticks=6, writes_later=True, forwards_proposals=False, sent_bytes_max=4 * 2**20)
-TURN_S = 0.04  # After `Ended` the members campaign in turn, so that their votes do not split.
+TURN_S = 0.04  # After the leader exits, members start elections this far apart, to avoid a split vote.
 TURNS = 5
 # A follower not needed for the majority gets its entries in one batch after this delay, since calls cost more than entries.
 SPARE_AFTER_S = 0.02
@@ -100,7 +100,8 @@ class Member:
         self._outboxes: defaultdict[int, list[Message]] = defaultdict(list)
         self._sending: set[int] = set()  # The members with a `Deliver` in flight.
         self._round_trip_s: dict[int, float] = {}  # The latest `Deliver` round trip per member.
-        self._answering: list[int] = []  # Members whose messages will go in the response to their `Deliver`.
+        # The members whose queued messages will be sent in the response to their `Deliver`.
+        self._answering: list[int] = []
         # Responses that wait for an fsync, each with the index of the journal record that must be durable first.
         self._promises: deque[tuple[int, Sequence[Message]]] = deque()
         self._promises_sent = asyncio.Event()
@@ -348,7 +349,7 @@ class Member:
             self._task(self._send(message.to))
 
     def _is_due(self, to: int) -> bool:
-        """Return whether a member's outbox must be sent now. A commit update waits for the next entry or heartbeat."""
+        """Return whether the messages for a member must be sent now. A new commit index waits for the next entry or heartbeat."""
         peer = self.raft.progress.get(to)
         is_following = peer is not None and peer.flow is Flow.REPLICATE
         return to not in self._answering and any(
@@ -425,7 +426,8 @@ class Member:
         applied, visible = store.applied, set(table.files.values())
 
         def check_unchanged() -> None:
-            if store.applied != applied:  # Applying log entries writes to the same blobs.
+            # Log entries were applied meanwhile, and they write to the same blobs.
+            if store.applied != applied:
                 raise self._not_now("is catching up from the log")
 
         def write(blob: int, offset: int, data: bytes) -> None:

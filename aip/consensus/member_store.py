@@ -1,10 +1,10 @@
 """A member's storage: its Raft log in a journal, and the blobs of the file table.
 
-    journal/    a snapshot: the member's id, its vote, the table, and the entries after it. Then a record for each entry or vote;
+    journal/    a snapshot (the member's id, its vote, the file table and later entries), then a record per entry or vote;
                 an entry at an existing index truncates the log there
     blobs/N     the bytes of files (`file_table.py`)
 
-Only the journal is synced for each write. Blobs are synced before a snapshot; until then the log can write them again.
+Only the journal is synced on each write. Blobs are synced before a snapshot; until then they can be rewritten from the log.
 
 A member's identity is stored in its folder. `create` is called once per id, and a folder without a snapshot cannot be opened. A
 member that has lost its disk could vote twice in a term, so it must rejoin under a new id.
@@ -103,7 +103,8 @@ def create(storage: Storage, id: int, node: str) -> None:
     journal = Journal(storage)
     try:
         if journal.newest_snapshot() is None:
-            journal.append(RECORD, encode((stored.hard, None)))  # A journal snapshot must follow a record.
+            # The journal needs a record before a snapshot.
+            journal.append(RECORD, encode((stored.hard, None)))
             journal.compact(encode(stored))
     finally:
         journal.close()

@@ -28,7 +28,7 @@ class Step(IntEnum):
 
 
 class Transition(IntEnum):
-    AUTO = 0  # Use one step if possible; otherwise two, the second of which follows automatically.
+    AUTO = 0  # Use one step if possible. Otherwise use two, and start the second automatically.
     TWO_STEPS = 1
     TWO_STEPS_ASKED = 2  # The second step is proposed by the application.
 
@@ -102,7 +102,7 @@ class Members(msgspec.Struct, frozen=True):
     def everybody(self) -> Ids:
         return self.voters | self.outgoing | self.learners
 
-    # Decisions
+    # Quorum decisions
 
     def agreed(self, reached: Mapping[int, int]) -> int:
         """Return the highest number that a majority has reached. During joint consensus, both voter sets need a majority."""
@@ -130,14 +130,14 @@ class Members(msgspec.Struct, frozen=True):
             raise UsageError("a change of members is under way", hint="end it first")
         changed = self._with(steps)
         if len(self.voters ^ changed.voters) > 1:
-            raise UsageError("several voters change at once", hint="make the change in two steps")
+            raise UsageError("several voters cannot change at once", hint="make the change in two steps")
         return changed
 
     def begin(self, steps: Sequence[tuple[Step, int]], *, by_itself: bool) -> Members:
         if self.outgoing:
             raise UsageError("a change of members is under way", hint="end it first")
         if not self.voters:
-            raise UsageError("a group without voters changes in one step")
+            raise UsageError("a group without voters must be changed in one step")
         return msgspec.structs.replace(self, outgoing=self.voters, ends_by_itself=by_itself)._with(steps)
 
     def end(self) -> Members:

@@ -88,6 +88,6 @@ class Message(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     vote: int = NOBODY
     snapshot: Snapshot | None = None
     is_refused: bool = False
-    hint: int = 0  # In a refused append, an index at which the logs may match.
+    hint: int = 0  # In a rejection of an append, this is an index at which the two logs may match.
     context: bytes = b""
-    answers: tuple[Message, ...] = ()  # In a write, the messages to send once it completes.
+    answers: tuple[Message, ...] = ()  # The messages to send once a `WRITE` has completed.

@@ -1,9 +1,9 @@
 """The leader's view of a follower: how far its log matches, and how much may be sent to it.
 
     state        sends                                            becomes
-    PROBE        one append at a time, to find where logs agree   REPLICATE with an answer
-    REPLICATE    appends before earlier ones are answered         PROBE when one is refused or lost
-    SNAPSHOT     nothing until the snapshot has arrived            PROBE, REPLICATE
+    PROBE        one append at a time, to find where logs agree   REPLICATE when an append is accepted
+    REPLICATE    appends, without waiting for responses           PROBE when an append is refused or lost
+    SNAPSHOT     nothing until the snapshot has arrived            PROBE or REPLICATE
 
 `match` is always less than `next`: the follower has the entries up to `match`, and later entries before `next` are in flight.
 """

@@ -11,7 +11,7 @@ the two must handle its messages in order, and `advance` is not called.
     FOLLOWER       PRE_CANDIDATE, or CANDIDATE without pre-votes, when the election timer expires
     PRE_CANDIDATE  CANDIDATE, when a majority would vote for it
     CANDIDATE      LEADER, with the votes of a majority
-    each           FOLLOWER, when another member leads, a newer term has begun, or a leader reaches no majority
+    any role       FOLLOWER, when another member leads, a newer term has begun, or a leader reaches no majority
 
 Guarantees, as long as a majority keeps what it has written
   - At most one member leads in a term.
@@ -78,11 +78,11 @@ class Options(msgspec.Struct, frozen=True):
     forwards_proposals: bool = True
     checks_changes: bool = True  # Refuse a membership change while another is in progress.
     leaves_when_removed: bool = True  # A leader steps down when it is no longer a voter.
-    append_bytes_max: int = 2**20  # The most entry bytes in one message.
-    applying_bytes_max: int = 2**24  # The most bytes handed out but not yet applied.
-    uncommitted_bytes_max: int = 2**26  # The most bytes of uncommitted entries at a leader.
-    sent_max: int = 256  # The most unacknowledged appends per follower.
-    sent_bytes_max: int = 0  # The most unacknowledged bytes per follower; 0 means no limit.
+    append_bytes_max: int = 2**20  # The maximum size of the entries in one message.
+    applying_bytes_max: int = 2**24  # The maximum size of the entries handed out but not yet applied.
+    uncommitted_bytes_max: int = 2**26  # The maximum size of a leader's uncommitted entries.
+    sent_max: int = 256  # The maximum number of unacknowledged appends per follower.
+    sent_bytes_max: int = 0  # The maximum unacknowledged bytes per follower; 0 means no limit.
 
 
 class Ready(msgspec.Struct, frozen=True):
@@ -173,7 +173,10 @@ class Raft:
         self._campaign(Role.PRE_CANDIDATE if self.options.pre_vote else Role.CANDIDATE)
 
     def propose(self, data: bytes) -> None:
-        """Propose an entry, forwarding it to the leader if needed. It may be lost until it is applied. Raises `NotProposed`."""
+        """Propose an entry, forwarding it to the leader if needed. Raises `NotProposed`.
+
+        The proposal may still be lost at any time before the entry is applied.
+        """
         self._propose(Entry(data=data))
 
     def propose_change(self, change: MembersChange) -> None:
@@ -214,7 +217,7 @@ class Raft:
     def step(self, message: Message) -> None:
         """Handle a message. Raises `NoMember` for an unknown responder, and `NotProposed` for a refused forwarded proposal."""
         if message.kind in ANSWERS and message.sender not in self.progress:
-            raise NoMember(f"{message.sender} is no member")
+            raise NoMember(f"{message.sender} is not a member")
         self._step(message)
 
     # Work -------------------------------------------------------------------------------------------------------------
@@ -297,8 +300,8 @@ class Raft:
     def _written_answer(self, snapshot: Snapshot | None) -> Message:
         """Build the acknowledgement of a write. It names the log's last entry, and is valid only in the current term.
 
-        While older writes are in flight, entries of an earlier term may be replaced and then come back unchanged. So each write
-        of a new term states again what has been written.
+        While older writes are in flight, entries of an earlier term may be replaced and later restored unchanged. So each write
+        in a new term acknowledges again everything written so far.
         """
         index, term = (self.log.last, self.log.last_term) if self.log.new else (0, 0)
         return Message(
@@ -373,7 +376,7 @@ class Raft:
             try:
                 self.propose_change(MembersChange())
             except NotProposed:
-                # Leadership is being transferred. The new leader, or this member at its next entry, retries.
+                # Leadership is being transferred. The new leader retries, or this member does at its next entry.
                 return
 
     # Elections ------------------------------------------------------------------------------------------------------
@@ -461,7 +464,7 @@ class Raft:
             self._lead()
 
     def _check_quorum(self) -> None:
-        """Step down unless a majority has responded recently, since that majority may have another leader."""
+        """Step down unless a majority has responded recently, since the other members may have elected another leader."""
         active = {id: self.progress[id].is_active for id in self.members.all_voters if id in self.progress}
         if self.members.outcome(active) is not Outcome.WON:
             self._follow(self.term, NOBODY)
@@ -493,7 +496,9 @@ class Raft:
         is_proposal = message.kind is Kind.PROPOSE
         if self.leader == NOBODY or (is_proposal and not self.options.forwards_proposals):
             if is_proposal:
-                raise NotProposed("no leader can be asked", hint="try again, or ask the leader itself")
+                raise NotProposed(
+                    "the request cannot be forwarded to a leader", hint="try again, or ask the leader itself"
+                )
             return
         term = self.term if message.kind is Kind.TRANSFER else 0
         self._post(msgspec.structs.replace(message, to=self.leader, term=term))
@@ -530,7 +535,10 @@ class Raft:
         )
 
     def _restore(self, snapshot: Snapshot) -> bool:
-        """Restart the log from a snapshot. Returns False if the log already covers it, or it does not list this member."""
+        """Restart the log from a snapshot.
+
+        Returns False if the log already covers the snapshot or the snapshot omits this member.
+        """
         members = Members.of(snapshot.members)
         if snapshot.index <= self.log.committed or self.id not in members.everybody:
             return False
@@ -552,7 +560,7 @@ class Raft:
 
     def _on_propose(self, message: Message) -> None:
         if self.id not in self.progress or self.successor != NOBODY:
-            raise NotProposed("this member is handing over, or was removed")
+            raise NotProposed("this member is handing over leadership, or was removed")
         entries = list(message.entries)
         for place, entry in enumerate(entries):
             if entry.kind is EntryKind.MEMBERS:
@@ -562,7 +570,7 @@ class Raft:
                 else:
                     self._change_at = self.log.last + place + 1
         if not self._append(entries):
-            raise NotProposed("too many entries wait for a majority", hint="try again in a moment")
+            raise NotProposed("too many entries are waiting for a majority", hint="try again in a moment")
         self._send_appends()
 
     def _may_change(self, change: MembersChange) -> bool:

@@ -15,14 +15,14 @@ from .members import Members, MembersChange, Outcome, Step
 from .raft import Role
 from .requests import Change, MemberReport, Transfer
 
-VOTERS_MIN = 3  # A group starts with one member, and accepts no writes until it can survive a member's loss.
+VOTERS_MIN = 3  # A group starts with one member, but accepts writes only once it has this many voters.
 # The lag that still counts as caught up: under load, a follower always lags a little.
 CAUGHT_UP_ENTRIES = 100
-LEARNER_LOST_S = 30.0  # A learner is removed after this long an absence, which exceeds its startup time.
+LEARNER_LOST_S = 30.0  # A learner is removed after being absent this long, which is longer than its startup.
 
 
 def newest_of(reports: Mapping[int, MemberReport]) -> MemberReport | None:
-    """Return the report with the most current membership: the leader's, or else the one that has applied the most."""
+    """Return the report with the newest membership: the leader's, or else that of the member with the highest applied index."""
     return leader_of(reports) or max(reports.values(), key=lambda report: report.applied, default=None)
 
 
@@ -98,7 +98,7 @@ def next_repair(
 
 
 def is_removed(id: int, reports: Mapping[int, MemberReport]) -> bool:
-    """Return whether a member's folder may be deleted. The others may need its vote until they all know of its removal."""
+    """Return whether a member's folder may be deleted. Its vote may be needed until all others know of its removal."""
     leader = leader_of(reports)
     if leader is None or id > leader.last_member:
         return False

@@ -23,7 +23,7 @@ _TREATMENTS: dict[Copy | None, Treatment] = {
     Copy.LOG: Treatment.LOG,
     Copy.KEY: Treatment.PRIVATE,
 }
-# Matches folders that are unlimited in number and mostly never change again.
+# Matches the folders of runs, code and memories. Their number is unbounded, and most never change again.
 _RESTING = re.compile(r"(runs/[^/]+|code/[^/]+|memory/[^/]+/[^/]+)/")
 
 

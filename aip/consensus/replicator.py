@@ -7,7 +7,7 @@ Guarantees
     journals and logs has happened meanwhile, and becomes visible as a whole. So an artifact is there before the record that
     names it, and a segment is complete before its successor exists.
   - Changes that no caller waits for are sent after `SEND_EVERY_S`.
-  - The cost of a round is that of its changes: of a file that grows, only the new bytes are read and sent.
+  - The cost of a round depends only on the changes: when a file grows, only its new bytes are read and sent.
 
 A new replicator compares all files with the group's table, so it needs no state but the token of the last claim.
 """
@@ -31,7 +31,8 @@ from .requests import PART_BYTES_MAX, PART_FILES_MAX
 SEND_EVERY_S = 0.05
 # Claims are renewed this often, so an older copy of a running data directory cannot overwrite the replicas.
 CLAIM_EVERY_S = 300.0
-FILES_MAX = 1_000_000  # Each member keeps the file table in memory and writes it to disk every minute.
+# The maximum number of files, since each member keeps the file table in memory and writes it every minute.
+FILES_MAX = 1_000_000
 # This many trailing bytes are compared before each append, since a writer may truncate a torn line and rewrite it.
 TAIL_BYTES = 4_096
 
@@ -58,7 +59,10 @@ class Source(Protocol):
         """Make the next `changes` call list all files, plus the paths in `known` that no longer exist."""
 
     def changes(self, *, settling: bool = False) -> Mapping[str, Changed]:
-        """Return the changes since the last call. With `settling`, hold them back if all are appends to logs."""
+        """Return the changes since the last call.
+
+        If `settling` is set and all changes are appends to logs, keep them for later.
+        """
 
     def open(self, path: str) -> AbstractContextManager[OpenFile | None]:
         """Open a file for reading. The context yields None if the file does not exist."""
@@ -68,7 +72,7 @@ class Tokens(Protocol):
     """Stores the writer's claim tokens in the data directory."""
 
     def next_claim(self) -> Claim:
-        """Return a new claim that follows every claim that may have succeeded. Its token is durable on return."""
+        """Return a new claim that supersedes every earlier claim that may have succeeded. Its token is durable on return."""
 
     def claimed(self, claim: Claim) -> None: ...
 

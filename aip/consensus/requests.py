@@ -12,9 +12,9 @@ from .file_table import Batch, Claim
 from .members import MembersChange
 from .messages import MemberIds, Message
 
-PART_BYTES_MAX = 2**20  # The most data in one batch or one `Fetch` response.
-PART_FILES_MAX = 500  # The most files per batch or `Fetch`, since a member opens them on its event loop.
-# Longer than an election. A timeout is needed because calls to a powered-off node hang.
+PART_BYTES_MAX = 2**20  # The maximum data size of one batch or one `Fetch` response.
+PART_FILES_MAX = 500  # The maximum files per batch or `Fetch`; a member opens them on its event loop.
+# The request timeout, which is longer than an election. Without it, calls to a powered-off node would hang.
 ANSWER_WITHIN_S = 3.0
 
 Transport = Callable[[int, bytes], Awaitable[bytes]]

@@ -22,7 +22,9 @@ FOUND, RESTORE, RESTORE_IF_LOST, TAKE_OVER = "found", "restore", "restore-if-los
 
 def _size(replicas: int) -> int:
     if replicas not in SIZES:
-        raise ValueError("must be 1, 3 or 5: an even number survives no more losses than the one below it")
+        raise ValueError(
+            "must be 1, 3 or 5: an even number of replicas survives no more losses than the odd number below it"
+        )
     return replicas
 
 

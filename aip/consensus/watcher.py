@@ -7,7 +7,7 @@ The number of watches per user is limited (`fs.inotify.max_user_watches`). So th
 unwatched after `REST_AFTER_S` without a change. Before a journal writes there again, it touches the folder
 (`aip/runtime/journal/replicated.py`), which the parent's watch reports. Idle folders are also scanned round-robin.
 
-An append-only file is compared from its beginning only if it is touched, which its writer does after truncating it
+An append-only file is compared from its beginning only after it was touched. Its writer touches it after truncating it
 (`cut_file`).
 """
 
@@ -126,7 +126,7 @@ class HomeWatcher:
                 self._note(path, Changed.ANYHOW)
 
     def _note(self, path: str, changed: Changed, *, is_append: bool = False) -> None:
-        # A file that a scan has found may have changed in any way before it grew.
+        # If a change of a different kind is pending, assume that the file may have changed in any way.
         self._changes[path] = changed if self._changes.get(path, changed) is changed else Changed.ANYHOW
         self._are_appends &= is_append
 
@@ -186,7 +186,7 @@ class HomeWatcher:
             if error.errno != errno.ENOSPC:
                 raise
             raise Unavailable(
-                f"the kernel watches no more folders for this user; {self.watches} are of this data directory",
+                f"the kernel watches no more folders for this user; this data directory uses {self.watches} watches",
                 hint="raise the limit: sysctl fs.inotify.max_user_watches=524288",
             ) from None
         if self._watches.get(folder) != watch:
@@ -209,8 +209,8 @@ def _inotify() -> INotify:
         if error.errno != errno.EMFILE:
             raise
         raise Unavailable(
-            "the kernel gives this user no more instances of inotify, or this process no more files",
-            hint="raise the limit: sysctl fs.inotify.max_user_instances=1024; else that of `ulimit -n`",
+            "this user has no more instances of inotify, or this process has too many open files",
+            hint="raise the limit: sysctl fs.inotify.max_user_instances=1024, or `ulimit -n`",
         ) from None
 
 

@@ -6,14 +6,14 @@
       void           releases the whole hold, as expiry does
       settle         records a payment request to an outside party; the hold stays until the outcome is known
 
-The accounts are `project:NAME`; `stake:PROJECT/OFFER`, a seller's deposit for broken promises; `slots:KIND`, which receives
+The accounts are `project:NAME`; `stake:PROJECT/OFFER`, a seller's deposit for paying penalties; `slots:KIND`, which receives
 what runs pay for slots on nodes of that kind (`slots.py`); and `outside:NAME`, through which money enters and leaves. Budgets
 and quotas limit what may be spent; the bank records who owes whom.
 
 Guarantees
   - Double entry: the balances of all accounts add up to 0 after each record.
-  - An account never goes below its credit, which is 0 unless the owner allows more. `outside` accounts have no limit.
-  - Each operation has an id from its caller. The same id again is a repeat, and moves nothing; with other contents it is refused.
+  - An account is never overdrawn by more than its credit, which is 0 unless the owner sets it. `outside` accounts have no limit.
+  - Each operation has an id from its caller. Repeating an id moves no money; reusing it for other contents is refused.
 
 `Books` is pure. Each method that changes something returns journal records, which the caller journals and applies (`apply`).
 """
@@ -40,12 +40,12 @@ ACCOUNT = re.compile(
 OUTSIDE, STAKE = "outside:", "stake:"
 # The largest integer that every JSON parser represents exactly: nine billion dollars.
 USD_MICRO_MAX = 2**53 - 1
-TEXT_CHARS_MAX = 200  # The longest id or purpose of an operation.
+TEXT_CHARS_MAX = 200  # The maximum length of an operation's id or purpose.
 ACCOUNTS_MAX = 100_000
-HOLDS_MAX = 100_000  # The most open holds. Each paid call in progress has one.
+HOLDS_MAX = 100_000  # The maximum number of open holds. Each paid call in progress has one.
 SETTLEMENTS_MAX = 1_000  # New settlements are refused while this many are unresolved.
-REMEMBERED_MAX = 250_000  # The most finished operations kept to detect repeats; they take about 95 MB.
-# The most statement lines per day. Further payments share one line per pair of accounts.
+REMEMBERED_MAX = 250_000  # The maximum finished operations kept to detect repeats (about 95 MB).
+# The maximum number of statement lines per day. Further payments share one line per pair of accounts.
 LINES_MAX = 100_000
 DAYS_KEPT = 400  # Statements are kept for a year, plus time to read them.
 DAY_S = 86_400
@@ -140,12 +140,12 @@ class Balance(msgspec.Struct, frozen=True):
 
     @property
     def free(self) -> int:
-        """The most that the account can pay now."""
+        """The maximum amount that the account can pay now."""
         return max(0, self.usd_micro + self.credit - self.held)
 
 
 class Ahead:
-    """Pending transfers that share one journal write. Each new transfer is checked with the earlier transfers counted in."""
+    """Pending transfers that share one journal write. Each new transfer is checked against balances that include the others."""
 
     __slots__ = ("entries", "moved")
 
@@ -190,7 +190,7 @@ def account_of(project: str) -> str:
 
 
 def stake_of(offer: str) -> str:
-    """Return the stake account of the offer PROJECT/NAME, from which the seller pays for broken promises."""
+    """Return the name of the deposit account from which the seller of offer PROJECT/NAME pays for broken promises."""
     return f"{STAKE}{offer}"
 
 
@@ -298,7 +298,7 @@ class Books:
         return [(_ASKED, _encode(settlement))]
 
     def close(self, id: str) -> list[Written]:
-        """Forget a settlement whose payer has received the response or a refund."""
+        """Forget a settlement once its payer has received the response or a refund."""
         return [(_CLOSED, _encode(id))] if id in self.settlements else []
 
     def outdated(self, now: float) -> list[Written]:

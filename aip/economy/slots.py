@@ -11,7 +11,7 @@ from collections.abc import Collection
 
 from .bank import Books, Entry, Written, account_of
 
-SLOTS = "slots:"  # The prefix of the per-node-kind accounts, and of the ids of slot holds.
+SLOTS = "slots:"  # The prefix of the accounts that receive slot payments, and of the ids of their holds.
 
 
 def held_by(books: Books, run: str) -> Entry | None:

@@ -33,7 +33,7 @@ class IndexLost(Exception):
 
 
 class Mark(NamedTuple):
-    """A position in the labels file: the number of facts before it (including forgotten ones), its offset and a digest."""
+    """A position in the labels file: the number of records before it (including forgotten ones), its offset and a digest."""
 
     facts: int
     size_bytes: int

@@ -37,10 +37,12 @@ from ..errors import Corrupt
 if TYPE_CHECKING:
     from .label_index import LabelIndex, Mark
 
-LABELS_MAX = 64  # The most labels per session. A company typically has about a dozen classes of data.
+# The maximum number of labels per session. A company typically has about a dozen classes of data.
+LABELS_MAX = 64
 UNINDEXED_BYTES_MAX = 64 * 1024  # The index is updated after this much is appended, about 800 facts.
-CACHED_MAX = 10_000  # The most sessions whose index lookups are cached.
-DIGEST_BYTES = 4_096  # The digest covers this much at each end of the indexed part, including timestamps.
+CACHED_MAX = 10_000  # The maximum number of sessions whose index lookups are cached.
+# The number of bytes hashed at each end of the file's indexed part. They include timestamps.
+DIGEST_BYTES = 4_096
 _ALL = 2**63 - 1  # A fact count larger than any real one.
 
 
@@ -51,7 +53,7 @@ class Fact(msgspec.Struct, frozen=True):
 
 
 class _Head(Fact, frozen=True):
-    """The header line of a compacted labels file. Readers that do not know it see a fact with an empty session."""
+    """The header line of a compacted labels file. Readers that predate it parse it as a fact with an empty session."""
 
     forgotten: int = 0  # The total number of facts removed so far.
     size_bytes: int = 0  # The size of the facts that the compaction kept.
@@ -146,13 +148,13 @@ class SessionLabels:
 
     def forget(self, is_over: Callable[[str], bool]) -> None:
         """Remove the facts of sessions that have ended for good. The fact count is unchanged, since other nodes compare it."""
-        with open(self._path, "rb") as file:  # Scan without the lock, since messages wait for it.
+        with open(self._path, "rb") as file:  # Scan without the lock, since holding it would delay messages.
             sessions = {self._decoded(line).session for line in file if line.endswith(b"\n")}
         over = set(filter(is_over, sessions - {""}))
         with self._locked(), open(self._path, "rb") as file:
             forgotten, lines = _head(file).forgotten, file.readlines()
             remaining = [line for line in lines if _decoder.decode(line).session not in over]
-            # Rewrite anyway to update the size in the header.
+            # If the file has doubled, rewrite it even if nothing was removed, to update the size in its header.
             if len(remaining) < len(lines) or self.has_doubled():
                 head = _Head("", "", 0.0, forgotten + len(lines) - len(remaining), sum(map(len, remaining)))
                 write_private(self._path, b"".join([_encoder.encode(head), b"\n", *remaining]), replace=True)
@@ -220,7 +222,7 @@ class SessionLabels:
         return self._index
 
     def _mark_before(self, facts: int, fd: int) -> Mark | None:
-        """Return the index's last mark that covers at most `facts` facts, or None if the index does not match this file."""
+        """Return the last indexed position that covers at most `facts` facts, or None if the index does not match this file."""
         if os.fstat(fd).st_size <= UNINDEXED_BYTES_MAX:
             return None
         from .label_index import IndexLost
@@ -248,7 +250,7 @@ class SessionLabels:
             self._index_at = os.fstat(self._fd).st_size + UNINDEXED_BYTES_MAX
 
     def _parts(self, mark: Mark | None) -> Iterator[tuple[list[tuple[str, str]], Mark]]:
-        """Yield the facts after `mark` in chunks, each with the mark at its end."""
+        """Yield the facts after the file position `mark` in chunks, each with the position at its end."""
         from .label_index import Mark
 
         with open(self._path, "rb") as file:

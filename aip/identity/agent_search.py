@@ -1,4 +1,4 @@
-"""Searches the agents of one project: its own agents and outside agents (`outside_agents.py`).
+"""Searches a project's agents: both its own, and the external agents registered with it (`outside_agents.py`).
 
 Agents are first filtered by capability, then ranked by words × reputation × liveness, each from 0 to 1:
 
@@ -23,7 +23,7 @@ from ..results.registry import FoundAgent
 from .outside_agents import HEARTBEAT_S, LATE_S, LIVENESS
 from .reputation import NO_EVIDENCE
 
-FOUND_MAX = 100  # The most hits returned; more than a person reads or a caller tries.
+FOUND_MAX = 100  # The maximum number of hits returned; more than a person reads or a caller tries.
 DESCRIPTION_CHARS = 300  # A hit's description is cut to this length; the card has the full text.
 
 Ages = npt.NDArray[np.float64]
@@ -109,7 +109,7 @@ class AgentSearch:
         self._seen_s[self._rows[agent]] = at_s
 
     def lost_longest(self, now_s: float) -> str:
-        """Return the outside agent that has been lost the longest, or "" if none is lost."""
+        """Return the external agent that has been lost (without heartbeats) for the longest time, or "" if none is lost."""
         agent, row = min(self._rows.items(), key=lambda item: self._seen_s[item[1]], default=("", -1))
         return "" if not agent or _liveness(now_s - self._seen_s[row]) else agent
 

@@ -45,11 +45,11 @@ CREDENTIAL, PRESENTATION = "VerifiableCredential", "VerifiablePresentation"
 ENVELOPED = "EnvelopedVerifiableCredential"
 MAY = "may"  # The claim that limits an authorization to the listed capabilities, each as AGENT.CAPABILITY.
 PRESENTATION_S = 300.0
-CREDENTIALS_MAX = 16  # The most credentials in one presentation.
+CREDENTIALS_MAX = 16  # The maximum number of credentials in one presentation.
 # 16 base64 characters hold 96 random bits, enough to avoid collisions.
 NONCE_CHARS_MIN, NONCE_CHARS_MAX = 16, 200
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*:[^\s<>\"{}|\\^`]+\Z")
-# See section 4.5.
+# The properties whose values must have a `type` (data model, section 4.5).
 _TYPED = ("credentialStatus", "termsOfUse", "evidence", "refreshService", "credentialSchema")
 _LANGUAGE_VALUE = frozenset({"@value", "@language", "@direction"})
 
@@ -179,7 +179,7 @@ def verify(
 
 
 def _self_described(method: str) -> list[Any]:
-    """Return the key embedded in a `did:key` verification method, as a list that is empty for other methods."""
+    """Return a list with the key embedded in a `did:key` verification method, or an empty list for other methods."""
     did = method.partition("#")[0]
     return [keys_of(did)[method]] if did.startswith("did:key:") and method == method_of(did) else []
 
@@ -254,7 +254,7 @@ def verify_presentation(
         raise ProofRefused(
             "the presentation has no proper nonce",
             reason="form",
-            hint=f"`challenge` has {NONCE_CHARS_MIN} to {NONCE_CHARS_MAX} random characters",
+            hint=f"`challenge` must have {NONCE_CHARS_MIN} to {NONCE_CHARS_MAX} random characters",
         )
     enclosed = _many(presentation.get("verifiableCredential", []))
     if not 0 < len(enclosed) <= CREDENTIALS_MAX:

@@ -27,9 +27,9 @@ from ..errors import Refused, UsageError
 DID_KEY, DID_WEB = "did:key:", "did:web:"
 ED25519 = b"\xed\x01"  # The multicodec prefix of an Ed25519 public key.
 KEY_BYTES = 32
-# A signature takes 88 characters. The limit is needed because decoding takes quadratic time.
+# The maximum length of a multibase string, since decoding takes quadratic time. A signature takes 88 characters.
 MULTIBASE_CHARS_MAX = 128
-METHODS_MAX = 32  # The most keys in one DID document.
+METHODS_MAX = 32  # The maximum number of keys in one DID document.
 DOCUMENT_PATH = "/.well-known/did.json"
 _ALPHABET = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
 _DIGITS = {letter: number for number, letter in enumerate(_ALPHABET)}
@@ -62,7 +62,7 @@ def from_multibase(text: object) -> bytes:
     """Decode a base58-btc multibase string. Raises `ProofRefused` if it is malformed."""
     if not isinstance(text, str) or not text.startswith("z") or len(text) > MULTIBASE_CHARS_MAX:
         raise ProofRefused(
-            f"{str(text)[:60]!r} is not in multibase base58-btc", reason="form", hint="it begins with z"
+            f"{str(text)[:60]!r} is not in multibase base58-btc", reason="form", hint="it must begin with z"
         )
     number = 0
     for letter in text[1:]:
@@ -98,7 +98,7 @@ def _multikey(text: object) -> Ed25519PublicKey:
         raise ProofRefused(
             f"{str(text)[:100]} is an unsupported kind of key",
             reason="key",
-            hint="only Ed25519 counts: did:key:z6Mk…",
+            hint="only Ed25519 is supported: did:key:z6Mk…",
         )
     return Ed25519PublicKey.from_public_bytes(data.removeprefix(ED25519))
 
@@ -130,7 +130,9 @@ def web_did(url: str) -> str:
     """Return the `did:web` of a host's URL. Raises `UsageError` if the URL has a path or no host."""
     parts = urlsplit(url)
     if not parts.netloc or parts.path.strip("/"):
-        raise UsageError(f"a did:web is made of a host, not of {url!r}", hint="such as https://example.com")
+        raise UsageError(
+            f"a did:web needs a host without a path, not {url!r}", hint="such as https://example.com"
+        )
     return DID_WEB + quote(parts.netloc, safe="")
 
 

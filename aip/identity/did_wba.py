@@ -52,7 +52,7 @@ def authentication_keys(document: Mapping[str, Any], did: str, now: float) -> Ke
     if did.startswith(DID_WBA) and (last := did.rpartition(":")[2]) != did.split(":")[2]:
         if not last.startswith(BOUND):
             raise ProofRefused(
-                f"{did[:300]} names no key", reason="did", hint="its last part begins with e1_"
+                f"{did[:300]} names no key", reason="did", hint="its last part must begin with e1_"
             )
         _check_binding(document, last, now)
     return keys_for(document, proof.AUTHENTICATION)
@@ -65,7 +65,7 @@ def _check_binding(document: Mapping[str, Any], bound: str, now: float) -> None:
         keys[item["verificationMethod"]] for item in proof.verify(_with_multibase(document), keys, now)
     ]
     if bound not in [f"{BOUND}{thumbprint(key)}" for key in signers]:
-        raise ProofRefused("the document is signed by another key than its DID names", reason="did")
+        raise ProofRefused("the document is not signed by the key that its DID names", reason="did")
 
 
 def thumbprint(key: Ed25519PublicKey) -> str:

@@ -60,7 +60,7 @@ Address = Callable[[str, int], str]  # Maps an agent's name in the plan and its 
 
 
 def marks_of(plan: Plan, events: Iterable[ev.AnyEvent], address: Address, load: Load) -> dict[str, Marks]:
-    """Return the marks that a run gives its agents, keyed by `record_name`. `load` fetches large results.
+    """Return the reputation evidence that a run yields for its agents, keyed by `record_name`. `load` fetches large results.
 
     Raises `Corrupt` if an event contradicts those before it.
     """
@@ -87,7 +87,8 @@ class _MarkCollector:
                 self._succeeded(self._run.in_flight[event.lease], event)
             case ev.AttemptFailed():
                 self._failed(self._run.in_flight[event.lease], event)
-            case ev.GateDecided() if event.by != "aip":  # A decision made by a deadline is not a rating.
+            # A decision made automatically at a deadline is not a rating.
+            case ev.GateDecided() if event.by != "aip":
                 mark = GOOD if event.decision == "approve" else BAD
                 for worker in self._rated(self._run.tasks[event.task], 0):
                     self._mark(worker, Factor.QUALITY, mark)
@@ -158,7 +159,7 @@ class _MarkCollector:
     def _rated(self, task: TaskRun, item: int) -> set[str]:
         """Return the agents that a task rates.
 
-        If both tasks have equally many items, only the matching item's agents are rated.
+        If the rating task and the rated task have equally many items, only the matching item's agents are rated.
         """
         if task.spec.rates is None:
             return set()

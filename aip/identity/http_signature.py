@@ -90,11 +90,13 @@ def read(fields: Mapping[str, str], verb: str, url: str, now: float) -> SignedRe
     if not parameters.get("keyid", "").partition("#")[2]:
         raise ProofRefused("the signature names no key", reason="form", hint="keyid is a DID with a fragment")
     if parameters.get("alg", "ed25519") != "ed25519":
-        raise ProofRefused(f"signed by {parameters['alg'][:60]}", reason="key", hint="only ed25519 counts")
+        raise ProofRefused(
+            f"signed by {parameters['alg'][:60]}", reason="key", hint="only ed25519 is supported"
+        )
     if missing := set(COVERED) - set(components):
         raise ProofRefused(f"the signature does not cover {', '.join(sorted(missing))}", reason="signature")
     if len(components) > COMPONENTS_MAX or len(set(components)) < len(components):
-        raise ProofRefused("a component is covered twice, or too many are", reason="form")
+        raise ProofRefused("the signature covers a component twice, or too many components", reason="form")
     base = _base(components, inputs[2], fields, verb, url)
     digest = fields.get(DIGEST, "") if DIGEST in components else None
     signature, nonce = _from_base64(value[2]), parameters.get("nonce", "")

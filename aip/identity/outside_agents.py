@@ -33,8 +33,8 @@ from .did import ProofRefused, keys_of
 from .proof import read_document, time_of
 
 CARD_BYTES_MAX = 64 * 2**10  # Enough for fifty capabilities with their schemas.
-AGENTS_MAX = 10_000  # The most agents per project; a search ranks this many within a millisecond.
-# The total size of a project's cards, which are kept in memory: 6 KiB each for 10,000 agents.
+AGENTS_MAX = 10_000  # The maximum agents per project; a search ranks this many within a millisecond.
+# The size limit for all of a project's cards, which are kept in memory. It allows 6 KiB each for 10,000 agents.
 PROJECT_BYTES_MAX = 64 * 2**20
 DID_CHARS_MAX = 300
 

@@ -38,9 +38,10 @@ Json = dict[str, Any]
 
 TYPE, SUITE = "DataIntegrityProof", "eddsa-jcs-2022"
 ASSERTION, AUTHENTICATION = "assertionMethod", "authentication"
-# Fits a status list of a million entries, which takes 170 KB if incompressible.
+# The size limit of a document. It fits a status list of a million entries, which takes 170 KB if incompressible.
 DOCUMENT_BYTES_MAX = 256 * 2**10
-PROOFS_MAX = 16  # Each proof costs a hash of the document. This is enough for a quorum of signers.
+# The maximum proofs per document, since each costs a hash of it. Enough for a quorum of signers.
+PROOFS_MAX = 16
 LEEWAY_S = 60.0  # The tolerated skew between network-synchronized clocks.
 JWS_ALGORITHM = "EdDSA"
 _TIME = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{1,9})?(Z|[+-]\d\d:\d\d)\Z", re.ASCII)
@@ -105,7 +106,7 @@ def _unique(members: Sequence[tuple[str, Any]]) -> Json:
     if len(unique) < len(members):
         names = [name for name, _ in members]
         twice = next(name for name in names if names.count(name) > 1)
-        raise ValueError(f"the name {twice[:60]!r} is there twice")
+        raise ValueError(f"the name {twice[:60]!r} appears twice")
     return unique
 
 

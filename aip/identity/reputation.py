@@ -39,14 +39,14 @@ if TYPE_CHECKING:
     from ..results.registry import AgainstRow, Scores, ScoreView
 
 HALF_LIFE_S = 30 * 86_400.0
-# The most observations that a new version inherits, so that a few failures of its own outweigh them.
+# The maximum number of observations that a new agent version inherits, so that a few failures of its own outweigh them.
 INHERITED_MAX = 10.0
-# One person's most observations per factor, so that many runs cannot replace many people.
+# The maximum number of observations that one person contributes per factor, so that many runs cannot replace many people.
 OF_ONE_PERSON_MAX = 3.0
-# The most runs kept per person and agent, so that nobody can push out other people's evidence.
+# The maximum number of runs kept per person and agent, so that nobody can push out other people's evidence.
 RUNS_OF_ONE_MAX = 200
 FORGOTTEN_AFTER_S = 10 * HALF_LIFE_S  # By this age, evidence has a thousandth of its weight.
-VERSIONS_MAX = 10  # The most versions kept per agent. Evidence on older versions is dropped.
+VERSIONS_MAX = 10  # The maximum versions kept per agent. Evidence on older versions is dropped.
 # Standard deviations from the mean to the 10th and the 90th percentile of a normal distribution.
 LIKELY = 1.2816
 STEP = 0.05  # Policies see reputations rounded up to this step, so that equal values share a decision.
@@ -115,7 +115,7 @@ NO_EVIDENCE = Beta()
 
 
 class Evidence(msgspec.Struct, frozen=True):
-    """The report on its agents that a run submits when it ends. A later report from the same run replaces it."""
+    """A run's report on how its agents performed, submitted when it ends. A later report from the same run replaces it."""
 
     run: str
     person: str  # The person on whose behalf the run worked.
@@ -125,7 +125,7 @@ class Evidence(msgspec.Struct, frozen=True):
 
 
 def weakest(marks: Mapping[Factor, Beta]) -> Beta:
-    """Return the factor that decides the score: the lowest upper bound, with ties going to the most observations."""
+    """Return the factor that decides the score: the one with the lowest upper bound, or on a tie the most observations."""
     return min(marks.values(), key=lambda beta: (beta.upper, -beta.observations), default=NO_EVIDENCE)
 
 
@@ -201,7 +201,7 @@ class Reputations:
             self._enter(subject, evidence.at_s)
 
     def _enter(self, subject: str, at_s: float) -> None:
-        """Insert a subject into its agent's version order, and drop the oldest versions beyond `VERSIONS_MAX`."""
+        """Add an agent version to that agent's ordered list of versions, and drop the oldest beyond `VERSIONS_MAX`."""
         if at_s >= self._since.get(subject, float("inf")):
             return
         self._since[subject] = at_s
@@ -264,7 +264,10 @@ class Reputations:
             yield from (f"{kind}/{key}" if key else kind for key in keys.get(_type_name(kind), ()))
 
     def upper_bounds(self, subjects: Iterable[str], now_s: float) -> dict[str, dict[str, float]]:
-        """Return the rounded upper bounds for policies, by agent and person. "" stands for everyone else; missing means 1."""
+        """Return the rounded reputation upper bounds for policies, by agent and person.
+
+        The person "" stands for everyone else. A missing entry means a bound of 1.
+        """
         table: dict[str, dict[str, float]] = {}
         for subject in subjects:
             people = {person for version in self._until(subject) for person in self._runs.get(version, ())}

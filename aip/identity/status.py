@@ -32,9 +32,9 @@ from .proof import Json, SigningKey, base64url, time_text
 
 ENTRIES = 131_072  # The specification's minimum list size, which hides each credential among many.
 LIST_BYTES_MAX = 2**20  # Enough for eight million credentials in one list.
-# The most credentials valid at once, so that finding a free index takes two tries on average.
+# The maximum number of credentials valid at once, so that finding a free index takes two tries on average.
 ISSUED_MAX = ENTRIES // 2
-STATUSES_MAX = 4  # The most status lists per credential, since each must be fetched.
+STATUSES_MAX = 4  # The maximum number of status lists per credential, since each must be fetched.
 LIST_TYPE, ENTRY_TYPE = "BitstringStatusListCredential", "BitstringStatusListEntry"
 REVOCATION = "revocation"
 REFUSING = frozenset({REVOCATION, "suspension"})  # Other status purposes are only informational.

@@ -70,7 +70,7 @@ def test_a_flipped_bit_is_called_changed_and_points_at_its_line(log):
     log.path.write_bytes(log.path.read_bytes().replace(b'"subject":"subject-1"', b'"subject":"subject-2"', 1))
     report = verify(log.path)
     assert "changed" in {problem.partition(":")[0] for problem in report.problems}
-    assert any("its content does not have its hash" in problem for problem in report.problems)
+    assert any("its content does not match its hash" in problem for problem in report.problems)
 
 
 def test_truncated_log_is_reported_as_cut_tail(log):

@@ -297,7 +297,7 @@ def test_a_switch_that_lost_orders_or_is_another_one_grants_nothing(two: Orderly
     two.switch.write(order("greeter"))
     assert two.renew()
     renewal = two.holder.renewal()
-    with pytest.raises(FenceChanged, match="told this node 1 before"):
+    with pytest.raises(FenceChanged, match="already sent this node 1"):
         two.holder.accept(Grant(two.switch.identity(), 0, (), LIFE_S), renewal, two.now_ns)
     other = LeaseIssuer(Fence(tmp_path / "other"))
     with pytest.raises(FenceChanged, match="follows"):

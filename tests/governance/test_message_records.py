@@ -110,7 +110,7 @@ async def test_a_changed_message_is_found_and_so_is_a_changed_root(place):
     first, second = read(place.path)
     (file,) = messages_path(place.path).iterdir()
     file.write_bytes(file.read_bytes().replace(b"m-2", b"m-X"))
-    with pytest.raises(Corrupt, match="not those that it has the root of"):
+    with pytest.raises(Corrupt, match="do not match the entry's Merkle root"):
         place.ids(first)
     assert place.ids(second) == ["m-4", "m-5", "m-6", "m-7"]
     assert verify(place.path).ok

@@ -1,8 +1,8 @@
 """The state machine that a council replicates: numbered questions, and the votes on them.
 
-    ask     by the clerk    adds the question with the next number
-    vote    by a member     counts once, until the question is decided or closed
-    close   by the clerk    the gate stops waiting: it has the decision, has expired, or its run has ended
+    ask     by the clerk    adds a question under the next number
+    vote    by a member     is counted once, and only while the question is neither decided nor closed
+    close   by the clerk    ends the question, because its approval gate got the decision or expired, or the run ended
 
 A request changes the agenda once at most, so a repeated or replayed one is harmless.
 """
@@ -15,8 +15,8 @@ from ...errors import UsageError
 from .members import Council
 from .messages import Kind, Message, decode, encode
 
-OPEN_MAX = 16  # The most unclosed questions per project. The limit is low because people answer them.
-# Limits the agenda so that it fits in one message. Older decisions are in the audit log.
+OPEN_MAX = 16  # The maximum number of open questions per project; low because people answer them.
+# The number of closed questions kept, so that the agenda fits in one message. Older decisions are in the audit log.
 CLOSED_KEPT_MAX = 256
 
 
@@ -51,7 +51,7 @@ class Item(msgspec.Struct):
         if self.state != "open":
             raise UsageError(
                 f"question {self.number} takes no more votes: it is {self.state}",
-                hint="its project can ask anew with `aip retry RUN/TASK`",
+                hint="the project that asked it can ask again with `aip retry RUN/TASK`",
             )
 
 

@@ -16,8 +16,8 @@ from .messages import Certificate, Message, NewView, Stable, decode, encode
 from .proofs import Equivocation
 
 FORM = FIRST  # The version of the journal's format.
-# The number of requests between checkpoints; a question takes five to nine. A view change carries all requests since the last
-# checkpoint.
+# The number of requests between checkpoints. One question takes five to nine requests. A view change carries all requests since
+# the last checkpoint.
 CHECKPOINT_EVERY = 8
 WINDOW = 2 * CHECKPOINT_EVERY  # The distance between PBFT's low and high water marks.
 
@@ -43,14 +43,16 @@ class Log(msgspec.Struct):
     new_view: Message | None = None  # The message that began the view.
     pending: list[Message] = []  # Requests that would change the agenda, the oldest first.
     accepted: dict[int, Message] = {}  # Pre-prepares of this view.
-    prepared: dict[int, Certificate] = {}  # The certificate from the latest view that prepared each number.
+    # For each sequence number, the prepared certificate of the latest view.
+    prepared: dict[int, Certificate] = {}
     committed: dict[int, Certificate] = {}
-    executed: int = 0  # The last executed number; below the stable checkpoint during a state transfer.
+    # The last executed sequence number. It is below the stable checkpoint during a state transfer.
+    executed: int = 0
     agenda: Agenda = msgspec.field(default_factory=Agenda)
     checkpoints: dict[int, bytes] = {}
     stable: Stable = Stable()
     equivocations: dict[str, Equivocation] = {}  # The proofs, keyed by `Equivocation.charge`.
-    reported: list[str] = []  # Charges that are in the audit log.
+    reported: list[str] = []  # The `Equivocation.charge` keys that were already written to the audit log.
 
     @property
     def is_active(self) -> bool:

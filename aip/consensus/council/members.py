@@ -1,4 +1,4 @@
-"""The members of a council with their public keys. A council never changes, and every signature is bound to all of it."""
+"""The members of a council and their public keys. A council never changes, and every signature covers its whole definition."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Council(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True
             raise ValueError("a member is named twice")
         if not self.faulty_max < self.needed <= size:
             raise ValueError(
-                f"{size} members approve with {self.faulty_max + 1} to {size} votes, not {self.needed}"
+                f"a council of {size} members must require {self.faulty_max + 1} to {size} votes, not {self.needed}"
             )
 
     @cached_property

@@ -8,13 +8,13 @@ The digest is the SHA-256 of the body, so a message proves what its sender signe
     ask            number of the question   `agenda.Question`
     vote           number of the question   `agenda.Vote`
     close          number of the question   empty
-    pre-prepare    place in the order       one of the three requests above; empty for the null request
-    prepare        place in the order       none: the digest is that of the pre-prepare
-    commit         place in the order       none: the digest is that of the pre-prepare
-    checkpoint     last executed place      none: the digest is that of the agenda
+    pre-prepare    position in the log      one of the three requests above; empty for the null request
+    prepare        position in the log      none: the digest is that of the pre-prepare
+    commit         position in the log      none: the digest is that of the pre-prepare
+    checkpoint     last executed position   none: the digest is that of the agenda
     view-change    0                        `ViewChange`
     new-view       0                        `NewView`
-    status         last executed place      `Status`
+    status         last executed position   `Status`
     committed      0                        a `Certificate` of commits
     stable         0                        `Stable`
     decision       number of the question   none: the digest is that of the outcome (`proofs.py`)
@@ -67,7 +67,8 @@ REQUESTS = (Kind.ASK, Kind.VOTE, Kind.CLOSE)
 PHASES = (Kind.PRE_PREPARE, Kind.PREPARE, Kind.COMMIT)
 # For these kinds, an honest member signs at most one digest per view and sequence number.
 BINDING = (Kind.VOTE, *PHASES, Kind.CHECKPOINT, Kind.VIEW_CHANGE, Kind.NEW_VIEW)
-# Each limit fits the largest messages that its kind can enclose, so a dishonest member cannot make an honest message too large.
+# The body size limit per message kind. Each limit leaves room for the largest nested messages, so a dishonest member cannot
+# make an honest member's message too large.
 BODY_BYTES_MAX = {
     Kind.ASK: 6 * 2**10,
     Kind.VOTE: 2**10,

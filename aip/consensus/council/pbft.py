@@ -7,7 +7,7 @@
     request ─► pre-prepare of the primary ─► 2f prepares ─► 2f + 1 commits ─► executed in order ─► checkpoint
        └─ not executed in time ─► view-change ─► 2f + 1 of them ─► new-view of the next primary
 
-Guarantees, while f of 3f + 1 replicas at most are faulty
+Guarantees, as long as at most f of the 3f + 1 replicas are faulty
   - Honest replicas execute the same requests in the same order, whatever the network does and however often they restart.
   - A request that an honest replica holds is executed once messages arrive within the timeout.
   - A replica that sees two contradicting messages of a member, in its view and window, keeps both as proof.
@@ -18,8 +18,8 @@ Source: Castro and Liskov, "Practical Byzantine Fault Tolerance" (OSDI 1999), se
   - Every message is signed, and a pre-prepare has one request.
   - Messages may be lost. Each replica sends its status, and the others answer with what it lacks. Messages of another view or
     outside the window are therefore dropped, which bounds the memory that a dishonest member can fill.
-  - A certificate of commits counts in any view, so a replica that has left a view alone still follows the others.
-  - The timer follows the oldest request, so a primary cannot hold back one member's vote by serving the others.
+  - A certificate of commits counts in any view, so a replica that was the only one to leave a view still follows the others.
+  - The timer tracks the oldest pending request, so a primary cannot hold back one member's vote by serving the others.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class Replica:
         self._sign = signer.message
         self._append = append
         self._outbox: list[tuple[str, Message]] = []
-        # The first message seen for each slot, including this replica's own messages.
+        # The first message seen per (kind, sender, view, sequence number), including this replica's own.
         self._heard: dict[tuple[Kind, str, int, int], Message] = {}
         self._changes: dict[str, Message] = {}  # The latest valid view-change of each member.
         self._answered: set[str] = set()  # Members whose status was answered in this tick.

@@ -60,7 +60,7 @@ class Decision(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="dec
 
 
 class Equivocation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="equivocation"):
-    """Two messages of one member that contradict each other."""
+    """A proof that one council member signed two messages that contradict each other."""
 
     council: Name
     member: Name
@@ -75,7 +75,10 @@ class Equivocation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag=
 
     @property
     def charge(self) -> str:
-        """The member and the message kind. A replica keeps one proof per charge, so a dishonest member cannot fill the disk."""
+        """A key made of the member and message kind.
+
+        Only one proof is kept per key, so a dishonest member cannot fill the disk.
+        """
         return f"{self.member} {self.messages[0].kind}"
 
     def verify(self, council: Council) -> None:

@@ -24,7 +24,7 @@ from .messages import NotProven, Signer
 from .proofs import read_council
 
 FILE_NAME = "council.json"
-COUNCILS_MAX = 32  # Each council in use runs four or seven processes.
+COUNCILS_MAX = 32  # The maximum number of councils. Each council in use runs four or seven processes.
 
 
 class CouncilStore:
@@ -97,7 +97,7 @@ class CouncilStore:
                 raise UsageError(f"limit of {COUNCILS_MAX} councils reached", hint="see `aip council list`")
             try:
                 for holder, key in keys.items():
-                    # Store the key as hex, since random bytes could begin like an encrypted file.
+                    # Store the key as hex, since raw random bytes could be mistaken for the header of an encrypted file.
                     write_file(self._key_path(name, holder), key.hex().encode())
                 record(council)
                 path.parent.mkdir(mode=0o700, exist_ok=True)

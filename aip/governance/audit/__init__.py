@@ -3,7 +3,7 @@
 Guarantees
   - An entry cannot be changed, removed, added or moved unnoticed. Each entry names the one before it by its hash (`entry.py`),
     and all entries are leaves of one Merkle tree (RFC 6962, `merkle_tree.py`).
-  - The end cannot be cut off, nor the log rewritten, unnoticed by the holder of an earlier signed checkpoint (`signed_note.py`).
+  - Anybody who holds an earlier signed checkpoint can detect that the log was truncated or rewritten (`signed_note.py`).
   - All readers see the same log, as long as one witness is honest (`witness.py`): a witness cosigns only a checkpoint that
     continues the last one it saw.
   - Producers number their events. A missing number becomes an `audit.gap` entry: loss is recorded, never silent.

@@ -22,7 +22,7 @@ from .segments import (
     unarchived_segments,
 )
 
-SEGMENTS_AT_ONCE_MAX = 4  # A segment takes a second or two if it has to be compressed first.
+SEGMENTS_AT_ONCE_MAX = 4  # The maximum segments moved per call. Compressing one takes a second or two.
 
 
 def due(path: Path, keep_days: float, now: float, signed: int) -> list[SealedRange]:

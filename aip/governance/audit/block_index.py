@@ -4,9 +4,9 @@ A row per entry would take three times the space of the compressed log. A block 
 KiB of a segment. A term is a 32-bit hash, so a block that is found may have no matching entry, and the reader checks each
 entry.
 
-    blocks      where each block lies, and the times of its entries
-    postings    the blocks of each term, by their latest time
-    names       kinds and runs, which queries also name by their beginning
+    blocks      the location of each block, and the times of its entries
+    postings    the blocks that contain each term, ordered by their latest time
+    names       entry kinds and run ids, which queries can also match by prefix
     begun       effects that had begun and not ended at the end of the last block
 """
 
@@ -49,7 +49,7 @@ class Block(NamedTuple):
 
 
 def term(field: str, value: str) -> int:
-    # SQLite stores the hash in four bytes if it is signed.
+    # Shift the hash into the signed 32-bit range, so that SQLite stores it in four bytes.
     return crc32(f"{field}:{value}".encode(errors="replace")) - 2**31
 
 

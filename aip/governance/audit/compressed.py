@@ -1,7 +1,7 @@
 """Stores a sealed log segment as a seekable gzip file (RFC 1952). `zcat` restores the segment byte for byte.
 
     first member    empty; extra field `AI`: version u8 | size of the segment u64 | size of a block u32 | u32 for each member
-    members         one for each block of the segment, with these compressed sizes
+    members         one for each block of the segment; the first member lists their compressed sizes
 
 Offsets in a compressed segment are those of the plain one, so readers and the index treat both alike. A reader accepts no byte
 that the first member does not account for: `zcat` cannot show other entries than those that were verified. Source: BGZF, in
@@ -87,7 +87,7 @@ class _BlockReader(io.RawIOBase):
         first = _first_member(self._size_bytes, self._block_bytes, sizes)
         self._offsets = list(accumulate(sizes, initial=len(first)))
         if not data.startswith(first) or self._offsets[-1] != os.fstat(self._file).st_size:
-            raise self._damaged("it does not have the blocks that its table names")
+            raise self._damaged("its blocks do not match its table of blocks")
 
     def _block(self, number: int) -> bytes:
         if self._last[0] != number:
@@ -99,7 +99,7 @@ class _BlockReader(io.RawIOBase):
             except zlib.error as error:
                 raise self._damaged(f"the block at byte {begins} is damaged ({error})") from None
             if len(block) != size_bytes or not inflater.eof or inflater.unused_data:
-                raise self._damaged(f"the block at byte {begins} does not have its size")
+                raise self._damaged(f"the block at byte {begins} has the wrong size")
             self._last = number, block
         return self._last[1]
 

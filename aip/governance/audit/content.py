@@ -15,7 +15,7 @@ from ...runtime.turns.audit_note import PREFIX
 from .entry_fields import AGENT_FIELDS, run_said
 
 CONTENT = "content"  # The field of an entry's detail that holds the encrypted content.
-# The key holder for content of an unknown person. Erasing a person never destroys this key, since many people share it.
+# The key holder used when the person is unknown. Erasing a person never destroys this key, since many people share it.
 ANYBODY = "aip:anybody"
 
 FACTS = frozenset(
@@ -23,8 +23,8 @@ FACTS = frozenset(
     fence from holder id key kind member person personal persons policy primary project revision role root rows rules run sender
     approvals rule opa_decision opa_policy spelled state step task tasks tenant to transaction work""".split()  # noqa: SIM905
 )
-# These kinds never contain message data: they cover the platform's health and operators' actions. The author of an agent
-# decides what the agent's own audit events contain.
+# These entry kinds never contain message data: they cover the platform's health and operators' actions. For audit events that
+# an agent writes, the agent's author decides what they contain.
 WITHOUT_CONTENT = (
     PREFIX,
     *"""agent.announced agent.blocked_loop artifacts. audit. backup. cell.killed cell.not_adopted clock. code. consensus.
@@ -64,7 +64,7 @@ def split(
 
 
 def has_plain_content(kind: str, detail: Mapping[str, Any]) -> bool:
-    """Return whether a stored detail has unencrypted content, as written by a version without `split`.
+    """Return whether a stored detail has unencrypted content, as written by AIP versions that did not encrypt it.
 
     The masked values that `split` leaves among the facts do not count as content.
     """

@@ -26,7 +26,7 @@ from ...errors import InvalidPayload
 
 GENESIS = "0" * 64
 LINE_BYTES_MAX = 1 << 20
-# The most producers whose last event number is remembered. The least recently active producer is forgotten first.
+# The maximum number of producers whose last event number is remembered. The least recently active is forgotten first.
 PRODUCERS_MAX = 4_096
 PRODUCERS_BYTES_MAX = LINE_BYTES_MAX // 4  # The size limit of the producer table in a segment's first line.
 GAP = "audit.gap"
@@ -75,7 +75,7 @@ def batch_by(person: str, changes: Iterable[tuple[str, str, dict[str, Any]]], no
 
 
 class Head(msgspec.Struct, frozen=True, gc=False):
-    """The members of an entry that form the chain. Decoding skips the others."""
+    """The fields of an entry that form the hash chain. Decoding skips the other fields."""
 
     at: float
     hash: str
@@ -92,8 +92,8 @@ decode_head = msgspec.json.Decoder(Head).decode
 def line_hash(line: bytes) -> str:
     """Compute an entry's hash from the bytes of its line without the newline.
 
-    All members behind `hash` are numbers and strings, and in a string the quotes of `,"hash":"` would be escaped: the last
-    occurrence is the member itself.
+    The last occurrence of `,"hash":"` is the `hash` member itself: all later members are numbers or strings, and inside a
+    string these quotes would be escaped.
     """
     at = line.rfind(_HASH_MEMBER)
     return hashlib.sha256(line[:at] + line[at + _HASH_MEMBER_BYTES :]).hexdigest() if at >= 0 else ""
@@ -160,7 +160,7 @@ class AuditChain:
         return self._line("audit", OWN_NUMBER, at, kind, subject, detail)
 
     def mark(self, producer: str) -> tuple[int, str, str, int | None]:
-        """Return the chain's position, for a rollback with `back`. Until then, only `producer` may add events."""
+        """Return the chain's position, to which `back` can roll back. Before a rollback, only `producer` may add events."""
         return self.index, self.head, producer, self._producers.get(producer)
 
     def back(self, mark: tuple[int, str, str, int | None]) -> None:

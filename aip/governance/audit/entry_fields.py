@@ -23,7 +23,7 @@ ROW = ("id", "causation", "attempt", "sender", "recipient", "capability", "start
 POLICY_CODES = ("refused.policy", "refused.denied")
 EFFECT_BEGUN = "effect.begun"
 EFFECT_ENDED = frozenset({"effect.done", "effect.failed", "effect.refused", "effect.kept"})
-EFFECTS_OPEN_MAX = 100_000  # The most unfinished effects that are listed. The oldest are dropped first.
+EFFECTS_OPEN_MAX = 100_000  # The maximum number of unfinished effects listed. The oldest are dropped first.
 
 
 def detail_of(entry: Entry) -> Mapping[str, Any]:

@@ -19,7 +19,8 @@ Limits: copies of the key must be erased too, for example in backups of the key 
 personal, and may write them elsewhere in the entry. A disk may keep old blocks: a key file is overwritten before it is removed,
 which an SSD or a copy-on-write file system need not honour. Encrypt such a disk.
 
-A nonce is 96 random bits: one key is good for 2^32 values (NIST SP 800-38D section 8.3), more than a log has of one person.
+Nonces are 96 random bits, so one key can safely encrypt 2^32 values (NIST SP 800-38D section 8.3). No log has that many values
+for one person.
 """
 
 from __future__ import annotations
@@ -190,12 +191,13 @@ class PersonKeyFolder:
             listed_ns = time.time_ns()
             keys = [self._read(path) for path in self._folder.glob("*.key")]
             self._ids = dict(pair for pair in keys if pair is not None)
-            # Two changes within one tick of the file system's clock have the same time: list again next time.
+            # Two changes within one tick of the file system's clock get the same timestamp. So after a very recent change, list
+            # the folder again next time.
             self._listed_ns = changed_ns if listed_ns - changed_ns > TICK_NS else -1
         return self._ids.get(key_id)
 
     def add(self, person: str, key_id: str, key: bytes) -> None:
-        """Store a key. It is durable when this returns, since values under a lost key are lost."""
+        """Store a key. It is durable on return, since losing the key would lose the values encrypted with it."""
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         path = self._path(person)
         with held(self._folder):
@@ -229,9 +231,9 @@ class PersonKeyFolder:
 class Disclosure:
     """Decrypts the personal values of a log's entries for readers with the keys.
 
-        "personal": {"of": "ada@example.org", "values": {…}}      the key is here
+        "personal": {"of": "ada@example.org", "values": {…}}      the key is available
         "personal": "erased"                                      the log has an entry about the destruction of the key
-        "personal": {"key": …, "sealed": …}                       neither: the keys are elsewhere
+        "personal": {"key": …, "sealed": …}                       the key is stored elsewhere
 
     Decrypted content is merged back into the detail's fields, or shown as "erased" in the same way.
 
@@ -259,7 +261,7 @@ class Disclosure:
         try:
             values: Any = self._vault.opened(entry, member)
         except HomeKeyNeeded:
-            values = None  # The log stays readable without the key of an encrypted data directory.
+            values = None  # The data directory's key is missing, but the rest of the log stays readable.
         rest = {name: value for name, value in entry["detail"].items() if name != member}
         if values is None:
             values = "erased" if self._is_erased(str(sealed.get("key"))) else sealed

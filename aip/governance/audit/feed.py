@@ -26,13 +26,13 @@ from . import Batch, Note
 from .merkle_tree import merkle_root
 
 FLUSH_EVERY_S = 0.2  # An admitted message is reported to the log within this time.
-# The most unsent events per process (about 15 MB). Further events are dropped while the log is down.
+# The maximum number of unsent events per process (about 15 MB). Further events are dropped while the log is down.
 NOTES_MAX = 50_000
-ADMISSIONS_MAX = 20_000  # The most admitted messages in one `flush` entry.
+ADMISSIONS_MAX = 20_000  # The maximum number of admitted messages in one `flush` entry.
 # The size limit for unsent records of admitted messages (about two full flushes). Further records are dropped.
 RECORDS_BYTES_MAX = 12 * 2**20
 BATCH_MAX = 2_000
-# The most calls in one `messages` entry. A log line holds 1 MiB, and a row takes about 300 bytes.
+# The maximum number of calls in one `messages` entry. A log line holds 1 MiB, and a row takes about 300 bytes.
 ROWS_MAX = 1_000
 ILLEGIBLE_CHARS_MAX = 2_000
 RECORD_TIMEOUT_S = 30.0
@@ -63,7 +63,7 @@ class AuditFeed:
         self._flushes_bytes = 0
         self._sending = asyncio.Lock()
         self._recording: asyncio.Task[None] | None = None
-        # Per caller: event number, deadline, future.
+        # The event number, deadline and future of each caller waiting in `record`.
         self._waiting: list[tuple[int, float, asyncio.Future[None]]] = []
         self._sent = 0
         self._durable = 0
@@ -71,7 +71,10 @@ class AuditFeed:
         self.on_note: OnNote | None = None
 
     def set_producer(self, producer: str) -> None:
-        """Set the producer's name. Call this before the first send: the log skips numbers that it already has for a name."""
+        """Set the producer's name.
+
+        Call this before the first send, since the log deduplicates events by producer name and number.
+        """
         self._producer = producer
 
     def lag_s(self) -> float:

@@ -39,11 +39,11 @@ from .segments import active_first, is_kept, log_path, open_sealed, open_segment
 FORMAT = 3  # An index with a different format version is rebuilt.
 ROWS_AT_ONCE = 5_000  # The rows indexed per transaction, which blocks other writers for about 50 ms.
 LIMIT_MAX = 10_000
-EXAMINED_MAX = 100_000  # The most entries that one query may scan, which takes about 50 ms.
-# The most kinds that a query may match, since each needs its own lookup. Kinds are defined by code, not by data.
+EXAMINED_MAX = 100_000  # The maximum number of entries that one query scans (about 50 ms).
+# The maximum number of kinds that a query may match, since each needs its own lookup. Kinds are defined by code, not by data.
 KINDS_MAX = 1_000
 BUSY_TIMEOUT_S = 30.0
-OPEN_FILES_MAX = 8  # The most segment files that a query keeps open. It may read a thousand in all.
+OPEN_FILES_MAX = 8  # The maximum segment files that a query keeps open at once. It may read a thousand.
 
 _SCHEMA = f"""
 CREATE TABLE entries (
@@ -60,7 +60,7 @@ CREATE INDEX by_refused ON entries (refused, at);
 {block_index.SCHEMA}
 PRAGMA user_version = {FORMAT};
 """
-# The most selective field comes first, and determines the index.
+# The most selective field is listed first. A query's first field in this order determines the SQL index used.
 _FIELDS = {
     "run": "by_run",
     "subject": "by_subject",
@@ -75,7 +75,7 @@ _CONDITIONS = {  # These filters have no SQL index. They are applied to the rows
     "but": "kind <> :but",
 }
 _LAST = chr(0x10FFFF)  # Appended to a prefix, this character sorts after every string with that prefix.
-# Text of these characters appears in a JSON line without escapes.
+# Matches text that appears in a JSON line without escapes.
 _PLAIN = re.compile(r"[A-Za-z0-9 _.:/@#+=-]+")
 _SEGMENT_NAME = re.compile(r"-(\d+)\.jsonl")
 _INSERT = "INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
@@ -183,9 +183,9 @@ class AuditIndex:
             return self._index_rest()
 
     def search(self, query: Query) -> QueryResult:
-        """Search the indexed entries. Call `catch_up` before to include the latest ones."""
+        """Search the indexed entries. Call `catch_up` first to include the latest entries."""
         if not 0 < query.limit <= LIMIT_MAX:
-            raise UsageError(f"limit: {query.limit} is not within 1 and {LIMIT_MAX}")
+            raise UsageError(f"limit: {query.limit} is not between 1 and {LIMIT_MAX}")
         with _transaction(self._database, "DEFERRED"), _EntryReader(self._log) as lines:
             query = self._with_run(query)
             hits = [(at, n, segment, byte) for n, at, segment, byte in self._rows(query)]
@@ -199,8 +199,8 @@ class AuditIndex:
             ]
         return QueryResult(results, len(hits) <= query.limit and not cut)
 
-    # Lookups in sealed segments, used by `lookup.py`. Each returns lines and the index of the first entry that it does not
-    # cover.
+    # Lookups in sealed segments, used by `lookup.py`. Each returns the matching lines and the index of the first entry that it
+    # did not search.
 
     def about_run(self, run: str) -> tuple[Iterator[bytes], int]:
         with _transaction(self._database, "DEFERRED"):
@@ -229,7 +229,7 @@ class AuditIndex:
     ) -> tuple[list[_Hit], bool]:
         """Merge `hits` with the matches in sealed segments.
 
-        Return the newest `limit + 1`, and whether the search was cut short.
+        Return the newest `limit + 1` hits, and whether the search was cut short.
 
         The lines of matches in sealed segments are stored in `entries`.
         """
@@ -369,7 +369,7 @@ class AuditIndex:
             for statement in _SCHEMA.split(";"):
                 database.execute(statement)
         if format_:
-            # If the database is busy, later entries reuse the space.
+            # If the database is busy, skip freeing the space. Later entries will reuse it.
             with suppress(sqlite3.OperationalError):
                 database.execute("VACUUM")
 
@@ -471,7 +471,7 @@ def _add_block(blocks: BlockIndex, found: list[tuple[_Row, _Indexed, bytes]]) ->
 
 
 def _kind_ranges(query: Query) -> list[tuple[str, str]]:
-    """Return the string ranges that contain the matching kinds. The list is empty if any kind matches."""
+    """Return the string ranges that contain the matching kinds. The list is empty if the query does not filter by kind."""
     if (wanted := query.kind) is not None:
         return [(wanted, f"{wanted}\0"), (f"{wanted}.", f"{wanted}/")]
     return [(begins, begins + _LAST) for begins in query.kinds]

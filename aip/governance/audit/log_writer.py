@@ -1,4 +1,4 @@
-"""Writes the audit log: appends lines to the active segment and leaves to the Merkle tree, and signs checkpoints.
+"""Writes the audit log: appends entries to the active segment, adds their hashes to the Merkle tree, and signs checkpoints.
 
 Guarantees
   - `append` returns after one `write()` of the batch into the kernel, so the entries survive kill -9. `sync` returns after an
@@ -70,9 +70,9 @@ from .signed_note import Checkpoint, Signer, sign
 # A segment holds about 250,000 entries. Opening the log reads one segment, and retention drops whole segments.
 SEGMENT_BYTES_MAX = 64 * 2**20
 LEAVES_AT_ONCE = 4_096
-# The most segments dropped per call. Checking their hashes takes about ten seconds.
+# The maximum number of segments dropped per call. Checking their hashes takes about ten seconds.
 SEGMENTS_AT_ONCE_MAX = 32
-REASON_CHARS_MAX = 1_000  # The longest reason that is recorded for an erasure.
+REASON_CHARS_MAX = 1_000  # The maximum length of the reason recorded for an erasure.
 Mark = tuple[int, str, str, int | None]
 _HINT = "`aip audit verify` shows the damage; move the folder away as evidence, and the next start begins a new log"
 
@@ -169,7 +169,7 @@ class LogWriter:
         return self._note
 
     def statement(self, size_max: int | None = None) -> tuple[str, int] | None:
-        """Sign a checkpoint over the durable entries. Returns it with its size, or None if the last one covers them."""
+        """Sign a checkpoint over the durable entries and return it with its size. Return None if they are all signed already."""
         size = self._durable if size_max is None else min(size_max, self._durable)
         if size <= self._signed:
             return None
@@ -183,7 +183,7 @@ class LogWriter:
     def publish_witnessed(self, note: str, keys: Iterable[str] = ()) -> None:
         """Store the latest checkpoint that witnesses cosigned. Under load it lags behind the log's own checkpoint.
 
-        `keys` are the public keys of the witnesses. Earlier keys stay, since older proofs bear their signatures.
+        `keys` are the witnesses' public keys. Previously stored keys are kept, since older proofs carry their signatures.
         """
         path = witnesses_path(self._path)
         known = path.read_text().splitlines() if path.exists() else []
@@ -275,7 +275,9 @@ class LogWriter:
             keys = [*verifiers(self._path)]
             if self._signer.verifier not in keys:
                 if checkpoint_path(self._path).exists():
-                    raise Unverified(f"the last checkpoint was signed with another key than {self._signer}")
+                    raise Unverified(
+                        f"the last checkpoint was signed with another key, not with {self._signer}"
+                    )
                 write_private(
                     verifier_path(self._path),
                     "".join(f"{key}\n" for key in [*keys, self._signer.verifier]),
@@ -371,7 +373,7 @@ class LogWriter:
             for leaves in _leaves_at_once(file):
                 if self._tree.leaves(at, len(leaves)) != leaves:
                     raise Corrupt(
-                        f"{path}: its entries do not match the Merkle tree and are evidence; not dropped",
+                        f"{path}: its entries do not match the Merkle tree and are evidence, so the segment was not dropped",
                         hint=_HINT,
                     )
                 at += len(leaves)
@@ -426,7 +428,7 @@ class OfflineLog:
         return key_id
 
     def retain(self, retention: Retention, by: str, now: float) -> int:
-        """Drop some of the segments past retention, and return how many entries they held. Repeat until the result is 0."""
+        """Drop some of the expired segments, and return how many entries they held. Repeat the call until it returns 0."""
         self._sign()
         end = dropped_before(sealed_ranges(self._path), retention, now, self._writer.signed)
         going = self._writer.droppable(end)
@@ -447,7 +449,8 @@ def sign_rest(folder: Path, signer: Signer) -> None:
 
 def _sign_durable(writer: LogWriter, folder: Path) -> None:
     writer.sync()
-    # With replicas, the next platform signs after they have the entries, so that a restored log never contradicts a checkpoint.
+    # If the data directory is replicated, leave the signing to the next platform, which first replicates the entries. Otherwise
+    # a log restored from the replicas could contradict a checkpoint.
     if not Home(folder.parent).is_replicated and (statement := writer.statement()) is not None:
         writer.publish(*statement)
 

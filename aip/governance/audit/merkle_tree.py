@@ -175,7 +175,7 @@ class Tree:
     def __init__(self, levels: Levels | None = None) -> None:
         self._levels = levels if levels is not None else MemoryLevels()
         self._size = self._levels.size(0)
-        # Complete any upper level that a writer left short when it died between two levels.
+        # Complete the upper levels, in case a writer died after appending to one level but before the next.
         self.cut(self._size)
 
     @classmethod
@@ -199,7 +199,7 @@ class Tree:
         """Append leaf hashes and return the tree's new size."""
         joined = b"".join(leaf_hashes)
         if len(joined) % HASH_BYTES:
-            raise UsageError(f"a leaf hash has {HASH_BYTES} bytes")
+            raise UsageError(f"a leaf hash must have {HASH_BYTES} bytes")
         if joined:
             self._levels.append(0, joined)
             self._size += len(joined) // HASH_BYTES
@@ -207,7 +207,7 @@ class Tree:
         return self._size
 
     def cut(self, size: int) -> None:
-        """Truncate the tree to `size` leaves, when only their entries survived a crash.
+        """Truncate the tree to `size` leaves, after a crash that only the first `size` entries survived.
 
         Never remove leaves of existing entries.
         """
@@ -249,7 +249,7 @@ class Tree:
         read = self._levels.read(level, index << rest, 1 << rest)
         if len(read) != HASH_BYTES << rest:
             raise Corrupt(
-                f"the tree's level {level} is shorter than its size says", hint="`aip audit verify`"
+                f"the tree's level {level} is too short for the tree's size", hint="`aip audit verify`"
             )
         return root_of(split_hashes(read))
 

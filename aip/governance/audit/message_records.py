@@ -69,7 +69,7 @@ class MessageRecordWriter:
         self._size += len(data)
 
     def drop(self, before: int) -> None:
-        """Remove the files that belong only to entries before `before`."""
+        """Remove the files whose records all belong to entries with an index below `before`."""
         files = _files(self._folder)
         for path, following in pairwise(files):
             if int(following.name) <= before:
@@ -150,7 +150,7 @@ class MessageRecords:
             records = []
         if merkle_root(records) != root_of(entry):
             raise Corrupt(
-                f"the messages beside entry {entry['index']} are not those that it has the root of",
+                f"the messages beside entry {entry['index']} do not match the entry's Merkle root",
                 hint="the log itself is not affected; see `aip audit verify`",
             )
         return records

@@ -197,5 +197,6 @@ class RootFolder:
             return [msgspec.json.decode(line, type=str) for line in data[:end].splitlines()]
         except msgspec.DecodeError as error:
             raise Corrupt(
-                f"{self._leaves}: {error}", hint="put it back from a copy: a new one would contradict the old"
+                f"{self._leaves}: {error}",
+                hint="restore the file from a copy, since a new root log would contradict the old one",
             ) from None

@@ -80,7 +80,7 @@ def archived_path(path: Path, first: int) -> Path:
 
 
 def places_of(path: Path, first: int) -> tuple[Path, ...]:
-    """Return a sealed segment's possible paths, in the order in which it moves. After a crash it may exist at two of them."""
+    """Return the paths that a sealed segment can have, in the order that it moves through them. A crash may leave it at two."""
     return sealed_path(path, first), compressed_path(path, first), archived_path(path, first)
 
 
@@ -119,7 +119,7 @@ def unarchived_segments(path: Path) -> list[Segment]:
 
 def _segments_in(folder: Path, path: Path, ending: str) -> list[Segment]:
     form = re.compile(re.escape(path.stem) + rf"-(\d{{{INDEX_DIGITS}}})" + re.escape(path.suffix) + ending)
-    # The plain file wins over its compressed copy.
+    # If a segment exists both plain and compressed, the plain file is used.
     names = sorted(os.listdir(folder), reverse=True) if folder.is_dir() else []
     by_first = {int(match[1]): name for name in names if (match := form.fullmatch(name))}
     return [Segment(folder / by_first[first], first) for first in sorted(by_first)]
@@ -339,7 +339,7 @@ class Retention:
         if self.keep_days < 0 or (self.keep_days < KEEP_DAYS_MIN and not self.short):
             raise UsageError(
                 f"keep_days: {self.keep_days:g} is less than {KEEP_DAYS_MIN}",
-                hint="the EU AI Act asks for six months where it applies; say `short` where it does not",
+                hint="the EU AI Act requires six months; set `short` if it does not apply to you",
             )
 
 
@@ -348,7 +348,7 @@ def dropped_before(segments: Sequence[SealedRange], retention: Retention, now: f
 
     A segment may be dropped if it is old enough and lies within the first `signed` entries, which a checkpoint covers.
 
-    A segment is as old as the first entry of the *next* one: all its entries are at least that old.
+    A segment's age is that of the first entry of the *next* segment, since all its own entries are at least that old.
     """
     end = 0
     for segment in segments:

@@ -75,7 +75,7 @@ class SignedLog:
         if not 0 <= index < self.size:
             raise NotFound(
                 f"the log's checkpoint signs entries 0 to {self.size - 1}, not {index}",
-                hint="an entry is signed for within a second of being entered",
+                hint="an entry is signed within a second of being written",
             )
         line = next(self.lines(index, index + 1), None)
         if line is None:

@@ -188,7 +188,7 @@ class VerifiedNote:
 def sign(checkpoint: Checkpoint, signer: Signer) -> str:
     """Sign a checkpoint and return it as a C2SP signed note. The key's name must equal the checkpoint's origin."""
     if signer.name != checkpoint.origin:
-        raise UsageError(f"{signer.name} signs for itself, not for {checkpoint.origin}")
+        raise UsageError(f"{signer.name} can sign only its own log, not {checkpoint.origin}")
     return f"{checkpoint.text}\n{signer.line(checkpoint.text)}"
 
 
@@ -205,7 +205,7 @@ def verify(note: str, verifiers: Iterable[Verifier], witnesses_min: int = 0) -> 
         raise Unverified(f"{checkpoint.origin} has not signed its checkpoint with a key that is trusted here")
     if len(opened.witnessed) < witnesses_min:
         raise Unverified(
-            f"{len(opened.witnessed)} of the {witnesses_min} witnesses asked for cosigned the checkpoint"
+            f"only {len(opened.witnessed)} of the {witnesses_min} witnesses required have cosigned the checkpoint"
         )
     return checkpoint
 
@@ -231,7 +231,10 @@ def open_note(note: str, verifiers: Iterable[Verifier]) -> VerifiedNote:
 
 
 def _parts(note: str) -> tuple[str, list[tuple[str, bytes]]]:
-    """Split a signed note into its text and its signatures, each as (name, key id and signature bytes)."""
+    """Split a signed note into its text and its signatures.
+
+    Each signature is a pair: key name, and key id plus signature bytes.
+    """
     if len(note) > NOTE_BYTES_MAX:
         raise Unverified(f"the signed note has more than {NOTE_BYTES_MAX} bytes")
     if any((letter < " " and letter != "\n") or "\ud800" <= letter <= "\udfff" for letter in note):
@@ -279,7 +282,7 @@ def _parse_key(text: str, what: str, form: str) -> tuple[str, int, bytes]:
         name, _, encoded = parts
         key = from_base64(encoded)
     except ValueError:
-        raise UsageError(f"not a {what}: {text[:80]!r}", hint=f"it reads {form}") from None
+        raise UsageError(f"not a {what}: {text[:80]!r}", hint=f"the format is {form}") from None
     if len(key) != KEY_BYTES + 1:
         raise UsageError(f"the {what} {name!r} is not an Ed25519 key")
     return name, key[0], key[1:]
@@ -326,4 +329,4 @@ def _read(path: Path) -> Signer:
     try:
         return Signer.parse(data.decode("utf-8", "replace"))
     except UsageError as error:
-        raise KeyUnsafe(f"{path}: {error}", hint="put the right key back from a copy") from None
+        raise KeyUnsafe(f"{path}: {error}", hint="restore the correct key from a copy") from None

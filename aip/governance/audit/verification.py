@@ -81,7 +81,8 @@ PROBLEMS_MAX = 100
 LEAVES_AT_ONCE = 1_024  # The stored leaf hashes of dropped entries are read in batches of this size.
 RANGE_BYTES = 2**20  # A range holds about 3,000 entries and takes about 10 ms to check.
 LINES_AT_ONCE = 256  # This many lines fit in a core's cache, together with everything computed from them.
-PROCESSES_MAX = 16  # The parent does 1% of the work itself, and no disk is fast enough for more processes.
+# More processes would not help: the parent does 1% of the work, and the disk is the limit.
+PROCESSES_MAX = 16
 # A file up to this size takes about 0.1 s to check, too little to justify a fork.
 ALONE_BYTES_MAX = 8 * 2**20
 # The kinds of the log's own entries whose details the verification reads.
@@ -166,7 +167,7 @@ def _known(own: Checkpoint | None, trusted: list[Checkpoint], report: Report) ->
 
 
 def _report_roots(report: Report, own: Checkpoint | None, check: _LogCheck) -> None:
-    """Report roots that do not match. If the log matches its own checkpoint but not an earlier one, it is a split view."""
+    """Report mismatched roots. A log that matches its own checkpoint but not an older trusted one is reported as a split view."""
     self_consistent = (
         report.ok and own is not None and own.size <= check.size and own not in check.contradicted
     )
@@ -300,7 +301,7 @@ class _LogCheck:
                 f"broken chain: line {number}, entry {head.index}, does not follow the entry before it"
             )
         if line_hash(content) != head.hash:
-            report.problem(f"changed: line {number}, entry {head.index}: its content does not have its hash")
+            report.problem(f"changed: line {number}, entry {head.index}: its content does not match its hash")
 
     def _count(self, head: Head, content: bytes) -> None:
         if head.number != OWN_NUMBER:
@@ -364,7 +365,7 @@ class EntryRange:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """Leaf hashes, or roots of complete tiles, that can be appended to the tree without passing a checkpoint's size."""
+    """A run of leaf hashes or tile roots that can be appended to the tree at once, because no checkpoint ends inside it."""
 
     tiles: bool
     hashes: bytes
@@ -481,7 +482,7 @@ def _read_and_check(file: BinaryIO, range_check: RangeCheck, span: Span) -> Chec
 def _forked(
     file: BinaryIO, range_check: RangeCheck, shares: Sequence[Sequence[Span]]
 ) -> Iterator[list[Connection]]:
-    """Fork a process for each share of the ranges. Each process sends results through a pipe, and blocks while it is full."""
+    """Fork a process for each share of the ranges. Each sends its results through a pipe, and blocks while the pipe is full."""
     context = multiprocessing.get_context("fork")
     readers, children = [], []
     try:
@@ -512,7 +513,7 @@ def _check_share(
 ) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles Ctrl-C and ends this process.
     for reader in readers:
-        reader.close()  # Only the parent may hold a reading end, so that writes here fail when it ends.
+        reader.close()  # Close the inherited read ends, so that writes here fail once the parent exits.
     try:
         for span in share:
             writer.send(_read_and_check(file, range_check, span))

@@ -146,7 +146,7 @@ class WitnessFolder:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
 
     def trusted(self, log: Verifier) -> Verifier:
-        """Return the key that this log first presented. A new log's key is stored and trusted on first use."""
+        """Return the public key stored for this log. For a new log, store the given key and trust it (trust on first use)."""
         path = self._path(log.name, ".vkey")
         try:
             return Verifier.parse(path.read_text())
@@ -175,5 +175,5 @@ class WitnessFolder:
         return self._path(origin, ".note")
 
     def _path(self, origin: str, suffix: str) -> Path:
-        """Return the path of one of a log's files. The name is a hash of the origin, since that can be any line of text."""
+        """Return the path of one of a log's files. The file name is a hash of the origin, which can be any line of text."""
         return self._folder / f"{hashlib.sha256(origin.encode()).hexdigest()}{suffix}"

@@ -27,10 +27,10 @@ from .export import Revision, Tally
 
 DAY_S = 86_400
 SIX_MONTHS_DAYS = 183  # Articles 19(1) and 26(6) of the EU AI Act require keeping logs for six months.
-LISTED_MAX = 200  # The most kill orders, and decisions, that a report lists. The totals remain exact.
-OPEN_MAX = 100_000  # The most unfinished gates, and effects, that are tracked (about 20 MB).
+LISTED_MAX = 200  # The maximum number of kill orders, and of decisions, listed. Totals remain exact.
+OPEN_MAX = 100_000  # The maximum number of open approval gates, and of effects, tracked (about 20 MB).
 ANY_TIME = Selection()
-KINDS_MAX = 500  # The most entry kinds that are counted separately. The platform writes about 40.
+KINDS_MAX = 500  # The maximum number of entry kinds counted separately. The platform writes about 40.
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class StopOrder:
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """A person's decision at a gate."""
+    """A person's decision to approve or deny at an approval gate."""
 
     at: float
     run: str
@@ -180,7 +180,7 @@ class LogState:
 
 @dataclass(frozen=True, slots=True)
 class Basis:
-    """The input of a compliance report: the log's counts and state, the period, and who made the report when."""
+    """The input of a compliance report: the log's counts and state, the period, and the report's author and creation time."""
 
     facts: LogFacts
     standing: LogState
@@ -212,7 +212,7 @@ class Framework:
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A clause with what the log shows for it."""
+    """A clause of a law or standard, with the evidence that the log has for it."""
 
     name: str
     asks: str
@@ -355,7 +355,7 @@ def _order(order: StopOrder) -> str:
 
 
 def deciding(basis: Basis) -> list[str]:
-    """Return report lines on people's decisions at gates, and on their other interventions."""
+    """Return report lines on people's decisions at approval gates, and on their other interventions."""
     facts = basis.facts
     waited = sorted(decision.waited_s for decision in facts.decisions if decision.waited_s is not None)
     lines = [

@@ -74,7 +74,7 @@ def prove(log: SignedLog, index: int, message: str = "") -> str:
     try:
         verify_inclusion(leaf_hash(line), index, log.size, proof, log.root)
     except Unverified as error:
-        problem = f"the log on disk is not what its checkpoint signs: {error.message}"
+        problem = f"the log on disk does not match its signed checkpoint: {error.message}"
         raise NotVerified(problem, hint="see `aip audit verify`") from None
     extra = line + b"\n" + _message(log, msgspec.json.decode(line), message) if message else line
     return _text(extra, index, proof, log.note)
@@ -130,7 +130,7 @@ def _under_root(
     root = signed_note.verify(root_text, trusted, witnesses_min)
     checkpoint = verify_shard(ShardProof(signed_note.parse(stated), index, root.size, tuple(path)), root)
     if checkpoint.text.encode() != leaf:
-        raise Unverified("the root has another checkpoint of the log")
+        raise Unverified("the root log holds a different checkpoint of the log")
     return checkpoint, signed_note.open_note(root_text, trusted).witnessed
 
 
@@ -166,5 +166,5 @@ def _parts(text: str) -> tuple[bytes, int, list[bytes], str]:
         return line, number, [from_base64(text) for text in hashes], checkpoint
     except ValueError as error:
         raise NotVerified(
-            f"not the proof of an entry: {error}", hint=f"it is a text that begins {MAGIC}"
+            f"not the proof of an entry: {error}", hint=f"a proof is a text that begins with {MAGIC}"
         ) from None

@@ -53,7 +53,7 @@ PROOF_SUFFIX = ".proof.jsonl"
 PROOF_VERSION = 1
 # A context line holds an entry that is JSON-escaped a second time.
 PROOF_LINE_BYTES_MAX = 2 * LINE_BYTES_MAX + 2 * NOTE_BYTES_MAX
-CONTEXTS_MAX = 1_000  # The most policy revisions that a proof lists.
+CONTEXTS_MAX = 1_000  # The maximum number of policy revisions that a proof lists.
 
 COMPLETE = (
     "Every entry of the log from {first} to {last} is in this export, {entries} in all, in the log's order. "
@@ -155,7 +155,7 @@ def _check(part: Header | Gap | Context | End, number: int) -> None:
                 hint="verify it with the version of AIP that made it",
             )
         if len(part.checkpoint) > NOTE_BYTES_MAX:
-            raise NotVerified("the checkpoint in the proof is too long to be one")
+            raise NotVerified("the checkpoint in the proof is too long to be valid")
     if isinstance(part, Gap):
         if not 0 <= part.first < part.end or len(part.nodes) > GAP_NODES_MAX:
             raise NotVerified(f"line {number} of the proof is not a valid gap")
@@ -234,7 +234,7 @@ def proof_end(tally: Tally, first: int, end: int, size: int, written: int, sha25
 
 @dataclass(frozen=True, slots=True)
 class ExportRequest:
-    """The parameters of an export: which entries, which format and file name, and who makes it when."""
+    """The parameters of an export: the selected entries, the format, the file name, and the author and creation time."""
 
     selection: Selection
     form: str
@@ -346,7 +346,7 @@ class _Export:
         self._skip_to(self._log.size)
         if self._tree.root() != self._log.root:
             raise NotVerified(
-                "the log on disk is not what its checkpoint signs: nothing was exported",
+                "the log on disk does not match its signed checkpoint: nothing was exported",
                 hint="see `aip audit verify`",
             )
         end = proof_end(

@@ -19,7 +19,7 @@ COLUMNS = (
     *("producer", "kind", "subject", "run", "agents", "tenant", "code", "by"),
     "entry",
 )
-AGENTS_MAX = 20  # The most agents listed in one CSV cell. The `entry` column still has them all.
+AGENTS_MAX = 20  # The maximum number of agents in one CSV cell. The `entry` column still has them all.
 
 
 class Format(Protocol):

@@ -61,7 +61,8 @@ SHA_256 = {"algorithm": "SHA-256", "algorithm_id": 3, "encoding": "Hex", "encodi
 
 Event = dict[str, Any]
 
-# This matches RFC 8785 because events have only ASCII keys and no floats. It is ten times faster than `canonical`.
+# This encoder produces RFC 8785 output, because events have only ASCII keys and no floats. It is ten times faster than
+# `canonical`.
 encode_event = msgspec.json.Encoder(order="sorted").encode
 
 

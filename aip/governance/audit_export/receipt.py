@@ -32,7 +32,7 @@ def make(log: SignedLog, id: str, disclosed: Callable[[Entry], Any]) -> bytes:
     work, _, name = id.partition("/")
     written = list(_entries(log, (DECIDED, VOID, USED, EFFECT_BEGUN), work))
     entries = [entry for entry in written if entry["index"] < log.size]
-    # After a crash an approval may have been decided again, and only that decision counts.
+    # After a crash an approval may have been decided a second time. Only the last decision counts.
     last = {
         min(_names(entry)): entry for entry in entries if entry["kind"] in (DECIDED, VOID) and _names(entry)
     }

@@ -128,7 +128,7 @@ class _Verification:
         header = self._header
         while self._tree.size < end:
             if not header.first <= self._tree.size < header.end:
-                raise NotVerified(f"entry {self._tree.size} is outside the range that the export is about")
+                raise NotVerified(f"entry {self._tree.size} is outside the range that the export covers")
             line = self._records.next(self._tree.size, self._entry)
             self._tree.append_leaf(line)
             self._tally.entry(msgspec.json.decode(line))
@@ -143,10 +143,10 @@ class _Verification:
             raise NotVerified(f"{where}: not a log entry ({type(error).__name__})") from None
         if index != self._tree.size:
             raise NotVerified(
-                f"{where}: entry {index} stands where entry {self._tree.size} must be; entries are missing, added or moved"
+                f"{where}: entry {index} was found in place of entry {self._tree.size}; entries are missing, added or moved"
             )
         if line_hash(line) != stated:
-            raise NotVerified(f"{where}: entry {index} does not have its hash; it was changed")
+            raise NotVerified(f"{where}: entry {index} does not match its hash; it was changed")
         if self._last[0] == index - 1 and previous != self._last[1]:
             raise NotVerified(f"{where}: entry {index} does not follow the entry before it")
         self._last = (index, stated)
@@ -159,7 +159,7 @@ class _Verification:
         size, digest = self._records.end(header)
         if self._tree.root() != checkpoint.root:
             raise NotVerified(
-                "the entries do not come to the root that was signed: one was changed, or the proof is another log's"
+                "the entries do not match the root that was signed: one was changed, or the proof is for another log"
             )
         actual = proof_end(tally, header.first, header.end, checkpoint.size, size, digest)
         for name in End.__struct_fields__:
@@ -222,7 +222,7 @@ class _Records:
         while len(found) < len(wanted) and (more := self._read()):
             found += more
         if found != wanted:
-            raise NotVerified(f"{where}: the record is not what its entry gives; it was changed")
+            raise NotVerified(f"{where}: the record does not match its entry; it was changed")
 
     def _read(self) -> bytes:
         line = self._data.readline(RECORD_LINE_BYTES_MAX)

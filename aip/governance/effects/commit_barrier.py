@@ -4,9 +4,9 @@ An effect gateway reads the kill fence and commits in one step. It owns a shared
 inside that step and even outside (the writer's half of a seqlock). The process that issues an order changes the fence first,
 unconditionally, and then checks each page:
 
-    even              a step that begins from now on reads the new revision; none is under way
+    even              no commit step is in progress, and any later step reads the new revision
     odd               wait until the word changes, `WAIT_S_MAX` at most
-    odd, and stays    a process that stopped inside its step (SIGSTOP, a stuck file system): it is named, and may commit once more
+    still odd         the process is stuck in its step (SIGSTOP, a hung file system); it is reported, and may commit once more
 
 So issuing an order never waits for a gateway. If `wait_for_commits` returns no names, every commit that missed the order
 finished before it returned. The barrier costs the gateway two memory writes.

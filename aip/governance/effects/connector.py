@@ -2,14 +2,14 @@
 
 A connector is a named channel to an external system. It holds the secret or the socket, and acts in two phases:
 
-    check(request)              pure: the request as this connector's own model, or an error that names the field
-    describe(wish)              one line for people: what is about to be done, without secrets and without bodies
-    prepare(wish, key, …)       all reversible work: resolve, connect, log in, write a draft, start a child at its gate
+    check(request)              pure: returns the request as this connector's model, or raises an error that names the field
+    describe(wish)              returns one line that tells people what will be done, without secrets or bodies
+    prepare(wish, key, …)       does all reversible work: resolve, connect, log in, write a draft, start a waiting child process
     prepared.commit()           the irreversible call: synchronous, never waits, as near to one system call as the outside allows
-    prepared.result()           the outcome
+    prepared.result()           returns the outcome
     prepared.discard()          always called once at the end, committed or not: releases what is still held
 
-The split lets the gateway read the kill fence and commit in one step: between the two lies no `await`.
+The split lets the gateway check for kill orders and commit in one step, with no `await` in between.
 
 After `commit` was called, the kind of an error matters:
 
@@ -36,9 +36,9 @@ from ...runtime.envelope import Envelope
 from ...runtime.token_bucket import TokenBucket
 
 TIMEOUT_S_MAX = 3_600.0  # Longer work should be started as a job and polled, not awaited as one effect.
-CONCURRENCY_MAX = 1_000  # The most sockets of one connector. Beyond this, file descriptors run out first.
+CONCURRENCY_MAX = 1_000  # The maximum sockets per connector. Beyond this, file descriptors run out first.
 RATE_PER_S_MAX = 100_000.0
-# The most effects that may wait for a slot of one connector. Each holds its request in memory.
+# The maximum number of effects that may wait for a slot of one connector. Each holds its request in memory.
 WAITING_MAX = 1_000
 DESCRIPTION_CHARS_MAX = 300  # A description must fit one line of a screen or of an approval request.
 PROBLEMS_SHOWN_MAX = 5
@@ -69,11 +69,11 @@ class ConnectorConfig(BaseModel):
 
     # The time limit of one effect, from request to result.
     timeout_s: float = Field(default=30.0, gt=0, le=TIMEOUT_S_MAX)
-    # The most effects that run at once. Others wait.
+    # The maximum number of effects that run at once. Others wait.
     concurrency: int = Field(default=16, ge=1, le=CONCURRENCY_MAX)
     # Effects beyond this rate get a retryable refusal.
     rate_per_s: float = Field(default=100.0, gt=0, le=RATE_PER_S_MAX)
-    # The most effects admitted at once after an idle period.
+    # The maximum number of effects admitted at once after an idle period.
     burst: int = Field(default=100, ge=1, le=100_000)
     # Whether an effect in doubt is retried under the same key. This is safe only if the receiver deduplicates by that key.
     repeat_in_doubt: bool = False
@@ -145,7 +145,7 @@ def json_body(value: Any) -> bytes:
     try:
         return _json(value).encode()
     except (TypeError, ValueError) as error:
-        raise InvalidPayload(f"it has no JSON form: {error}") from None
+        raise InvalidPayload(f"the body has no JSON form: {error}") from None
 
 
 def one_line(text: str) -> str:
@@ -172,13 +172,13 @@ class ConnectorLimits:
     def refuse_full(self) -> None:
         """Raise `ConnectorBusy` if the queue for this connector's slots is full."""
         if self._waiting >= WAITING_MAX:
-            raise ConnectorBusy(f"{WAITING_MAX} effects wait for {self._name} already")
+            raise ConnectorBusy(f"{WAITING_MAX} effects are already waiting for {self._name}")
 
     @asynccontextmanager
     async def slot(self, now: float) -> AsyncIterator[None]:
         """Wait for one of the connector's concurrency slots and hold it. Raises `ConnectorBusy` over the rate or queue limit."""
         if wait_s := self._rate.try_acquire(now):
-            raise ConnectorBusy(f"{self._name} has used up its rate", retry_after_s=round(wait_s, 3))
+            raise ConnectorBusy(f"{self._name} has used up its rate limit", retry_after_s=round(wait_s, 3))
         self.refuse_full()
         self._waiting += 1
         try:

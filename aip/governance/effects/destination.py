@@ -6,8 +6,9 @@ Only `resolve` does I/O.
 and dots, backslashes, user names, fragments, anything outside printable ASCII. The other URLs are unambiguous (a subset of RFC
 3986).
 
-A rule is a URL whose host may begin with `*.` (any name below it, not the name itself), whose path's segments may hold `*` (any
-text without a slash) and whose last segment may be `**` (anything that follows, also nothing). Queries are not restricted.
+A rule is a URL with wildcards. Its host may begin with `*.`, which matches any subdomain but not the domain itself. A path
+segment may contain `*`, which matches any text without a slash. The last segment may be `**`, which matches the rest of the
+path, even if that is empty. Queries are not restricted.
 
 **Addresses.** A connector may connect to public addresses, and to the private ranges that its configuration names. A name
 proves nothing: a foreign DNS server may answer with 127.0.0.1, and with another address a second later. So the address itself
@@ -37,7 +38,7 @@ Resolve = Callable[[str, int], Awaitable[Sequence[str]]]
 URL_CHARS_MAX = 4_096
 # The size of the cache of parsed URLs, since the same few recur. It takes 4 MB at worst.
 URLS_KEPT_MAX = 1_024
-# The most DNS answers used per name, so that a hostile answer cannot keep a connector busy.
+# The maximum number of DNS answers used per name, so that a hostile response cannot keep a connector busy.
 ADDRESSES_MAX = 16
 PORTS = {"http": 80, "https": 443}
 LOCALHOST = "localhost"  # This name always resolves to the local machine (RFC 6761, 6.3).
@@ -95,7 +96,9 @@ def _parsed(text: str) -> Url:
     if scheme not in PORTS:
         raise ValueError("write it with http:// or https://")
     if "@" in parts.netloc:
-        raise ValueError("no user name or password in it: credentials belong to the connector")
+        raise ValueError(
+            "the URL may have no user name or password in it: credentials belong to the connector"
+        )
     if ip_literal(host) is None and not _HOST.match(host):
         raise ValueError("its host is neither a name nor an address")
     path = parts.path or "/"
@@ -138,7 +141,7 @@ class UrlRule:
 def _pattern(path: str) -> re.Pattern[str]:
     """Compile a path pattern with `*` wildcards.
 
-    None are adjacent and only a final `**` crosses slashes, so matching is linear.
+    Matching takes linear time, since no wildcards are adjacent and only a final `**` matches slashes.
     """
     rest = path.endswith("/**")
     fixed = path.removesuffix("/**") if rest else path
@@ -208,13 +211,13 @@ def allowed_addresses(host: str, answers: Iterable[str], private: Sequence[Netwo
         # The error omits the address, so that an agent cannot learn what a name resolves to in this network.
         raise NotAllowed(
             f"{host} leads to no public address",
-            hint="name the range under `private` of this connector if it is meant to be reached",
+            hint="to allow it, list its address range under `private` of this connector",
         )
     return allowed
 
 
 def is_allowed(address: Address, private: Sequence[Network]) -> bool:
-    """Return whether the address is public or in a `private` range. Teredo hides its destination, so it is never public."""
+    """Return whether the address is public or in a `private` range. Teredo tunnel addresses never count as public."""
     address = _embedded_ipv4(address)
     if any(address in network for network in private if network.version == address.version):
         return True

@@ -2,7 +2,7 @@
 
     ctx.effect("reports", {"path": "2026/q3.md", "text": "…"})                          replace (or make) a file
     ctx.effect("reports", {"path": "log.jsonl", "text": "…\\n", "mode": "append"})
-    {"mode": "create"}: refused where it exists; {"mode": "remove"}: no text
+    {"mode": "create"} is refused if the file exists; {"mode": "remove"} takes no text
     → {"path": "2026/q3.md", "bytes": 120}
 
 The path is opened part by part from the root's descriptor with O_NOFOLLOW: a symbolic link anywhere below the root is refused,
@@ -32,7 +32,7 @@ from .connector import ConnectorConfig, EffectFailed, NotAllowed, Prepared, Requ
 from .vault import Vault
 
 DEPTH_MAX = 16
-NAME_BYTES_MAX = 255  # The longest file name that common file systems accept.
+NAME_BYTES_MAX = 255  # The maximum file name length that common file systems accept.
 FILE_BYTES_MAX = 2**30
 WRITE_BYTES_MAX = 8 * 2**20  # A larger write would not fit in the request message.
 FOLDER_MODE = 0o700
@@ -108,7 +108,8 @@ class FileConnector:
         return f"{wish.mode} file {self.config.root.name}/{wish.path}{size}"
 
     async def prepare(self, wish: FileRequest, key: str, now: float) -> Prepared:
-        # The draft is named by the key, so a retry replaces the draft that an interrupted attempt left behind.
+        # The temporary file is named after the effect's key, so a retry replaces the file that an interrupted attempt left
+        # behind.
         write = _Write(self.config, wish, f".aip-{key[:32]}")
         try:
             await asyncio.to_thread(write.open)
@@ -187,7 +188,7 @@ class _Write:
         self._file = os.open(self._name, flags, self._config.permissions, dir_fd=self._folder)
         status = os.fstat(self._file)
         if not stat.S_ISREG(status.st_mode) or status.st_nlink != 1:
-            raise NotAllowed(f"{self._wish.path} is not a plain file with one name")
+            raise NotAllowed(f"{self._wish.path} is not a plain file with one name (no hard links)")
         if status.st_size + len(self._data) > self._config.file_bytes_max:
             raise NotAllowed(f"{self._wish.path} would exceed {self._config.file_bytes_max} bytes")
 

@@ -1,35 +1,36 @@
 """The effect gateway, which performs each effect in a fixed order of steps. Its dependencies are passed in as arguments.
 
     step      action                                                                 an effect that ends here is
-    stamp     verify which cell asks: a fresh MAC, used once                         refused, nothing recorded but the refusal
-    request   the connector's model and allow-lists; a description for people        refused
+    stamp     verify the requesting cell's MAC, which must be fresh and unused       refused; only the refusal is recorded
+    request   validate against the connector's model and allow-lists; describe it    refused
     fence     check the kill orders, before any work                                 refused
     grant     check that the plan grants this agent the connector                    refused
-    policy    ask for a decision on the described request                            refused; also where there is no decision
-    room      rate and slots of the connector                                        refused, retryable
-    intent    the ledger's record: incarnation current, key unused; fsynced          fenced, answered again, or in doubt
-    audit     `effect.begun`, fsynced; without it nothing happens                    failed
-    prepare   all reversible work; the receiver may notice it                        failed
-    commit    the fence's revision and orders, then the irreversible call: ONE STEP  killed: failed, nothing was done
+    policy    ask for a decision on the described request                            refused, also if there is no decision
+    room      check the connector's rate limit, and wait for a slot                  refused, retryable
+    intent    fsync a ledger record, if the incarnation is current and the key new   fenced, given its old result, or in doubt
+    audit     fsync `effect.begun` to the audit log; nothing happens without it      failed
+    prepare   do all reversible work, which the receiver may notice                  failed
+    commit    check the kill orders and make the irreversible call, in ONE STEP      killed: failed, nothing was done
     outcome   wait for the result                                                    done, failed, or in doubt
-    record    the outcome in the ledger, fsynced; its audit entry                    in doubt where it could not be recorded
+    record    fsync the outcome to the ledger, and write its audit entry             in doubt if it could not be recorded
 
 "Failed" means that nothing happened and the same key may be tried again. Steps before `intent` leave no trace in the ledger. An
 effect that its receiver cannot accept yet is kept for retries, if the connector is configured so (`store_and_forward.py`).
 
 **The one step.** `commit` never waits or yields. It reads the fence's revision, checks the orders, reads the revision again and
-starts over if it moved; that read of one word is the last thing before the connector's call. An order that was raised
+starts over if it moved; that read of one word is the last thing before the connector's call. If a kill order was issued:
 
     before that read            nothing is committed
-    between read and return     the word has moved when the call returns: the effect stands, and is recorded as `raced`
-    after the return            the effect was before the order
+    between read and return     the effect happens, and is recorded as `raced` since the revision has changed
+    after the return            the effect came before the order
 
 The window of `raced` is some microseconds, or as long as the kernel suspends this process. The process that raises an order can
 wait for exactly that with `commit_barrier.py`; `aip kill` does, so that nothing is committed after it returns.
 
-**At most once** for each key of an agent. A key with a known outcome is answered with it, without the connector. The same key
-with another request is refused. A key with an unknown outcome is `EffectInDoubt`, unless its connector declares that the
-outside recognises repeats (`repeat_in_doubt`). A person can record its outcome (`runtime/state/doubt.py`).
+**At most once** for each key of an agent. A repeated key with a known outcome gets that outcome, without a call to the
+connector. The same key with another request is refused. A key with an unknown outcome raises `EffectInDoubt`, unless its
+connector declares that the receiver deduplicates (`repeat_in_doubt`). A person can record its outcome
+(`runtime/state/doubt.py`).
 
 Not guaranteed: anything for a process that bypasses this gateway.
 
@@ -112,7 +113,7 @@ BEFORE_RECORD = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class Proposal:
-    """The effect that policy decides on. `description` is shown to a person who is asked for approval."""
+    """An effect as it is presented to the policy. `description` is shown to a person who is asked for approval."""
 
     connector: str
     kind: str
@@ -120,13 +121,13 @@ class Proposal:
     description: str
     key: str
     stamp: Stamp
-    approved: tuple[str, ...] | None = None  # For a kept effect, the persons who already approved it.
+    approved: tuple[str, ...] | None = None  # For a queued effect, the persons who already approved it.
     wish: Any = None  # The request as the connector has validated it.
 
 
 @dataclass(frozen=True, slots=True)
 class Ruling:
-    """The policy's decision on an effect. The gateway cannot fulfil obligations, so any that remain here refuse the effect."""
+    """The policy's decision on an effect. The gateway cannot fulfil obligations, so it refuses the effect if any remain."""
 
     allow: bool
     reasons: tuple[str, ...] = ()
@@ -193,7 +194,7 @@ class _Effect:
     committed: bool = False
     raced: bool = False
     revision: int = 0
-    begun_by: str = ""  # The agent's earlier version, if the effect began before an upgrade.
+    begun_by: str = ""  # The version of the agent that began the effect, if that was before an upgrade.
     time: asyncio.Timeout | None = None
     why_unknown: str = "it was cancelled"
 
@@ -204,7 +205,7 @@ class _Effect:
     def person(self) -> dict[str, str]:
         """Return the audit field that names the principal.
 
-        It is empty before the stamp is verified, and for the platform's owner.
+        The result is empty before the stamp is verified, and if the principal is the platform's owner.
         """
         person = person_of(self.stamp.credential) if self.step is not Step.STAMP else ""
         return {"person": person} if person else {}
@@ -243,8 +244,8 @@ class Gateway:
     ) -> None:
         """Create a gateway. Without a `keeper`, undeliverable effects are not kept for retries.
 
-        `ledger_of_kept` is the same ledger, but answers before its records are on disk. That is enough for a kept effect, which
-        the broker stores durably.
+        `ledger_of_kept` is the same ledger, but returns before its records are on disk. That is enough for an effect queued for
+        retries, since the broker stores it durably.
         """
         self._stamps = stamps
         self._grants = grants
@@ -295,7 +296,8 @@ class Gateway:
             raise
 
     async def send_kept(self, kept: KeptEffect, credential: str) -> None:
-        """Attempt to deliver a kept effect, after checking the kill orders, the policy and the connector's rules again.
+        """Try to deliver an effect queued for retries, after checking the kill orders, the policy and the connector's rules
+        again.
 
         A retryable error such as `NotTaken` means that the effect must stay queued. Any other error refuses it permanently.
         """
@@ -304,7 +306,7 @@ class Gateway:
         await self._counted(self._send_kept(effect, kept))
 
     async def _counted(self, work: Awaitable[Any]) -> Any:
-        """Count an effect while it is under way, and remove secrets from its outcome."""
+        """Await an effect, counting it as in progress meanwhile, and redact secrets from its outcome."""
         self.under_way += 1
         try:
             return self._vault.redact(await work)
@@ -329,7 +331,8 @@ class Gateway:
                 await self._grants.check(effect.stamp)
                 await self._rule(effect, connector)
                 effect.step = Step.ROOM
-                if effect.keep_s:  # A keepable effect takes a slot only for its delivery attempt.
+                # An effect that may be queued for retries takes a slot only during its delivery attempt.
+                if effect.keep_s:
                     return await self._once(effect, connector)
                 async with self._slot(effect):
                     return await self._once(effect, connector)
@@ -459,7 +462,7 @@ class Gateway:
             connector = connector.asked_at(effect.stamp.at)
         prepared = await connector.prepare(effect.wish, self._outer_key(effect), self._clock())
         try:
-            # Log this only once connected, since a day of failed attempts would flood the log.
+            # Log a retried effect only once it has connected, since a day of failed attempts would flood the log.
             if effect.kept:
                 await self._record_begun(effect)
             self._commit(effect, prepared)
@@ -537,7 +540,8 @@ class Gateway:
         except (TimeoutError, NotTaken):
             raise
         except Exception as error:
-            # A refused address may only mean that the network is down, since routers then answer DNS with their own addresses.
+            # A disallowed address may only mean that the network is down, since routers then answer DNS queries with their own
+            # address.
             is_final = isinstance(error, AIPError) and not (
                 isinstance(error, EffectFailed) and error.retryable
             )
@@ -546,7 +550,7 @@ class Gateway:
             raise NotTaken(_reason(error), away=True) from None
         if isinstance(connector, Keeping) and not connector.takes(answer):
             asked_s = retry_after_s(answer.get("headers", {}).get("retry-after"), self._clock())
-            raise NotTaken(f"it answered {answer['status']}", away=False, retry_after_s=asked_s)
+            raise NotTaken(f"the receiver answered {answer['status']}", away=False, retry_after_s=asked_s)
         return answer
 
     async def _send_kept(self, effect: _Effect, kept: KeptEffect) -> None:
@@ -568,7 +572,7 @@ class Gateway:
         self._note(effect, "effect.done", raced=effect.raced)
 
     def _note_kept(self, effect: _Effect, error: AIPError) -> None:
-        """Log a kept effect's failed attempt, if the attempt was logged as begun or the refusal is permanent."""
+        """Log a failed attempt to deliver a queued effect, if the attempt was logged as begun or the refusal is permanent."""
         if effect.step in (Step.COMMIT, Step.OUTCOME) or not error.retryable:
             kind = "effect.refused" if isinstance(error, Refused) else "effect.failed"
             self._note(effect, kind, why=error.message, code=error.code)
@@ -614,14 +618,17 @@ class Gateway:
         try:
             await asyncio.shield(self._end(effect, None))
         except AIPError as lost:
-            # Nothing happened, but the ledger still shows the effect as begun. It stays in doubt, which is the safe error.
+            # Nothing happened, but the ledger still shows the effect as begun. It stays in doubt, which errs on the safe side.
             self._note(effect, "effect.unrecorded", why=lost.message)
         if isinstance(error, AIPError) or not isinstance(error, Exception):
             return error
         return EffectFailed(f"{effect.description}: {why}", step=effect.step.value)
 
     def _end(self, effect: _Effect, result: bytes | None) -> asyncio.Future[None]:
-        """Record the outcome. Await it shielded, so that a cancelled caller does not cancel the record."""
+        """Record the effect's outcome.
+
+        Await the result with `asyncio.shield`, so that cancelling the caller does not cancel it.
+        """
         stamp, ledger = effect.stamp, self._ledger_of_kept if effect.kept else self._ledger
         return asyncio.ensure_future(
             ledger.end_effect(stamp.agent, stamp.incarnation, effect.ledger_key, result)
@@ -694,7 +701,7 @@ class Gateway:
 
     def _note(self, effect: _Effect, kind: str, **more: Any) -> None:
         stamp = effect.stamp
-        # Readers find unfinished effects by `key`, so an effect that never began uses the field `asked`.
+        # Log readers find unfinished effects by the field `key`, so an effect that never began stores its key as `asked`.
         key = "asked" if effect.step in BEFORE_RECORD and not effect.kept else "key"
         detail = {"effect": stamp.connector, key: effect.ledger_key, "run": stamp.run}
         if effect.committed:

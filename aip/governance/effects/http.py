@@ -8,9 +8,9 @@ with the system's certificate authorities or the operator's, sets headers that a
 Every request carries the effect's key as `Idempotency-Key`, the same for every attempt, without the quotes that
 draft-ietf-httpapi-idempotency-key-header puts around it.
 
-    before the first byte is written         nothing happened
-    the head of an answer is complete        the outcome is known, whatever becomes of the body
-    in between                               in doubt
+    failure before the first byte is sent    nothing happened
+    failure after the response's headers     the outcome is known, even if the body is lost
+    failure in between                       the effect is in doubt
 
 A connection is closed after its exchange, because a server that closes an idle connection just as we write would needlessly put
 an effect in doubt. An operator who knows the server's idle timeout may set a shorter `keep_alive_s`. Redirects are returned
@@ -53,7 +53,7 @@ from .proxy import NO_PROXY, Proxy, ProxySettings
 from .store_and_forward import check_keep
 from .vault import Vault, is_secret
 
-# Makes a token from audience, message, effect key and time.
+# A function that issues an identity token, given the audience, message, effect key and time.
 Identify = Callable[[str, Envelope, str, float], str]
 Method = Literal["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE"]
 
@@ -63,10 +63,10 @@ HEADER_CHARS_MAX = 8_192
 # The limit for a response's headers. Well-known servers and proxies need at most a quarter of it.
 HEAD_BYTES_MAX = 64 * 2**10
 BODY_BYTES_MAX = 8 * 2**20  # A larger body would not fit in the request message.
-INTERIM_MAX = 8  # The most 1xx responses accepted before the final response.
+INTERIM_MAX = 8  # The maximum number of 1xx responses accepted before the final response.
 CONNECT_S = 10.0  # The connect timeout per address. After it, the host's next address is tried.
 KEEP_ALIVE_S_MAX = 300.0  # Servers and their proxies seldom keep an idle connection open for longer.
-IDLE_MAX = 256  # The most idle connections that one connector keeps open.
+IDLE_MAX = 256  # The maximum number of idle connections that one connector keeps open.
 
 _TOKEN = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]{1,128}\Z")  # RFC 9110, 5.6.2
 # This excludes CR, LF and NUL, so a value cannot end its header early.
@@ -85,7 +85,7 @@ OWN_HEADERS = frozenset(
 def check_headers(headers: dict[str, str]) -> dict[str, str]:
     """Validate HTTP header names and values. Raises `ValueError`, as pydantic expects."""
     if len(headers) > HEADERS_MAX:
-        raise ValueError(f"at most {HEADERS_MAX} headers")
+        raise ValueError(f"at most {HEADERS_MAX} headers are allowed")
     for name, value in headers.items():
         if not _TOKEN.match(name):
             raise ValueError("a header's name must be a token (RFC 9110)")
@@ -239,7 +239,8 @@ class HttpConnector:
         return f"{wish.method} {Url.of(wish.url).shown}" + (f" with {size} bytes" if size else "")
 
     def keeps(self, wish: HttpRequest) -> bool:
-        return wish.method not in ("GET", "HEAD")  # A read is useless if it is answered later.
+        # Reads are not queued for retries, since a late answer is useless.
+        return wish.method not in ("GET", "HEAD")
 
     def takes(self, result: Any) -> bool:
         return not is_later(result["status"])
@@ -261,7 +262,9 @@ class HttpConnector:
             _put(headers, name, self._vault.expand(value))
         if self.config.identity:
             if self._identify is None or self._cause is None:
-                raise NotAllowed("no identity can be proven here: only the effect gateway has the key")
+                raise NotAllowed(
+                    "no identity can be proven here: only the effect gateway has the signing key"
+                )
             token = self._identify(self.config.identity, self._cause, key, now)
             _put(headers, "Authorization", f"Bearer {token}")
         if self.config.idempotency_header:

@@ -7,7 +7,7 @@ Every attempt has the effect's key as `Idempotency-Key`, which the remote agent 
 deduplicates by this key acts only once, so a call whose outcome is unknown may be repeated.
 
     an answer                                 the result
-    an error that a retry may cure, none      `NotTaken`: call again under the same key; with `keep` the broker does
+    a retryable error, or no answer           `NotTaken`: retry under the same key; with `keep`, the broker retries
     any other error                           `CallRefused`, with that error's code
 
 Policies see this connector as a `webhook`, an external write to one fixed receiver, so they cover it without knowing its kind.
@@ -49,7 +49,8 @@ class PlatformConfig(WebConfig):
     connector: Literal["platform"] = "platform"
     url: str  # The URL of the remote platform's gateway.
     key: str  # An API key of the remote platform, as secret:NAME.
-    allow: tuple[str, ...] = Field(min_length=1, max_length=ALLOWED_MAX)  # Each is TYPE.CAPABILITY or TYPE.*.
+    # Each entry is TYPE.CAPABILITY or TYPE.*.
+    allow: tuple[str, ...] = Field(min_length=1, max_length=ALLOWED_MAX)
     repeat_in_doubt: bool = True  # Remote agents deduplicate by the idempotency key.
     request_bytes_max: int = Field(default=2**20, ge=1, le=BODY_BYTES_MAX)
 
@@ -109,7 +110,7 @@ class PlatformConnector:
         return True
 
     def takes(self, result: Any) -> bool:
-        return True  # `PlatformCall.result` has already raised `NotTaken` for any other answer.
+        return True  # Every result is final: `PlatformCall.result` raises `NotTaken` for retryable ones.
 
     async def prepare(self, wish: PlatformRequest, key: str, now: float) -> Prepared:
         headers = {

@@ -64,7 +64,9 @@ class Command(BaseModel):
     def _are_patterns(cls, value: dict[str, str]) -> dict[str, str]:
         for name, pattern in value.items():
             if len(pattern) > PATTERN_CHARS_MAX or _NESTED.search(pattern):
-                raise ValueError(f"{name}: the pattern must be short, without repeats inside repeats")
+                raise ValueError(
+                    f"{name}: the pattern must be short, without repeats inside repeats (nested quantifiers)"
+                )
             try:
                 re.compile(pattern)
             except re.error as error:
@@ -147,7 +149,7 @@ class ProcessConnector:
                 raise NotAllowed(f"{wish.command}: {name} does not fit its pattern {pattern!r}")
         for template, word in zip(command.argv, command.words(wish.arguments), strict=True):
             if word.startswith("-") and not template.startswith("-"):
-                raise NotAllowed(f"{wish.command}: {template} may not become an option")
+                raise NotAllowed(f"{wish.command}: {template} may not become an option (begin with a dash)")
         return wish
 
     def describe(self, wish: ProcessRequest) -> str:

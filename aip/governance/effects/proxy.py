@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     import httpx2
 
 NAME = "proxy"
-ENTRIES_MAX = 256  # The most entries in `by_name` and in `direct`, which are written by hand.
+ENTRIES_MAX = 256  # The maximum number of entries in `by_name` and in `direct`, both written by hand.
 ANSWER_BYTES_MAX = 16 * 2**10  # The size limit for the proxy's response headers, normally a few lines.
 LOGIN_REQUIRED = 407
 
@@ -103,7 +103,7 @@ class ProxySettings(Section):
         if not self.url and (self.user or self.password or self.by_name or self.direct):
             raise ValueError("url is missing")
         if bool(self.user) != bool(self.password):
-            raise ValueError("user and password go together")
+            raise ValueError("user and password go together: set both or neither")
         return self
 
     def resolves(self, scheme: str, host: str) -> bool:
@@ -212,9 +212,9 @@ async def _status(connection: socket.socket) -> int:
             http.receive_data(await asyncio.get_running_loop().sock_recv(connection, ANSWER_BYTES_MAX))
     except h11.RemoteProtocolError:
         event = None
-    # In HTTP and TLS the client speaks first: earlier data would be read as the answer to the request.
+    # In HTTP and TLS the client sends first. Data that arrives before the request would be mistaken for its response.
     if not isinstance(event, h11.Response) or (event.status_code < 300 and http.trailing_data[0]):
-        raise OSError("it does not speak as an HTTP proxy")
+        raise OSError("its response is not that of an HTTP proxy")
     return event.status_code
 
 
@@ -230,6 +230,6 @@ def _check_status(status: int, settings: ProxySettings) -> None:
         )
     if status >= 300:
         raise EffectFailed(
-            f"the proxy {settings.url} makes no tunnel (HTTP {status})",
+            f"the proxy {settings.url} refused to open a tunnel (HTTP {status})",
             hint="if it allows destinations by their names, list the host under `proxy.by_name` in aip.yaml",
         )

@@ -5,11 +5,11 @@
 digest of the request. `StampVerifier` refuses a stamp that is
 
     forged      its MAC does not verify, or was made with another cell's key
-    altered     another request, agent, incarnation or key under a good MAC: it does not verify
+    altered     its request, agent, incarnation or key was changed, so the MAC does not verify
     stale       older than `AGE_S_MAX`, or from a generation of the cell that a newer one has replaced
     replayed    used before; a retry makes a new stamp
-    void        made with a key that was issued before an order revoked it, also when that order was lowered
-    ahead       the sender knew a later kill revision than the gateway does: until the gateway has caught up
+    void        made with a key that a kill order has revoked, even if that order was lowered since
+    ahead       made at a later kill revision than the gateway has seen; refused until the gateway catches up
 
 Not covered: that the agent is hosted by that cell, and that its incarnation is the current one. The shard that keeps the agents'
 incarnations decides that (semantics A3). A process that can read the platform's stamp key can stamp as any cell, so one that must
@@ -25,9 +25,9 @@ The gateway decides that by what it knows itself. An agent's address names its t
 own pool only. The run is looked up among the submitted ones.
 
     no run, or a type that its plan does not have     no connector
-    one type under several names of a plan            those that all of the names have: the stamp does not tell them apart
+    one type under several names of a plan            only connectors granted to all these names, which stamps cannot distinguish
 
-A grant only takes away: whether the connector exists, and whether policy allows the effect, is decided elsewhere.
+Grants only restrict. Whether the connector exists, and whether the policy allows the effect, is decided elsewhere.
 """
 
 from __future__ import annotations
@@ -48,8 +48,8 @@ KEY_BYTES = 32
 AGE_S_MAX = 15.0
 AHEAD_S_MAX = 2.0  # The clocks of all nodes agree to within one slow round trip.
 KEYS_KEPT_MAX = 4_096  # The size of the cache of cell keys. No platform has this many cells at once.
-# The most stamps remembered for replay detection, enough for 13,000 effects a second. Beyond this, new stamps are refused; the
-# check is never skipped.
+# The maximum number of stamps remembered for replay detection, enough for 13,000 effects a second. Beyond this, new stamps are
+# refused; the check is never skipped.
 SEEN_MAX = 200_000
 
 Granted = Mapping[str, frozenset[str]]  # Maps `type@digest` to the granted connectors.
@@ -83,7 +83,8 @@ class Stamp(msgspec.Struct, frozen=True, array_like=True):
     connector: str
     key: str
     deadline: float
-    # The sender of that message, and in `chain` the agents that wait for it. A kill order on any of them covers the effect.
+    # `sender` sent the message being handled, and `chain` lists the agents that wait for its answer. A kill order on any of
+    # them covers the effect.
     sender: str = ""
     chain: tuple[str, ...] = ()
     run: str = ""
@@ -91,7 +92,7 @@ class Stamp(msgspec.Struct, frozen=True, array_like=True):
     capability: str = ""
     labels: tuple[tuple[str, str], ...] = ()
     names: tuple[str, ...] = ()  # The agent's class and its name in the plan, for policies.
-    # The remaining balance of the paying account in budget steps, for policies.
+    # The paying account's remaining budget, rounded down, as input for policies.
     left: tuple[tuple[str, int], ...] = ()
     issued: int = 0  # The newest kill order's epoch when the cell's key was issued.
     credential: str = ""  # The credential of the person on whose behalf the message was sent.
@@ -197,7 +198,10 @@ class StampVerifier:
         revision: Callable[[], int],
         void: Callable[[Envelope, int], Refused | None] = lambda envelope, issued: None,
     ) -> None:
-        """Create a verifier. `void` returns a refusal if a kill order revoked the cell's key after the epoch of its issue."""
+        """Create a verifier.
+
+        The `void` callback returns a refusal if a kill order has revoked a cell's key since it was issued.
+        """
         if len(platform_key) < KEY_BYTES:
             raise ValueError(f"a stamp key must have at least {KEY_BYTES} bytes")
         self._platform_key = platform_key
@@ -266,7 +270,7 @@ def check_granted(stamp: Stamp, grants: Granted | None) -> None:
         raise NotGranted(f"{stamp.cell} does not host agents of the type {kind}", hint="")
     if grants is None:
         raise NotGranted(
-            f"{stamp.agent} works for no run, so no plan grants it the connector {stamp.connector!r}",
+            f"{stamp.agent} is not part of a run, so no plan grants it the connector {stamp.connector!r}",
             hint="call it in a plan that names the connector under agents.NAME.effects",
         )
     if stamp.connector not in grants.get(kind, frozenset()):

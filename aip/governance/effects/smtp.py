@@ -3,10 +3,10 @@
     ctx.effect("mail", {"to": ["ada@example.com"], "subject": "Release 1.4", "text": "…"})
     → {"accepted": ["ada@example.com"], "id": "<…@example.com>"}
 
-A server takes responsibility for a message at the end of its data (RFC 5321, 4.1.1.4 and 6.1), so everything up to there is
+A server takes responsibility for a message at the end of its data (RFC 5321, 4.1.1.4 and 6.1), so everything before that is
 preparation: connection, STARTTLS with the certificate checked, log-in, sender, recipients, the whole text. The commit is the
-line with the dot. One refused recipient refuses the whole message. `Message-ID` is made from the effect's key, so a repeat is
-recognisable.
+final line with the dot. If one recipient is refused, the whole message is. `Message-ID` is derived from the effect's key, so a
+repeat is recognisable.
 
 An effect is in doubt between the final dot and the server's reply: a server that disconnects then may have the message (RFC
 1047).
@@ -77,11 +77,11 @@ class SmtpConfig(ConnectorConfig):
     @model_validator(mode="after")
     def _keeps_its_secrets(self) -> SmtpConfig:
         if bool(self.user) is not bool(self.password):
-            raise ValueError("user and password go together")
+            raise ValueError("user and password go together: set both or neither")
         if self.password:
             check_reference(self.password)
         if self.tls == "none" and not is_loopback(self.host):
-            raise ValueError("tls: none is only for a server on this machine, by its address")
+            raise ValueError("tls: none is only for a server on this machine, given by its IP address")
         return self
 
     def allows(self, mailbox: str) -> bool:
@@ -116,7 +116,7 @@ class SmtpRequest(Request):
         if self.reply_to:
             check_mailbox(self.reply_to)
         if len(self.all_recipients) > RECIPIENTS_MAX:
-            raise ValueError(f"at most {RECIPIENTS_MAX} recipients")
+            raise ValueError(f"at most {RECIPIENTS_MAX} recipients are allowed")
         return self
 
     @property

@@ -1,9 +1,9 @@
 """Store-and-forward for effects: a connector with `keep: 7d` queues an effect until its receiver accepts it.
 
-    the receiver answers                           its answer, as without `keep`
-    no connection, no answer, or "not now"         kept: durable with the broker, and `ctx.effect` returns `KEPT`
-    earlier effects of the agent are still kept    kept behind them, without an attempt
-    the receiver of others is known to be away     the same
+    the receiver answers                           the agent gets its answer, as without `keep`
+    no connection, no answer, or "not now"         the broker stores the effect durably, and `ctx.effect` returns `KEPT`
+    earlier effects of the agent are still kept    the effect is queued behind them, without an attempt
+    the receiver is already known to be down       the effect is queued without an attempt
 
 The broker resends kept effects, in order for each agent and connector. It retries an effect until the receiver accepts it,
 `keep` expires, or a kill order, the policy or the connector refuses it. An attempt whose answer is lost counts as not accepted.
@@ -12,9 +12,9 @@ Every attempt has the same idempotency key, so a receiver that deduplicates appl
 The durable record of each step, and what happens after a crash that follows it:
 
     intent                    the next attempt of the agent begins anew under the same key
-    accepted by the broker    the same, and the broker knows the key
+    accepted by the broker    likewise, and the broker recognises the key
     outcome in the ledger     the agent gets `KEPT` again
-    taken by the receiver     the broker sends it once more, and the receiver knows the key
+    taken by the receiver     the broker sends it once more, and the receiver recognises the key
 
 Only the broker's record is awaited on disk. The ledger's records follow soon afterwards, and no answer depends on them.
 """

@@ -18,9 +18,9 @@ from ... import secret
 from ...errors import Denied
 
 REDACTED = "[secret]"
-# Resolved secrets are cached for this long, which spares the keyring but delays a changed value.
+# Resolved secrets are cached for this long. This saves keyring lookups, but a changed secret takes effect later.
 KEPT_S = 60.0
-# A shorter secret could occur in ordinary text, and redacting it would garble responses.
+# The minimum length of a secret. A shorter one could occur in ordinary text, and redacting it would garble responses.
 SECRET_CHARS_MIN = 6
 _REFERENCE = re.compile(r"secret:[A-Za-z_][A-Za-z0-9_]{0,127}(?![A-Za-z0-9_])")
 

@@ -5,9 +5,9 @@ secret, in the headers `webhook-id`, `webhook-timestamp` and `webhook-signature:
 receiver that remembers ids recognises a repeat, and one that checks the time refuses an old recording. The header has the
 time of the attempt; the body has that of the event, so that it is the same in each attempt to send a kept effect.
 
-The specification writes a secret as `whsec_` and base64. One without that prefix is read in two ways: the specification's
-libraries decode it as base64 all the same, hand-written receivers take the text itself. The header is a list, so it has a
-signature for each.
+The specification writes a secret as `whsec_` and base64. A secret without that prefix is read in two ways: the specification's
+libraries still decode it as base64, while hand-written receivers use the text itself. So the header lists a signature for each
+reading.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def signing_key(text: str) -> bytes:
         except binascii.Error:
             raise NotAllowed(
                 "the webhook's secret is not base64 after whsec_",
-                hint="`openssl rand -base64 32` makes one; base64 for URLs, with - and _, is not what receivers read",
+                hint="`openssl rand -base64 32` generates one; receivers do not accept URL-safe base64, with - and _",
             ) from None
     if len(key) < KEY_BYTES_MIN:
         raise NotAllowed(f"the webhook's secret has fewer than {KEY_BYTES_MIN} bytes")

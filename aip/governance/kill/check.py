@@ -45,7 +45,8 @@ if TYPE_CHECKING:
 NO_MESSAGES = frozenset(level for level, rules in LEVEL_RULES.items() if rules.messages >= Treatment.REFUSED)
 NO_TURNS = frozenset(level for level, rules in LEVEL_RULES.items() if rules.turns >= Treatment.STOPPED)
 NO_EFFECTS = frozenset(level for level, rules in LEVEL_RULES.items() if rules.effects >= Treatment.REFUSED)
-# The fence page's words for throttles: all but the revision and the two of `lease.py`.
+# The number of words in the fence's shared memory page that throttles may use. The other three hold the revision and lease
+# state.
 RATE_WORDS = ALONE_WORD - 1
 EARLY_S = 0.25  # How long before its due time a throttled turn may begin.
 _MICRO = 1_000_000
@@ -124,7 +125,7 @@ class KillCheck:
         return None
 
     def credential(self, envelope: Envelope, issued: int) -> Killed | None:
-        """Return a refusal if a kill order revoked the credential after `issued`, the epoch of its issue.
+        """Return a refusal if a kill order has revoked the credential since it was issued at epoch `issued`.
 
         A revoked credential stays void even after the order is lowered.
         """
@@ -149,7 +150,7 @@ class KillCheck:
         return self._changes
 
     def holds(self) -> bool:
-        """Return whether any message may have to wait. A mailbox calls this before it checks single messages."""
+        """Return whether kill orders may hold back any message. A mailbox calls this before it checks individual messages."""
         if self._revision() != self._known:
             self.refresh()
         return self._holding or (self._lapsed is not None and self._lapsed())
@@ -175,7 +176,7 @@ class KillCheck:
         if self._on_spawn is not None:
             self._on_spawn(parent, child)
         if self._revision() != self._known:
-            self.refresh()  # Read again, in case an order was read before the lineage was written.
+            self.refresh()  # Reload the orders, in case they were last read before this spawn was recorded.
         if self._any and self._orders.adopt(parent, child) is not None:
             self._changes += 1
             if self._invalidate is not None:
@@ -187,7 +188,7 @@ class KillCheck:
         The order is in force when this returns.
         """
         if self._write is None:
-            raise UsageError("orders are not raised here", hint="aip kill TARGET")
+            raise UsageError("kill orders cannot be issued in this process", hint="aip kill TARGET")
         order = new_order(target, by, reason, now)
         check_may_stop(by, order.target, self._children())
         self._write(order)
@@ -195,9 +196,7 @@ class KillCheck:
     # Checks of supervisors and issuers of credentials ------------------------------------------------------------------
 
     def rules(self, *names: str) -> LevelRules:
-        """Return the rules of the strictest kill order on these agents, runs, pools or tenants, such as whether a process may
-        start.
-        """
+        """Return the rules of the strictest kill order that covers any of these agents, runs, pools or tenants."""
         order = self.order_on(*names)
         return NO_ORDER if order is None else LEVEL_RULES[order.level]
 
@@ -245,10 +244,10 @@ def refusal(order: KillOrder) -> Killed:
 
 
 class ThrottleRate:
-    """Enforces a throttle's rate across a node's processes, with the generic cell rate algorithm (ITU-T I.371) on a shared
-    word.
+    """Enforces a throttle's rate across a node's processes, using the generic cell rate algorithm (ITU-T I.371) in shared
+    memory.
 
-    The word holds the time, in microseconds, at which the next turn is due. A turn may begin up to `EARLY_S` before that,
+    A shared word holds the time, in microseconds, at which the next turn is due. A turn may begin up to `EARLY_S` before that,
     because cells check waiting messages only ten times a second and could not reach a higher rate otherwise.
 
     The word is read and written, not compared and swapped. Two turns that begin in the same microsecond count as one, so the rate

@@ -42,7 +42,7 @@ class Report:
     effects: int
     late: int  # The number of effects committed after a kill order was issued.
     raise_ms: tuple[float, float, float]  # The time to issue an order: median, 99th percentile, maximum.
-    # The delay until the last effect (0 if none was late), in the same form.
+    # The delay from an order to the last late effect (0 if none): median, 99th percentile, maximum.
     stop_ms: tuple[float, float, float]
 
 
@@ -141,7 +141,9 @@ def _wait_for_work(words: memoryview, workers: int) -> None:
     asked_ns, deadline_s = time.monotonic_ns(), time.monotonic() + START_TIMEOUT_S
     while any(words[_WORDS * index] < asked_ns for index in range(workers)):
         if time.monotonic() > deadline_s:
-            raise PlatformUnavailable(f"the processes of the drill did not work within {START_TIMEOUT_S:g} s")
+            raise PlatformUnavailable(
+                f"the processes of the drill did not commit an effect within {START_TIMEOUT_S:g} s"
+            )
         time.sleep(0.005)
     time.sleep(QUIET_S)
 

@@ -1,16 +1,16 @@
 """The kill fence of a node: all orders on disk, with a revision in shared memory that every guard reads (semantics K1, K4).
 
-    orders file   appended first: the order is in force, whatever process dies next
+    orders file   the order is appended here first; from then on it is in force, even if a process dies
     fence page    a 64-bit revision in a memory-mapped file, increased after the append; behind it the words of throttles, and two
                   for the lease and for sites (`lease.py`)
-    fsync         last, since a busy disk can take seconds for it. `write` returns when the order survives a power cut; processes
+    fsync         comes last, as a busy disk may take seconds. `write` returns when the order survives a power cut; processes
                   obey it long before
 
 A reader compares the revision with the last one it saw (about 60 ns), and reads the orders file again only when it changed. The
 process that issues an order writes the page under a file lock, so `aip kill` works without any actor. The node's agent keeps
 disk blocks allocated past the end of the orders file, so it works on a full disk too.
 
-On other nodes than the kill switch's the fence *follows* the switch's fence:
+On every node other than the kill switch's, the fence *follows* (replicates) the switch's fence:
 
     orders.jsonl   orders raised on this node
     shared.jsonl   the switch's history, each entry at its place; never changed
@@ -115,11 +115,14 @@ class Fence:
             self._own.append([order], self._changed)
 
     def lower(self, decide: Callable[[KillOrders], KillOrder]) -> KillOrder:
-        """Call `decide` with the orders in force and write the lift that it returns, under one lock. Its errors propagate."""
+        """Under one lock, call `decide` with the orders in force and write the lift that it returns.
+
+        Errors of `decide` propagate.
+        """
         if (switch := self.follows()) is not None:
             raise FenceChanged(
                 f"orders are lowered on the kill switch's node: this one follows the fence {switch}",
-                hint="`aip kill reset` there; it reaches this node by itself",
+                hint="run `aip kill reset` there; the reset reaches this node automatically",
             )
         with self._locked():
             order = decide(self.orders())

@@ -38,14 +38,16 @@ from ...base.system import BOOT_CLOCK
 from ...errors import Refused, UsageError
 from .orders import KillOrder
 
-LIFE_S = 2.0  # The lease duration: the longest time until a kill order takes effect on a disconnected node.
-# The part of a lease held back for clock drift of up to 5% and the time between check and commit.
+# The lease duration, which is the maximum time until a kill order takes effect on a disconnected node.
+LIFE_S = 2.0
+# A lease ends this much early, to allow for clock drift of up to 5% and the time between check and commit.
 MARGIN_S = 0.1
 WAIT_S = 0.5  # The time between renewals if there are no new orders, spent on the round trip and a long poll.
 ASK_TIMEOUT_S = 0.9  # The timeout of one renewal. Two attempts fit into one lease.
-ORDERS_MAX = 1_000  # The most orders per response. A node gets no lease until it has received all orders.
+ORDERS_MAX = 1_000  # The maximum orders per response. A node gets no lease until it has received them all.
 WORD = 511  # The index in the fence page of the word that holds the lease's expiry.
-ALONE_WORD = 510  # The index of the word that holds when a disconnected site's effects stop (`site.py`).
+# The index of the word that holds the time at which a disconnected site's effects stop (`site.py`).
+ALONE_WORD = 510
 NANO = 1_000_000_000
 _NEEDED = 1  # An expiry time long past, which marks a lease as required.
 

@@ -67,7 +67,7 @@ class NodeReports:
         try:
             write_private(path, msgspec.json.encode(census or NodeReport()), replace=True, sync=False)
         except OSError:
-            # On a full disk only the time of the report is stored. The lease does not depend on it.
+            # If the disk is full, store only the time of the report. The lease does not depend on this file.
             path.touch(mode=0o600)
         os.utime(path, (now, now))
 

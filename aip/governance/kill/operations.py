@@ -103,7 +103,7 @@ def submit(home: Home, signed: SignedReset, by: str, now: float) -> KillOrder:
 
 
 def needed_by(home: Home, reset: Reset) -> int | None:
-    """Return how many signatures a reset needs, or None if it is for another platform. Operators may sign those here too."""
+    """Return how many signatures a reset needs, or None if the reset is for another platform (it may still be signed here)."""
     identity = stores.KILL.at(home) / "identity"
     if not identity.exists() or identity.read_text() != reset.fence:
         return None
@@ -135,7 +135,7 @@ def lift_alone(home: Home, target: str, reason: str, operator: str, now: float, 
 
 
 def end_drill(home: Home, by: str, now: float) -> KillOrder:
-    """Lift the order of a drill, which takes no signature since it stops no work."""
+    """Lift a drill's kill order. This needs no signature, since the order stops no real work."""
     fence = fence_of(home)
     if DRILL not in fence.orders().standing:
         raise UsageError("no drill is under way")

@@ -11,13 +11,13 @@ An order names a target:
     node:NAME            everything that runs on one node
     pool:NAME            the agents of one pool of cells
     tenant:NAME          all work done for one tenant
-    capability:NAME      messages that ask for this capability in any spelling, or for one in the domain NAME
+    capability:NAME      messages that call this capability in any spelling, or any capability in the domain NAME
     plan:NAME            every run of the plans of that name, active or submitted later, with all that they start
     run/ID               one run of a plan, with what it started
     NAME                 all agents of a type, whatever their code and configuration; or a plan's agents of that name, with its
                          models and tools (`models.writer`)
     TYPE.CONFIG          all agents of a type with one configuration; TYPE@DIGEST, TYPE.CONFIG@DIGEST: of one version
-    TYPE/KEY             one agent; without its digests in any version
+    TYPE/KEY             one agent; if the digests are omitted, in any version
 
 `names` returns every name that covers a message. A check looks each of them up, so its cost depends on the length of the
 message's chain, not on the number of orders. An order on an agent, a run or a plan also covers its descendants
@@ -54,7 +54,7 @@ PLATFORM = "platform"
 DRILL = "aip-drill"  # The target of drills. The name is reserved, so it has no agents.
 PLAN = "plan:"
 CAPABILITY = "capability:"
-OWNER = "default"  # The data directory's own project, whose messages carry no tenant.
+OWNER = "default"  # The name of the default project, whose messages carry no tenant.
 _PLAN = re.compile(r"[a-z][a-z0-9_.-]{0,62}\Z")  # The syntax of plan names.
 _TOOL = re.compile(r"[./:-]*\w[\w./:-]{0,255}\Z")  # The syntax of tool names, without wildcards or lists.
 TARGET_KINDS = {"node": KEY, "pool": KEY, "tenant": KEY, "capability": _TOOL, "plan": _PLAN}
@@ -307,7 +307,7 @@ class KillOrders:
     def join(self, others: KillOrders) -> None:
         """Merge in the orders of another history. If both have an order on a target, the stricter one applies."""
         for target, epoch in others.revoked.items():
-            # This history has not received the order yet, so its epoch will be later than all current ones.
+            # This history has not received the revoking order yet, so that order will get a later epoch than all current ones.
             self.revoked[target] = self.epoch + 1 if self.epoch else epoch
         self.epoch = self.epoch or others.epoch
         self.spent |= others.spent

@@ -21,7 +21,7 @@ class LeaseIssuer:
         if renewal.fence == identity:
             raise UsageError(
                 f"{renewal.node} has the fence folder of the kill switch's own node",
-                hint="give each node an AIP_HOME on a disk of its own: shared memory does not reach through a network",
+                hint="give each node an AIP_HOME on a disk of its own: shared memory does not work across a network",
             )
         if renewal.raised:
             self._fence.adopt(renewal.fence, renewal.raised)
@@ -68,7 +68,7 @@ class LeaseHolder:
         self._word.alone_until = grant.alone_until
         if grant.epoch < renewal.after:
             raise FenceChanged(
-                f"the kill switch knows {grant.epoch} orders; it has told this node {renewal.after} before"
+                f"the kill switch knows {grant.epoch} orders, but has already sent this node {renewal.after}"
             )
         merged = self._fence.merge(grant.orders) if grant.orders else renewal.after
         if merged < grant.epoch or not grant.life_s:

@@ -121,7 +121,7 @@ def decode_reset(document: bytes) -> SignedReset:
         ) from None
     if len(signed.signatures) > SIGNATURES_MAX:
         raise InvalidPayload(
-            f"the reset has {len(signed.signatures)} signatures; {SIGNATURES_MAX} are the most"
+            f"the reset has {len(signed.signatures)} signatures; the maximum is {SIGNATURES_MAX}"
         )
     return signed
 
@@ -199,7 +199,7 @@ def lift_order(
 def _check_milder(reset: Reset, order: KillOrder) -> None:
     level = reset.level
     if level is Level.THROTTLE and reset.rate < 1:
-        raise ResetRefused("a throttle that is left standing needs a rate of at least 1 a second")
+        raise ResetRefused("a throttle that stays in force needs a rate of at least 1 a second")
     same = level is order.level
     if level is not None and (level > order.level or (same and not _slower(order, reset.rate))):
         raise ResetRefused(f"{level} is not milder than the kill order on {order.target}: {order.level}")
@@ -217,13 +217,14 @@ def _signers(signed: SignedReset, operators: Mapping[str, bytes]) -> tuple[str, 
         key = operators.get(signer.operator)
         if key is None:
             raise ResetRefused(
-                f"{signer.operator!r} is no operator of this platform", hint="see `aip kill reset operators`"
+                f"{signer.operator!r} is not an operator of this platform",
+                hint="see `aip kill reset operators`",
             )
         try:
             Ed25519PublicKey.from_public_bytes(key).verify(from_base64(signer.signature), payload)
         except (InvalidSignature, ValueError):
             raise ResetRefused(
-                f"the signature of {signer.operator} is invalid: the reset was changed after it was given"
+                f"the signature of {signer.operator} is invalid: the reset was changed after it was signed"
             ) from None
         names.setdefault(key, signer.operator)
     return tuple(names.values())
@@ -269,7 +270,7 @@ def create_operator(home: Home, name: str, key_path: Path | None = None) -> Path
     private = key_path or folder / f"{name}.key"
     if public.exists() or private.exists():
         raise UsageError(
-            f"operator {name} has a key already", hint=f"remove {public} and {private} to give it up"
+            f"operator {name} has a key already", hint=f"remove {public} and {private} to replace it"
         )
     key = Ed25519PrivateKey.generate()
     pem = key.private_bytes(

@@ -1,6 +1,6 @@
 """The `kill:` section of aip.yaml: how many operators must sign a reset, and which conditions issue orders automatically.
 
-By default only those triggers are on that no plan can set off by mistake. Without `reset_signers` the number of signatures
+By default, only the triggers that no plan can set off by mistake are enabled. Without `reset_signers` the number of signatures
 depends on the platform:
 
     laptop     a platform with a Ray of its own, on this machine alone    1: there is one operator
@@ -22,7 +22,7 @@ from ...storage.settings.file import Section, section
 
 NAME = "kill"
 SIGNERS_ON_LAPTOP, SIGNERS_ON_CLUSTER = 1, 2
-# Only a person may issue higher levels.
+# The kill levels that a trigger may issue. Only a person may issue higher levels.
 Raised = Literal["throttle", "pause", "quarantine", "drain", "terminate"]
 
 Level = Annotated[Raised, Field(description="The level of the kill order that it issues.")]
@@ -57,7 +57,7 @@ class SpendRate(Section):
 
 
 class AuditFailure(Section):
-    """Triggers when the audit log does not answer. Effects wait for the log anyway; the order keeps them from piling up."""
+    """Triggers when the audit log does not answer. Effects wait for the log anyway; the kill order stops them piling up."""
 
     enabled: Annotated[bool, Field(description="Whether this trigger is on.")] = True
     after_s: Annotated[
@@ -68,7 +68,10 @@ class AuditFailure(Section):
 
 
 class LostQuorum(Section):
-    """Triggers when the replicas lose their majority. Durable work waits anyway; the order holds other work until it is back."""
+    """Triggers when the replicas lose their majority.
+
+    Durable work waits anyway. The kill order also holds back other work until the majority is restored.
+    """
 
     # The trigger is off unless aip.yaml names it, since `Triggers` overrides this default.
     enabled: Annotated[

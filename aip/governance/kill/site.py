@@ -105,7 +105,7 @@ def write_contact(fence: Path, contact: Contact | None) -> None:
 
 
 def headquarters_status(fence: Path, now: float) -> dict[str, Any] | None:
-    """Return the contact with headquarters for `aip status`. `left_s` is the time until effects stop, or 0 if they have."""
+    """Return the headquarters status for `aip status`. `left_s` is the time until effects stop, or 0 if they have stopped."""
     contact = read_contact(fence)
     if contact is None:
         return None

@@ -6,8 +6,8 @@
     audit failure    the log confirmed, or did not     on the platform               when it confirms
     lost quorum      a majority is held, or is not     on the platform               when it is held
 
-A detector raises one order and is then silent until its condition was good again, so an operator who lowers the order is not
-overruled a second later. Only the order of a lost quorum ends by itself (`lift_after_quorum`). `settings.py` has the
+A detector issues one order, and no further order until its condition has cleared. So an operator who lowers the order is not
+overruled a second later. Only the order for a lost quorum is lifted automatically (`lift_after_quorum`). `settings.py` has the
 thresholds; each detector can be switched off.
 """
 
@@ -22,7 +22,7 @@ from ...errors import NotFound
 from .orders import PLATFORM, KillOrder, Level, not_lifted, strictest
 from .settings import AuditFailure, BreakerStorm, LostQuorum, SpendRate, Triggers
 
-# The most runs whose spending is tracked. The least recently active run is forgotten first.
+# The maximum number of runs whose spending is tracked. The least recently active run is forgotten first.
 RUNS_MAX = 10_000
 MINUTE_S = 60.0
 
@@ -167,7 +167,7 @@ def lift_after_quorum(history: Iterable[KillOrder], now: float) -> KillOrder:
     """
     raised = [order for order in not_lifted(history, 0) if order.target == PLATFORM]
     if not is_for_lost_quorum(strictest(raised)):
-        raise NotFound("no order for a lost quorum stands")
+        raise NotFound("no order for a lost quorum is in force")
     by, reason = "trigger:quorum_back", "the replicas have a majority again"
     other = strictest(order for order in raised if not is_for_lost_quorum(order))
     if other is None:

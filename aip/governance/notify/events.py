@@ -35,7 +35,7 @@ CONTENT_TYPE = "application/cloudevents+json; charset=utf-8"
 LOOK_EVERY_S = 0.1  # The polling interval. Each poll reads only one word of shared memory.
 QUIET_S = 15.0  # The keep-alive interval. Many proxies close idle connections after 30 or 60 s.
 BACK_AFTER_MS = 1_000  # How long a listener waits before it reconnects.
-EVENTS_MAX = 1_000  # The most events returned per read of the history.
+EVENTS_MAX = 1_000  # The maximum number of events returned per read of the history.
 LISTENERS_MAX = 256
 TOKEN_CHARS_MIN = 16
 
@@ -192,7 +192,7 @@ class EventStream:
             ended = await asyncio.gather(gone, sending, return_exceptions=True)
         for error in ended:
             if isinstance(error, Exception) and not isinstance(error, OSError):
-                raise error  # This sends `Corrupt` to the server's log. A broken connection is ignored.
+                raise error  # Re-raise `Corrupt` so that the server logs it. A broken connection is ignored.
 
     async def _send_events(self, epoch: int, send: Send) -> None:
         headers = [(b"content-type", b"text/event-stream"), (b"cache-control", b"no-store")]

@@ -23,11 +23,11 @@ from ..effects.webhook import signatures
 from .events import CONTENT_TYPE, WAITING, sentence
 from .settings import NotifySettings, Receiver, Smtp, Webhook
 
-# HTTP status codes that end delivery: "Gone" means that the receiver wants no more.
+# HTTP status codes after which delivery is not retried. 410 (Gone) means that the receiver wants no more notifications.
 FINAL_STATUSES = frozenset({410})
 SLACK_CHARS_MAX = 3_000  # Slack's limit for a text object (docs.slack.dev, Block Kit).
 SLACK_S = 10.0
-SAID_CHARS_MAX = 100  # The longest SMTP reply that is quoted for one refused address.
+SAID_CHARS_MAX = 100  # The maximum length of the SMTP reply quoted for one refused address.
 
 
 def senders(
@@ -165,7 +165,7 @@ async def send_mail(notification: Notification, smtp: Smtp, resolve: Callable[[s
 
 
 def _waiting(notification: Notification, smtp: Smtp) -> list[str]:
-    """Return the addresses to send to: all at first, and on a retry the refused ones that are still configured."""
+    """Return the addresses to send to: all on the first attempt, and on a retry those refused before and still configured."""
     return [address for address in smtp.to if not notification.left or address in notification.left]
 
 

@@ -1,4 +1,4 @@
-"""Decides which notifications about work that waits for people are due, and builds them (semantics K14). No I/O.
+"""Builds the notifications about work that waits for a person, and decides when they are due (semantics K14). No I/O.
 
 The waiting work is already durable, so the journal holds only the keys of the items that each receiver was notified of. After a
 crash or an outage a receiver is notified of the work that still waits, and no arguments are stored a second time. The only text
@@ -20,10 +20,10 @@ from .events import WAITING, encode
 from .settings import NotifySettings, Receiver
 
 ARGUMENTS_CHARS_MAX = 1_000  # Longer arguments are shown only in the console.
-IDS_MAX = 100  # The most ids listed in a summary notification.
+IDS_MAX = 100  # The maximum number of ids listed in a summary notification.
 WINDOW_S = 60.0
-# A service's budget can alternate between spent and available with every call, so a notification of it is not repeated for a
-# day.
+# A "budget spent" notification is not repeated for this long, since a service's budget can alternate between spent and
+# available with every call.
 BUDGET_QUIET_S = 86_400.0
 TITLES = {
     "approval": "Approval needed",
@@ -59,7 +59,8 @@ class Waiting(NamedTuple):
     def concerns(self, receiver: Receiver) -> bool:
         """Return whether the receiver subscribes to this item.
 
-        Nobody is watching a question or a login outside a conversation, so receivers of approvals get those too.
+        Receivers of approvals also get questions and login requests from outside a conversation, since nobody else would see
+        them.
         """
         is_unattended = self.kind in ("question", "login") and not self.is_private
         is_wanted = self.kind in receiver.events or (is_unattended and "approval" in receiver.events)
@@ -158,7 +159,7 @@ class Announcer:
             self._change(name, sorted(heard & gone), False)
 
     def _groups(self, name: str, news: list[Waiting], per_minute: int, now: float) -> list[list[Waiting]]:
-        """Group new items into notifications: one each within the rate limit, or else one summary at most once a minute."""
+        """Group new items into notifications. Each item gets its own within the rate limit; beyond it, one summary a minute."""
         recent = self._recent[name]
         while recent and recent[0] <= now - WINDOW_S:
             recent.popleft()

@@ -26,8 +26,8 @@ from .decision import PolicyError
 from .rules import WRITE_RULE
 
 KIND = "approval"
-APPROVERS_MAX = 64  # The most persons and roles that one approval request may name.
-SHOWN_CHARS_MAX = 800  # The most characters of the arguments that are shown to the approver.
+APPROVERS_MAX = 64  # The maximum number of persons and roles that one approval request may name.
+SHOWN_CHARS_MAX = 800  # The maximum length of the arguments shown to the approver.
 ROLE = "role:"
 _NIL = b"\xc0"  # MessagePack's nil, the payload of a message without arguments.
 
@@ -35,7 +35,7 @@ Approver = Annotated[str, Meta(pattern=r"^(user|role):[^\s:=]{1,128}$")]
 
 
 class UnclearApproval(PolicyError):
-    """No person can give the demanded approval: its role does not exist, it has no approvers, or its duration is invalid."""
+    """The required approval is impossible: its role does not exist, it has no approvers, or its duration is invalid."""
 
     code = "policy.approval"
     default_hint = 'such as {"kind": "approval", "approvers": ["role:editor"], "expires": "24h"}; see docs/guides/policies.md'
@@ -103,7 +103,8 @@ def refuse_unanswerable(
 ) -> AIPError:
     """Return `error`, or an `UnclearApproval` if `error` requests an approval that no person has the role to give.
 
-    `owner_stands_in` lets the owner give an approval that a capability demands itself, but not one that the policy demands.
+    If `owner_stands_in` is true, the owner may give an approval that a capability requires, but not one that the policy
+    requires.
     """
     request = waits.approval_in(to_record(error), run)
     if request is None or (request.agent and owner_stands_in):
@@ -140,7 +141,7 @@ def describe_own_effect(run: str, agent: str, key: str, name: str, payload: byte
 
 
 def _shown(value: Any) -> str:
-    """Format a value as JSON for an approver. A truncation notice comes first, so the value cannot push it off the screen."""
+    """Format a value as JSON for an approver. Any truncation notice comes first, so that a long value cannot hide it."""
     text = json.dumps(plain(value), ensure_ascii=False)
     if len(text) <= SHOWN_CHARS_MAX:
         return text

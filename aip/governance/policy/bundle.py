@@ -49,8 +49,8 @@ RULES_FILES = ("rules.yaml", "rules.yml")  # `rollout.read` converts these files
 BUNDLE_BYTES_MAX = 32 * 2**20
 ARCHIVE_BYTES_MAX = 16 * 2**20
 MODULE_BYTES_MAX = 2**20  # Modules are written by hand, and a cell is blocked while it parses one.
-FILES_MAX = 2_000  # The most files allowed in a policy bundle.
-ENTRIES_MAX = 20_000  # The most files and folders visited, including skipped ones.
+FILES_MAX = 2_000  # The maximum number of files in a policy bundle.
+ENTRIES_MAX = 20_000  # The maximum number of files and folders visited, including skipped ones.
 DEPTH_MAX = 32
 PATH_CHARS_MAX = 512
 _PART = re.compile(r"[A-Za-z0-9_.@=+-]{1,128}\Z")
@@ -194,7 +194,9 @@ def _read_folder(folder: Path) -> dict[str, bytes]:
         if not _belongs(name):
             continue
         if not stat.S_ISREG(path.lstat().st_mode):
-            raise BundleRejected(f"{name} is a link or no plain file", hint="copy the file into the bundle")
+            raise BundleRejected(
+                f"{name} is a link or not a plain file", hint="copy the file into the bundle"
+            )
         with path.open("rb") as file:
             files[_plain(name)] = file.read(BUNDLE_BYTES_MAX + 1)
         _check_sizes(files)
@@ -225,7 +227,7 @@ def _read_archive(archive: bytes) -> dict[str, bytes]:
                 name = _plain(entry.name)
                 if not entry.isreg():
                     raise BundleRejected(
-                        f"{name} is a link or no plain file", hint="bundle files, not links to them"
+                        f"{name} is a link or not a plain file", hint="bundle files, not links to them"
                     )
                 if name in RULES_FILES:
                     raise BundleRejected(
@@ -279,11 +281,12 @@ def _manifest(body: bytes) -> tuple[str, tuple[str, ...]]:
         raise BundleRejected(f"{MANIFEST}: roots must be a list of paths, such as ['aip']")
     if stated.get("wasm"):
         raise BundleRejected(
-            f"{MANIFEST}: rules in WebAssembly are not served", hint="build it with `opa build --target rego`"
+            f"{MANIFEST}: rules in WebAssembly are not supported",
+            hint="build it with `opa build --target rego`",
         )
     if stated.get("rego_version", 1) != 1 or stated.get("file_rego_versions"):
         raise BundleRejected(
-            f"{MANIFEST}: only rego_version 1 is served", hint="rewrite with `opa fmt --v0-v1`"
+            f"{MANIFEST}: only rego_version 1 is supported", hint="rewrite with `opa fmt --v0-v1`"
         )
     plain = tuple(sorted(root.strip("/") for root in roots))
     for root, after in itertools.pairwise(plain):
@@ -318,7 +321,7 @@ def _data(files: Mapping[str, bytes]) -> dict[str, Any]:
 
 def _object(name: str, value: Any) -> dict[str, Any]:
     if not isinstance(value, dict):
-        raise BundleRejected(f"{name} must hold an object, from names to values")
+        raise BundleRejected(f"{name} must hold an object that maps names to values")
     return value
 
 

@@ -15,7 +15,7 @@ WHOLE_TEST = "test_the_configuration_of_this_bundle_is_whole"
 # The paths of the configuration and its example in `data`.
 CONFIG, EXAMPLE = "aip/config", "aip/fixture_test/config"
 IS_WHOLE = "aip/shape/config_whole"  # The rule that `WHOLE_TEST` asserts.
-FAULTS_MAX = 5  # The most faults listed in one error message.
+FAULTS_MAX = 5  # The maximum number of faults listed in one error message.
 # In these tables the policy's author chooses the keys.
 FREE = frozenset(
     {

@@ -7,8 +7,8 @@ of the consequences may surprise:
     017 0x1F 1_000       are numbers (15, 31, 1000); `08` is 8, `1e3` is 1000, `12:30` is a text
     2026-01-31           is a text
 
-Refused, where OPA silently loses something: a duplicate key, a second document. Refused as well: merge keys (`<<`), tags other
-than `!!str`, and keys that are null or fractions.
+A duplicate key and a second document are refused, since OPA would silently lose data. Merge keys (`<<`), tags other than
+`!!str`, and keys that are null or fractions are refused too.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ DATA_FILES = ("data.json", "data.yaml", "data.yml")
 DATA_DEPTH_MAX = 64  # The same limit as for payloads. Deeper JSON could exhaust a recursive parser.
 # This fits 100,000 blocked names. Such YAML takes about a second to parse, ten times as long as JSON.
 YAML_BYTES_MAX = 4 * 2**20
-# The most text that YAML aliases may repeat, since a few lines can expand to gigabytes.
+# The maximum amount of text that YAML aliases may repeat, since a few lines can expand to gigabytes.
 ALIASED_CHARS_MAX = 4 * 2**20
 
 _WORDS = {
@@ -104,7 +104,7 @@ def _converted(name: str, body: bytes) -> str:
         match event:
             case yaml.MappingStartEvent() | yaml.SequenceStartEvent():
                 if event.tag:
-                    raise _refused(name, event.start_mark, f"the tag {event.tag} is not taken")
+                    raise _refused(name, event.start_mark, f"the tag {event.tag} is not supported")
                 if len(opened) > DATA_DEPTH_MAX:
                     raise _refused(name, event.start_mark, f"nested more than {DATA_DEPTH_MAX} deep")
                 opened.append(_OpenCollection(isinstance(event, yaml.MappingStartEvent), event.anchor))
@@ -114,7 +114,9 @@ def _converted(name: str, body: bytes) -> str:
                 anchor, text = done.anchor, done.text()
             case yaml.AliasEvent():
                 if event.anchor not in anchors:
-                    raise _refused(name, event.start_mark, f"nothing before this is called &{event.anchor}")
+                    raise _refused(
+                        name, event.start_mark, f"no anchor &{event.anchor} is defined before this alias"
+                    )
                 anchor, text = None, anchors[event.anchor]
                 aliased_chars += len(text)
                 if aliased_chars > ALIASED_CHARS_MAX:
@@ -133,7 +135,7 @@ def _converted(name: str, body: bytes) -> str:
         if parent.is_map and len(parent.parts) % 2 == 0:
             text = _key(name, event, text)
             if text in parent.keys:
-                raise _refused(name, event.start_mark, f"the key {text} stands here for the second time")
+                raise _refused(name, event.start_mark, f"the key {text} appears here for the second time")
             parent.keys.add(text)
         parent.parts.append(text)
     return opened[0].parts[0] if opened[0].parts else "null"
@@ -141,7 +143,9 @@ def _converted(name: str, body: bytes) -> str:
 
 def _key(name: str, event: yaml.Event, text: str) -> str:
     if isinstance(event, yaml.ScalarEvent) and event.value == "<<" and event.implicit[0]:
-        raise _refused(name, event.start_mark, "merge keys (<<) are not taken: write out what it brings")
+        raise _refused(
+            name, event.start_mark, "merge keys (<<) are not supported: write out the merged entries"
+        )
     if text.startswith('"'):
         return text
     if text in ("true", "false") or (isinstance(event, yaml.ScalarEvent) and _whole(event.value)):
@@ -152,7 +156,7 @@ def _key(name: str, event: yaml.Event, text: str) -> str:
 def _scalar(name: str, event: yaml.ScalarEvent) -> str:
     tag, value = event.tag, event.value
     if tag not in (None, "!", "tag:yaml.org,2002:str"):
-        raise _refused(name, event.start_mark, f"the tag {tag} is not taken: write the value without it")
+        raise _refused(name, event.start_mark, f"the tag {tag} is not supported: write the value without it")
     if tag or not event.implicit[0]:
         return json.dumps(value, ensure_ascii=False)
     if value in _WORDS:

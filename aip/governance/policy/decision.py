@@ -22,10 +22,11 @@ from ...errors import AIPError, UserError
 DECISION_PATH = "aip/decision"
 # The rule id of a denial that comes from an error rather than from a rule of the bundle.
 FAULT = "policy.fault"
-REASONS_MAX = 64  # The most reasons kept per decision, since every error and audit entry carries them.
-# More obligations mean a faulty policy. Such a decision is a denial, since dropping an obligation would be unsafe.
+REASONS_MAX = 64  # The maximum reasons kept per decision, since every error and audit entry carries them.
+# A decision with more obligations than this becomes a denial: the policy is faulty, and dropping an obligation would be unsafe.
 OBLIGATIONS_MAX = 64
-# The input holds facts about a message, never its payload. Evaluation time grows with its size.
+# The size limit of a policy input, since evaluation time grows with it. An input holds facts about a message, never its
+# payload.
 INPUT_BYTES_MAX = 256 * 2**10
 _json = msgspec.json.Encoder()
 _ordered = msgspec.json.Encoder(order="deterministic")

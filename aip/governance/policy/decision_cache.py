@@ -8,24 +8,24 @@ Facts that change (`input.CHANGING`) are not cached. If the rules read one of th
 while that fact has its default value: no kill order in force, no label seen in the session. Every other input goes to the
 engine.
 
-A cache belongs to one bundle and one thread, and goes with them (`enforcement.py`).
+A cache belongs to one bundle and one thread, and is discarded with either (`enforcement.py`).
 
-Which fields the rules read is followed into functions, so that agents of one type share decisions:
+The analysis follows input fields into function calls, so that agents of one type share decisions:
 
     allow if known(input.target)                          reads input.target.type, and not the address
     known(party) if party.type in data.aip.types
 
-Followed are a reference that is a whole argument of a function of the bundle, and a variable that a body declares, as in
-`party := input.target`. Guaranteed: no field that can change a decision is missing. What the text does not tell is overstated:
-everything below a reference counts as read where it goes to a built-in function, to a parameter that is a pattern or `_`, to an
-operator, or into the value of a rule. The whole `input` is not followed; nor is anything in a bundle that uses `with`, which can
-put one function in the place of another.
+It follows a reference that is a whole argument of one of the bundle's functions, and a variable that a rule body declares, as
+in `party := input.target`. It never misses a field that can change a decision. When in doubt, it assumes more reads: everything
+below a reference counts as read if the reference is passed to a built-in function, to a parameter that is a pattern or `_`, or
+to an operator, or becomes the value of a rule. The whole `input` is not followed. Nor is anything in a bundle that uses `with`,
+which can replace one function with another.
 
 Some rules use only part of a field's information, and that part is the same for many persons or agents:
 
     data.aip.members[input.principal.id]            the entry of that table: ("principal", "id", FROM, "aip", "members")
-    startswith(input.principal.id, "user:")         whether it begins so: ("principal", "id", STARTS, "user:")
-    own if input.run != ""                          whether it is that text: ("run", EQUALS, "")
+    startswith(input.principal.id, "user:")         whether it has that prefix: ("principal", "id", STARTS, "user:")
+    own if input.run != ""                          whether it equals that text: ("run", EQUALS, "")
     is_string(input.principal.id)                   nothing: an `Input` has the types of its schema
 """
 
@@ -47,8 +47,8 @@ from .lexer import CLOSING, OPENING, Kind, Token, beginnings, heads, imports, kn
 ENTRIES_MAX = 16_384  # At about 2 KB per entry, a full cache takes 32 MB of a cell's memory.
 Field = tuple[str, ...]
 Span = tuple[int, int]  # A range of tokens: the first index, and the index after the last.
-# These markers follow a field that a rule only uses as a table key, in a prefix test or in a comparison. No field has such a
-# name.
+# Markers appended to a field's path when a rule uses the field only as a table key, in a prefix test or in a comparison. They
+# cannot clash with field names.
 FROM, STARTS, EQUALS = "[]", "startswith()", "=="
 TYPE_TESTS = frozenset({"is_array", "is_boolean", "is_number", "is_object", "is_string"})
 BUNDLES_KEPT = 8  # The analysis is cached, since every deciding thread needs it for the same bundle.
@@ -84,7 +84,10 @@ class DecisionCache:
         return _key.encode((self._fields(input), [read(input) for read in self._partial_reads]))
 
     def of_person(self, person: str) -> bytes:
-        """Return a key for what the rules can read of a person's id. Persons with equal keys get equal decisions."""
+        """Return a cache key for the part of a person's id that the rules can read.
+
+        Persons with equal keys get equal decisions.
+        """
         question = Input(kind="call", subject=Subject(), target=Target(), principal=Principal(id=person))
         identity = person if self._reads_persons else ""
         return _key.encode((identity, [read(question) for read in self._partial_reads]))
@@ -149,7 +152,7 @@ def _getter(paths: list[tuple[str, ...]]) -> Callable[[Input], Any]:
 
 
 def _at_rest(paths: list[tuple[str, ...]]) -> Callable[[Input], bool]:
-    """Return a function that tests whether all these changing facts have their default values."""
+    """Return a function that tests whether the input fields at `paths` all have their default values."""
     values = tuple(CHANGING[path] for path in paths)
     getter = _getter(paths)
     expected = values[0] if len(values) == 1 else values
@@ -166,11 +169,11 @@ class _Rule:
         self.tokens = found
         self.function: Field = ()
         self.parameters: dict[int, str] = {}  # The parameters that are plain variables, by position.
-        # The function and position of each argument, including the head's.
+        # For each argument's token range, the function called and the argument's position. The rule's head counts as a call.
         self.arguments: dict[Span, tuple[Field, int]] = {}
         # The token indexes at which each name starts a reference.
         self.names: defaultdict[str, list[int]] = defaultdict(list)
-        # The data path that each bracket indexes, by the bracket's first inner token.
+        # The data path that each `[...]` looks up in, keyed by the index of the first token inside the brackets.
         self.tables: dict[int, Field] = {}
         # The test that is applied to each reference, or () if only its type is tested.
         self.tests: dict[Span, Field] = {}
@@ -242,7 +245,7 @@ def fields_read(modules: tuple[Module, ...], leaves: frozenset[Field]) -> frozen
         for start in rule.names.get(name, ()):
             path, end = reference(rule.tokens, start)
             if rule.is_mark(end, ":="):
-                continue  # This declares the name and does not read it.
+                continue  # This token declares the variable, so it is not a read.
             field = (*value, *known_parts(path[1:]))
             below = {leaf for leaf in leaves if _overlap(leaf, field)}
             if below == {field} and not replaced:

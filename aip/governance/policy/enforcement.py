@@ -11,9 +11,9 @@ input, so that it can be evaluated again (`aip policy explain --from-audit`). Ob
 check; an obligation that cannot be met also refuses the message. An obligation that needs a person first gives
 `ApprovalNeeded`.
 
-A message that is just like an earlier allowed one without open obligations passes after one look-up, in about 1 µs. Most
-messages do. "Just like" means equal `facts` of the describer, which are everything that the input is made of. These facts are
-forgotten when another policy is activated (`forget`).
+A message that matches an earlier allowed message without open obligations passes after one look-up, in about 1 µs. Most
+messages do. Two messages match if the describer returns equal `facts` for them, since the input is built from these facts
+alone. The cached facts are cleared when another policy is activated (`forget`).
 """
 
 from __future__ import annotations
@@ -34,8 +34,9 @@ from .engine import PolicyEngine, decide
 from .input import Input
 from .spellings import decide_person, decide_tool, spellings_of_person
 
-REASONS_SHOWN = 3  # The most reasons in a denial's message. Its details list them all.
-# The most cached facts of allowed messages, about 500 bytes each: one per pair of types and capability.
+REASONS_SHOWN = 3  # The maximum number of reasons in a denial's message. Its details list them all.
+# The maximum size of the cache of allowed messages. It has one entry of about 500 bytes per sender type, recipient type and
+# capability.
 PASSED_MAX = 16_384
 
 Oblige = Callable[[Envelope, Decision], bool]
@@ -78,7 +79,7 @@ class ActivePolicy:
         return active.cache.reads if active else frozenset()
 
     def of_person(self, person: str) -> bytes:
-        """Return a key for what the active rules can read of a person's id. Persons with equal keys get equal decisions."""
+        """Return a cache key for the part of a person's id that the active rules can read. Equal keys get equal decisions."""
         active = self._active
         if active is None:
             return person.encode()
@@ -121,9 +122,7 @@ class ActivePolicy:
 
 
 class PolicyDenied(Denied):
-    """The policy denies the message. Details: `reasons`, `revision`, `decision`, `engine`, and the `input` that was decided
-    on.
-    """
+    """The policy denies the message. Details: `reasons`, `revision`, `decision`, `engine`, and the evaluated `input`."""
 
     code = "refused.policy"
     default_hint = "`aip policy explain` shows the decision and its rules"
@@ -155,7 +154,10 @@ class PolicyCheck:
     def __init__(
         self, decider: Decider, describer: Describer, oblige: Oblige, judge: Judge | None = None
     ) -> None:
-        """Create the check. `oblige` applies an allowed message's obligations, and returns whether later ones may skip that."""
+        """Create the check.
+
+        `oblige` applies an allowed message's obligations, and returns whether later matching messages may skip that step.
+        """
         self.name = "policy"
         self.judge = judge
         self._decider = decider
@@ -164,7 +166,7 @@ class PolicyCheck:
         self._passed: set[Hashable] = set()
 
     def peek(self, envelope: Envelope, now: float) -> AIPError | None:
-        # Read the set before deciding, so that a decision of the old policy never lands in the new policy's set.
+        # Get the cache before deciding, so that a decision of the old policy is never stored in the new policy's cache.
         passed = self._passed
         try:
             facts = self._describer.facts(envelope, now)
@@ -212,7 +214,7 @@ def denied(decision: Decision, input: Input, why: str = "") -> PolicyDenied:
         revision=decision.revision,
         decision=decision.id,
         engine=decision.engine,
-        # The round trip turns tuples into lists, as sending it would.
+        # Encode and decode the input to turn tuples into lists, as sending it to another process would.
         input=msgspec.json.decode(msgspec.json.encode(input)),
     )
 

@@ -54,7 +54,7 @@ from .spellings import with_all_spellings
 
 REGORUS_PACKAGE = "gordon-to-regorus"
 PATH_DEPTH_MAX = 32  # The same limit as for the folder depth of a bundle.
-PLANS_MAX = 64  # The most compiled paths cached per thread. A platform uses one, and tools a handful.
+PLANS_MAX = 64  # The maximum compiled paths cached per thread. A platform uses one, and tools a handful.
 ERROR_CHARS_MAX = 500
 # regorus returns this for an undefined rule, but also for a rule whose value is this string.
 UNDEFINED_TEXT = '"<undefined>"'
@@ -166,7 +166,8 @@ class _Interpreters(dict["weakref.ref[_Program]", Any]):
     """A dict subclass, since a plain dict cannot be weakly referenced."""
 
 
-# A forked child drops other threads' local data, which would free their interpreters in the wrong thread, so they are kept.
+# Tracks the interpreters of all threads, so that they can be kept alive across a fork. A forked child drops other threads'
+# local data, which would free their interpreters in the wrong thread.
 _of_all_threads: weakref.WeakValueDictionary[int, _Interpreters] = weakref.WeakValueDictionary()
 _kept_in_child: dict[int, list[_Interpreters | None]] = {}
 os.register_at_fork(
@@ -246,7 +247,10 @@ class RegorusEngine(_Engine):
 
     @staticmethod
     def _value(interpreter: Any, path: tuple[str, ...]) -> Any:
-        """Evaluate `path` as a rule, which is fastest, or as a query if it is a package or data, or the result is ambiguous."""
+        """Evaluate `path` as a rule, which is fastest.
+
+        Fall back to a query if it names a package or data, or the result is ambiguous.
+        """
         try:
             text = interpreter.eval_rule_as_json(".".join(("data", *path)))
         except RuntimeError as error:

@@ -20,10 +20,10 @@ MAGNITUDES = 17  # Budget amounts go up to 2**53, about 9 * 10**15.
 STEPS: tuple[int, ...] = tuple(first * 10**power for power, first in product(range(MAGNITUDES), (1, 2, 5)))
 OVERDRAWN = -1
 WINDOW_S = 1  # Policies state rates per second.
-# The most senders counted per kind and window. No process hosts this many agents that send within one second.
+# The maximum number of senders counted per kind and window. No process hosts this many agents that send within one second.
 SENDERS_MAX = 100_000
 _REST = ""  # Senders beyond `SENDERS_MAX` are counted together under this name.
-# This takes about 40 MB. Beyond it, spawns that are no longer in any lineage file are forgotten.
+# The maximum number of spawns remembered (about 40 MB). Beyond it, spawns that are no longer in any lineage file are forgotten.
 SPAWNS_MAX = 200_000
 DEPTH_MAX = 1_000  # The limit on spawn depth, which only a cycle in the lineage reaches.
 

@@ -21,11 +21,11 @@ from ...runtime.envelope import Envelope
 from ...runtime.envelope import Kind as EnvelopeKind
 from ...runtime.guard.approval import APPROVED
 
-# The most data labels on one message or session. A company typically has about a dozen classes of data.
+# The maximum number of data labels on one message or session. A company typically has about a dozen classes of data.
 LABELS_MAX = 64
 ROLES_MAX = 256
 UNITS_MAX = 64
-NAMES_MAX = 8  # The most names of one agent, such as its class and its name in the plan.
+NAMES_MAX = 8  # The maximum number of names of one agent, such as its class and its name in the plan.
 DATA_LABEL = "data"  # The envelope label that carries data labels, such as `data: secret,pii`.
 
 Kind = Literal["call", "tell", "stream", "effect", "spawn"]
@@ -171,7 +171,7 @@ def plain(input: Input) -> dict[str, Any]:
 def from_envelope(envelope: Envelope, **facts: Any) -> Input:
     """Build the policy input for a message. `facts` supplies the fields of `Input` that the message does not carry."""
     tags = dict(envelope.labels)
-    # The caller passes approvals as `approved`, since only it knows what they cover.
+    # Drop the approvals tag. The caller passes approvals as `approved`, since only the caller knows what they cover.
     tags.pop(APPROVED, None)
     data_labels = tuple(label for label in tags.pop(DATA_LABEL, "").split(",") if label)
     tenant = envelope.tenant

@@ -1,4 +1,4 @@
-"""Generates inputs for a policy from the values that it mentions, so that they fall on both sides of its conditions.
+"""Generates test inputs from the values that a policy mentions, so that its conditions come out both true and false.
 
 Random strings would never match a role's name. So values come from the literals of the sources and of the data, and from their
 neighbours: a number and the numbers beside it, a pattern `billing.*` and a name that it matches. They go to the paths that the
@@ -27,13 +27,13 @@ from .bundle import Bundle
 from .lexer import Kind, known_parts, references, tokens
 from .rules import RuleBook
 
-LITERALS_MAX = 5_000  # The most literals taken from the bundle's data. More names add no coverage.
+LITERALS_MAX = 5_000  # The maximum number of literals taken from the bundle's data. More add no coverage.
 VARIED_SHARE = 0.15
 DAMAGED_SHARE = 0.1  # The share of documents with a missing or mistyped field.
 CALM_SHARE = 0.9
-# The share of documents that get the facts for rules on arguments or untrusted text, if the bundle has any.
+# The share of documents that get input for the bundle's rules on arguments or untrusted text, if it has such rules.
 RULED_SHARE = 0.3
-REST_SHARE = 0.94  # The share of facts that keep their default value in a calm document.
+REST_SHARE = 0.94  # The share of facts left at their default in a "calm" (mostly default) document.
 # The share of strings drawn from data whose key resembles the field's name, if there is any.
 FITTING_SHARE = 0.9
 WORDS = (
@@ -59,7 +59,7 @@ class Vocabulary:
     texts: tuple[str, ...]
     numbers: tuple[float, ...]
     paths: tuple[tuple[str, ...], ...]
-    # Maps the stem of a field's name to the data's strings under similar keys.
+    # For the stem of each field name, the strings found in the bundle's data under similar keys.
     fitting: Mapping[str, tuple[str, ...]]
 
     def text(self, field: str, rng: random.Random) -> str:
@@ -182,7 +182,7 @@ def _whole_input(vocabulary: Vocabulary, rng: random.Random) -> schema.Input:
         run=rng.choice(("", "r-1")),
         principal=schema.Principal(
             id=text("principal"),
-            # Draw twice, since a strict policy denies a principal without a role at once.
+            # Draw again if there are no roles, since a strict policy denies such a principal at once.
             roles=some("roles") or some("roles"),
             attributes={text("attributes"): text("attributes") for _ in range(rng.randrange(3))},
         ),

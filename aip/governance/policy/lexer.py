@@ -58,7 +58,7 @@ def tokens(text: str, file: str = "") -> Iterator[Token]:
         group, raw = str(match.lastgroup), match.group()
         if raw == "$" and text[match.end() : match.end() + 1] in ('"', "`"):
             # `references` cannot see into an interpolated string, and neither engine supports it.
-            raise BundleRejected(f"{file}:{line}: string interpolation is not served", hint="use sprintf")
+            raise BundleRejected(f"{file}:{line}: string interpolation is not supported", hint="use sprintf")
         start, at = match.span()
         if group in _UNQUOTED:
             yield Token(_UNQUOTED[group], raw, line, start, at)

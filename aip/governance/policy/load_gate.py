@@ -3,10 +3,10 @@
     it parses                every module, tests included
     it calls what exists     every function is one of its own, or one that the engine has. Engines find out only when a rule
                              reaches the call: by then it is a denial in the middle of somebody's work
-    it is a function         of its input and its data: no call asks the clock, chance, the network or the machine (`IMPURE`).
+    it is pure               decisions use only input and data, not the clock, randomness, network or machine (`IMPURE`).
                              Time comes in `input`. So a decision can be cached, replayed, and compared between engines
-    its tests pass           every `test_` rule is true (or an object of trues, one a case)
-    it obeys its rules       those of rules.yaml change its decisions (`rules_probe.py`)
+    its tests pass           every `test_` rule is true (or an object with `true` for each case)
+    it obeys its rules       the rules of rules.yaml do affect its decisions (`rules_probe.py`)
     the engines agree        the fast engine serves it only after it decided as the reference engine does (`certify`)
 
 `pass_gate` finds all problems at once, each with its file and line where there is one. `prepare` does everything that may fail or
@@ -47,7 +47,7 @@ from .engine import LocalEngine, PolicyEngine, RegoCppEngine, RegorusEngine, dec
 from .input_generator import generate
 from .lexer import calls, heads
 
-TESTS_MAX = 10_000  # Every test runs at each activation, and takes as long as a decision.
+TESTS_MAX = 10_000  # The maximum number of tests in a bundle, since all of them run at each activation.
 EXAMPLES_MAX = 100
 IMPURE = frozenset(
     {
@@ -65,9 +65,9 @@ IMPURE = frozenset(
 NOT_CALLS = frozenset(
     {"if", "in", "not", "some", "every", "contains", "else", "with", "as", "import", "package", "set"}
 )
-# The reference engine needs about two seconds for these, which is acceptable for an activation.
+# The number of generated inputs on which the engines are compared. The reference engine needs about two seconds for them.
 INPUTS = 1_000
-# The fewest inputs that must be decided, since engines that both fail on everything agree trivially.
+# The minimum number of inputs that both engines must evaluate without error, since engines that always fail agree trivially.
 DECIDED_MIN = INPUTS // 2
 SEED = 1
 # The comparison stops after this many differences, which are enough to show the problem.
@@ -385,7 +385,7 @@ def prepare_alone(bundle: Bundle, shipped: Bundle) -> Prepared:
     tests = pass_gate(tested, lambda: engine)
     if any(name == WHOLE_TEST for _, name in left_out) and engine.evaluate(IS_WHOLE, {}) is not True:
         faults = _explained(engine, WHOLE_TEST) or "see policies/aip/shape.rego"
-        raise BundleRejected(f"the configuration of bundle {bundle.revision} is not whole: {faults}")
+        raise BundleRejected(f"the configuration of bundle {bundle.revision} is incomplete: {faults}")
     why = "as `policy.engine` in aip.yaml says"
     why += f"; {len(left_out)} tests of the shipped policy were not run" if left_out else ""
     return _warm(RegoCppEngine(), bundle, tests, None, why)
@@ -468,7 +468,7 @@ def _run_child(order: _Order) -> Trial:
         how = f"by {signal.Signals(-code).name}" if code < 0 else f"with code {code}"
         raise ChildDied(
             f"the reference engine's process ended {how}: {words}",
-            hint="find the module that it cannot compile: `aip policy check` with half of them, and so on",
+            hint="find the module that it cannot compile: run `aip policy check` on half of the modules, and keep halving",
         )
     trial = msgspec.json.decode(child.stdout.splitlines()[-1], type=Trial)
     if trial.problems:

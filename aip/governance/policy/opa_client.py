@@ -19,8 +19,8 @@ Guaranteed: only an answer within `deadline_s` that says so allows an effect. Th
 off), so that the breaker sees every failure. The server is asked to treat errors of built-in functions as errors, as the local
 engines do. A decision has the server's own id and the revisions of its bundles, so that its log and ours can be compared.
 
-Not guaranteed: an id where the server keeps no decision log, or a revision where its policy came without a bundle; they are empty
-then. No answer is used for a second question.
+A decision's id is empty if the server keeps no decision log, and its revision is empty if the server's policy came without a
+bundle. Answers are never cached.
 """
 
 from __future__ import annotations
@@ -47,9 +47,10 @@ from .decision import DECISION_PATH, UNDEFINED, Decision, Reason, encode_input, 
 NAME = "opa"
 PACKAGE = "opa-python-client"
 ENGINE = "opa server"
-# This is hundreds of times what a healthy nearby server needs. An agent should not wait longer for a decision.
+# The default deadline of a query. It is hundreds of times what a healthy nearby server needs, and an agent should not wait
+# longer.
 DEADLINE_S = 0.5
-CONNECTIONS_MAX = 64  # The most concurrent queries. Others wait, which counts against their deadline.
+CONNECTIONS_MAX = 64  # The maximum concurrent queries. Others wait, which counts against their deadline.
 QUERY = {"strict-builtin-errors": "true", "provenance": "true"}
 PATH = re.compile(r"[A-Za-z_][A-Za-z0-9_]*(/[A-Za-z_][A-Za-z0-9_]*){0,31}\Z")
 
@@ -164,7 +165,9 @@ class OpaClient:
         token = self._secret(self._settings.token) if self._settings.token else ""
         began = self._clock()
         if not self._breaker.try_acquire(began):
-            raise OpaUnanswered("the organisation's OPA server is not asked: it kept failing")
+            raise OpaUnanswered(
+                "the organisation's OPA server is not asked: it kept failing, so its circuit breaker is open"
+            )
         try:
             answer = await self._query(document, token)
         except OpaUnanswered:

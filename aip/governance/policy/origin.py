@@ -1,13 +1,14 @@
-"""Checks where a call's arguments came from: whether the person typed a value, or a field that the operator trusts held it.
+"""Checks the origin of a call's arguments: whether the person typed each value, or it came from a field that the operator
+trusts.
 
 The check looks for a trusted source of each value. It never searches untrusted text for the value, since a model can respell
 it.
 
     role    the argument's values
     typed   appear in full in a prompt of the person. This is the default role
-    KIND    are typed, or are of this kind under `untrusted.known`
-    text    are free, but for links, addresses and long numbers, which must be typed or known
-    free    are free
+    KIND    are typed, or are known values of this kind (`untrusted.known`)
+    text    may be anything, except for links, addresses and long numbers, which must be typed or known
+    free    may be anything
 """
 
 from __future__ import annotations
@@ -24,10 +25,10 @@ import msgspec
 from ...file import SCHEME
 
 TYPED, TEXT, FREE = ROLES = "typed", "text", "free"
-VALUES_MAX = 256  # The most values checked per call. A call with more needs approval.
+VALUES_MAX = 256  # The maximum number of values checked per call. A call with more needs approval.
 # Only this much of a prompt counts as typed, since longer prompts are mostly pasted.
 PROMPT_CHARS_MAX = 20_000
-LONG_NUMBER_DIGITS = 6  # A number counts as long from the length of a two-factor authentication code.
+LONG_NUMBER_DIGITS = 6  # A number counts as long if it has as many digits as a two-factor code.
 
 # An attachment's name is chosen by its sender, so it is not typed text.
 _ATTACHMENT = re.compile(rf"\[[^\n]{{0,200}}?\]\({SCHEME}[^\s)]*\)")
@@ -67,7 +68,7 @@ def written(value: Any) -> str:
 
 
 def typed_text(prompt: str) -> str:
-    """Normalise a prompt for `is_in_text`, and append its amounts as plain numbers, so that `1,200.50` matches 1200.5."""
+    """Normalise a prompt for `is_in_text`, and append the amounts in it as plain numbers, so that `1,200.50` matches 1200.5."""
     text = written(_ATTACHMENT.sub(" ", prompt[: PROMPT_CHARS_MAX + 1]))
     if len(prompt) > PROMPT_CHARS_MAX:
         text = text.rpartition(" ")[0]

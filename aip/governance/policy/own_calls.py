@@ -1,6 +1,6 @@
 """Applies the policy to an agent's calls of its own capabilities. Such calls need no grant, but every deny rule applies.
 
-A denial counts as just a missing grant if it names no rule but `decision.default`, and the policy also denies the same call to
+A denial is treated as merely a missing grant if its only rule is `decision.default` and the policy also denies the same call to
 an unknown capability. The second condition detects deny rules in policies that give no reasons.
 
 The shipped rules compute obligations only for calls that they allow, so this module evaluates the obligations by their own
@@ -20,7 +20,7 @@ from .engine import PolicyEngine
 from .input import Input
 
 NO_GRANT = "decision.default"
-UNKNOWN = "aip.unknown"  # No agent has this capability.
+UNKNOWN = "aip.unknown"  # A capability name that no agent has.
 OBLIGATIONS = tuple(f"aip/{name}/obligations" for name in ("approval", "labels", "rules", "untrusted"))
 GRANTED = Reason("own.granted", "an agent may call its own capabilities")
 

@@ -6,7 +6,7 @@
 A plan's rules only tighten the policy:
 
 - The policy decides as if they did not exist. Their denials and approvals are added to its decision.
-- `allow`, `reads` and `trusted` lift only the plan's own `untrusted`: not the policy's, and not one that it has inherited.
+- `allow`, `reads` and `trusted` give exemptions only from the plan's own `untrusted`, not from the policy's or an inherited one.
 - Their sums and their kinds of known values have the plan's name, so they never mix with those of the policy or of another plan.
 """
 
@@ -87,7 +87,7 @@ class BookWithPlan(RuleBook):
     def _find(self, names: Iterable[str], capability: str, is_source: bool, writes: bool) -> Concern:
         names = tuple(names)
         of_policy = self._policy.concern(names, capability, is_source, writes)
-        # This holds only what the operator listed explicitly.
+        # Look up only what the operator's policy lists explicitly.
         listed = self._policy.concern(names, capability, False, False)
         of_plan = self._plan.concern(names, capability, of_policy.is_source, of_policy.writes)
         is_tracked_source = of_policy.is_source and self._policy.tracks_untrusted

@@ -5,11 +5,11 @@
     AIP_HOME/policy/<digest>.json       its certificate, if any (`load_gate.py`)
     AIP_HOME/policy/trust/*.pem         public keys; where there is one, a policy without its signature is refused
     AIP_HOME/policy/.lock               held while versions change: two reloads at once take turns
-    FOLDER/.certificate.json            beside a bundle or a configuration: engines compared before (`scripts/certify`)
+    FOLDER/.certificate.json            the result of an earlier engine comparison for that folder (`scripts/certify`)
 
 `Versions` is immutable: each operation returns a new value.
 
-    stage(v)       staged = v                            looked at, diffed, not in force
+    stage(v)       staged = v                            can be inspected and diffed, but is not in force
     activate()     active = staged, good = old active    one swap; a version that was in force is known good
     rollback()     active = good, failed = old active    and `good` is the version before, so that one can go back further
 
@@ -48,9 +48,9 @@ if TYPE_CHECKING:
 
 CONFIG_PATH = ("aip", "config")  # The path in `data` of the shipped rules' configuration.
 CONFIG_BYTES_MAX = 2**20  # The configuration is written by hand, so it is small.
-TRUST_KEYS_MAX = 64  # The most public keys that may sign a platform's policy.
+TRUST_KEYS_MAX = 64  # The maximum number of public keys trusted to sign a platform's policy.
 KEY_BYTES_MAX = 16 * 2**10
-GOOD_MAX = 8  # The most earlier versions kept for rollback.
+GOOD_MAX = 8  # The maximum number of earlier versions kept for rollback.
 VERSIONS = "versions.json"
 CERTIFICATE = ".certificate.json"
 
@@ -71,7 +71,7 @@ class Versions(msgspec.Struct, frozen=True):
     active: Version | None = None
     good: tuple[Version, ...] = ()
     failed: Version | None = None  # The version that the last rollback deactivated.
-    number: int = 0  # Counts activations. A cell accepts only a higher number than it has.
+    number: int = 0  # The activation counter. A cell accepts only a number higher than its current one.
     # A copy of `policy.engine` from aip.yaml, since other nodes do not have that file.
     is_reference_only: bool = False
 
@@ -250,7 +250,7 @@ def _locked(place: Path) -> Iterator[None]:
 
 
 def read(path: Path, config: Path | None = None, trust: Trust | None = None) -> Bundle:
-    """Read the policy at `path`, optionally with another configuration, which is refused if a signature is required."""
+    """Read the policy at `path`, optionally with another configuration. A policy that must be signed cannot take one."""
     if (rules := _rules_at(path)) is not None:
         if trust is not None:
             raise BundleRejected(
@@ -312,7 +312,7 @@ def refuse_unnamed_base(home: Home, path: Path, bundle: Bundle) -> None:
     active = active_bundle(home)
     if active and (mode := config_of(active.data).get("mode")) != config_of(bundle.data).get("mode"):
         raise BundleRejected(
-            f"these rules would replace the {mode or 'custom'} policy in force by laptop",
+            f"these rules would replace the {mode or 'custom'} policy in force by the laptop policy",
             hint="add `base: strict` or `base: laptop` to them, or give your configuration with --config",
         )
 

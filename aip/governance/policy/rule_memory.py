@@ -1,8 +1,8 @@
 """The state behind stateful rules: running sums, and each conversation's earlier calls and values of known origin. No I/O.
 
-    recall    the sums as they would be with a call, and the parts of its conversation that its rules read
-    Reserve   counts the call. It returns the sums of that moment, which differ if another call has come between
-    Release   takes the amounts back, if the call has certainly done nothing
+    recall    returns the sums as they would be with a call, and the parts of the conversation that the call's rules read
+    Reserve   counts the call. It returns the sums of that moment, which differ if another call was counted since `recall`
+    Release   subtracts the call's amounts again, if the call has certainly done nothing
     Remember  changes the lists of a conversation
 
 A call is counted before it starts, and stays counted unless it is released, even if it is in doubt or its process dies. A retry
@@ -30,11 +30,11 @@ from .origin import digest, is_in_text
 FORM = Form()
 CHANGE = 1
 TYPED, KNOWN = "typed", "known"  # The names of two lists. The others are `earlier.TOOL` and `denied.TOOL`.
-SUMS_MAX = 1_000_000  # The most sums per period, at about 100 bytes each.
+SUMS_MAX = 1_000_000  # The maximum number of sums per period, at about 100 bytes each.
 # Sums are capped to fit 63 bits. A rule cannot be evaluated on a sum that has reached the cap.
 SUM_MAX = 9 * 10**18
-RESERVATIONS_MAX = 100_000  # The most reservations kept. A retry of an older call is counted again.
-ITEMS_MAX = 1_000  # The most calls kept in one list.
+RESERVATIONS_MAX = 100_000  # The maximum reservations kept. A retry of an older call is counted again.
+ITEMS_MAX = 1_000  # The maximum number of calls kept in one list.
 ITEMS_MAX_OF = {TYPED: 200, KNOWN: 10_000}
 # The size limit of all lists. Beyond it, the least recently used conversations lose their lists.
 BYTES_MAX = 128 * 2**20
@@ -59,7 +59,7 @@ class Lookup(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Wanted(msgspec.Struct, frozen=True, array_like=True):
-    """A value that the person must have typed, unless one of `keys` is in the conversation's `KNOWN` list."""
+    """An argument value that must have been typed by the person, or have one of `keys` in the conversation's `KNOWN` list."""
 
     text: str
     keys: tuple[str, ...]
@@ -74,7 +74,8 @@ class Query(msgspec.Struct, frozen=True, array_like=True):
     lookups: tuple[Lookup, ...]
     wanted: tuple[Wanted, ...]
     only_admits: bool = (
-        # If true, the call never continues an admitted attempt, since code that the platform cannot see may have acted since.
+        # If true, the call is never treated as continuing an earlier admitted attempt, since code that the platform cannot see
+        # may have acted in between.
         False
     )
 
@@ -110,7 +111,7 @@ class Release(msgspec.Struct, frozen=True, array_like=True, tag="u"):
 
 
 class Wait(msgspec.Struct, frozen=True, array_like=True, tag="w"):
-    """A change that records that an attempt ended in a wait, so the next attempt continues its reservation."""
+    """A journaled change that records that an attempt stopped to wait, so that the next attempt reuses its reservation."""
 
     reservation: str
     attempt: str
@@ -167,7 +168,7 @@ class Index:
     def groups(self, wanted: Any) -> Iterator[dict[str, None]]:
         """Yield the groups of calls whose value equals `wanted`, has another type, or is missing.
 
-        The last two are included because a condition must fail on them rather than just be false.
+        The last two groups are included because a condition must raise an error on such calls, rather than just be false.
         """
         for kind, by_value in self._keys.items():
             if kind is not _COMPARED[type(wanted)]:
@@ -266,7 +267,7 @@ class RuleMemory:
 
     def change(self, change: Change, now: float) -> dict[str, int]:
         """Apply a change. Returns the new totals for a `Reserve`, and an empty dict otherwise."""
-        # Wait a day, in case the clock is set back.
+        # Delete a period's sums only a day after it ends, in case the clock is set back.
         for ends_s in [end_s for end_s in self._sums if 0 < end_s < now - DAY_S]:
             del self._sums[ends_s]
         if isinstance(change, Reserve):
@@ -418,7 +419,7 @@ class Parts(NamedTuple):
 
     tenant: str
     run: str
-    mark: str  # The hash from the key of the chat's agent.
+    mark: str  # The hash that is part of the key of the chat's agent.
     digest: str  # A digest of the session id, since the id may name a person.
 
 

@@ -1,4 +1,4 @@
-"""Finds likely typos in rules: patterns that match no known capability, but nearly do.
+"""Finds likely typos in rules: patterns that match no known capability but closely resemble one.
 
 A policy also applies to plans that are not written yet, so a pattern without a match is not an error by itself.
 """
@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from .rules import RuleBook, restricts
 
-SIMILAR_MIN = 0.8  # This is the similarity of a five-letter word with two letters swapped.
+SIMILAR_MIN = 0.8  # The minimum similarity for a typo: that of a five-letter word with two letters swapped.
 
 
 class KnownAgent(NamedTuple):
@@ -22,7 +22,7 @@ class KnownAgent(NamedTuple):
 class Typo(NamedTuple):
     message: str
     suggestion: str
-    agent: str  # The first name of the agent that was probably meant.
+    agent: str  # The primary name of the agent that was probably meant.
 
 
 def typos(book: RuleBook, agents: Iterable[KnownAgent]) -> Iterator[Typo]:

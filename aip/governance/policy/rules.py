@@ -21,9 +21,9 @@ from .decision import BundleRejected
 
 RULES, UNTRUSTED_TEXT = "argument_rules", "untrusted_text"  # Keys of `data.aip.config`.
 WRITE_RULE = "untrusted.write"
-RULES_MAX = 500  # The most rules in one file, which is maintained by hand.
+RULES_MAX = 500  # The maximum number of rules in one file, which is maintained by hand.
 PATTERNS_MAX = 1_000
-CONCERNS_MAX = 10_000  # The most pairs of agent and capability whose matching rules are cached.
+CONCERNS_MAX = 10_000  # The maximum number of (agent, capability) pairs whose matching rules are cached.
 GROUPINGS = ("conversation", "person", "project")
 EARLIER, DENIED = LISTS = "earlier", "denied"  # The names of a conversation's lists of calls.
 TOOLS = "tools"
@@ -84,7 +84,7 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
 
 class UntrustedText(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What happens to writes after a session has read untrusted text. The lists override the platform's view of tools."""
+    """How writes are treated after a session has read untrusted text. The lists override how the platform classifies tools."""
 
     then: Literal["approval", "deny", "allow"] = "approval"
     approvers: Approvers = ("role:operator",)
@@ -110,7 +110,7 @@ class Verdict(NamedTuple):
 
 
 class Concern(NamedTuple):
-    """The rules that apply to one capability of one agent, and whether it is an untrusted source or writes."""
+    """The rules that apply to one capability of one agent, and whether the capability returns untrusted text or writes."""
 
     rules: tuple[Rule, ...]
     exemptions: tuple[Rule, ...]  # The matching rules with `then: allow`.
@@ -140,7 +140,10 @@ class RuleBook:
         self._concerns: dict[tuple[Any, ...], Concern] = {}
 
     def concern(self, names: tuple[str, ...], capability: str, is_source: bool, writes: bool) -> Concern:
-        """Return the rules for a capability of the agent with these names. The flags are the platform's defaults for it."""
+        """Return the rules for a capability of the agent with these names.
+
+        `is_source` and `writes` are the platform's defaults.
+        """
         key = names, capability, is_source, writes
         if (concern := self._concerns.get(key)) is None:
             if len(self._concerns) >= CONCERNS_MAX:

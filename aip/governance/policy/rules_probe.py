@@ -14,7 +14,7 @@ from .engine import PolicyEngine, decide
 from .input_generator import generate
 from .rules import WRITE_RULE, RuleBook
 
-GENERATED_MAX = 1_000  # The most generated inputs searched for allowed calls.
+GENERATED_MAX = 1_000  # The maximum number of generated inputs searched for allowed calls.
 PROBES = 5  # The number of allowed calls on which each rule is tried.
 
 

@@ -31,7 +31,7 @@ from .data_file import json_of_yaml
 from .decision import BundleRejected
 
 SIGNATURES = ".signatures.json"
-SIGNATURES_BYTES_MAX = 4 * 2**20  # This is ten times the need of 2,000 files at 200 bytes each.
+SIGNATURES_BYTES_MAX = 4 * 2**20  # The size limit of the signatures file: ten times what 2,000 files need.
 RSA_BITS_MIN = 2_048
 HASHES = {"SHA-256": hashlib.sha256, "SHA-384": hashlib.sha384, "SHA-512": hashlib.sha512}
 

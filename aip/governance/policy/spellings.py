@@ -41,7 +41,7 @@ _DOMAIN = ".*"
 
 
 def decide_tool(bundle: Bundle, input: Any, decide: Callable[[Any], Decision]) -> Decision:
-    """Decide on an `Input` or a plain document under every spelling of its capability, and combine the decisions."""
+    """Evaluate an `Input` or a plain document under every spelling of its capability, and combine the decisions."""
     sent = _tool_in(input)
     names = dict.fromkeys((sent, normal_name(sent), *_spellings(bundle).get(identity(sent), ())))
     if len(names) == 1:
@@ -51,7 +51,7 @@ def decide_tool(bundle: Bundle, input: Any, decide: Callable[[Any], Decision]) -
 
 
 def decide_person(bundle: Bundle, input: Input, decide: Callable[[Input], Decision]) -> Decision:
-    """Decide on an input under every capitalisation of the person's address that the bundle uses, and combine the results."""
+    """Evaluate the policy under every capitalisation of the person's address that the bundle uses, and combine the decisions."""
     ids = spellings_of_person(bundle, input.principal.id)
     if len(ids) == 1:
         return decide(input)

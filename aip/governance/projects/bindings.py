@@ -1,7 +1,7 @@
-"""Binds each account at a token issuer to the name under which it was first admitted.
+"""Binds each account at a token issuer to the user name with which it first signed in.
 
-An address or a user name can change, and can pass to another account. A bound account keeps its person under any later name, and
-no other account of the issuer becomes that person. Only `aip gateway unbind` and `aip erase` end a binding.
+An address or a user name can change, and can pass to another account. A bound account stays the same person even if its name
+changes, and no other account of the issuer can become that person. Only `aip gateway unbind` and `aip erase` end a binding.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ BOUND_MAX = (
 class Account(NamedTuple):
     name: str  # The name as it appears in the token.
     id: str  # The account's stable id, or "" if the name needs no binding.
-    claims: str  # The claims from which name and id come. Bindings from other claims do not apply.
+    claims: str  # The token claims that supply name and id. Bindings made from other claims do not apply.
 
 
 class Bindings(msgspec.Struct, dict=True):

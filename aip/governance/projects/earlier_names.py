@@ -1,9 +1,9 @@
 """Infers which token issuer a person's name belongs to, in a data directory from before issuers were recorded (`names.py`).
 
-    the person had, now or by the audit log     so they came from
-    a membership, or a key from the owner       any issuer: the owner named nobody's
-    otherwise, a key of the console             one whose groups or `role` give that key's role, and that names its attributes
-    only conversations, spending or logins      one that admits everybody to that project
+    the person has, or had by the audit log     possible issuers
+    a membership, or a key from the owner       any issuer, since the owner did not name one
+    otherwise, a key of the console             an issuer whose groups or `role` give the key's role and that names its attributes
+    only conversations, spending or logins      an issuer that admits everybody to that project
 
 The last two rows need a complete audit log, which proves that the person was never a member. An issuer that names people by
 `email` has no other names. A name is assigned to an issuer only if no other issuer remains possible. A role proves nothing: a
@@ -66,7 +66,7 @@ def holders(issuers: Mapping[Trusted, str], evidence: Evidence) -> dict[str, str
 def holders_of_others(
     issuers: Mapping[Trusted, str], evidence: Evidence, page: Page
 ) -> dict[str, tuple[str, str]]:
-    """Return, by tenant, the issuers of people not covered by `holders`: one for names without `@`, and one for names with it."""
+    """Return, by tenant, the issuers of people not covered by `holders`, as a pair: for names without `@`, and with `@`."""
 
     def holder(admitting: Sequence[Trusted], has_at: bool) -> str:
         return _only(issuers[issuer] for issuer in _possible(admitting, has_at))

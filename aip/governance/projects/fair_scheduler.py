@@ -1,7 +1,7 @@
 """`FairScheduler` decides which run starts next when slots are scarce, by weighted max-min sharing between projects.
 
-    Of the projects with a waiting run, the one that holds the fewest slots for its weight is next; of equals the one that was
-    given the fewest for its weight so far; then the one that has waited longest. Within a project runs start in order.
+    Of the projects with a waiting run, the one that holds the fewest slots for its weight is next. Ties go to the one that was
+    given the fewest for its weight so far, then to the one that has waited longest. Within a project runs start in order.
 
 So a project that needs less than its share gets all that it needs, and the others divide the rest by their weights, to within one
 run of each. A project that submits a thousand runs does not delay another's first run, even where there is room for one run only:
@@ -62,7 +62,8 @@ class FairScheduler:
         self._holds: dict[str, tuple[str, int, PoolAgents]] = {}
         self._usage = SlotUsage()
         self._count = 0
-        self._turn = 0.0  # The last served project's `given` before it was served. New projects start here.
+        # The `given` value that the last served project had before its turn; the start for new projects.
+        self._turn = 0.0
 
     def enqueue(
         self, run: str, project: str, slots: int, weight: int = 1, pools: PoolAgents | None = None
@@ -113,14 +114,14 @@ class FairScheduler:
 
     @property
     def short(self) -> dict[str, int]:
-        """The next queued run, mapped to the total capacity in slots that it needs to start. Empty if no run waits."""
+        """A dict from the next queued run to the total slot capacity that it needs to start. It is empty if no run waits."""
         if (head := self._next()) is None:
             return {}
         first = head[1].waiting[0]
         return {first.run: self._usage.slots_with(first.pools)}
 
     def short_within(self, most: int) -> int:
-        """Return the total capacity needed to start as many waiting runs, in order of arrival, as fit within `most` slots."""
+        """Return the slots needed to start waiting runs in order of arrival, stopping before the total exceeds `most`."""
         waiting = [entry for queue in self._queues.values() for entry in queue.waiting]
         pools, slots = SlotUsage(), 0
         for entry in sorted(waiting, key=lambda entry: entry.number):

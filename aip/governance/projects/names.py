@@ -58,10 +58,10 @@ class Names(msgspec.Struct):
     spellings: dict[str, list[str]] = {}
     is_full: bool = False  # Whether `ADDRESSES_MAX` was reached, so no further address is recorded.
     bound: dict[str, Bindings] = {}  # The account bindings, by the issuer's URL.
-    # The remaining fields are for a data directory from before issuers were recorded.
-    # The names of the issuers that shared the plain names, if there were several.
+    # The names of the issuers whose people all got plain names (without an issuer prefix), if there were several such issuers.
     sharing: tuple[str, ...] = ()
-    unlisted: list[str] | None = None  # The people known without the broker, kept until `list_earlier` runs.
+    # The people found without asking the broker, kept until `list_earlier` runs.
+    unlisted: list[str] | None = None
     admitting: dict[str, tuple[str, str]] = {}  # The result of `holders_of_others`.
     seen: list[tuple[str, str]] = []  # A copy of `Evidence.seen`, kept until `list_earlier` runs.
     shared: dict[str, str] = {}  # The issuer that owns each case-folded name, or `UNDECIDED`.
@@ -82,7 +82,7 @@ class Names(msgspec.Struct):
             if issuer.name is None and before.get(issuer.url) in chosen.values():
                 raise UsageError(
                     f"gateway.yaml gives an issuer the name {before[issuer.url]!r}, which {issuer.url} has",
-                    hint="write a `name` for that one too: the same if both have the same people, else another",
+                    hint="give that issuer a `name` too: the same name if both have the same people, otherwise a different one",
                 )
         self.issuers |= chosen
         is_replaced = not any(issuer.url in before for issuer in trusted)
@@ -131,7 +131,10 @@ class Names(msgspec.Struct):
         return f"{name}-{hashlib.sha256(url.encode()).hexdigest()[:HASH_CHARS]}" if is_taken else name
 
     def list_earlier(self, with_conversations: Iterable[tuple[str, str]]) -> None:
-        """Finish listing the names from an earlier version, given the (tenant, person) of conversations before `began_at`."""
+        """Finish listing the person names that an earlier AIP version stored.
+
+        `with_conversations` holds the (tenant, person) of each conversation from before `began_at`.
+        """
         if self.unlisted is None:
             return
         earlier = [pair for pair in (*with_conversations, *self.seen) if not issuer_of(pair[1])]
@@ -181,7 +184,7 @@ class Names(msgspec.Struct):
         return inferred if not named else named.pop() if len(named) == 1 else UNDECIDED
 
     def undecided(self) -> str:
-        """Return a warning that lists the earlier names with an unknown issuer, or "" if there are none. `CURE` is its hint."""
+        """Return a warning that lists the names from older AIP versions whose issuer is unknown, or "". Its hint is `CURE`."""
         people = sorted(person for person in self.shared if self.holder(person) == UNDECIDED)
         more = f" and {len(people) - SHOWN_MAX:,} more" if len(people) > SHOWN_MAX else ""
         listed = people[:SHOWN_MAX]
@@ -230,7 +233,10 @@ class Names(msgspec.Struct):
         return urls
 
     def changes_presumption(self, url: str, subject: str) -> bool:
-        """Return whether a staff issuer is the first to send a member's undecided name, or contests the issuer that was first."""
+        """Return whether this sign-in changes the presumed issuer of a member's name whose issuer is unknown.
+
+        It does if a staff issuer is the first to send the name, or if it contests the issuer that was first.
+        """
         plain, issuer = person_of_issuer("", subject), self.issuers[url]
         first = self.presumed.get(folded(plain), issuer)
         is_open = first == UNDECIDED or (first != issuer and not is_address(plain))
@@ -242,7 +248,10 @@ class Names(msgspec.Struct):
             self.presumed[name] = self.issuers[url]
 
     def person(self, url: str, subject: str) -> str:
-        """Return the platform name for an issuer's subject, before `spelled`, or "" if it may be an undecided earlier name."""
+        """Return the platform name for an issuer's subject, before `spelled` is applied.
+
+        Return "" if the name may date from an earlier AIP version and its issuer is unknown.
+        """
         issuer, plain = self.issuers[url], person_of_issuer("", subject)
         if (holder := self.holder(plain)) == UNDECIDED and issuer in self.sharing:
             return plain if self.presumed.get(folded(plain)) == issuer else ""

@@ -23,8 +23,8 @@ unless the owner granted them:
     agent:module:Name  an agent that is installed beside AIP, in processes without a sandbox
     image:NAME@DIGEST  an image on the platform's machine, with all that is in it
     workspace          commands in a workspace, with the machine's programs and packages
-    chat:AGENT         no right of plans: the project's end users may chat with this agent
-    rehearse:PLAN      no right of plans: deploy keys may rehearse all people's turns of this plan, and get counts of them
+    chat:AGENT         not used by plans: the project's end users may chat with this agent
+    rehearse:PLAN      not used by plans: deploy keys may rehearse all people's turns of this plan, and get counts of them
 
 **Access keys** are `aip_ID_SECRET`: shown once, kept as a hash. The id is public: it finds the record and names the key in
 lists and logs. The secret has 256 random bits, which nobody can guess, so one SHA-256 is as good a hash as any. A key has a
@@ -66,7 +66,7 @@ USE = re.compile(
 class Role(IntEnum):
     """A member's role. From `VIEWER` upwards, each role includes the rights of the lower ones. The numbers are persisted."""
 
-    APPROVER = -1  # This is the lowest value, so that no comparison grants it another role's rights.
+    APPROVER = -1  # The lowest value, so that comparing roles never gives it another role's rights.
     USER = 0
     VIEWER = 1
     OPERATOR = 2
@@ -78,7 +78,7 @@ class Role(IntEnum):
             return cls[name.upper()]
         except KeyError:
             raise UsageError(
-                f"there is no role {name!r}", hint="it is user, approver, viewer, operator or admin"
+                f"there is no role {name!r}", hint="the roles are user, approver, viewer, operator or admin"
             ) from None
 
     def __str__(self) -> str:
@@ -115,8 +115,8 @@ class Offer(msgspec.Struct, frozen=True):
     to: tuple[str, ...] = ()  # The projects that may buy the offer. If empty, all projects may.
     # Whether anonymous clients may buy too, paying over HTTP 402 (`aip.protocols.x402`).
     anyone: bool = False
-    stake: int = 0  # Micro-dollars that the seller has put up for broken promises (`actors/bank/stakes.py`).
-    # The promised response time. If 0, only an answer that violates its schema breaks the promise.
+    stake: int = 0  # The seller's deposit in micro-dollars, which pays penalties (`actors/bank/stakes.py`).
+    # The promised response time. If it is 0, the seller is only penalised for an answer that violates its schema.
     within_s: float = 0.0
 
     def is_for(self, buyer: str) -> bool:
@@ -244,15 +244,16 @@ class AccessKey(msgspec.Struct, frozen=True):
     attributes: dict[str, Any] = {}  # The person's attributes, for policies.
     presentation: str = ""  # The digest of the credential presentation for which the key was issued.
     code: str = ""  # For a console key, the digest of its one-time code (`sign_in.py`).
-    # The id of the key that requested that code. This key is valid only while its parent is.
+    # The id of the key that requested the one-time code. This key is valid only while that parent key is.
     parent: str = ""
-    # The budget for all its calls through the model proxy, which it cannot use without one.
+    # The budget for all of this key's calls through the model proxy. A key without a budget cannot use the proxy.
     budget: dict[str, int] = {}
     # Whether the key may run code outside sandboxes. Only `aip project key --deploy` sets this.
     deploys: bool = False
     # Whether this is an application's key, which may act for any of its users (`user_of`).
     names_users: bool = False
-    names_approvers: bool = False  # Whether this `user` key may give a named user the role `approver`.
+    # Whether this application key may give one of its users the role `approver`.
+    names_approvers: bool = False
 
     @property
     def account(self) -> str:

@@ -67,7 +67,7 @@ class Page(msgspec.Struct):
         project = self.projects.get(seller)
         offer = None if project is None else project.offers.get(offer_name)
         if project is None or offer is None or not offer.is_for(buyer):
-            raise NotFound(f"there is no offer {name[:80]!r} for {buyer}", hint="it is PROJECT/NAME")
+            raise NotFound(f"there is no offer {name[:80]!r} for {buyer}", hint="write PROJECT/NAME")
         if buyer == seller:
             raise UsageError(f"{name} is an offer of this project", hint="call the agent itself")
         return project, offer
@@ -211,5 +211,5 @@ def _limits(project: Project) -> dict[str, Any]:
 
 
 def _where(project: str) -> dict[str, Any]:
-    """Return the audit fields that name a project. Like its agents' entries, they omit `tenant` for the default project."""
+    """Return the audit fields that name a project. `tenant` is omitted for the default project, as in its agents' entries."""
     return {"project": project} | ({"tenant": project} if project != DEFAULT else {})

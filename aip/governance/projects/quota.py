@@ -1,8 +1,8 @@
 """Quotas of projects: their limits, their current use, and the check of a new run or agent against both.
 
-    agents         that live, or that unfinished runs may have
+    agents         the live agents, and those that unfinished runs may start
     slots          the same in Ray's unit: a cell takes as many slots as it has room for agents
-    usd_a_day      micro-dollars, of a day by UTC
+    usd_a_day      micro-dollars spent per UTC day
     stored_bytes   records, logs and results of the project's runs, and its memories
 
 A run is checked against all four when it is submitted or retried, a call against the first three. Money is reserved before and
@@ -57,7 +57,7 @@ PoolAgents = Mapping[str, tuple[int, int]]  # Maps each pool to its number of ag
 
 
 class SlotBid(msgspec.Struct, frozen=True):
-    """A run's bid: the most that it pays per slot and hour on one kind of node. `deadline_s` bounds the total cost."""
+    """A run's bid: its maximum price per slot and hour on one kind of node. `deadline_s` bounds the total cost."""
 
     kind: str
     usd_micro: int
@@ -65,7 +65,7 @@ class SlotBid(msgspec.Struct, frozen=True):
 
 
 class Demand(msgspec.Struct, frozen=True):
-    """The most resources that a run may use according to its plan. `usd_micro` is None if the plan sets no spending limit."""
+    """The maximum resources that a run may use according to its plan. `usd_micro` is None if the plan sets no spending limit."""
 
     agents: int = 0
     slots: int = 0  # The slots that the run's cells need if they are not shared with other runs.
@@ -76,7 +76,7 @@ class Demand(msgspec.Struct, frozen=True):
     bid: SlotBid | None = None
 
     def ordinary(self) -> Demand:
-        """Return the part of this demand that is on ordinary nodes, whose slots runs queue for."""
+        """Return the part of this demand that is on ordinary nodes. Runs queue for the slots of those nodes."""
         return self._only(self.rooms.keys() - set(self.apart)) if self.apart else self
 
     def on(self, kind: str) -> Demand:
@@ -128,7 +128,7 @@ def check_stored(project: str, quota: Quota, stored_bytes: int) -> None:
 def exceeded(project: str, what: str, most: int, used: int, asked: int, alone: int = 0) -> QuotaExceeded:
     """Build a `QuotaExceeded` error with a hint. `alone` is the amount needed if the project used nothing else."""
     needed = max(asked, alone)
-    # Waiting frees no storage, since runs keep their records.
+    # Waiting does not help with the storage quota, since ended runs keep their records.
     fits_later = needed <= most and what != "stored_bytes"
     unit = "usd" if what == "usd_a_day" else what
     if what == "usd_a_day":
@@ -186,7 +186,7 @@ class ProjectUsage:
         self.unfinished: dict[str, Demand] = {}
         self._ended: dict[str, tuple[float, int]] = {}  # The end time and the spending of each ended run.
         self._planned = SlotUsage()
-        # Given an ended run, the time and its total spending, this returns the part that counts for today.
+        # A function that returns today's share of an ended run's spending, given the run, the time and its total spending.
         self.of_today: Callable[[str, float, int], int] = lambda run, now, whole: whole
         self._day = 0.0  # The start of the current day. Runs that ended earlier are forgotten.
 

@@ -1,8 +1,8 @@
 """One-time codes with which the browser of `aip console` gets an access key.
 
-    `new_code`    enters a key without a secret, which opens nothing, and returns its code
-    `exchange`    gives the key its secret, for the first one who shows the code within `CODE_S`
-    `end_all`     revokes these keys: `aip down`
+    `new_code`    stores a key that has no secret yet, and so is unusable, and returns its code
+    `exchange`    gives the key its secret, for the first caller who presents the code within `CODE_S`
+    `end_all`     revokes all these keys, on `aip down`
 
 If a code is presented twice, one of the two uses came from somebody else, so the key is revoked. The key also ends with its
 `parent`, the key of the person who requested the code.
@@ -23,7 +23,7 @@ from .project_store import Page
 CODE_S = 60.0  # A code is valid long enough for the browser to open the page.
 KEY_S = 12 * 3_600.0  # A console key is valid for one working day.
 CODE_CHARS_MAX = 200
-# The most console keys per end user, so that no user exhausts the platform's keys. The oldest is signed out.
+# The maximum number of console keys per end user, so that no user exhausts the platform's keys. The oldest key is revoked.
 OF_END_USER_MAX = 10
 
 

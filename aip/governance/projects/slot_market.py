@@ -1,7 +1,7 @@
 """`SlotMarket` auctions the slots on one kind of node: it decides which run starts next, and what that run pays.
 
     A run whose plan has a `slot_price` bids it. The highest bids start, and pay for each slot and hour the highest bid that still
-    waits then: nothing where there is room for all. The price of a run stays until it ends or rests.
+    waits then, or nothing if there is room for all. A run's price stays fixed until it ends or is passivated.
 
 While bids for a kind wait or run, runs without a bid queue for it too, in fair turns of their projects (`FairScheduler`). While
 both wait, they take turns with the bids, so neither can keep the other waiting for ever. If there are no bids, no run queues.
@@ -27,7 +27,7 @@ from .quota import Demand
 
 HOUR_MS = 3_600_000
 ROOM_FOR_ALL = 2**53
-# Paid slots count under this name, which no project has, so that a paying project keeps its free turns.
+# Paid slots are counted under this name, which no project has, so that they do not reduce a project's share of unpaid slots.
 _BOUGHT = ""
 
 
@@ -37,7 +37,7 @@ def cost(usd_micro: int, slots: int, seconds: float) -> int:
 
 
 def most(demand: Demand) -> int:
-    """Return the most that a run may pay for slots until its deadline, in micro-dollars."""
+    """Return the maximum amount that a run may pay for slots until its deadline, in micro-dollars."""
     bid = demand.bid
     return 0 if bid is None else cost(bid.usd_micro, demand.on(bid.kind).slots, bid.deadline_s)
 
@@ -56,7 +56,7 @@ class Bidder:
 
     @property
     def limit(self) -> int:
-        """The most that the run is willing to pay per slot and hour."""
+        """The maximum price that the run is willing to pay per slot and hour."""
         assert self.demand.bid is not None
         return self.demand.bid.usd_micro
 

@@ -27,7 +27,7 @@ from .sharing import public_share
 
 SESSION_BYTES = 16
 REASON_CHARS_MAX = 300
-# Limits retries on log size conflicts, which an abandoned request can cause by arriving late.
+# The maximum number of retries when a holder reports an unexpected audit log size, which a late, abandoned request can cause.
 CONFLICTS_MAX = 4
 DISPUTE = "has seen another history of the audit log"
 WRONG_PART = Fault("signed with a share of another epoch or key, or with none")
@@ -56,7 +56,7 @@ class Log(Protocol):
 
 
 class Coordinator:
-    """Runs one dealing or signature at a time. `report` is called for each fault of a holder."""
+    """Runs one key dealing (distributed key generation) or signature at a time. `report` is called for each fault of a holder."""
 
     def __init__(
         self,
@@ -71,7 +71,7 @@ class Coordinator:
         self._log = log
         self._sizes: dict[bytes, int] = {}  # The size of the last checkpoint that each holder saw.
         self._own: Callable[[Request], Signed] | None = None
-        # Used when the coordinator deals a complete key.
+        # The coordinator's own identity, used when it splits a complete key into shares.
         self._identity = Identity(entropy(signed_note.KEY_BYTES))
         self._faults: Faults = {}  # The faults found in the current operation.
         self._stalling: set[bytes] = set()  # Holders that failed to complete a signature's second round.
@@ -109,7 +109,7 @@ class Coordinator:
         ]
 
     def newest(self, record: KeyRecord) -> KeyRecord:
-        """Return a newer record if at least f+1 holders report it, otherwise `record`. A restored backup needs this."""
+        """Return a newer record if at least f+1 holders report it, otherwise `record`, which may come from an old backup."""
         old = record.committee
         reports = [self._presences[holder].later for holder in old.holders if holder in self.nodes]
         for later in (item for report in reports for item in report if item.committee.id == old.id):
@@ -168,10 +168,13 @@ class Coordinator:
                 return record
             else:
                 need = (committee if source is None else source.committee).need
-                raise self._too_few(f"a dealing takes {need} to deal and all {size} new holders")
+                raise self._too_few(f"a dealing takes {need} dealers and all {size} new holders")
 
     def _is_out(self, holder: bytes) -> bool:
-        """Return whether a holder has failed. A holder that only lost its share has not, and can receive a new one."""
+        """Return whether a holder has failed.
+
+        A holder that only lost its share does not count as failed, and can get a new share.
+        """
         return holder in self._faults and self._faults[holder] is not NO_SHARE
 
     async def _deal_once(self, committee: Committee, source: SharedKey | None) -> KeyRecord | None:
@@ -250,7 +253,10 @@ class Coordinator:
         raise self._too_few(f"a signature takes {committee.need} of {len(committee.holders)} holders")
 
     async def _commitments(self, committee: Committee, request: requests.Commit) -> dict[bytes, frost.Pair]:
-        """Run FROST's round one with the holders that answer first, so silent holders cause no delay. Stallers are used last."""
+        """Run FROST's round one with the holders that answer first, so that silent holders cause no delay.
+
+        Holders that stalled an earlier signature are used last.
+        """
 
         async def ask(holder: bytes) -> tuple[bytes, frost.Pair | None]:
             return holder, await self._ask(holder, request, tuple[bytes, bytes])
@@ -309,7 +315,8 @@ class Coordinator:
     async def _ask(self, holder: bytes, request: Request, kind: type[T]) -> T | None:
         """Send a request to a holder and return its decoded response. On failure, record the fault and return None."""
         if isinstance(request, requests.Sign):
-            self._stalling.add(holder)  # Mark it before sending, since the caller may cancel the wait.
+            # Mark the holder as stalling before sending, since the caller may cancel the wait.
+            self._stalling.add(holder)
         try:
             answer = decoded(await self._send(holder, request), kind)
         except AIPError as error:

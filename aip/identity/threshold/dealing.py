@@ -1,22 +1,21 @@
-"""A dealing (distributed key generation): each dealer shares a secret, and each new holder sums what it receives into its key
-share.
+"""A dealing (distributed key generation): each dealer shares a secret, and each new holder sums the parts into its key share.
 
     purpose                       dealers                      each deals        weights of the sum
     a new key                     the new holders              a random secret   1
     refresh, other holders        the holders of the source    its share         Lagrange's, so the public key stays
-    splitting a complete key       a committee of one           that key          the same
+    splitting a complete key       a committee of one           that key          Lagrange's
 
     step      a participant signs
     offer     a public key for this dealing alone; the offers are part of the terms, and all later messages are bound to those
     deal      Feldman's commitments, a proof that it knows the secret, and an encrypted share for each holder
     check     a receipt of each deal that it saw, and complaints about shares that do not fit their commitments
-    answer    for each complaint the share and the randomness of its box, so that all can see which of the two lied
+    answer    for each complaint the share and the randomness that encrypted it, to show whether dealer or holder lied
     sum       the resulting key, once its own share is on disk
 
 Guarantees
   - A dealer is left out if its deal is malformed, deals another secret than its share, exists in two versions, or has a complaint
     that it does not refute. `judge` calls a participant a liar only by messages that it has signed.
-  - The coordinator learns no share of an honest holder: only a holder's own complaint opens its box.
+  - The coordinator learns no share of an honest holder: only a holder's own complaint reveals its share.
   - A key is valid once *all* its holders have signed the same result. If n - t were enough, t liars among them could drop their
     shares after the old ones are erased, and the key would be lost.
   - A participant lives in memory. After a crash its offer is gone, so it cannot sign a second deal under the same terms.

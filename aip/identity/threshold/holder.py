@@ -52,9 +52,11 @@ from .records import (
 )
 from .requests import Entry, LogProof, Presence, Request
 
-# Signatures are made one at a time, so older nonces belong to signatures that did not need this holder.
+# The maximum number of unused nonces kept. Signatures are made one at a time, so older nonces belong to signatures that did not
+# need this holder.
 NONCES_MAX = 16
-# A data directory has two keys. Each interrupted first dealing, and each earlier directory at the same path, may leave another.
+# The maximum number of keys per holder. A data directory has two; an interrupted first dealing, or an earlier directory at the
+# same path, may leave another.
 KEYS_MAX = 100
 _DAMAGED = "remove this node's folder `shares`, and run `aip keys refresh`"
 
@@ -95,7 +97,10 @@ class _PendingSignature:
 
 
 class Holder:
-    """Holds one node's key shares, and handles one request at a time. `unseals` is set only while a platform starts."""
+    """Holds one node's key shares, and handles one request at a time.
+
+    `unseals` permits requests for the data directory's encryption key, and is set only while a platform starts.
+    """
 
     def __init__(
         self, store: HolderStore, clock: Callable[[], float], entropy: Entropy, *, unseals: bool = False
@@ -175,7 +180,7 @@ class Holder:
         return holding
 
     def _remove_other_sharings(self, key: SharedKey) -> None:
-        """Erase leftover shares of this key from an interrupted dealing or from before a recovery, which no refresh reaches."""
+        """Erase shares of this key left over from an interrupted dealing or from before a recovery, since refreshes miss them."""
         for id in set(self._store.ids()) - {key.committee.id}:
             other = self._store.read(id)
             shared = other.record.key if other.record else other.pending[0] if other.pending else None
@@ -215,7 +220,7 @@ class Holder:
             self._verify(key.committee, request.proof, requests.signing_entry(subject))
             message = subject.message
         elif abs(subject - self._clock()) > LEEWAY_S:
-            raise HolderRefused("the cosignature would state another time than this holder has")
+            raise HolderRefused("the cosignature would state another time than this holder's clock shows")
         else:
             message = signed_note.cosigned(self._verify(key.committee, request.proof, None).text, subject)
         nonces, commitment = frost.commit(share, self._entropy)

@@ -17,8 +17,8 @@ from ...errors import Corrupt, Refused
 from .frost import verifies
 from .groups import ED25519, Group, GroupName
 
-HOLDERS_MIN = 4  # With fewer holders, none may fail.
-HOLDERS_MAX = 16  # The number of points that each holder checks grows quadratically with the holders.
+HOLDERS_MIN = 4  # The minimum number of holders that can tolerate one failure.
+HOLDERS_MAX = 16  # The maximum number of holders, since the work of each grows quadratically with it.
 
 T = TypeVar("T")
 KeyId = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{16}\Z")]  # Also used as a folder name.
@@ -61,7 +61,7 @@ def read_json(path: Path, kind: type[T], hint: str) -> T | None:
     except FileNotFoundError:
         return None
     except ValueError as error:
-        raise Corrupt(f"{path} is damaged, or of a later AIP: {error}", hint=hint) from None
+        raise Corrupt(f"{path} is damaged, or was written by a later AIP: {error}", hint=hint) from None
 
 
 class Receipt(msgspec.Struct, frozen=True):

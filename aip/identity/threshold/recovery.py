@@ -108,7 +108,7 @@ def private_key(recovery: Recovery, shares: Sequence[PersonShare]) -> bytes:
         if share.recovery != recovery.id:
             raise BadShare(
                 f"{share.source} is a share of the recovery key {share.recovery}, not of {recovery.id}",
-                hint=f"it is of another data directory or dealing; this one takes {recovery}",
+                hint=f"it belongs to another data directory or dealing; this recovery takes {recovery}",
             )
         is_known = 1 <= share.index <= len(recovery.people)
         if not is_known or not is_share(ED25519, recovery.commitments, share.index, share.value):

@@ -14,7 +14,7 @@ from .records import HolderRefused, KeyId, KeyRecord, Signed, digest_of, name_of
 
 DOCUMENT_BYTES_MAX = 16 * 2**20  # A card can be large, since it includes its agent's schemas and credentials.
 PROOF_MESSAGE_BYTES = 64
-NAME_CHARS_MAX = 200  # The longest value that an audit entry quotes from a document.
+NAME_CHARS_MAX = 200  # The maximum length of a value that an audit entry quotes from a document.
 UNSEALING = b"aip/at-rest/1/nodes"  # The BLS signature over this message is the data directory's key.
 
 
@@ -101,7 +101,7 @@ class SumShares(_Request, frozen=True):
 
 
 class Commit(_Request, frozen=True):
-    """FROST's round one. The subject is a document, or the time at which the proof's checkpoint is cosigned."""
+    """A request for FROST's round one, to sign either a document or a cosignature of the proof's checkpoint at a given time."""
 
     id: KeyId
     epoch: int

@@ -204,10 +204,10 @@ async def test_the_login_goes_to_the_proxy_alone(network: Network, monkeypatch: 
     [
         (b"HTTP/1.1 407 No\r\nContent-Length: 0\r\n\r\n", "proxy.password"),
         (b"HTTP/1.1 403 No\r\nContent-Length: 2\r\n\r\nno", "proxy.by_name"),
-        (b"HTTP/1.1 200 OK\r\n\r\nHTTP/1.1 200 OK\r\n\r\n", "does not speak"),
-        (b"SSH-2.0\r\n\r\n", "does not speak"),
-        (b"HTTP/1.1 200 OK\r\nX: " + b"x" * 2 * proxy.ANSWER_BYTES_MAX, "does not speak"),
-        (b"", "does not speak"),
+        (b"HTTP/1.1 200 OK\r\n\r\nHTTP/1.1 200 OK\r\n\r\n", "not that of an HTTP proxy"),
+        (b"SSH-2.0\r\n\r\n", "not that of an HTTP proxy"),
+        (b"HTTP/1.1 200 OK\r\nX: " + b"x" * 2 * proxy.ANSWER_BYTES_MAX, "not that of an HTTP proxy"),
+        (b"", "not that of an HTTP proxy"),
     ],
     ids=["login", "forbidden", "early data", "no HTTP", "endless head", "nothing"],
 )

@@ -210,7 +210,7 @@ def test_ungranted_connector_is_refused_for_any_agent(stamp: Stamp, says: str) -
 
 
 def test_agent_outside_a_run_has_no_grants() -> None:
-    with pytest.raises(NotGranted, match="works for no run"):
+    with pytest.raises(NotGranted, match="is not part of a run"):
         check_granted(asks(), None)
 
 

@@ -82,7 +82,7 @@ async def test_a_connector_sends_the_token_where_a_secret_would_be(monkeypatch):
 @pytest.mark.parametrize(
     ("old", "new", "why"),
     [
-        ("issuer: https://agents.example.com", "", "say under `issuer`"),
+        ("issuer: https://agents.example.com", "", "set `issuer`"),
         ("https://api", "http://api", "unencrypted"),
         ("allow:", "headers: {authorization: x}, allow:", "leave that header out"),
     ],

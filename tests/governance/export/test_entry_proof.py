@@ -58,5 +58,5 @@ def test_an_entry_that_is_not_signed_for_yet_is_named(log: WrittenLog) -> None:
 
 def test_a_changed_entry_is_not_proved(log: WrittenLog) -> None:
     log.path.write_bytes(log.path.read_bytes().replace(b"it loops", b"it works"))
-    with pytest.raises(NotVerified, match="not what its checkpoint signs"):
+    with pytest.raises(NotVerified, match="does not match its signed checkpoint"):
         prove(SignedLog(log.path), 17)

@@ -110,7 +110,7 @@ def test_a_log_without_a_checkpoint_is_not_exported(tmp_path: Path) -> None:
 
 def test_a_log_that_was_changed_is_not_exported(log: WrittenLog) -> None:
     log.path.write_bytes(log.path.read_bytes().replace(b"it loops", b"it works"))
-    with pytest.raises(NotVerified, match="not what its checkpoint signs"):
+    with pytest.raises(NotVerified, match="does not match its signed checkpoint"):
         exported(log)
 
 
@@ -187,14 +187,14 @@ def test_records_cannot_be_dropped_moved_repeated_cut_off_or_added(
 def test_a_changed_column_is_found_though_the_entry_beside_it_is_untouched(log: WrittenLog) -> None:
     path = exported(log, "csv")
     path.write_text(path.read_text("utf-8").replace('"effect.done"', '"effect.kept"', 1), "utf-8")
-    with pytest.raises(NotVerified, match="line 10 of the export: the record is not what its entry gives"):
+    with pytest.raises(NotVerified, match="line 10 of the export: the record does not match its entry"):
         verified(path)
 
 
 def test_an_attribute_of_an_event_that_was_changed_is_found(log: WrittenLog) -> None:
     path = exported(log, "ocsf")
     path.write_text(path.read_text("utf-8").replace('"status":"Failure"', '"status":"Success"', 1), "utf-8")
-    with pytest.raises(NotVerified, match="not what its entry gives"):
+    with pytest.raises(NotVerified, match="does not match its entry"):
         verified(path)
 
 
@@ -207,7 +207,7 @@ def test_a_rewritten_entry_with_a_fresh_hash_does_not_come_to_the_root(log: Writ
     lines = proof_path(path).read_bytes().splitlines(keepends=True)
     proof_path(path).write_bytes(b"".join(lines[:-1]) + msgspec.json.encode(end) + b"\n")
     shutil.copy(forged, path)
-    with pytest.raises(NotVerified, match="do not come to the root"):
+    with pytest.raises(NotVerified, match="do not match the root"):
         verified(path)
 
 

@@ -94,7 +94,7 @@ REFUSED = {
     "a list as a key": ("? [a]\n: 1", "in quotes"),
     "no number of JSON": ("a: .inf", "no number"),
     "no YAML": ("a: [1", "data.yaml:2:1: not YAML"),
-    "an unknown alias": ("a: *x", "nothing before this is called &x"),
+    "an unknown alias": ("a: *x", "no anchor &x"),
     "a list at the root": ("- a", "must hold an object"),
     "nothing": ("", "must hold an object"),
     "depth": ("a: " + "[" * 100 + "]" * 100, "nested more than"),

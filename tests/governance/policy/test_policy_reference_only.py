@@ -95,7 +95,7 @@ def test_a_configuration_that_is_not_whole_is_refused(alone: Home, tmp_path: Pat
     config = dict(config_of(rollout.read(rollout.shipped()).data))
     del config["sequences"]
     (tmp_path / "config.json").write_text(json.dumps(config))
-    with pytest.raises(BundleRejected, match=r"is not whole: .*sequences"):
+    with pytest.raises(BundleRejected, match=r"is incomplete: .*sequences"):
         rollout.activate(alone, rollout.shipped(), tmp_path / "config.json")
 
 
