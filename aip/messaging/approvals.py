@@ -36,12 +36,12 @@ from .messages import KEPT_S, RETRY_AFTER_S, Messages, QueueFull, Written
 from .states import Decided, Message, Progress, State, Wait, age_from, unanswered, with_decided
 from .timers import AHEAD_S_MAX, wakes_at
 
-HELD_MAX = 200_000  # The most held messages in one project.
-# The total size of a project's held messages. Each may keep 128 KiB of arguments in memory.
+HELD_MAX = 200_000  # The maximum number of held messages in one project.
+# The maximum total size of a project's held messages. Each may keep 128 KiB of arguments in memory.
 HELD_BYTES_MAX = 2**30
-# The most approvals of one message. All of them are sent with each call that its work makes.
+# The maximum number of approvals for one message. All of them are sent with each call that the message's work makes.
 APPROVALS_MAX = 100
-# The size of one message's open waits. Further approvals are requested as these are decided.
+# The maximum size of one message's open waits. Approvals that do not fit are requested once earlier ones are decided.
 WAITS_BYTES_MAX = 2 * 2**20
 
 
@@ -126,8 +126,8 @@ def hold(messages: Messages, id: str, error: ErrorRecord, began: Progress, now: 
         if wait.kind == "approval":
             if room <= 0 and not waits:
                 raise Denied(
-                    f"the work of this message has had {APPROVALS_MAX} approvals, the limit",
-                    hint="divide it among several messages",
+                    f"this message has reached the limit of {APPROVALS_MAX} approvals",
+                    hint="divide the work among several messages",
                 )
             if room <= 0 or size_bytes > WAITS_BYTES_MAX:
                 continue
@@ -201,7 +201,7 @@ def decide(messages: Messages, id: str, digest: str, decision: Decision, now: fl
 def resolved(messages: Messages, id: str, doubt: str, now: float) -> Written:
     """Resume a message whose effect is no longer in doubt."""
     answers = messages.get(id)[1].answers
-    # The marker is optional: it only stops work that keeps reporting the same doubt.
+    # A failure to store this marker is harmless: it only stops work that keeps reporting the same effect as in doubt.
     with suppress(AIPError):
         answers = encode_answers(decode_answers(answers) | {doubt: True})
     return _go_on(messages, id, doubt, now, answers=answers)
@@ -218,7 +218,7 @@ def expire(messages: Messages, id: str, wait: Wait, now: float) -> Written:
 
 def _end_approval(messages: Messages, id: str, asked: Asked, ending: Ending, now: float) -> Written:
     progress, sequel = messages.get(id)[1], transitions.follows(asked, ending)
-    # A running attempt is not interrupted: it ends when it requests the approval again.
+    # Do not interrupt a running attempt. It will end when it requests the expired approval again.
     is_held = progress.state is State.HELD
     decided = with_decided(progress, Decided(asked))
     if sequel.goes_on or not is_held:

@@ -12,7 +12,7 @@ _BUGS = frozenset(
         *(NotImplementedError, OverflowError, RecursionError),
     )
 ) | {"return"}  # "return" marks a result that does not match its type annotation.
-# Agents also raise these for data that is not ready yet, so they count as bugs only if a person is waiting.
+# Agents also raise these errors for data that is not ready yet, so they count as bugs only if a person is waiting.
 _BAD_VALUES = frozenset(
     {"InvalidOperation", "JSONDecodeError", "UnicodeDecodeError", "ValidationError", "ValueError"}
 )

@@ -3,11 +3,11 @@
 Clients reproduce a conversation loosely: they change white space, keep only the beginning of a stopped answer, and omit failed
 or old turns. OpenAI's API has no conversation id, so there the history must also identify the conversation:
 
-    conversations that have the history                            the new turn
-    one                                                            goes there
-    several, and one has just had this prompt at that place        goes there: it is regenerated
-    several, and only the newest ends there, after the others      goes there
-    else, or if the history ends in an example of the client       begins a conversation: another's state would be worse than none
+    conversations that match the history                    the new turn
+    exactly one                                             continues that conversation
+    several, and one just received the same prompt there    regenerates that turn
+    several, but only the newest ends with the history      continues the newest, if it began after the others last changed
+    any other case, or it ends in a client's example        starts a new conversation, since wrong state is worse than none
 """
 
 from __future__ import annotations
@@ -21,15 +21,16 @@ from .chat_log import DONE, GIVEN, OPEN, WAITS, Chat, Output, Turn, squeezed
 from .chats import TAGGED_MAX, TEMPORARY_S, Chats, answer_tag, prompt_tag
 from .turn_log import Event, text_of
 
-SEARCHED_TURNS = 4  # This many of a history's last turns are looked up in the index.
-COMPARED_MAX = 20  # The most conversations that are read for one request, newest first.
+SEARCHED_TURNS = 4  # The number of turns at the end of a history that are looked up in the index.
+COMPARED_MAX = 20  # The maximum number of conversations that are read for one request, newest first.
 REGENERATED_WITHIN_S = 3_600.0
 NOTICED_WITHIN_S = TEMPORARY_S  # A repeated effect is reported as long as the earlier chat is kept.
-CARRIED_MAX = 5  # The most earlier answers to a first message whose effects are shown to the next answer.
+# The maximum number of earlier answers to the same first message whose effects the model is shown.
+CARRIED_MAX = 5
 
 
 class Place(NamedTuple):
-    """A match of a client's history: its first `known` turns are in `chat`, and the last of them has the index `after`."""
+    """The point up to which a client's history matches `chat`: `known` turns match, and the last has the index `after`."""
 
     chat: Chat
     after: int = -1
@@ -59,7 +60,8 @@ def place_in(chat: Chat, given: Sequence[Exchange]) -> Place:
     best = 0, -1, 0
     for place, turn in enumerate(chat.turns):
         before, prompt, here = place - turn.back, squeezed(turn.prompt), []
-        # The answer to a turn that waited is shown with a notice, and the next answer may begin with the outcome of the wait.
+        # If a turn had to wait, clients show its answer with a notice, and the next answer may begin with the outcome of the
+        # wait.
         is_noted = turn.state != DONE or turn.has_waited or (before >= 0 and chat.turns[before].has_waited)
         for count, length in (*reached.get(before, ())[:SEARCHED_TURNS], (0, 0)):
             if (
@@ -107,7 +109,7 @@ def find(
         return None
     newest, *older = matches
     is_alone = all(place.chat.changed_at < newest.chat.created_at and not place.is_last for place in older)
-    # Older conversations match by their prompts alone.
+    # If this turn has no answer, older conversations match by their prompts alone, so the newest wins.
     is_abandoned = newest.chat.turns[newest.after].state != DONE
     if newest.is_last and not newest.chat.turns[newest.after].is_given and (is_alone or is_abandoned):
         return newest
@@ -130,10 +132,10 @@ def first_again(chat: Chat, turn: Turn, is_left: bool, now: float) -> Place | No
 
 
 def effects_before(chat: Chat, prompt: str, now: float) -> list[Turn]:
-    """Return a first message's recent effects as replaced turns, for a new conversation that begins with the same message.
+    """Return the turns in which an identical first message recently caused effects, for use in a new conversation.
 
-    The new conversation may be a regeneration, or belong to another person who shares the API key. It therefore gets neither
-    the agent nor the later turns of this conversation.
+    The new conversation sees them as replaced turns. It may be a regeneration, or belong to another person who shares the API
+    key, so it gets neither the agent nor the later turns of `chat`.
     """
     acted = [
         turn

@@ -20,8 +20,8 @@ from .chat_log import CANCELLED, DONE, HELD, Chat, Output, Position, Turn
 from .chat_order import agent_state, seen_from
 from .turn_log import Event
 
-HISTORY_BYTES_MAX = 512 * 2**10  # The size of the earlier turns that an agent receives with each new turn.
-# Limits a turn's answer and its calls separately, so that both fit with the longest prompt.
+HISTORY_BYTES_MAX = 512 * 2**10  # The maximum size of the history that an agent receives with each new turn.
+# The size limit for a turn's answer, and separately for its tool calls, so that both fit alongside the longest prompt.
 PART_BYTES_MAX = 120 * 2**10
 RESULTS_BYTES_MAX = 3 * 2**20  # The latest tool results are included in full, up to this additional size.
 RESULT_CHARS = 300  # Older tool results are cut to this length.
@@ -71,7 +71,7 @@ def history(chat: Chat, place: int) -> History:
 
 def is_shortened(chat: Chat, place: int) -> bool:
     """Return whether the oldest turns are dropped from this turn's history."""
-    # Markers make a history larger than its log, but not four times as large.
+    # A history is larger than its log because of added markers, but less than four times as large.
     may_be = chat.size_bytes > HISTORY_BYTES_MAX // 4
     return may_be and sum(size_bytes for size_bytes, _ in _sized(chat, place)) > HISTORY_BYTES_MAX
 
@@ -105,7 +105,8 @@ def _entries(chat: Chat, reader: int) -> Iterator[_Entry]:
             prompt = f"{RESUMED}\n{cut(turn.prompt, QUOTED_CHARS)}"
             at = chat.turns[position.place].at + position.rank * RANK_S
             turn = msgspec.structs.replace(turn, prompt=prompt, at=at)
-        # A late answer takes the number of the preceding turn, so that a summary that includes it is valid only with that turn.
+        # A late answer gets the number of the preceding turn, so a summary that covers the answer is valid only if that turn is
+        # in the history.
         yield _Entry(
             position, turn, branch[bisect_right(branch, position.place) - 1] + 1 if place in own else 0
         )
@@ -187,7 +188,7 @@ def _rounds(turn: Turn) -> tuple[list[History], str]:
 
 def _unique(turn: Turn, id: str) -> str:
     """Return a unique tool call id. Some endpoints restart ids in each answer, and Mistral accepts only nine alphanumerics."""
-    # A graph that stores its own messages will receive this call again, with its result.
+    # Keep the id: an agent graph that stores its own messages will receive this call again, together with its result.
     if turn.state == HELD:
         return hashlib.sha256(f"{turn.id} {id} {turn.at}".encode()).hexdigest()[:9]
     return id if len(id) >= 16 else hashlib.sha256(f"{turn.id} {id}".encode()).hexdigest()[:9]

@@ -4,10 +4,10 @@ Turns are only appended, and a turn never changes after it has ended. Each turn 
 regenerated or edited turn is kept, so the turns form a tree. All branches share one agent, as they share the outside world.
 
     chats.py            stores the logs of a project
-    chat_branches.py    finds the place of a client's history in them
-    chat_order.py       decides which turn is next, and where a late answer stands
-    chat_context.py     shows a log to its agent
-    chat_views.py       shows it to its person
+    chat_branches.py    matches a client's history to a stored log
+    chat_order.py       decides which turn is next, and where a late answer is placed
+    chat_context.py     builds the history that the agent receives
+    chat_views.py       formats a log for clients
 """
 
 from __future__ import annotations
@@ -38,7 +38,8 @@ class Output(msgspec.Struct, frozen=True, array_like=True):
     extra: bytes = b""
     state: bytes = b""  # The agent's state, only if it changed in this turn.
     left_out: tuple[str, ...] = ()  # The parts of the conversation's files that the model did not receive.
-    keeps_order: bool = False  # The agent has asked that no later turn overtakes this one.
+    # True if the agent has requested that no later turn run before this one has ended.
+    keeps_order: bool = False
 
 
 class Position(NamedTuple):
@@ -49,7 +50,7 @@ class Position(NamedTuple):
 
 
 class Pause(msgspec.Struct, frozen=True, array_like=True):
-    """A snapshot of a waiting turn's output, for the later turns that overtake it."""
+    """A snapshot of a waiting turn's output, which later turns see if they run while it waits."""
 
     position: Position
     output: Output
@@ -72,8 +73,9 @@ class Turn(msgspec.Struct, array_like=True):
     state: str = "accepted"
     output: Output = Output()
     error: ErrorRecord | None = None  # The error that ended the turn.
-    has_waited: bool = False  # The turn waited for a person or a time, or behind a turn that did.
-    back: int = 1  # The distance back to the turn that this turn follows.
+    # True if the turn waited for a person or a timer, or was queued behind such a turn.
+    has_waited: bool = False
+    back: int = 1  # The number of positions from this turn back to its parent turn.
     reach: int = 0  # The number of earlier turns that the client sent, if it omitted the oldest.
     # Whether the history includes tool calls. This never changes, since an attempt with other arguments would be new work.
     is_detailed: bool = False
@@ -84,7 +86,8 @@ class Turn(msgspec.Struct, array_like=True):
     comment: str = ""  # The comment that came with the rating.
     effects: dict[str, str] = {}  # The names of the effects that any agent began for this turn, by effect id.
     # `chat_order.py` explains these fields.
-    allows_background: bool = False  # The plan allows this turn to overtake others and be overtaken.
+    # True if the plan lets later turns run while this turn waits, and lets it run while earlier turns wait.
+    allows_background: bool = False
     has_begun: bool = False
     is_in_background: bool = False
     pauses: tuple[Pause, ...] = ()

@@ -14,8 +14,9 @@ resumes, its answer moves after the latest turn that has begun:
        (1 is approved)
     3  Thanks                   the prompt of 1, 2, the answer of 1
 
-A turn reads only pauses and finished answers with an earlier `Position`, and no such position is assigned once it has begun. So
-all its attempts get the same history. Pauses and positions are derived from the states in the journal, and are not recorded.
+A turn's history contains only the pauses and finished answers that have an earlier `Position`. Once the turn has begun, no
+earlier position is assigned, so all its attempts get the same history. Pauses and positions are derived from the states in the
+journal, and are not recorded.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from ..runtime.waits import approval_in
 from .chat_log import HELD, OPEN, WORKING, Chat, Pause, Position, Turn
 from .states import Wait
 
-# With this many background turns the next turn waits, since each is work for an approver.
+# The maximum number of turns that wait in the background, since each needs an approver. Further turns are queued.
 BACKGROUND_MAX = 10
 
 
@@ -70,7 +71,7 @@ def _ranks(chat: Chat, place: int) -> Iterator[int]:
 def _may_be_overtaken(turn: Turn, waits: Sequence[Wait]) -> bool:
     if not turn.allows_background or turn.output.keeps_order or not waits:
         return False
-    # A prompt that awaits approval itself must not reach the agent in the history of the next turn.
+    # If the prompt itself still needs approval, the agent must not see it in the history of the next turn.
     return all(
         (asked := approval_in(wait.error)) is not None and (asked.goes_on or turn.output.events)
         for wait in waits
@@ -93,6 +94,6 @@ def seen_from(chat: Chat, place: int, reader: int) -> tuple[Position, Turn]:
 
 
 def agent_state(chat: Chat, reader: int) -> bytes:
-    """Return the agent's state for the turn at `reader`. An overtaken turn never replaces the state of a later one."""
+    """Return the agent's state for the turn at `reader`. A turn that finishes late never overwrites a later turn's state."""
     states = (seen_from(chat, place, reader)[1].output.state for place in reversed(range(reader)))
     return next(filter(None, states), b"")

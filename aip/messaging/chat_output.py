@@ -1,11 +1,11 @@
 """Collects the parts that `ask_stream` yields into the output of a turn.
 
     "…" or {"delta": "…"}                             text
-    {"delta": "…", "aip.live": [CELL, TICKET]}        text that goes on in that cell; the next part has all of the rest
-    {"call": {"id", "name", "arguments"}, "extra"}    a tool call begins; with `"effect": True`, one that should not be cut off
-    {"tool": NAME, "result": "…", "id"}               its result
+    {"delta": "…", "aip.live": [CELL, TICKET]}        text that continues in that cell; the next part has the remainder
+    {"call": {"id", "name", "arguments"}, "extra"}    a tool call; `"effect": True` means "do not interrupt"
+    {"tool": NAME, "result": "…", "id"}               the result of a tool call
     {"spent": {"tokens", "usd_micro", …}}             the usage so far
-    {"state": {…}}                                    what the agent wants back with the next turn
+    {"state": {…}}                                    state that the agent receives with the next turn
     {"keeps_order": True}                             no later turn may overtake this one (`chat_order.py`)
     {"answer": …, "usage", "extra", "left_out"}       the answer
 
@@ -33,9 +33,10 @@ from .turn_log import Cursor, TurnLog, text_of
 UNITS = ("input_tokens", "output_tokens", "tokens", "usd_micro", "requests")
 ESTIMATED = "estimated_requests"  # Counts the requests for which the vendor reported no usage.
 CHARGED = "charged."
-AMOUNT_MAX = 2**48  # Caps each amount, so that a conversation's total fits in 64 bits.
-OUTPUT_BYTES_MAX = 4 * 2**20  # Limits a turn's answer plus state. Its events may be twice as large.
-# Results are cut to this once the events reach `OUTPUT_BYTES_MAX`; transcripts keep them in full.
+AMOUNT_MAX = 2**48  # The upper limit for each usage amount, so that a conversation's total fits in 64 bits.
+# The maximum size of a turn's answer plus state. The turn's events may be twice as large.
+OUTPUT_BYTES_MAX = 4 * 2**20
+# Tool results are cut to this length once the events reach `OUTPUT_BYTES_MAX`. Transcripts keep them in full.
 LATE_RESULT_CHARS = 500
 NAME_CHARS_MAX = 200
 LEFT_OUT_MAX, LEFT_OUT_CHARS_MAX = 100, 1_500
@@ -52,7 +53,7 @@ class OpenPassage(NamedTuple):
 
 
 def with_charge(usage: Mapping[str, int], charge: Mapping[str, int]) -> dict[str, int]:
-    """Return a turn's usage after one more charge of the ledger."""
+    """Return a turn's usage with one more ledger charge added."""
     added = dict(usage)
     for unit in (*UNITS, ESTIMATED):
         if charge.get(unit, 0) > 0:
@@ -118,7 +119,7 @@ class Answering:
         match part:
             case str(text) | {"delta": str(text)}:
                 self._has_text |= bool(text)
-                # Skip the start of a passage's remainder if `catch_up` has already read it from the cell.
+                # Skip any text at the start of this part that `catch_up` has already read from the cell.
                 self.log.add_text(text[self.log.end.position - passage.start.position :] if passage else text)
                 self.passage = self._passage_of(part)
             case {"call": {"id": str(id), "name": str(name), "arguments": arguments}}:
@@ -160,7 +161,7 @@ class Answering:
         return end is not None and end != self.log.end
 
     def catch_up(self, passage: OpenPassage, text: str) -> None:
-        """Add text that was read directly from a passage's cell, unless the stream has delivered it in the meantime."""
+        """Add streamed text that was fetched directly from the agent's cell, unless the stream has delivered it since."""
         if passage is self.passage:
             self.add(text)
             self.passage = passage

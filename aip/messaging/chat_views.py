@@ -19,8 +19,8 @@ from .chat_order import position_of
 from .chat_output import ESTIMATED, UNITS
 from .turn_log import Cursor, Event, text_of
 
-RESULT_CHARS_MAX = 16_000  # The most characters of a tool's result that clients see.
-# Limits the turns in one view, which repeats each text up to four times and must fit in a 64 MiB packet.
+RESULT_CHARS_MAX = 16_000  # The maximum number of characters of a tool's result that clients see.
+# The maximum size of the turns in one view. A view repeats each text up to four times, and must fit in a 64 MiB packet.
 VIEW_BYTES_MAX = 15 * 2**20
 AWAITED = {
     "approval": "an approval",
@@ -73,7 +73,7 @@ def notice(kinds: Container[str]) -> str:
 
 
 def latest(chat: Chat, last: int) -> list[int]:
-    """Return the indexes of the last turns, plus overtaken turns that still wait or were answered among them."""
+    """Return the indexes of the last turns, plus older turns that are still waiting or were answered during the last turns."""
     branch, places, size_bytes = chat.branch() if last > 0 else [], list[int](), 0
     for place in reversed(branch):
         turn = chat.turns[place]

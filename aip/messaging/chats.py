@@ -12,9 +12,9 @@ memory. All are stored in a sorted map on the journal's pages, where each person
     p PERSON                            the number and bytes of the person's conversations
     p PERSON c ID 0                     a conversation without its turns
     p PERSON c ID 0 PLACE               a turn
-    p PERSON r -CHANGED ID              for the person's list
-    p PERSON t TAG -CREATED ID          the conversation has this prompt, answer or idempotency key
-    e TEMPORARY CHANGED PERSON ID       for expiry, with the key of its agent
+    p PERSON r -CHANGED ID              the index for listing a person's conversations
+    p PERSON t TAG -CREATED ID          the index by prompt, answer or idempotency key
+    e TEMPORARY CHANGED PERSON ID       the index for expiry; the value is the agent's key
 """
 
 from __future__ import annotations
@@ -52,18 +52,18 @@ from .states import Wait
 from .turn_log import Event, merged, text_of
 
 PROMPT_BYTES_MAX = 256 * 2**10  # About 60,000 tokens.
-GIVEN_BYTES_MAX = 2 * 2**20  # The size of a history that a client supplies.
-TURNS_MAX = 1_000  # The most turns in one branch.
-LOG_TURNS_MAX = 5_000  # The most turns in all branches of a conversation.
-OPEN_MAX = 20  # The most unfinished turns in one conversation.
-# The most conversations of one person, which may be a front end with many users.
+GIVEN_BYTES_MAX = 2 * 2**20  # The maximum size of a history that a client supplies.
+TURNS_MAX = 1_000  # The maximum number of turns in one branch.
+LOG_TURNS_MAX = 5_000  # The maximum number of turns in all branches of a conversation.
+OPEN_MAX = 20  # The maximum number of unfinished turns in one conversation.
+# The maximum number of conversations per person. A "person" may be a front end with many users.
 CONVERSATIONS_MAX = 1_000_000
 CONVERSATION_BYTES_MAX = 64 * 2**20  # A whole conversation is in memory during a turn.
 PERSON_BYTES_MAX = 4 * 2**30
 CACHED_BYTES_MAX = 8 * 2**20  # The cache size for conversations without an open turn.
-TAGGED_MAX = 200  # A search by tag returns this many conversations, newest first.
+TAGGED_MAX = 200  # The maximum number of conversations that a search by tag returns, newest first.
 REMOVED_AT_ONCE_MAX = 1_000
-# The effects recorded per turn. Beyond this, only new names are recorded, up to twice as many.
+# The number of effects recorded per turn. Beyond it, only effects with a new name are recorded, up to twice this number.
 EFFECTS_MAX = 100
 TITLE_CHARS_MAX = 200
 COMMENT_CHARS_MAX = 2_000
@@ -296,7 +296,7 @@ class Chats:
         title = _one_line(title)
         if not 0 < len(title) <= TITLE_CHARS_MAX:
             raise UsageError(
-                f"a title must have 1 to {TITLE_CHARS_MAX} characters, and this one {len(title)}"
+                f"a title must have 1 to {TITLE_CHARS_MAX} characters, but this one has {len(title)}"
             )
         return _record(_Renamed(chat.sender, chat.id, title))
 
@@ -448,7 +448,7 @@ class Chats:
             self.map.put(key, b"")
 
     def _untag(self, chat: Chat, turn: Turn) -> None:
-        """Remove an ended turn's own tags from the index, since a stopped turn's last output arrives late and changes them."""
+        """Remove an ended turn's tags from the index, since output that arrives after a stop changes the tags."""
         if turn.state not in OPEN:
             for key in _tags(chat, turn).difference(
                 *(_tags(chat, other) for other in chat.turns if other is not turn)
@@ -588,7 +588,7 @@ def parameters(manifest: Any) -> Any:
 
 
 def has_model_loop(manifest: Any) -> bool:
-    """Return whether a type is an `LLMAgent` or an adapted agent, judging by its settings, which old manifests have too."""
+    """Return whether a type is an `LLMAgent` or an adapted agent. This checks its settings, so it works for old manifests."""
     return {"model", "tools", "steps_max", "budget"} <= set(
         (manifest.get("config") or {}).get("properties", ())
     )

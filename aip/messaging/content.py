@@ -1,7 +1,7 @@
 """Maps the content of a message to a capability and its arguments.
 
-capability    the one that is named, else the only one, else `ask`
-arguments     a map as it is; a text becomes the one text parameter
+capability    the named capability; by default the agent's only capability, or else `ask`
+arguments     a map is passed unchanged; a text is passed as the only string parameter
 
 A complete `aip.Message` is passed to a parameter of that type. Any other capability receives the message's data as arguments,
 its text as the one remaining string parameter, and its files in a parameter of type `aip.File`.
@@ -66,7 +66,7 @@ def addressed(
 
 
 def _text_parameter(capability: str, schema: Mapping[str, Any], given: Mapping[str, Any]) -> str:
-    """Return the string parameter that receives the text: the only required one, or else the only one."""
+    """Return the parameter that receives the text: the only required string parameter, or else the only string parameter."""
     properties = schema.get("properties", {})
     texts = [
         str(name) for name, field in properties.items() if field.get("type") == "string" and name not in given
@@ -74,7 +74,7 @@ def _text_parameter(capability: str, schema: Mapping[str, Any], given: Mapping[s
     fitting = [name for name in texts if name in schema.get("required", ())] or texts
     if len(fitting) != 1:
         raise InvalidPayload(
-            f"{capability} has {len(fitting)} text parameters, and a text fills one",
+            f"{capability} has {len(fitting)} text parameters, but a plain text needs exactly one",
             hint="send a map with its arguments by name",
         )
     return fitting[0]
@@ -92,7 +92,7 @@ def _without_files(parts: list[Any], properties: Mapping[str, Any]) -> tuple[lis
         return parts, {}
     is_list = any(sub.get("type") == "array" for sub in properties[name].get("anyOf", [properties[name]]))
     if len(files) > 1 and not is_list:
-        raise InvalidPayload(f"{name} takes one file, and the message has {len(files)}")
+        raise InvalidPayload(f"{name} takes one file, but the message has {len(files)}")
     return [part for part in parts if part not in files], {name: files if is_list else files[0]}
 
 
@@ -102,7 +102,7 @@ def _plain(capability: str, parts: list[Mapping[str, Any]]) -> tuple[str | None,
     if others := kinds - {"text", "data"}:
         raise UnfitContent(
             f"{capability} takes no part of the type {', '.join(sorted(map(str, others)))}",
-            hint="it takes text and data; a parameter of the type aip.Message gets everything",
+            hint="it takes text and data; a parameter of the type aip.Message accepts parts of any type",
         )
     data: dict[str, Any] = {}
     for part in parts:

@@ -19,8 +19,10 @@ from .messages import Messages, Written
 from .poison_messages import PoolLock, Suspects
 from .states import ENDED, Line, Message, Progress, State
 
-ALARM = "alarm"  # The key in `_pending` of the sleep until the next held or scheduled message is due.
-ALARM_S_MAX = 60.0  # The longest sleep, since the clock may be adjusted or the machine suspended.
+# The key in `_pending` for the task that sleeps until the next held or scheduled message is due.
+ALARM = "alarm"
+# The maximum time to sleep at once, since the clock may be adjusted or the machine suspended.
+ALARM_S_MAX = 60.0
 DUE_AT_ONCE = 100  # After this many due messages, the loop yields to other tasks.
 
 T = TypeVar("T")
@@ -33,7 +35,7 @@ class PartlyRead(NamedTuple):
     left_out: tuple[str, ...]
 
 
-# Sends a message with the answers to its agent's questions, and returns the agent's answer.
+# A function that sends a message, along with any answers to the agent's questions, and returns the agent's reply.
 Send = Callable[[Message, bytes], Awaitable[bytes | PartlyRead]]
 
 
@@ -83,7 +85,10 @@ class Delivery:
         self.set_alarm()
 
     def fail(self, id: str, error: AIPError, began: Progress | None = None) -> None:
-        """End an attempt that raised, by failing it or making the message wait. `began` is the progress at its start."""
+        """Handle an attempt that raised: record the failure, or make the message wait.
+
+        `began` is the progress before the attempt.
+        """
         (message, progress), record, now = self._messages.get(id), to_record(error), self._clock()
         if message.cancels and isinstance(error, Cancelled):
             self._end_attempt(id, self._messages.done(id, b"", now))
@@ -160,7 +165,7 @@ class Delivery:
             )
 
     def doubts(self) -> list[tuple[str, str]]:
-        """Return the message id and doubt id of each wait for an effect in doubt."""
+        """Return the message id and the doubt id for each message that waits on an effect with an unknown outcome."""
         waits = (
             (id, wait) for id in self._messages.by_wait["doubt"] for wait in self._messages.get(id)[1].waits
         )
@@ -213,12 +218,16 @@ class Delivery:
         self.serve(message.line)
 
     def cancel(self, id: str, *, cuts: bool = True, cleans_up: bool = True) -> None:
-        """Cancel a message. Without `cuts`, its running attempt blocks the queue until it ends or this is called again."""
+        """Cancel a message. If `cuts` is false, a running attempt is not aborted.
+
+        That attempt then blocks the queue until it ends, or until this method is called again.
+        """
         for written in self._messages.cancel(id, self._clock(), cleans_up=cleans_up):
             self._end_attempt(id, written)
         if cuts and (pending := self._pending.get(id)) is not None:
             pending.cancel()
-        self.serve(self._messages.get(id)[0].line)  # Deliver its clean-up, or the next message.
+        # Deliver the cancelled message's clean-up, or else the next message.
+        self.serve(self._messages.get(id)[0].line)
 
     def refuse(self, id: str, error: AIPError) -> None:
         """End an open message like `cancel`, but in the state `refused`."""
@@ -242,7 +251,7 @@ class Delivery:
         for id in ids:
             if self._messages.get(id)[1].state not in ENDED - {State.CANCELLED}:
                 self.cancel(id, cleans_up=False)
-        while any(id in self._pending for id in ids):  # noqa: ASYNC110 - an attempt looks at its message when it ends
+        while any(id in self._pending for id in ids):  # noqa: ASYNC110 - an attempt still reads its message when it ends
             await asyncio.sleep(0.01)
         self.write(*(self._messages.forget(id) for id in ids if id in self._messages))
 

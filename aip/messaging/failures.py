@@ -25,7 +25,8 @@ from .retries import person_waits
 if TYPE_CHECKING:
     from .states import Message, Progress
 
-FAILED_KEPT_S = 30 * 86_400.0  # Dead letters are kept as long as transcripts, and longer than a holiday.
+# Dead letters are kept as long as transcripts, so they outlast an operator's holiday.
+FAILED_KEPT_S = 30 * 86_400.0
 STALLED_AFTER_S = 600.0  # A shorter outage does not need a person's attention.
 
 

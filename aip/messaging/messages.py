@@ -80,16 +80,18 @@ from .states import (
 from .topics import Subscription, Topics
 from .webhooks import Webhooks
 
-# The most queued messages per recipient. A longer queue means that the recipient is too slow.
+# The maximum number of queued messages per recipient. A longer queue means that the recipient is too slow.
 WAITING_MAX = 10_000
-KEPT_EFFECTS_MAX = 100_000  # The most queued effects per connector: one every six seconds for a week.
-SIZE_BYTES_MAX = 256 * 2**20  # The total size of a project's messages, which are all in memory.
+# The maximum number of queued effects per connector: one every six seconds for a week.
+KEPT_EFFECTS_MAX = 100_000
+SIZE_BYTES_MAX = 256 * 2**20  # The maximum total size of a project's messages, which are all in memory.
 OVERHEAD_BYTES = 1_000  # The memory that a message takes in addition to its content.
-# Limits the messages of answered chat turns, whose content is also stored in their conversations.
+# The maximum total size of the messages of answered chat turns, whose content is also stored in their conversations.
 ANSWERED_BYTES_MAX = 16 * 2**20
 KEPT_S = 7 * 86_400.0  # The time from acceptance to expiry, and from a message's end to its deletion.
 RETRY_AFTER_S = 5.0  # The retry delay that `QueueFull` suggests to the sender.
-TRAIL_AGAIN_S = 60.0  # A crashed broker may not have logged the changes of this last period.
+# After a restart, changes from this last period are logged again, since a crashed broker may have missed them.
+TRAIL_AGAIN_S = 60.0
 
 # The journal's format versions. Version 2 adds webhooks, subscriptions and conversations; 3 approvals and timers; 4 chats; 5
 # several waits per message; 6 paged conversations with branches; 7 clean-ups; 8 outside events, turns' effects and decided
@@ -166,7 +168,8 @@ class Messages:
         self._waiting: Counter[str] = Counter()  # The number of queued messages, by recipient.
         self._ended: dict[str, None] = {}  # Ended messages other than dead letters, in the order of ending.
         self.dead_letters = Groups()
-        self.delayed = Groups()  # Open messages whose last error has an outside cause.
+        # The open messages whose last error has an external cause, such as an outage.
+        self.delayed = Groups()
         self.events = EventIds()
         self._by_key: dict[str, str] = {}
         self.webhooks = Webhooks(lambda id: without_answer(self._progress[id]))
@@ -176,7 +179,7 @@ class Messages:
         # The message sizes of finished chat turns, by id.
         self._answered: OrderedDict[str, int] = OrderedDict()
         self._answered_bytes = 0
-        # The ids of claimed outside events, by queue and claiming wait.
+        # The ids of the external events that a wait has claimed, by queue and wait id.
         self.claims: dict[tuple[str, str], str] = {}
         self.taken: dict[str, None] = {}  # Messages that are leased to queue consumers.
         self.held: dict[str, None] = {}
@@ -192,8 +195,9 @@ class Messages:
         self.stalled = Stalls()
         # A heap of (due time, id) for waiting messages. It may contain stale entries.
         self._due: list[tuple[float, str]] = []
-        self._set: dict[str, set[str]] = {}  # Timers that are not yet due, by unversioned sender.
-        # The latest timer, by unversioned sender and timer key.
+        # The timers that are not yet due, by the sender's address without its version.
+        self._set: dict[str, set[str]] = {}
+        # The latest timer, by the sender's address without its version and the timer's key.
         self._timers: dict[tuple[str, str], str] = {}
         self.size_bytes = 0
         self.on_change: Callable[[str, Progress], None] = lambda id, progress: None
@@ -213,7 +217,7 @@ class Messages:
                 self._add_to_trail(self._messages[id], progress)
 
     def take_trail(self) -> list[list[Any]]:
-        """Return and clear the collected rows. Each has an id and a state, and any nearest cause with the acceptance time."""
+        """Return and clear the collected rows: each message's id and state, plus its direct cause and acceptance time, if any."""
         rows = list((self._trail or {}).values())
         if rows:
             self._trail = {}
@@ -286,7 +290,7 @@ class Messages:
         return self._by_key.get(key, "")
 
     def release_key(self, key: str) -> None:
-        """Free an idempotency key for the next message. On journal replay, the later of two messages gets the key."""
+        """Free an idempotency key for reuse. When the journal is replayed, the later of two messages with that key gets it."""
         self._by_key.pop(key, None)
 
     def next_due(self) -> tuple[float, str] | None:
@@ -334,7 +338,7 @@ class Messages:
         return first.id
 
     def accept_all(self, messages: Iterable[Message], ahead: Ahead) -> list[str | AIPError]:
-        """Add messages to a batch. Return for each its id (the earlier id for a duplicate key) or the error that refused it."""
+        """Add messages to a batch. Return each message's id or the error that refused it; a duplicate gets the original's id."""
         answers: list[str | AIPError] = []
         for alike in series(messages):
             keys = set(map(_key, alike))
@@ -343,7 +347,8 @@ class Messages:
                 and self._by_key.keys().isdisjoint(keys)
                 and ahead.by_key.keys().isdisjoint(keys)
             ):
-                with suppress(QueueFull):  # If the series does not fit, some of its messages still may.
+                # If the messages do not all fit, some of them may still fit individually.
+                with suppress(QueueFull):
                     self._accept(alike, ahead)
                     answers += map(_id, alike)
                     continue
@@ -365,7 +370,7 @@ class Messages:
         return ahead.written
 
     def _accept(self, alike: list[Message], ahead: Ahead) -> None:
-        """Accept all messages of a series or none, evicting ended messages if their space is needed."""
+        """Accept a series of messages atomically, evicting ended messages if their space is needed."""
         recipient = alike[0].recipient
         waiting = ahead.waiting.get(recipient, 0) + len(alike)
         waiting_max = KEPT_EFFECTS_MAX if alike[0].keep_s else WAITING_MAX
@@ -377,17 +382,19 @@ class Messages:
         excess = self.size_bytes + ahead.size_bytes + sum(map(_size, alike)) - room_bytes
         if excess > 0:
             forgotten = []
-            # Skip those that this batch already evicts.
+            # Skip the messages that this batch already evicts.
             for id in islice(self._ended, len(ahead.forgotten), None):
                 if excess <= 0:
                     break
                 excess -= _size(self._messages[id], self._progress[id])
                 forgotten.append(id)
-            # A retry may exceed the limit, because it makes its dead letter evictable for the next message.
+            # A retry may exceed the limit, because the failed message that it replaces can then be evicted.
             if excess > 0 and not all(message.retry_of in self.dead_letters for message in alike):
                 raise QueueFull(
                     f"the open and failed messages of this project take {SIZE_BYTES_MAX >> 20} MiB, the limit",
-                    hint="retry or dismiss those of `aip messages failed`" if self.dead_letters else "",
+                    hint="retry or dismiss the messages listed by `aip messages failed`"
+                    if self.dead_letters
+                    else "",
                     retry_after_s=RETRY_AFTER_S,
                 )
             ahead.forgotten.update(dict.fromkeys(forgotten))
@@ -467,7 +474,7 @@ class Messages:
         return self.move(id, State.ACCEPTED, now, error=None, due_at=0.0, since=now, **changes)
 
     def continued(self, id: str, progress: Progress) -> Written:
-        """Return the record that sets a message's progress, as when a new timer takes over that of the timer it replaces."""
+        """Return the record that sets a message's progress. A timer uses this to inherit from the timer that it replaces."""
         return _PROGRESS, _encode((id, progress))
 
     def released(self, id: str, progress: Progress, held_s: float) -> Written:
@@ -722,7 +729,8 @@ class Messages:
         self._place(message, progress)
         if progress.state in ENDED or before.state in ENDED:
             self._add_to_trail(message, progress, is_changed=True)
-        if before.state in ENDED:  # Only a dismissal or the release of an event changes an ended message.
+        # An ended message changes only when it is dismissed, or when it is an event whose claim is released.
+        if before.state in ENDED:
             if progress.state is State.ACCEPTED:
                 self._requeue_event(message, before.lease)
             return
@@ -744,7 +752,7 @@ class Messages:
             self._lines[message.line] = dict.fromkeys(filter(queue.__contains__, self._messages))
 
     def _place(self, message: Message, progress: Progress) -> None:
-        """Update the indexes for a message. It is in its delivery queue exactly while it is accepted, working or stalled."""
+        """Update the indexes for a message. Only accepted, working and stalled messages are in their delivery queue."""
         id, line = message.id, message.line
         if progress.stalls or id in self.delayed:
             self.stalled.place(message, progress)
@@ -857,7 +865,7 @@ class Messages:
 
 
 def _is_of_durable_work(wait: ErrorRecord) -> bool:
-    """Return whether only durable work can have this wait. The capability's description may have changed in an upgrade."""
+    """Return whether this kind of wait occurs only in durable work. The manifest cannot tell, since upgrades may change it."""
     if asked := approval_in(wait):
         return asked.goes_on
     return wait.code == Sleeping.code and "order" not in wait.details

@@ -3,11 +3,11 @@
 A crash loses all attempts in the process, and nothing shows which of them caused it. So each is a *suspect* in its next
 attempt, which does not run alongside the other messages for the same pool of processes:
 
-    the attempt follows        it runs with
-    no lost attempt            all others of this row
-    a first failure            all others of this row: most crashes have no culprit, and must not take long
-    a second                   an eighth of the others that wait in this row: with fewer than eight, alone
-    a later one                no other
+    previous attempt           may run alongside
+    was not lost               all other messages in this row
+    lost, first failure        all other messages in this row, since no message is to blame for most crashes
+    lost, second failure       an eighth of the waiting messages in this row, or none if fewer than eight wait
+    lost, later failure        no other message
 
 Suspects and other messages take turns, and an attempt blocks others only for its first `APART_S`. Durable work replays its
 records, so it soon reaches the point of the crash. Nothing here is journaled: a suspect is recognised by its last error.
@@ -30,7 +30,8 @@ from .states import Message, Progress
 
 APART_S = 15.0  # Long enough for a process to restart and a short turn to end.
 LOOK_S = 0.05
-PARTS = 8  # With this divisor, a thousand messages that were lost twice take about fifty rounds.
+# Messages that were lost twice are retried one eighth at a time, so a thousand take about fifty rounds.
+PARTS = 8
 
 # Tries to lock a pool. Returns the function that releases the lock, or None if another partition holds it.
 PoolLock = Callable[[str], Callable[[], None] | None]
@@ -46,7 +47,7 @@ class Suspicion(IntEnum):
 @dataclass(slots=True)
 class _Pool:
     running: dict[str, float] = field(default_factory=dict)  # Start times by message id, newest last.
-    suspicion: Suspicion = Suspicion.NONE  # The suspicion level of the attempts that began last.
+    suspicion: Suspicion = Suspicion.NONE  # The suspicion level of the most recently started attempts.
     waiting: dict[str, tuple[Suspicion, asyncio.Future[None]]] = field(default_factory=dict)
     is_watched: bool = False
     release: Callable[[], None] | None = None  # Releases the pool's lock; None unless the lock is held.
@@ -54,7 +55,7 @@ class _Pool:
 
 def _suspicion(progress: Progress) -> Suspicion:
     error = progress.error
-    # An attempt that was returned had not begun, so it cannot have caused the crash.
+    # An attempt that was handed back had not started, so it cannot have caused the crash.
     if error is None or error.code != AgentLost.code or "returned" in error.details:
         return Suspicion.NONE
     return Suspicion(min(progress.failures, Suspicion.LATER))
@@ -86,8 +87,8 @@ class Suspects:
         if (pool := self._pools.get(name)) is None:
             pool = self._pools[name] = _Pool()
         suspicion = _suspicion(progress)
-        # Retries after one crash arrive at slightly different times, so they may overtake the messages that arrived between
-        # them.
+        # The retries after a crash arrive at slightly different times. Let them overtake other messages, so that they run
+        # together.
         joins = suspicion is Suspicion.FIRST or (suspicion is Suspicion.NONE and not pool.waiting)
         is_next = not (pool.waiting or self._needs_lock(suspicion)) and self._is_free(pool)
         if (joins and suspicion is pool.suspicion) or is_next:

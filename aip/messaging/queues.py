@@ -1,8 +1,8 @@
 """Work queues: each message sent to `queue/NAME` waits until one consumer takes it.
 
     accepted     taken by a consumer, under a lease                        working
-    working      settled by it, without an error                           done
-                 settled with an error, or the lease has ended             accepted, up to five times; then failed: a dead letter
+    working      the consumer reports success                              done
+                 the consumer reports an error, or the lease expires       accepted, up to five times; then failed: a dead letter
 
 A queue hands out messages in the order of acceptance, without waiting for leased ones to finish. Only the latest lease of a
 message can settle it.
@@ -17,11 +17,11 @@ from .messages import Messages, Written
 from .states import State
 
 LEASE_S, LEASE_S_MAX = 60.0, 43_200.0
-TAKEN_MAX = 100  # The most messages that one request can lease.
+TAKEN_MAX = 100  # The maximum number of messages that one request can lease.
 
 
 class LeaseEnded(Refused):
-    """The consumer has lost the message: its lease has ended, or it was settled."""
+    """The consumer no longer holds the message, because the lease has expired or the message was already settled."""
 
     code = "refused.taken"
     default_hint = "take messages again, and settle each within its lease"

@@ -2,9 +2,9 @@
 
 A held message waits outside its delivery queue, without a time limit, and keeps its earlier progress in `before`.
 
-    release    It gets that progress back. Its approvals, questions and deadline have the time that they had left at the backup.
-    resolve    It ends without a clean-up, since the original has done its work. A timer that repeats only skips its past times.
-    cancel     It ends as any cancelled message does, with its clean-up.
+    release    Restores that progress. Approvals, questions and the deadline keep the time that they had left at the backup.
+    resolve    Ends it without a clean-up, as the original platform did the work. A repeating timer just skips its past times.
+    cancel     Cancels it like any other message, with a clean-up.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
     the error                                            the message
     has an outside cause (`runtime/outages.py`)          *stalls*: it is tried until it expires, and no failure is counted
-    is an answer of a model that broke off               is tried `COSTLY_FAILURES_MAX` times, since each may be paid for
-    is any other that a retry may cure                   is tried `FAILURES_MAX` times, and twice for a bug (`bugs.py`)
+    is an interrupted answer from a model                is tried `COSTLY_FAILURES_MAX` times, since each may be paid for
+    is any other retryable error                         is tried `FAILURES_MAX` times, and twice for a bug (`bugs.py`)
     is none of these                                     ends
 
 A message does not stall if a person is waiting for it in a conversation. An explicit `attempts` limit counts every error. A
@@ -45,18 +45,20 @@ BACKOFF = Backoff(initial_s=1.0, factor=4.0)  # Pauses of 1, 4, 16 and 60 s outl
 COSTLY_FAILURES_MAX = 12
 COSTLY_BACKOFF = Backoff(initial_s=1.0, factor=4.0, max_s=900.0)  # Twelve attempts span an hour and a half.
 STALL_BACKOFF = Backoff(initial_s=1.0, max_s=30.0)
-# A stalled message pauses for this share of its age, since each attempt reads and extends its records.
+# A stalled message pauses for this fraction of its age, since each attempt must read and extend its recorded steps.
 AGE_SHARE = 0.05
 STALL_PAUSE_S_MAX = 900.0  # About 800 attempts in seven days.
 CROWD_SPACING_S = 0.5
 CROWD_PAUSE_S_MAX = 3_600.0
 WOKEN_MAX = 4
-# Indexed by the number of starts; this allows `FAILURES_MAX` in all.
+# The stall ages at which the work is retried without a probe, indexed by the number of starts (`FAILURES_MAX` in all).
 UNPROBED_AFTER_S = (0.0, 240.0, 7_200.0, 172_800.0)
-START_BACKOFF = Backoff(initial_s=1.0, max_s=7 * 86_400.0)  # Twenty starts in seven days.
-PROBE_CHARS_MAX = 2_000  # Two addresses take a fifth of this limit. A truncated label probes nothing.
+# This backoff allows twenty attempts in seven days.
+START_BACKOFF = Backoff(initial_s=1.0, max_s=7 * 86_400.0)
+# The maximum length of a probe label; two addresses take a fifth of it. A truncated label is ignored.
+PROBE_CHARS_MAX = 2_000
 _PROBE_DETAILS = RESTARTS, CALLEE, "unit", "wanted"
-LOOKED_AT_MAX = 100  # The most stalled messages that are considered for waking.
+LOOKED_AT_MAX = 100  # The maximum number of stalled messages that are considered for waking.
 
 Cause = tuple[str, str]  # An agent type, and the exhausted account if a budget is the cause.
 
@@ -120,12 +122,12 @@ def counted(
 
 
 def _is_start(message: Message, error: ErrorRecord) -> bool:
-    """Return whether a stall counts as a start. It does not if the sender set an explicit limit of attempts."""
+    """Return whether a stalled attempt counts as a start of the work. It does not if the sender limited the attempts."""
     return RESTARTS in error.details and PROBED not in error.details and not message.attempts
 
 
 def probe_labels(progress: Progress, now: float) -> list[tuple[str, str]]:
-    """Return the labels that make the next attempt probe the cause of a stall first, if it should."""
+    """Return the labels that make the next attempt first check whether the outage is over, if that check is due."""
     if progress.error is None or RESTARTS not in progress.error.details or now >= progress.probes_until:
         return []
     cause = {name: value for name, value in progress.error.details.items() if name in _PROBE_DETAILS}

@@ -1,20 +1,20 @@
 """Defines a durable message, its states and its progress record. `messages.py` stores the messages of a project.
 
-    state        left for                                       by
-    accepted     working                                        its turn, and the end of the pause after a failure
-                 cancelled, expired                             a person; seven days
+    state        next state                                     cause
+    accepted     working                                        it is first in its queue, and any backoff is over
+                 cancelled, expired                             a person cancels it; seven days pass
     working      done                                           the agent's answer
-                 accepted                                       an error that a retry may cure (`retries.py`)
-                 failed, refused                                any other error; the guard
-                 asking                                         a question of the agent
+                 accepted                                       a retryable error (`retries.py`)
+                 failed, refused                                any other error; the guard refuses it
+                 asking                                         the agent asks a question
                  held                                           an approval, or an effect in doubt (`approvals.py`)
                  scheduled                                      work that sleeps (`timers.py`), or has stalled
-                 cancelled, expired                             a person; an error after seven days, or after its deadline
+                 cancelled, expired                             a person cancels it; it fails after seven days or its deadline
     asking       accepted                                       an answer
-                 cancelled, expired                             a person; seven days
-    held         accepted                                       an approval; for durable work also a denial, or its time
-                 refused, expired, cancelled                    a denial; its time; a person
-    scheduled    accepted, cancelled, expired                   its time; a person, or the timer's agent; its deadline
+                 cancelled, expired                             a person cancels it; seven days pass
+    held         accepted                                       an approval; for durable work also a denial or a timeout
+                 refused, expired, cancelled                    a denial; a timeout; a person cancels it
+    scheduled    accepted, cancelled, expired                   it is due; a person or its agent cancels it; its deadline passes
     done, failed, refused, cancelled, expired                   nothing: each message ends once
 
 After a restore, a message is `held` from any open state, and returns to that state (`restored.py`).
@@ -49,10 +49,11 @@ from .event_ids import is_trigger
 
 # The key of a delivery queue: unversioned sender and recipient. The sender is "" for `queue/NAME`.
 Line = tuple[str, str]
-# The total size of the recent decisions that a message keeps.
+# The maximum total size of the recent decisions that a message keeps.
 DECIDED_CHARS_MAX = ARGUMENTS_CHARS_MAX + 2**13
 _QUEUE = f"{QUEUE}/"
-AGAIN, FRESH = "again", "fresh"  # The key of a retry is the id of its message, a slash, and one of these.
+# A retry's key is the original message's id, a slash, and one of these suffixes.
+AGAIN, FRESH = "again", "fresh"
 
 
 class State(StrEnum):
@@ -93,7 +94,7 @@ class Cancels(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An accepted durable message. Only `said` grows later, for protocols that show conversations."""
+    """An accepted durable message. It never changes, except that `said` grows, for protocols that show conversations."""
 
     id: str
     sender: str
@@ -107,11 +108,12 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     tenant: str = ""
     credential: str = ""
     budget: str = ""
-    run: str = ""  # The run of the sending turn. That run's kill orders cover the message.
+    # The id of the run that sent the message. Kill orders for that run also apply to the message.
+    run: str = ""
     conversation: str = ""  # The conversation id that the sender chose.
     # The encoded `aip.Message`s of the exchange, in order: the sender's messages and the agent's questions.
     said: tuple[bytes, ...] = ()
-    keep_s: float = 0.0  # For a kept effect, how long it is retried, however often it fails.
+    keep_s: float = 0.0  # If the message is a queued effect: how long it is retried, however often it fails.
     timer: Timer | None = None
     # The sender's session, whose labels also apply to the recipient's work (`runtime/guard/sessions.py`).
     session: str = ""
@@ -119,10 +121,11 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     cancels: Cancels | None = None  # Set only if this message is a clean-up.
     attempts: int = 0  # An explicit limit on attempts, which counts errors of any cause.
     within_s: float = 0.0  # An explicit deadline, in seconds after acceptance, for the start of any attempt.
-    event: str = ""  # For the retry of an event, the key of the event's first message.
+    event: str = ""  # If the message is a retry of an event: the key of the event's original message.
     # The messages, runs and trigger firings that caused this message, nearest first.
     causes: tuple[str, ...] = ()
-    held_s: float = 0.0  # The time from a backup to this message's release, which time limits exclude.
+    # How long the message was held, from a backup to its release. This time does not count towards its time limits.
+    held_s: float = 0.0
 
     @property
     def event_key(self) -> str:
@@ -140,7 +143,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def kept_until(self) -> float:
-        """The time after which a kept effect is no longer sent."""
+        """The time after which a queued effect is no longer sent."""
         return self.accepted_at + self.held_s + self.keep_s
 
     @property
@@ -209,11 +212,14 @@ class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     since: float | None = None
     last: str = ""  # The id of the latest message that a repeating timer sent.
     waits: tuple[Wait, ...] = ()  # The open waits, which stay open while the work runs again.
-    stalls: int = 0  # Attempts that failed for an outside cause, and do not count as `failures`.
+    # The number of attempts that failed for an external cause. They do not count as `failures`.
+    stalls: int = 0
     is_stalled: bool = False  # The message is waiting for its next attempt after a stall.
     is_dismissed: bool = False  # A person has dismissed this dead letter.
-    starts: int = 0  # The number of stalls in code whose steps are not recorded.
-    probes_until: float = 0.0  # Until this time, an attempt first probes the cause of the last stall.
+    # The number of attempts that stalled in code without recorded steps, which a retry runs from the start.
+    starts: int = 0
+    # Until this time, each attempt first checks whether the cause of the last stall is gone.
+    probes_until: float = 0.0
     decided: tuple[Decided, ...] = ()
     left_out: tuple[str, ...] = ()  # The parts of the message's files that the model did not receive.
     before: bytes = b""  # The encoded progress from the backup, while the message is held after a restore.
@@ -225,7 +231,7 @@ def unheld(progress: Progress) -> Progress:
 
 
 def with_decided(progress: Progress, *more: Decided) -> tuple[Decided, ...]:
-    """Return a message's decisions with these added, dropping the oldest to fit `DECIDED_CHARS_MAX`."""
+    """Return a message's decisions with `more` appended, dropping the oldest to fit `DECIDED_CHARS_MAX`."""
     latest = list(progress.decided)
     for decided in more:
         asked = msgspec.structs.replace(decided.asked, approvers=(), takes=None, description="")

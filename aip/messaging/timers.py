@@ -21,10 +21,11 @@ from ..runtime.new_message import Timer
 from .messages import RETRY_AFTER_S, Messages, QueueFull, Written
 from .states import ENDED, Message, State
 
-TIMERS_MAX = 10_000  # The most timers per agent. Timers also count towards the project's `SIZE_BYTES_MAX`.
+# The maximum number of timers per agent. Timers also count towards the project's `SIZE_BYTES_MAX`.
+TIMERS_MAX = 10_000
 AHEAD_S_MAX = 366 * 86_400.0
 EVERY_S_MIN = 1.0
-SLEEP_S_MIN = 1.0  # The shortest sleep, so that work with a wake-up time in the past does not spin.
+SLEEP_S_MIN = 1.0  # The minimum sleep time, so that work with a wake-up time in the past does not spin.
 KEY_CHARS_MAX = 200
 
 
@@ -68,11 +69,12 @@ def accept(messages: Messages, message: Message) -> tuple[str, list[Written]]:
     is_alike = old.timer == timer and old.content == message.content
     if not messages.is_set(old.id):
         if is_alike and timer.at and not timer.every_s:
-            return old.id, []  # The timer has already fired, and its agent sets it again at each start.
+            # The timer has already fired. Its agent merely sets it again whenever the agent starts.
+            return old.id, []
         _check_room(messages, message)
         return message.id, messages.accept(message)
     if is_alike and progress.before and (timer.repeats or timer.at):
-        return old.id, []  # It stays held after a restore.
+        return old.id, []  # A timer that is held after a restore stays held.
     written = [*messages.cancel(old.id, now), *messages.accept(message)]
     # Keep the due time, or an agent that restarts often would never get the timer.
     if is_alike and timer.repeats:
@@ -97,7 +99,8 @@ def go_off(messages: Messages, id: str, now: float, rng: random.Random) -> list[
             held_s=0.0,
         )
         try:
-            if not (last := messages.known(firing)):  # It exists if a crash came between the two records.
+            # The message already exists if a crash came between the two records.
+            if not (last := messages.known(firing)):
                 written, last = messages.accept(firing), firing.id
         except QueueFull:
             last = ""  # This firing is skipped.
@@ -110,17 +113,15 @@ def _check(timer: Timer, now: float) -> None:
         0 <= timer.at <= now + AHEAD_S_MAX
     ):
         raise UsageError(
-            f"a timer is due in more than {AHEAD_S_MAX / 86_400:g} days, the limit, or at no valid time",
+            f"a timer's due time is invalid, or more than {AHEAD_S_MAX / 86_400:g} days away",
             hint="`at` is a datetime, or seconds since the Unix epoch",
         )
     if timer.timezone or timer.cron:  # Validate now, since journal replay also computes the due time.
         check_cron(timer.cron or "* * * * *")
         if not (timer.repeats and timer.timezone and math.isfinite(timer.next_due_at(now, now))):
-            raise UsageError(f"cron: {timer.cron!r} has no time that ever comes")
+            raise UsageError(f"cron: {timer.cron!r} never matches a future time")
     if 0 < timer.every_s < EVERY_S_MIN:
-        raise UsageError(
-            f"a timer repeats every {timer.every_s:g} s, and {EVERY_S_MIN:g} s is the least allowed"
-        )
+        raise UsageError(f"a timer repeats every {timer.every_s:g} s, but the minimum is {EVERY_S_MIN:g} s")
     if len(timer.key) > KEY_CHARS_MAX:
         raise UsageError(f"the key of a timer has {len(timer.key)} characters, the limit is {KEY_CHARS_MAX}")
 

@@ -12,11 +12,11 @@ from ..errors import UsageError
 from ..runtime.journal.records import Record
 from .addresses import unversioned
 
-SUBSCRIPTIONS_MAX = 1_000  # The most subscribers per topic. Each gets a copy of every message.
-TOPICS_MAX = 10_000  # The most topics with subscribers in one project.
+SUBSCRIPTIONS_MAX = 1_000  # The maximum number of subscribers per topic. Each gets a copy of every message.
+TOPICS_MAX = 10_000  # The maximum number of topics with subscribers in one project.
 
 Written = tuple[int, bytes]
-SUBSCRIBED, UNSUBSCRIBED = 24, 25  # Kinds of records.
+SUBSCRIBED, UNSUBSCRIBED = 24, 25  # The journal record kinds for subscription changes.
 
 
 class Subscription(msgspec.Struct, frozen=True, array_like=True):
@@ -44,7 +44,7 @@ class Topics:
         return [sub for subs in self._by_topic.values() for sub in subs.values()]
 
     def subscribe(self, wanted: Subscription) -> list[Written]:
-        """Add a subscription, replacing that of any version of the same subscriber. Raises `UsageError` at the limit."""
+        """Add a subscription, replacing any for another version of the same subscriber. Raises `UsageError` at the limit."""
         subscribers = self._by_topic.get(wanted.topic, {})
         if subscribers.get(wanted.to) == wanted:
             return []
@@ -53,7 +53,7 @@ class Topics:
             not subscribers and len(self._by_topic) >= TOPICS_MAX
         ):
             raise UsageError(
-                f"a topic has {SUBSCRIPTIONS_MAX} subscribers at most, and a project {TOPICS_MAX} topics"
+                f"limit reached: a topic can have {SUBSCRIPTIONS_MAX} subscribers at most, and a project {TOPICS_MAX} topics"
             )
         return [*replaced, (SUBSCRIBED, _encode(wanted))]
 

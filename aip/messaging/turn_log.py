@@ -5,10 +5,10 @@ one. So a cursor does not depend on how the text was chunked, and the log keeps 
 
 A repeated attempt, after an approval or a crash, streams its answer again from the beginning:
 
-    the attempt says                  then
-    what the log has                  the log stays as it is
-    more                              it is added
-    something else, or less           the log is cut there. Readers beyond the cut have another checksum, and get a reset
+    the new attempt streams           result
+    what the log already has          the log is unchanged
+    additional output                 the output is appended
+    different or less output          the log is truncated there; readers past that point fail the checksum, and get a reset
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ def _shown(event: Event) -> bytes:
 
 
 class TurnLog:
-    """A turn's events. One attempt calls `add_…` and `finish`, starting from the `events` of earlier attempts."""
+    """The events of a turn. Each attempt starts from the `events` of earlier attempts, and calls `add_…` and then `finish`."""
 
     def __init__(self, events: Iterable[Event] = ()) -> None:
         self._fill(events)
@@ -103,7 +103,7 @@ class TurnLog:
 
     @property
     def is_repeating(self) -> bool:
-        """Whether this attempt has not yet repeated all the output of earlier attempts."""
+        """Whether this attempt is still repeating the output of earlier attempts."""
         return bool(self._unrepeated) or self._repeated_chars < len(self._earlier_text)
 
     def events(self) -> tuple[Event, ...]:

@@ -18,9 +18,9 @@ from ..errors import Undelivered
 from .messages import Messages
 from .states import ENDED, Progress, State
 
-# The updates buffered per message, for a watcher that reads more slowly than the agent writes.
+# The maximum number of updates buffered per message, for a watcher that reads more slowly than the agent writes.
 UPDATES_MAX = 10_000
-# Idle feeds are dropped after this. A watcher polls again at once unless its client is slow.
+# A feed is dropped after this long without a poll. A watcher polls again immediately unless its client is slow.
 UNWATCHED_S = 60.0
 
 Future = asyncio.Future[None]

@@ -38,7 +38,7 @@ from .topics import Subscription
 from .wait_index import asks, open_waits
 from .webhooks import Webhook
 
-IDS_MAX = 20  # The most message ids in one row of failures.
+IDS_MAX = 20  # The maximum number of message ids in one row of failures.
 ERROR_CHARS_MAX = 500
 _DUE = State.ACCEPTED, State.HELD, State.SCHEDULED
 
@@ -192,7 +192,7 @@ def _next_act(message: Message, held: Progress, *, is_readable: bool) -> dict[st
         call, state = shown_of(asked), "awaited the approval of this call"
     else:
         arguments = codec.as_json(codec.decode(message.payload))
-        if message.keep_s:  # The rest of the payload is the sender's stamp.
+        if message.keep_s:  # The rest of the payload is metadata about the sender.
             arguments = arguments["request"]
         agent = plain_type(message.recipient) + (
             f"/{message.recipient.partition('/')[2]}" if is_readable else ""

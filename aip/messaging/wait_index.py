@@ -1,11 +1,11 @@
-"""Indexes the open waits of a project's messages by age, so that the cost of a page does not depend on their number.
+"""Indexes the open waits of a project's messages by age, so that listing a page stays fast however many there are.
 
 Each row is in the following lists, and each list has a sorted *lane* for each kind and agent:
 
     `shared` or `private`    whether its message is in a person's conversation
-    its `Audience`           those who may decide it
+    its `Audience`           the people who may approve or answer it
     ("of", PERSON)           the owners of that conversation
-    ("not", PERSON)          the requester, if they may not decide it
+    ("not", PERSON)          the requester, if they may not approve their own request
     ("event", QUEUE)         the event that it waits for
 
 A page merges the lanes that its reader may see. Only per-person lists are read completely, to compute the total.
@@ -47,7 +47,7 @@ class _Listed(NamedTuple):
     excluded: str
     owners: frozenset[str]
     event: str
-    amounts: dict[str, int]  # The amount that the call would add to each sum, by the sum's key.
+    amounts: dict[str, int]  # The amount that the call would add to each running total, by the total's key.
 
     @property
     def lists(self) -> list[Hashable]:
@@ -60,7 +60,7 @@ class _Listed(NamedTuple):
 
 
 class Found(NamedTuple):
-    # Each row's id, and whether the reader may decide it. One row beyond the limit signals a further page.
+    # Each row's id, and whether the reader may approve or answer it. One row beyond the limit signals a further page.
     rows: list[tuple[str, bool]]
     total: int
 
@@ -85,9 +85,9 @@ class WaitIndex:
         self._of_message: dict[str, tuple[tuple[Wait, ...], list[Entry]]] = {}
         self._rows: dict[str, _Listed] = {}
         self._lists: dict[Hashable, dict[tuple[str, str], Lane]] = {}
-        # Audiences by each name in them. All roles share the key "role:".
+        # Maps each approver's name to the audiences that contain it. All roles share the key "role:".
         self._audiences: dict[str, set[Audience]] = {}
-        # The number of waiting calls and their total amount, by the key of the sum that they count towards.
+        # For each running total, by its key: the number of waiting calls that count towards it, and their combined amount.
         self.sums: dict[str, tuple[int, int]] = {}
         self.on_event_wait: Callable[[str], None] = lambda queue: None
         messages.on_wait = self._changed

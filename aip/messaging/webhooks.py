@@ -19,12 +19,12 @@ from ..runtime.journal.records import Record
 from ..runtime.notifications import Notification, NotificationQueue, Queued, decode_record, encode_record
 from ..runtime.notifications import Record as QueueRecord
 
-WEBHOOKS_MAX = 10  # The most webhooks per message. Each receives every change.
+WEBHOOKS_MAX = 10  # The maximum number of webhooks per message. Each receives every change.
 
 Written = tuple[int, bytes]
 # Builds the headers and body of a request from the message's view, the notification id, the time and `Webhook.config`.
 Form = Callable[[Mapping[str, Any], str, float, Mapping[str, Any]], tuple[dict[str, str], bytes]]
-WEBHOOK, REMOVED, NOTIFIED = 16, 17, 18  # Kinds of records.
+WEBHOOK, REMOVED, NOTIFIED = 16, 17, 18  # The journal record kinds for webhooks.
 
 
 class Webhook(msgspec.Struct, frozen=True, array_like=True):

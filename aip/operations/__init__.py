@@ -2,5 +2,5 @@
 
 backup     `aip backup` and `aip restore`
 cluster    `aip cluster`: the files that `ray up`, KubeRay and Kubernetes read
-pod        `aip cluster pod`: equal pods of Kubernetes as one platform
+pod        `aip cluster pod`: runs identical Kubernetes pods as one platform
 """

@@ -40,7 +40,7 @@ def not_yet_added(run: GrowingRun, adder: TaskRun, source: bytes) -> bytes | Non
             new[name] = entry
         elif json.loads(added[name].source) != entry:
             raise UsageError(
-                f"{adder.name} has added a task {name!r} before, with other content",
+                f"{adder.name} has added a task {name!r} before, with different content",
                 hint="derive what an attempt adds from its arguments only, or give the new task another name",
             )
     if not new:
@@ -69,7 +69,7 @@ def added_specs(run: GrowingRun, adder: TaskRun, source: bytes) -> dict[str, Tas
         for need in spec.needs:
             if need in waiting:
                 raise UsageError(
-                    f"{spec.name} cannot wait for {need}: {need} waits for {adder.name}, and so for all that it adds",
+                    f"{spec.name} cannot wait for {need}: {need} waits for {adder.name}, and so for every task that it adds",
                     hint=f"remove {need} from the needs and expressions of {spec.name}",
                 )
     return specs

@@ -19,7 +19,7 @@ from ..errors import ErrorRecord, Sleeping
 from .run_tasks import TaskRun
 
 NO_UNIT = -1
-# The agent's clock may be behind, so that its sleep is not yet over when the alarm fires here.
+# The minimum sleep time. If the agent's clock is behind, its sleep may not be over yet when the alarm fires here.
 SLEEP_S_MIN = 1.0
 SLEEP_S_MAX = 367 * 86_400.0  # A day more than `ctx.sleep` allows, in case the agent's clock is ahead.
 

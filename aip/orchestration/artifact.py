@@ -39,7 +39,7 @@ from ..storage.at_rest.sealing import OVERHEAD_BYTES
 
 # Objects are read whole; larger data belongs in files that are passed by their path.
 ARTIFACT_BYTES_MAX = 256 * 2**20
-# Only one journal write lies between `put` and `hold`, so an hour covers any delay.
+# How long an unreferenced object is kept. Only one journal write separates `put` from `hold`, so an hour is ample.
 GRACE_S = 3_600.0
 
 _SHA256 = re.compile(r"[0-9a-f]{64}\Z")
@@ -263,7 +263,8 @@ class ArtifactStore:
     def _discard(self, sha256: str, touched_before_s: float) -> bool:
         """Move the object aside and check its age again, because a `put` may have renewed it after the listing.
 
-        A `put` after the move finds no object and writes it again; moving the old one back then replaces it by the same content.
+        A `put` after the move finds no object, and writes it again. Moving the old file back is still safe, since the content
+        is the same.
         """
         path, aside = self._path(sha256), self._temp / sha256
         path.rename(aside)

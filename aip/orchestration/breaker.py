@@ -42,13 +42,14 @@ if TYPE_CHECKING:
 WINDOW_CALLS_MAX = 10_000  # Each call takes one byte. A larger window would react too late.
 
 GROWTH_MAX = 10.0
-# The longest open time if only the recipient's model is down: probes then cost little, and stalled messages wait for them.
+# The maximum open time if only the recipient's model is down. Test calls are then cheap, and stalled messages depend on them.
 OUTAGE_OPEN_S_MAX = 20.0
-STRAGGLER_SLACK_S = 0.001  # `now - duration_s` is the start of a call up to rounding errors.
+# The tolerance for rounding errors when a call's start is computed as `now - duration_s`.
+STRAGGLER_SLACK_S = 0.001
 
 
-BREAKERS_MAX = 4_096  # The most circuits in one cell; each takes about 1 KB.
-EVICT_SCAN_MAX = 16  # The most circuits that an eviction scans to find a closed one.
+BREAKERS_MAX = 4_096  # The maximum number of circuits in one cell. Each takes about 1 KB.
+EVICT_SCAN_MAX = 16  # The maximum number of circuits that an eviction scans to find a closed circuit.
 CALL = 0  # `Envelope.kind` of a call, the only kind whose answer can be counted.
 
 # An outcome is two bits, so that a window needs one byte for each call.
@@ -84,7 +85,7 @@ class BreakerConfig:
     """
 
     window_calls: int = 100
-    # With fewer calls no rate is computed. Most agents of a plan never reach resilience4j's 100.
+    # The minimum number of calls for computing a rate. Most agents never reach resilience4j's default of 100.
     calls_min: int = 20
     failure_percent: int = 50
     slow_percent: int = 100
@@ -94,7 +95,8 @@ class BreakerConfig:
     open_max_s: float = 300.0
     open_jitter: float = 0.2  # Jitter keeps cells from probing at the same moment.
     half_open_calls: int = 3
-    half_open_max_s: float = 120.0  # Twice the default deadline of a call. 0: no limit.
+    # The maximum time in the half-open state, or 0 for no limit. The default is twice a call's default deadline.
+    half_open_max_s: float = 120.0
     record: tuple[str, ...] = ("agent.failed", "undelivered")
     ignore: tuple[str, ...] = (
         "refused",
@@ -181,8 +183,8 @@ class CircuitBreaker:
         self._since = 0.0
         self.lost_at = float("-inf")  # The time of the last counted `AgentLost` failure.
         self.due_at: float | None = None  # The time at which OPEN or HALF_OPEN expires.
-        self._permits = 0  # Probes that may still be sent.
-        self._outstanding = 0  # Probes that are not answered yet.
+        self._permits = 0  # The number of test calls that may still be sent.
+        self._outstanding = 0  # The number of test calls that are not answered yet.
         self._begin_window(config.window_calls)
 
     # Before a call
@@ -228,7 +230,7 @@ class CircuitBreaker:
             self._judge_rates(now)
 
     def ignore(self, now: float, duration_s: float) -> None:
-        """Handle an answer that says nothing about the recipient: a probe's permit becomes free."""
+        """Handle an outcome that reveals nothing about the recipient's health. If the call was a probe, free its permit."""
         if not self._is_straggler(now, duration_s):
             self.give_back()
 
@@ -253,7 +255,7 @@ class CircuitBreaker:
     # Internals
 
     def _record_rest(self, now: float, duration_s: float, outcome: int) -> None:
-        """Record anything but a fast success while CLOSED."""
+        """Record any outcome other than a fast success in the CLOSED state."""
         self._pass_time(now, asked=False)
         state = self.state
         if self._is_straggler(now, duration_s):
@@ -306,7 +308,8 @@ class CircuitBreaker:
     def _begin_window(self, size: int) -> None:
         self.window = CountWindow(size)
         self.refused = 0
-        self._minimum = min(self._config.calls_min, size)  # Rates are computed only from this many calls on.
+        # Rates are computed only once the window has this many calls.
+        self._minimum = min(self._config.calls_min, size)
 
 
 class CountWindow:

@@ -12,10 +12,11 @@ in advance, so that a message costs no round trip. `BudgetCheck` charges each me
 
 For every account and unit, after every operation (`check` verifies it):
 
-    spent, reserved = its own + those of its children; a closed child's spent is its parent's own
+    spent, reserved = its own + those of its children; a closed child's spending counts as its parent's own
     spent + reserved <= limit + overrun
 
-`overrun` grows only when `report` or `settle` brings more than fits: the price of a model's answer is known only afterwards.
+`overrun` grows only when `report` or `settle` charges more than the limit allows. That can happen because the price of a
+model's answer is known only afterwards.
 
 Guarantees. `reserve` and `draw` look at the whole path before they change anything: they grant all or nothing, and never more
 than a limit allows. What was really spent is always charged in full. An account above its limit in one unit grants nothing below
@@ -42,7 +43,7 @@ from ..errors import AIPError, BudgetExceeded, BudgetNotDrawn, Corrupt, NotFound
 if TYPE_CHECKING:
     from ..runtime.envelope import Envelope
 
-ACCOUNTS_MAX = 250_000  # Twice the most items that a `for_each` may have.
+ACCOUNTS_MAX = 250_000  # Twice the maximum number of items in a `for_each`.
 RESERVATIONS_MAX = 250_000
 DEPTH_MAX = 16  # Allows plan/task/agent, plus levels for agents that delegate parts of their budget.
 UNITS_MAX = 16
@@ -50,13 +51,14 @@ AMOUNT_MAX = 2**53 - 1  # Amounts are sent as JSON numbers, and some readers rou
 DRAW_SHARE = 4  # Beyond what it needs at once, a draw gets at most 1/4 of what is left.
 
 
-LEASES_MAX = 10_000  # The most accounts that one cell may spend from at a time.
+LEASES_MAX = 10_000  # The maximum number of accounts that one cell may spend from at a time.
 LOW_WATER = 4  # A lease is enlarged when less than 1/4 of a chunk is left.
 SPENT_SHARE = 4  # A lease's chunk grows to 1/4 of what the lease has spent.
 GROWTH_MAX = 64  # A chunk grows to at most this many times its initial size.
 # A chunk grows to at most 1/64 of what the ledger has left, so that unused leases do not starve other cells.
 LEFT_SHARE = 64
-CHUNK_OF_NEED = 4  # A unit that is not in `CHUNKS` is leased in this multiple of the current need.
+# For a unit that is not in `CHUNKS`, a lease requests this multiple of the amount currently needed.
+CHUNK_OF_NEED = 4
 
 Amounts = Mapping[str, int]
 
@@ -159,7 +161,7 @@ class LeaseReturn:
 class _Account:
     limits: dict[str, int]
     children: int = 0
-    holds: int = 0  # Open reservations of this account, without those below it.
+    holds: int = 0  # The number of open reservations on this account, excluding its sub-accounts.
     # The amounts spent by this account itself or by its closed children.
     own: dict[str, int] = field(default_factory=dict)
     spent: dict[str, int] = field(default_factory=dict)
@@ -271,7 +273,7 @@ class Ledger:
     # Reservations
 
     def reserve(self, account: str, amounts: Amounts, *, holder: str = "") -> Reservation | BudgetExceeded:
-        """Reserve all of `amounts`, or nothing and return the reason."""
+        """Reserve all of `amounts`. If they do not fit, reserve nothing and return the error."""
         return self.draw(account, amounts, amounts, holder=holder)
 
     def draw(
@@ -291,7 +293,7 @@ class Ledger:
             into = self._open_hold(account, holder)
             hold = self._holds[into]
         for unit, amount in granted.items():
-            # Spending above the grant was charged already and must not be charged twice.
+            # Spending beyond the reservation has already been charged, and must not be charged twice.
             before = hold.outstanding(unit)
             hold.granted[unit] = max(hold.granted.get(unit, 0), hold.spent.get(unit, 0)) + amount
             for _, node in path:
@@ -308,13 +310,13 @@ class Ledger:
         id = next(ids, None) or self._open_hold(account, request.holder)
         self.report(id, request.spent)
         answer = self.draw(account, request.wanted, request.at_least, into=id)
-        # Every limited unit is included, even if the lease does not use it, because policies ask for it.
+        # Include every limited unit, even if the lease does not use it, because policies may read its remaining budget.
         units = dict.fromkeys(unit for _, node in self._path(account) for unit in node.limits)
         left = {unit: least for unit in units if (least := self.available(account, unit)) is not None}
         return LeaseGrant(self.reservation(id), answer if isinstance(answer, BudgetExceeded) else None, left)
 
     def report(self, reservation: Reservation | str, spent: Amounts) -> None:
-        """Charge up to `spent`, the total so far. A total lower than the known one is late and changes nothing."""
+        """Charge the reservation's total spending so far. A report with a lower total than before is stale, and is ignored."""
         _, hold = self._known(reservation)
         self._charge(hold, spent, closing=False)
 
@@ -329,7 +331,7 @@ class Ledger:
         self.settle(reservation, {})
 
     def lost(self, holder: str) -> None:
-        """Close all reservations of a holder that is gone. Since it cannot report, all that it held counts as spent."""
+        """Close all reservations of a holder that is gone. It can no longer report, so its reserved amounts count as spent."""
         for id in list(self._by_holder.get(holder, ())):
             self.settle(id, self._holds[id].granted)
 
@@ -558,7 +560,7 @@ class BudgetLease:
 
     @property
     def has_unreported(self) -> bool:
-        """Whether the lease has spending that is unreported and not covered by a reservation (charged while closing)."""
+        """Whether the lease has unreported spending that no reservation covers, because it was charged while the lease closed."""
         return not self._reservation and bool(self._asked or self._spent)
 
     @property
@@ -593,11 +595,11 @@ class BudgetLease:
         return True
 
     def spend(self, amounts: Amounts) -> BudgetNotDrawn | None:
-        """Spend all of `amounts`, or nothing and return the reason."""
+        """Spend all of `amounts`. If they do not fit, spend nothing and return the error."""
         return self._put(self._spent, amounts)
 
     def unspend(self, amounts: Amounts) -> None:
-        """Undo a `spend` in the same step, because the paid action did not happen. Reported spending cannot be undone."""
+        """Undo a `spend` immediately, because the paid action did not happen. Reported spending cannot be undone."""
         for unit, amount in amounts.items():
             if self._spent.get(unit, 0) - amount < self._reported.get(unit, 0):
                 raise UsageError(f"{amount} {unit} of {self.account} were not spent since the last report")
@@ -622,7 +624,7 @@ class BudgetLease:
         return None
 
     def unhold(self, amounts: Amounts) -> None:
-        """Free amounts that `hold` set aside. The caller must `charge` the actual price in the same step."""
+        """Free amounts that `hold` set aside. The caller must `charge` the actual price immediately afterwards."""
         for unit, amount in amounts.items():
             left = self._held.get(unit, 0) - amount
             if left < 0:
@@ -649,7 +651,7 @@ class BudgetLease:
             short = max(0, need.get(unit, 0) - left)
             if short or (left * LOW_WATER < chunk and unit not in self._dry):
                 wanted[unit], at_least[unit] = short + chunk, short
-        # Spending that the ledger does not know, or a grant whose answer was lost, has to be reported in any case.
+        # Even if no more budget is needed, send a request if spending is unreported or the last answer was lost.
         if not wanted and not self.has_unreported:
             return None
         self._asked = self._drawing = True
@@ -747,9 +749,10 @@ class BudgetLeases:
 class BudgetCheck:
     """The guard's budget check. It charges `cost` to the account named in each message.
 
-    If the lease does not cover it, the answer is `BudgetNotDrawn`: the cell sends `leases.of(account).request(cost)` to the
-    ledger and asks the guard again; if the ledger refuses, its `BudgetExceeded` is the answer. A message that was sent stays
-    paid, however it ends. Whatever its turn costs besides (tokens, money) is charged to the lease by the agent's context.
+    If the lease does not cover the cost, the check returns `BudgetNotDrawn`. The cell then sends
+    `leases.of(account).request(cost)` to the ledger, and runs the guard again. If the ledger refuses, the message fails with
+    `BudgetExceeded`. A sent message is never refunded, whatever its outcome. The agent's context charges the turn's other costs
+    (tokens, money) to the lease.
     """
 
     name = "budget"

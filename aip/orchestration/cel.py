@@ -73,11 +73,12 @@ _HABITS = {
 }
 
 
-WORK_MAX = 5_000_000  # The most steps in one evaluation; a step of the library takes about 0.2 us.
-# The most values (or 64-character pieces of text) in a result, so that it fits in a cell.
+# The maximum number of steps in one evaluation. A step of the library takes about 0.2 us.
+WORK_MAX = 5_000_000
+# The maximum number of values (or 64-character pieces of text) in a result, so that it fits in a cell's memory.
 SIZE_MAX = 2_000_000
 CALL_STEPS = 20  # The cost in steps of calling a Python function (`cel_functions.py`).
-TEXT_PIECE = 64  # Characters of text that cost as much as one value.
+TEXT_PIECE = 64  # The number of characters of text that cost as much as one value.
 
 _INT_MIN, _INT_MAX = -(2**63), 2**63 - 1
 
@@ -313,7 +314,7 @@ class _Parser:
 
 
 def _tokens(text: str, start: int) -> Iterator[tuple[str, str, int]]:
-    """Yield (kind, text, offset) of each token. Lazy, so that text behind the end of an expression is never read."""
+    """Yield (kind, text, offset) of each token. This is lazy, so that text after the end of an expression is never read."""
     while start < len(text):
         token = TOKEN.match(text, start)
         if token is None:
@@ -369,7 +370,9 @@ def _called(target: Node | None, name: str, arguments: tuple[Node, ...], at: int
         )
     if name == "matches" and not (len(arguments) == 1 and arguments[0].kind == "text"):
         raise SyntaxProblem(
-            "the pattern of `matches` must be written out", at, "its price depends on it: write r'…'"
+            "the pattern of `matches` must be written out",
+            at,
+            "the cost of the search depends on the pattern: write r'…'",
         )
     return _node("method", name, (target, *arguments), at, target.start)
 
@@ -457,7 +460,8 @@ class Cost:
         self.work = before + count * (1 + self.work)
         if node.name in ("all", "exists", "exists_one"):
             return _ONE
-        self.work += count * count // 4  # The library copies the list so far for every item.
+        # For every item, the library copies the list that it has built so far.
+        self.work += count * count // 4
         member = target.member if node.name == "filter" else bodies[-1]
         return Extent(1 + count * member.size, count, member)
 
@@ -471,7 +475,7 @@ class Cost:
             if _INT_MIN <= value <= _INT_MAX:
                 return _ONE
             raise ExpressionFailed(
-                "an integer does not fit 64 bits",
+                "an integer does not fit in 64 bits",
                 self._text,
                 hint="pass the whole value on unchanged, or as a text",
             )
@@ -496,7 +500,7 @@ class Cost:
 
 @dataclass(frozen=True, slots=True)
 class Extent:
-    """An upper bound of a value's size: its total of nested values, its count of members, and the bound of one member."""
+    """An upper bound on a value's size: the number of nested values, the number of members, and the bound for each member."""
 
     size: int
     count: int = 0

@@ -3,8 +3,8 @@
 All expressions have `lowerAscii` and `upperAscii`, of CEL's extension for strings. A condition on a call's arguments also departs
 from CEL in two points, because its caller chooses how a value is written:
 
-    numbers are of one type, and decimal    `3 * 0.1 == 0.3`, `5 / 2 == 2.5`
-    null is absent                          `has(args.cc)` is false for it, unless the condition itself compares it with null
+    all numbers are exact decimals          `3 * 0.1 == 0.3`, `5 / 2 == 2.5`
+    null counts as missing                  `has(args.cc)` is false if `cc` is null, unless the condition compares `cc` with null
 
 The library prints any exception that a function raises. To avoid that, each function returns its value in a map, and signals
 failure with an empty map.
@@ -24,7 +24,7 @@ FAULTS = {
     "aip_number": "an operand has the wrong type, a divisor is zero, or the result is too large",
     "aip_text": "lowerAscii and upperAscii need a text",
 }
-# The product of two 64-bit integers is exact, and every result fits a double.
+# With these settings, the product of two 64-bit integers is exact, and every result fits in a double.
 _EXACT = Context(prec=40, Emax=307)
 _OPERATORS = {
     "+": _EXACT.add,

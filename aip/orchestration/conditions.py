@@ -1,4 +1,4 @@
-"""Conditions on the arguments of a call, in CEL: `when` of an approval, such as `usd > 50`."""
+"""Evaluates CEL conditions on the arguments of a call, such as `usd > 50` in the `when` of an approval rule."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 from .cel import ExpressionFailed
 from .expression import Expression
 
-CACHED_MAX = 1_024  # The most compiled conditions that one process caches.
+CACHED_MAX = 1_024  # The maximum number of compiled conditions that one process caches.
 
 
 @lru_cache(CACHED_MAX)

@@ -46,8 +46,10 @@ from .run_tasks import (
 
 TOTALS = "totals"  # The key in `GateDecided.answer` for the totals that the approver saw.
 BY_EXPIRY = "aip"  # The name recorded as the decider when a gate expires.
-APPROVALS_MAX = 256  # The most approvals per unit, since each of its attempts carries them all.
-ANSWER_BYTES_MAX = 64 * 2**10  # The largest answer; the journal and every message of the attempt carry it.
+# The maximum number of approvals per unit of a task, since each attempt carries all of them.
+APPROVALS_MAX = 256
+# The maximum size of an answer, since the journal and every message of the attempt carry it.
+ANSWER_BYTES_MAX = 64 * 2**10
 _SUFFIXES = {
     "approval": APPROVAL_SUFFIX,
     "question": QUESTION_SUFFIX,
@@ -64,7 +66,7 @@ class GateDenied(Refused):
 
 
 class TooManyGates(Refused):
-    """A task, or an item of one, has reached its limit of 256 approvals and questions."""
+    """A task, or one item of a task, has reached its limit of 256 approvals and questions."""
 
     code = "gate.limit"
     default_hint = "ask less often (`when` of the approval), or divide the work among several items"
@@ -108,7 +110,10 @@ def _gates_of(run: Run, task: TaskRun, unit: int) -> list[TaskRun]:
 
 
 def _asked_in(error: ErrorRecord, run: str) -> Iterator[Asked]:
-    """Yield the requests in an error, except those for a sample or for folders (empty schema), which a run declines."""
+    """Yield the requests in an error.
+
+    Requests for a model sample or for folders have an empty schema, and are skipped because a run declines them.
+    """
     return (request for request in asked_in(error, run) if request.schema != {} and _can_be_shown(request))
 
 
@@ -163,7 +168,7 @@ def approval_record(run: Run, name: str) -> dict[str, Any]:
 
 
 def decided_units(run: Run, task: TaskRun) -> Iterator[tuple[int, GateDenied | None]]:
-    """Yield (unit, error) for each waiting unit of the task with an ended gate. The error is None if the unit continues."""
+    """Yield (unit, error) for each waiting unit of the task whose gate has ended. The error is None if the unit continues."""
     for (number, unit), repeat in sorted(run.repeats.items()):
         if number == task.number and (
             ended := [name for name in repeat.gates if run.tasks[name].state.terminal]
@@ -240,7 +245,7 @@ def check_decision(run: Run, task: TaskRun, act: msg.Decide, now_s: float) -> tu
 
 def _encoded_answer(schema: dict[str, Any], answer: Any) -> bytes:
     if problems := UntrustedSchema(schema, patterns=True).problems(with_defaults(schema, answer)):
-        raise InvalidPayload(f"the answer does not fit: {'; '.join(problems)}")
+        raise InvalidPayload(f"the answer does not fit the schema: {'; '.join(problems)}")
     data = codec.encode(answer)
     if len(data) > ANSWER_BYTES_MAX:
         raise InvalidPayload(
@@ -286,7 +291,7 @@ def _sequel(asked: Asked, gate: GateState) -> Sequel:
 
 
 def _sequels(run: Run, task: TaskRun, unit: int, *more: tuple[int, int]) -> Iterator[Sequel]:
-    """Yield the consequences of a unit's decided gates. A clean-up also inherits those of the unit that it cleans up."""
+    """Yield the consequences of the decisions on a unit's gates. For a clean-up, include those of the original unit."""
     cleaned = [] if task.cleans is None else [(run.tasks[task.cleans.task].number, task.cleans.unit)]
     units = (task.number, unit), *cleaned, *more
     for number in sorted({number for key in units for number in run.unit_gates.get(key, ())}):

@@ -1,6 +1,6 @@
 """Lays out a run's task graph as boxes and lines with coordinates. `graph.py` draws a plan as text instead.
 
-    fold      from `FOLDED_FROM` tasks on, tasks that do the same at the same place are one box: a chain of equal tasks, and tasks
+    fold      in a run of `FOLDED_FROM` or more tasks, similar tasks share one box: a chain of equal tasks, or tasks
               that colour refinement does not tell apart
     layer     a box is placed one column after the last of its dependencies
     order     within a column, by the mean place of the neighbours (Sugiyama, Tagawa and Toda, 1981)
@@ -24,8 +24,9 @@ from .run_tasks import COMPENSATION_SUFFIX, TaskRun
 
 FOLDED_FROM = 60  # From this many tasks on, similar tasks share a box, so that the graph fits a screen.
 BOXES_MAX = 400  # A drawing with more boxes is unreadable.
-POINTS_MAX = 20_000  # The most points on all lines together; placing this many takes 0.2 s.
-SPLITS_MAX = 20  # Rounds of colour refinement. Tasks that differ only further away stay one box.
+POINTS_MAX = 20_000  # The maximum total number of points on all lines. Placing this many takes 0.2 s.
+# The maximum number of rounds of colour refinement. Tasks that differ only in more distant neighbours share a box.
+SPLITS_MAX = 20
 SWEEPS = 8
 
 Point = tuple[int, float]
@@ -222,7 +223,7 @@ def _rows(columns: Mapping[int, list[Hashable]], chains: Any) -> dict[Hashable, 
 
 def apart(wanted: Sequence[float]) -> list[float]:
     """Return the positions nearest to `wanted` (least squares) that keep their order and are at least 1 apart."""
-    blocks: list[tuple[float, int]] = []  # The sum and the number of the places of each block.
+    blocks: list[tuple[float, int]] = []  # For each block, the sum of its positions and their count.
     for index, place in enumerate(wanted):
         total, count = place - index, 1
         while blocks and blocks[-1][0] / blocks[-1][1] > total / count:

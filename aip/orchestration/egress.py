@@ -1,11 +1,11 @@
 """Egress: finds agents of a plan that send their arguments out of the platform. Policies treat data sent to them as published.
 
-    a model at an address of this machine     stays here
+    a model at an address of this machine     stays on the platform
     a model anywhere else                     leaves the platform; so does a cloud model of a local Ollama
     an MCP server, by URL or as a program     leaves the platform: it is other people's code, and may use the network
     an outside agent that speaks A2A          leaves the platform
 
-Any other agent is the author's own code and counts as part of the platform. A policy's catalogue can say otherwise.
+Any other agent is the author's own code and counts as part of the platform. A policy's catalogue can override this.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""Decides which events of a webhook a trigger takes, so that one request starts one piece of work. Pure.
+"""Decides which webhook events a trigger accepts, so that one user request starts only one piece of work. Pure.
 
-A subscription brings more than requests. A post is edited and deleted, an issue is labelled, and each of these events repeats the
-text of the request. So a *follow-up* has a name of its own, such as `issues.labeled` or `message.message_changed`, and a trigger
-takes it where `events` has that name. `follow_ups: take`, the default of `aip/v1`, also takes the following without their names:
+A subscription delivers more than new requests. When a post is edited or deleted, or an issue is labelled, the event repeats the
+text of the original request. Such a *follow-up* therefore has its own name, such as `issues.labeled` or
+`message.message_changed`, and a trigger accepts it only if `events` lists that name. With `follow_ups: take`, the default of
+`aip/v1`, a trigger also accepts these unlisted follow-ups:
 
     sender    with `follow_ups: take`
     slack     notices, such as that of a new member; never an edit or a deletion
@@ -23,7 +24,7 @@ from .event_types import OPEN_ENDED, names_of
 
 UNLISTED = "+"  # The prefix for an event name that is newer than the lists in `event_types.py`.
 SIMILARITY_MIN = 0.85  # A misspelled name is at least this similar to the right one.
-# The action with which each kind of post on GitHub begins.
+# For each kind of GitHub post, the action that creates it.
 GITHUB_POSTS = {
     **dict.fromkeys(("issues", "pull_request"), "opened"),
     **dict.fromkeys(("issue_comment", "commit_comment", "pull_request_review_comment"), "created"),
@@ -33,7 +34,7 @@ GITHUB_POSTS = {
 GITHUB_REVISIONS = ("edited", "deleted")
 SLACK_POSTS = (None, "bot_message", "file_share", "me_message", "thread_broadcast")  # Subtypes of `message`.
 SLACK_REVISIONS = ("message_changed", "message_deleted")
-# The subscription names that differ from `channel_type`.
+# Slack's subscription names, by `channel_type`, where the two differ.
 SLACK_SUBSCRIPTIONS = {"channel": "channels", "group": "groups"}
 # A Stripe object has each of these events only once. Others, such as `updated`, may legitimately repeat with equal data.
 STRIPE_ONCE = (".created", ".succeeded", ".completed", ".paid", ".async_payment_succeeded")
@@ -66,7 +67,7 @@ class Fault(NamedTuple):
 
 
 def why_unwanted(trigger: Filter, event: Mapping[str, Any]) -> str:
-    """Return the setting by which the trigger drops a verified event: `events`, `follow_ups` or `mode`; "" if it takes it."""
+    """Return the trigger setting that rejects a verified event (`events`, `follow_ups` or `mode`), or "" if it is accepted."""
     patterns = [pattern.removeprefix(UNLISTED) for pattern in trigger.events] or ["*"]
     type, data = event["type"], event["data"] if isinstance(event["data"], dict) else {}
     takes_follow_ups = trigger.follow_ups == "take"
@@ -96,7 +97,7 @@ def why_unwanted(trigger: Filter, event: Mapping[str, Any]) -> str:
 
 
 def occurrence_of(sender: str, event: Mapping[str, Any]) -> str:
-    """Return what identifies an event's cause. That is its id, except that Stripe may report one change under two ids."""
+    """Return a key for the change that an event reports: the event's id, unless Stripe may report the change under two ids."""
     body = event.get("data")
     if sender == "stripe" and event["type"].endswith(STRIPE_ONCE) and isinstance(body, dict):
         changed = body["data"].get("object") if isinstance(body.get("data"), dict) else None

@@ -1,4 +1,4 @@
-"""The name of the outside event that a webhook delivers: the `delivers` of a trigger, such as `paid:${{ event.data.order }}`."""
+"""Builds the name of the event that a webhook delivers, from a trigger's `delivers`, such as `paid:${{ event.data.order }}`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ def parts_of(template: str) -> tuple[str | Expression, ...]:
 
 
 def name_of(template: str, event: Mapping[str, Any]) -> str:
-    """Fill in the name template from an event. Raise `InvalidPayload` for a missing part: a guess might end the wrong wait."""
+    """Fill in the name template from an event.
+
+    Raises `InvalidPayload` if a value is missing, since a guessed name might wake the wrong work.
+    """
     name = ""
     for part in parts_of(template):
         try:

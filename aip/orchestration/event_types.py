@@ -1,4 +1,4 @@
-"""The names of the events that GitHub, Slack and Stripe send. They only check a plan's `events`, and never drop an event.
+"""The names of the events that GitHub, Slack and Stripe send. They are used to check plans, never to drop an event.
 
 `issues:opened,closed` stands for `issues.opened` and `issues.closed`. The lists follow the senders' packages `@octokit/webhooks`,
 `@slack/types` and `stripe`, of 2025 and 2026.

@@ -8,7 +8,7 @@ Guarantees
 - Every evaluation is bounded. CEL's macros nest: `x.all(a, x.all(b, …))` over a long list practically never ends, and the library
   cannot be interrupted while it holds the interpreter's lock. So the cost is estimated from above first, and an expression above
   the limit is refused within microseconds.
-- Results are plain JSON. Timestamps and durations become texts; bytes, infinities and keys that are no strings are refused.
+- Results are plain JSON. Timestamps and durations become texts; bytes, infinities and keys that are not strings are refused.
 - Errors are `ExpressionInvalid` or `ExpressionFailed`, even if the library panics. They name the expression, the place and a
   fix.
 - References are exact. `tasks` must be followed by a task's name as written, so that every dependency is known before the run.
@@ -57,12 +57,12 @@ from .cel_functions import ADDED, FAULTS, rewritten
 if TYPE_CHECKING:
     from cel import Program
 
-# The estimate walks each value in Python, which is this many times slower than the library.
+# The cost estimate walks each value in Python, which is this many times slower than the CEL library.
 MEASURE_STEPS = 10
 EXPRESSIONS_CACHED_MAX = 16_384  # Enough for one large plan; an entry takes about 2 KB.
 
 TASK_FIELDS = ("output", "outputs", "status", "added")
-LATE_RUN_FIELDS = ("state", "error")  # Known only after all work has ended.
+LATE_RUN_FIELDS = ("state", "error")  # The fields of a run that are known only after all its work has ended.
 RUN_FIELDS = ("id", "plan", "attempt", *LATE_RUN_FIELDS)
 ROOTS = ("inputs", "tasks", "item", "index", "run")
 _PATH = re.compile(r"\s*([A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*)\s*\Z", re.ASCII)
@@ -169,7 +169,7 @@ class Expression:
                 }
         except (KeyboardInterrupt, SystemExit, MemoryError):
             raise
-        except BaseException as error:  # noqa: BLE001 - as above
+        except BaseException as error:  # noqa: BLE001 - a panic of the library derives from BaseException
             located = re.search(r"<input>:(\d+):(\d+): ([^\n]*)", str(error))
             problem = (
                 located[3].partition(" expecting ")[0] if located else "the expression cannot be compiled"
@@ -208,7 +208,7 @@ class Expression:
             raise ExpressionFailed(
                 f"too much work: {what}",
                 self.text,
-                hint="compute it in an agent, or use for_each; map and filter take time in the square of their list's length",
+                hint="compute it in an agent, or use for_each; map and filter take quadratic time in the length of their list",
             )
 
     def _fail(self, error: BaseException, scope: Mapping[str, Any]) -> NoReturn:
@@ -291,7 +291,7 @@ def _check_reference(reference: Reference, text: str, roots: tuple[str, ...] | N
             f"unknown name `{root}`",
             text,
             at,
-            hint=nearest(root, roots) or f"known are {', '.join(roots)}; put texts in quotes",
+            hint=nearest(root, roots) or f"the known names are {', '.join(roots)}; put texts in quotes",
         )
     if roots is not ROOTS:
         return
@@ -331,7 +331,7 @@ def _renamed(token: re.Match[str]) -> str:
 
 
 def _size(value: Any) -> int | None:
-    """Return the number of characters or members. Other types give None, since the library would print an exception."""
+    """Return the number of characters or members. For other types return None, as the library prints any exception raised."""
     return len(value) if isinstance(value, str | bytes | list | dict) else None
 
 

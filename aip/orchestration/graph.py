@@ -29,7 +29,7 @@ def edges(plan: Plan) -> dict[str, tuple[str, ...]]:
 
 
 def cycle(needs: Edges) -> list[str]:
-    """Return one dependency cycle, or [] if there is none. Each task is needed by the next, and the last is the first."""
+    """Return one dependency cycle, or [] if there is none. Each task is needed by the next, and the first is repeated last."""
     if _is_ordered(needs):
         return []
     sorter = graphlib.TopologicalSorter(needs)

@@ -33,7 +33,7 @@ class When(StrEnum):
 
 
 class Priority(IntEnum):
-    """Which of two ready tasks starts first. Among tasks of equal priority the critical path decides."""
+    """Determines which of two ready tasks starts first. Among tasks of equal priority, the critical path decides."""
 
     LOW = 0
     NORMAL = 1
@@ -51,11 +51,11 @@ class Role(StrEnum):
 
 
 class Isolation(StrEnum):
-    """Where an agent runs: in a process that it shares with others, in one of its own, or in a sandbox."""
+    """Where an agent runs: in a shared process, in its own process, or in a sandbox."""
 
     CELL = "cell"
     PROCESS = "process"
-    CONTAINER = "container"  # In a sandbox of its own (aip.compute.sandbox).
+    CONTAINER = "container"  # The agent runs in its own sandbox (aip.compute.sandbox).
 
 
 class OnExceeded(StrEnum):
@@ -118,7 +118,8 @@ class AgentSpec:
     image: str = ""  # The container image, by digest; "" for a sandbox that uses the host's Python.
     node: str = ""  # The kind of node that the agent runs on; "" for ordinary nodes.
     data: str = ""  # The name of the agent's data folder on the control node.
-    key: Template | None = None  # The key of an agent that all runs share; None if each run has its own.
+    # If set, all runs share the agent with this key. If None, each run has its own agent.
+    key: Template | None = None
 
 
 class Method(StrEnum):
@@ -153,7 +154,7 @@ class Vote:
     quorum: int
     threshold: float = 0.5
     method: Method = Method.MAJORITY
-    # The weights by voter name; None if the plan sets none or reputation decides.
+    # The weights by voter name; None if the plan sets none, or if the weights come from reputation.
     weights: Mapping[str, int] | None = None
     by_reputation: bool = False
     # The time limit from the first voter's start; later answers do not count.
@@ -190,7 +191,7 @@ class Tolerance:
 
 @dataclass(frozen=True, slots=True)
 class OutputRule:
-    """Rules for a result: its schema, how long it is kept once no task needs it (`ttl_s`), and which field of it has files."""
+    """Settings for a task's result: its schema, how long it is kept once unneeded (`ttl_s`), and which field holds files."""
 
     schema: Mapping[str, Any] | None
     ttl_s: float | None
@@ -212,7 +213,10 @@ class Compensation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TaskSpec:
-    """One task. Its units of work are the items of its `for_each`; in a vote, unit u is voter u % voters on item u // voters."""
+    """One task of a plan. Each item of its `for_each` is a unit of work.
+
+    In a vote, each voter on each item is a unit: unit u is voter `u % voters` on item `u // voters`.
+    """
 
     name: str
     agent: str | None = None  # None for a gate, and for a capability whose agent the registry finds.
@@ -232,16 +236,17 @@ class TaskSpec:
     position: Position
     role: Role = Role.WORK
     priority: Priority = Priority.NORMAL
-    max_parallel: int | None = None  # The most concurrent attempts of this task.
+    max_parallel: int | None = None  # The maximum number of concurrent attempts of this task.
     allow_failures: Tolerance | None = None
-    labels: Mapping[str, str] = field(default_factory=dict)  # Put on its messages, for policies and `limits`.
+    # Labels for the task's messages, which policies and `limits` can use.
+    labels: Mapping[str, str] = field(default_factory=dict)
     heartbeat_s: float | None = None  # An attempt that reports no progress for so long counts as lost.
     output: OutputRule | None = None
     compensate: Compensation | None = None
     market: Market | None = None
     plan: str | None = None  # The file of another plan, relative to this one: the task runs that plan.
     may: tuple[str, ...] = ()  # The capabilities that agents may call for this task; empty means all.
-    rates: str | None = None  # The task whose agents this task grades, for their reputation.
+    rates: str | None = None  # The name of another task, whose agents this task grades for their reputation.
 
     @property
     def voter_count(self) -> int:
@@ -274,7 +279,7 @@ class PlanLimits:
     concurrency: int = 64
     budget: Mapping[str, int] = field(default_factory=dict)
     on_exceeded: OnExceeded = OnExceeded.PAUSE
-    # The most concurrent attempts for each `label=value`.
+    # The maximum number of concurrent attempts for each `label=value`.
     concurrency_by_label: Mapping[str, int] = field(default_factory=dict)
     dynamic_tasks: int = 0  # How many tasks agents may add to a run.
     # The highest bid per slot and hour in micro-dollars, for at most one kind of node.
@@ -334,7 +339,7 @@ class Plan:
     def serves(self) -> tuple[str, ...]:
         """The names of the agents that can be called from outside. Only a service (a plan without tasks) has any.
 
-        Its models and tools are not among them, nor agents with a `key`, which have addresses of their own.
+        This excludes the plan's models and tools, and agents with a `key`, which have their own addresses.
         """
         if self.tasks:
             return ()

@@ -1,6 +1,6 @@
-"""The platform's ledger: all budgets that are not one run's own, and the sums of the spending report. Pure.
+"""The platform's ledger: all budgets except those of single runs, and the totals for the spending report. Pure.
 
-    limit                        counts the spending of                    begins anew (UTC)
+    limit                        counts the spending of                    resets (UTC)
     usd_micro                    a key, or a guarded program               never
     per_day.usd_micro            all runs of a plan; a project's calls     each day; `per_month.…` each month
     per_person.per_day.tokens    one person in those runs                  the same
@@ -36,7 +36,8 @@ FORM = Form()
 CHANGE = 1
 USD = "usd_micro"
 NEARLY_PERCENT = 80
-SUMS_MAX = 1_000_000  # The most sums in one period. There is one per person and limit, of about 200 bytes.
+# The maximum number of totals in one period. Each person has one per limit, of about 200 bytes.
+SUMS_MAX = 1_000_000
 
 
 class Account(msgspec.Struct, frozen=True, array_like=True):
@@ -72,7 +73,7 @@ class Forget(msgspec.Struct, frozen=True, array_like=True, tag="f"):
 
 
 class Used(msgspec.Struct, frozen=True, array_like=True, tag="c"):
-    """A cost for the spending report, with or without a budget. Each cell numbers its costs, so a duplicate counts once."""
+    """A cost for the spending report, whether or not a budget applies. Cells number their costs, so duplicates are ignored."""
 
     name: str
     tenant: str
@@ -82,7 +83,7 @@ class Used(msgspec.Struct, frozen=True, array_like=True, tag="c"):
 
 
 class Terms(msgspec.Struct, frozen=True, array_like=True, tag="t"):
-    """A run's budget status: its limits, the spending under those of its own that run low, and which refused the last call."""
+    """A run's budget status: its limits, its spending against those that run low, and the limits that refused its last call."""
 
     account: Account
     spent: dict[str, int] = {}
@@ -102,7 +103,8 @@ class Period(msgspec.Struct, array_like=True):
     # For each `Meter.mark`: the people who are near that limit, and whether their last call was refused.
     low: dict[str, dict[str, bool]] = {}
     runs: dict[str, int] = {}  # The money that each run has spent on this day.
-    ended: dict[str, int] = {}  # The day's money of ended runs that had limits by period.
+    # The money spent on this day by runs that had limits by period and have ended.
+    ended: dict[str, int] = {}
     counted: dict[str, int] = {}  # The number of the last `Used` from each cell.
 
 
@@ -143,7 +145,7 @@ _snapshot = msgspec.msgpack.Decoder(
 
 
 def pseudonym(person: str) -> str:
-    """Return the hash under which budgets count a person. It outlasts an erasure, which would otherwise reset the budget."""
+    """Return the hash that identifies a person in budgets. It survives the person's erasure, so that the budget is not reset."""
     return _digest(folded(person))
 
 
@@ -267,14 +269,17 @@ class PlatformLedger:
         return self._periods.get(ends_s) or self._periods.setdefault(ends_s, Period())
 
     def refusal(self, hold: Hold, now: float, quota: int = AMOUNT_MAX) -> BudgetExceeded | None:
-        """Return the error if a hold does not fit, else None. An exhausted limit takes precedence over one filled by holds."""
+        """Return the error if a hold does not fit, else None.
+
+        A limit that is spent is reported before one that is only reserved.
+        """
         error = None
         for meter in meters(hold.account, hold.person, now, quota):
             spent, reserved, wanted = self.spent(meter), self.reserved(meter), hold.amounts.get(meter.unit, 0)
             if meter.person and hold.former:
                 spent += self.spent(meter._replace(person=hold.former))
             if meter.person and not spent and len(self._period(meter.ends_s).spent) >= SUMS_MAX:
-                raise BulkheadFull(f"this period has reached the limit of {SUMS_MAX:,} budgets of people")
+                raise BulkheadFull(f"this period has reached the limit of {SUMS_MAX:,} per-person budgets")
             if spent + wanted > meter.most:
                 return _exceeded(meter, spent, reserved, wanted)
             if wanted and spent + reserved + wanted > meter.most and (error is None or meter.person):
@@ -332,7 +337,7 @@ class PlatformLedger:
     def _held(self, hold: Hold, at_s: float) -> Iterator[tuple[tuple[int, str], int]]:
         """Yield each sum that a hold reserves, with its amount.
 
-        For a key, unlimited units count too: a later hold may limit them.
+        For a key's account, units without a limit are included too, since a later hold may limit them.
         """
         account = hold.account
         if account.name in self.accounts:
@@ -377,7 +382,7 @@ class PlatformLedger:
                 del low[meter.mark]
 
     def budgets(self, now: float, tenant: str | None = None) -> Iterator[BudgetStatus]:
-        """Yield the status of unfinished runs' limits by period, and of their own limits that are running low."""
+        """Yield the status of each unfinished run's periodic limits, and of any of its own limits that are running low."""
         for terms in self.runs.values():
             for meter in meters(terms.account, "", now) if tenant in (None, terms.account.tenant) else ():
                 if meter.ends_s or meter.limit in terms.spent:

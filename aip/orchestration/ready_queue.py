@@ -47,7 +47,7 @@ def release(when: When, *, ok: int, failed: int, skipped: int, waiting: int) -> 
 
 
 class ReadyQueue:
-    """The numbers of tasks that have work to start, by priority, then by rank, then in the plan's order.
+    """A queue of the tasks that have work to start, as task numbers. It is ordered by priority, then rank, then plan order.
 
     A task is in the queue once, however many units it can start, until none is left. Tasks with a label whose concurrency limit
     is reached are set aside under that label, so that a thousand of them do not delay one that may start.
@@ -107,7 +107,7 @@ class ReadyQueue:
         return number
 
     def set_aside(self, label: str) -> None:
-        """Take the first task out of the order until `restore` finds room for its label. It still counts as queued."""
+        """Park the first task until `restore` finds that its label's limit has room. The task still counts as queued."""
         heappush(self.aside.setdefault(label, []), heappop(self._heap))
 
     def restore(self, room: Callable[[str], int]) -> None:

@@ -23,7 +23,7 @@ class ReplicaLoads:
             self._heap = sorted((load, number) for number, load in enumerate(loads))
 
     def least_busy(self, replicas_max: int) -> int:
-        """Return the least busy replica, preferring low numbers. If all are busy and the limit allows, return a new one."""
+        """Return the least busy replica, preferring low numbers. If all are busy and the limit allows, return a new replica."""
         heap, loads = self._heap, self._loads
         while heap[0][0] != loads[heap[0][1]]:
             heappop(heap)

@@ -1,6 +1,6 @@
 """The expiry of results (`output.ttl`): a task's artifacts are released after their ttl, once no other task needs them.
 
-Results that outputs, compensations or tasks of `finally` read stay as long as the run.
+A result that is read by the plan's outputs, a compensation or a `finally` task is kept as long as the run.
 """
 
 from __future__ import annotations

@@ -11,8 +11,8 @@ written and derives the rest again. `run_step.py` holds the current step, which 
 also work on.
 
 Guarantees
-- At least one attempt of everything that has to run, and none of what has finished: a unit with a result never starts again in
-  its generation.
+- Every unit that has to run gets at least one attempt. A unit that has a result never starts again within the same
+  generation.
 - Fencing: a report counts only under the lease of an attempt in flight. Late, repeated and abandoned ones change nothing.
 - One terminal state for each task and generation. A failed dependency releases nothing unless `when` says so.
 - At most `limits.concurrency` attempts are in flight, and nothing starts that the budget has no room for.
@@ -30,18 +30,18 @@ Not guaranteed
     AgentFound            the attempt's outcome is journaled with the address of its agent
     Succeeded             the unit is done; if the result breaks the task's `output`, it has failed
     Failed                the unit waits for its retry (retry.py), for budget, for a person's approval or for the end of its
-                          sleep, or has failed for good
-    Progress              is shown to people, and puts off the end of a silent attempt
+                          sleep, or has failed permanently
+    Progress              is shown to people, and resets the attempt's heartbeat timeout
     Waiting               stops the timeout of an attempt while the run that it has started waits
-    Tick                  whatever is due, see below
+    Tick                  handles whatever is due (see the next table)
     Decide                the gate's task succeeds, or fails with gate.denied; only its approvers may decide
     Resolved              the units that have waited for this effect's outcome continue
-    Pause / Resume        nothing new starts / it does again; attempts in flight continue
+    Pause / Resume        stops / resumes starting new attempts; attempts in flight continue
     Cancel                attempts in flight are cancelled and after `CANCEL_GRACE_S` fenced; the run ends as CANCELLED
     Kill                  the same without the grace period; the run ends as KILLED
-    Release               a run that is held after a restore goes on; until then time stops, and only Cancel and Kill apply
+    Release               a run that is held after a restore continues; until then time stops, and only Cancel and Kill apply
     AddTasks              an attempt in flight adds tasks; tasks that wait for its task wait for them too
-    Reserve               a call that costs is in flight; if the run ends before its Charge, it costs all that it could
+    Reserve               a paid call is in flight; if the run ends before its Charge, the full reservation is charged
     Charge                calls of a task, or from outside, have spent from the plan's budget
     RetryFrom             a new generation of the task, of all that was undone, and of all tasks that depend on those; with
                           `only_failed` finished items of the task keep their results
@@ -50,10 +50,10 @@ Not guaranteed
     an attempt's timeout  it fails with undelivered.deadline
     its heartbeat         it has reported no progress for too long: it fails with undelivered.agent_lost
     a vote's deadline     voters that have not answered have no vote
-    a task's deadline     its attempts are given up, and the task fails
+    a task's deadline     its attempts are abandoned, and the task fails
     the plan's deadline   the run ends as FAILED; it counts for the work only, not for compensation and `finally`
     a retry, a sleep      the unit may start again
-    a gate's expiry       the gate's default decides
+    a gate's expiry       the gate's default decision applies
     a result's ttl        its artifacts are released, once every task that depends on it has ended
 
 A plan without tasks is a service: its run is SERVING from its first step on, until a person, its deadline or a kill order
@@ -63,7 +63,7 @@ The end of a run. Once no task of the plan is open, the work is over. If it has 
 succeeded and has a `compensate` is undone, the latest first, one after the other, each with its retries; a compensation that
 fails is recorded, and the others continue. Then the tasks of `finally` run, whatever happened before. A run that was killed does
 neither. The run ends with the state of its cancellation or kill, if there was one; as FAILED with the error of the first task
-that failed; as CANCELLED if a task is; else as SUCCEEDED, the only state with outputs. Compensations do not change it; a failed
+that failed; as CANCELLED if a task was; else as SUCCEEDED, the only state with outputs. Compensations do not change it; a failed
 task of `finally` turns a success into a failure.
 
 Clean-ups come before the compensations. If a cancellation, the plan's deadline or its budget has ended the work, each unit whose
@@ -122,9 +122,10 @@ from .run_step import RunStep, located, located_item
 from .run_tasks import Attempt, TaskRun
 from .run_values import Load, Scopes, check_result
 
-PROGRESS_CHARS_MAX = 500  # The longest progress text, meant as one line on a screen.
-LIFT_LOOK_S = (5.0, 3_600.0)  # The shortest and longest retry delay of a clean-up blocked by a kill order.
-GATES_NAMED_MAX = 20  # The most gates that are named in the reason why a run is held.
+PROGRESS_CHARS_MAX = 500  # The maximum length of a progress text, which is meant as one line on a screen.
+# The minimum and maximum delay before retrying a clean-up that a kill order blocks.
+LIFT_LOOK_S = (5.0, 3_600.0)
+GATES_NAMED_MAX = 20  # The maximum number of gates that are named in the reason why a run is held.
 _STARTING = (RunState.RUNNING, RunState.HELD, RunState.COMPENSATING, RunState.CLOSING)
 
 
@@ -232,7 +233,7 @@ class RunMachine:
     def _handle_restored(self, input: msg.Input) -> None:
         if not isinstance(input, msg.Release | msg.Cancel | msg.Kill):
             raise self.restore.error()
-        # Cancel or kill first, so a torn write cannot just release the run.
+        # Record the cancellation or kill before the release, so that a partial write cannot leave the run merely released.
         if not isinstance(input, msg.Release):
             _HANDLERS[type(input)](self, input)
         now_s = self.restore.released_at_s(self._step.now_s)
@@ -474,7 +475,7 @@ class RunMachine:
             run_gates.ask_people(self._step, attempt, error, needed, spent)
             return
         task, again, counted = attempt.task, None, True
-        # The plan's budget ran out while the agent worked. A task with a budget of its own has used up that one instead.
+        # The plan's budget ran out while the agent worked. This does not apply to a task that has its own budget.
         out_of_budget = (
             error.code == BudgetExceeded.code
             and not task.spec.budget
@@ -484,7 +485,7 @@ class RunMachine:
             if out_of_budget and self.plan.limits.on_exceeded is OnExceeded.PAUSE:
                 again, counted = self._step.now_s, False
             elif task.spec.plan is None and (again := wakes_at_s(error, self._step.now_s)) is not None:
-                counted = False  # A sleep costs no attempt. Sub-plans handle their own sleeps.
+                counted = False  # Sleeping does not count as an attempt. Sub-plans handle their own sleeps.
             elif task.cleans is not None and error.code == Killed.code:
                 waited_s = self._step.now_s - (task.started_at_s or self._step.now_s)
                 again, counted = (
@@ -560,7 +561,8 @@ class RunMachine:
         task = self._task(act.task)
         if task.spec.role is not Role.WORK:
             raise UsageError(
-                f"{act.task} is not a task of the plan's work", hint="retry from the task that it belongs to"
+                f"{act.task} is an auxiliary task, not a task of the plan's work",
+                hint="retry from the task that it belongs to",
             )
         if not task.state.terminal:
             raise UsageError(
@@ -577,7 +579,7 @@ class RunMachine:
             if attempt.task.number in numbers:
                 self._step.command(msg.CancelAttempt(attempt.id, attempt.lease, "retried by a person"))
         held = set(self.run.refs)
-        for other in again:  # This must precede the event, which renames added tasks.
+        for other in again:  # Do this before the retry event is applied, since that renames added tasks.
             self.progress.pop(other.name, None)
         continued = () if act.fresh else self.run.diverged_from(act.task)
         if act.keep and act.task not in continued:
@@ -852,7 +854,7 @@ _HANDLERS: dict[type, Any] = {
     msg.Waiting: RunMachine._on_waiting,
     msg.Decide: RunMachine._on_decide,
     msg.Resolved: lambda machine, news: run_gates.resolve(machine._step, news),
-    msg.Release: lambda *_: None,  # The run was released before.
+    msg.Release: lambda *_: None,  # The run has already been released.
     msg.Pause: RunMachine._on_pause,
     msg.Resume: RunMachine._on_resume,
     msg.Cancel: RunMachine._on_cancel,

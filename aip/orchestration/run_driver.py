@@ -3,7 +3,7 @@
     submit ──► RunMachine.handle_all ──► events ──► journal (one write) ──► commands ──► attempts, timers, the owner ──► submit …
 
 An event is in the journal before any of its consequences leaves the process, and durable a moment later. After a crash, `recover`
-folds the journal and goes on: finished work stays finished, and attempts that were in flight are sent again.
+replays the journal and continues: finished work stays finished, and attempts that were in flight are sent again.
 
 On a full disk the machine continues, and its steps wait in memory, with their commands, until the journal can store them in
 order. While the driver `is_ahead`, its owner must not show or acknowledge any of the machine's state.
@@ -36,7 +36,7 @@ from .plan import Plan
 from .run import IsDurable, RunMachine
 from .vote import NO_REPUTATION
 
-# The records between two snapshots. A waking service reads at most twice as many, which takes milliseconds.
+# The number of records between two snapshots. A service that wakes up reads at most twice as many, which takes milliseconds.
 SERVICE_RECORDS = 1_000
 ROOM_AGAIN_S = 0.5
 
@@ -170,7 +170,7 @@ class RunDriver:
 
     @contextmanager
     def one_write(self) -> Iterator[None]:
-        """Batch all that the block records into one journal write at its end. The block must not call `submit` or await."""
+        """Combine everything recorded in the `with` block into one journal write. The block must not call `submit` or await."""
         self.flush()
         step = self._gathered = msg.Step()
         try:
@@ -246,7 +246,7 @@ class RunDriver:
         self.machine.is_draining = True
 
     def cut(self) -> None:
-        """Leave the attempts in progress without an outcome: the next process sends them again."""
+        """Abort the attempts in progress without recording an outcome. The next process sends them again."""
         if not self.closed:
             self.hold()
             self.flush()

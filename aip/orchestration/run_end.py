@@ -64,13 +64,13 @@ def end_phase(step: RunStep) -> None:
         (clean_ups := _clean_ups(step)) or step.has_messages or _has_last_phases(step)
     ):
         if run.state is RunState.PAUSED and run.ending is None:
-            return  # A paused run starts nothing, and so no compensation either: a person has to resume it.
+            return  # A paused run starts nothing, not even compensations, until a person resumes it.
         state, error = run.outcome()
         if state is RunState.SUCCEEDED:
             try:
                 encoded_outputs(step)
             except AIPError as failed:
-                # Without its outputs a run has failed, and is undone like any other.
+                # A run whose outputs cannot be evaluated has failed, and is compensated like any other failed run.
                 state, error = RunState.FAILED, to_record(failed)
         undo = [] if state is RunState.SUCCEEDED else run.to_compensate()
         if undo or clean_ups or step.has_messages:

@@ -41,7 +41,7 @@ from .vote import Tally
 JOURNAL_VERSION = 1
 
 Value = bytes | ArtifactRef
-"""A result: its MessagePack if that is short, else a reference to the artifact."""
+"""A task's result: inline MessagePack if it is small, or else a reference to an artifact."""
 
 
 class Event(msgspec.Struct, frozen=True, array_like=True, tag_field="event"):
@@ -66,7 +66,10 @@ class RunMoved(Event, frozen=True, array_like=True, tag="run_moved"):
 
 
 class RunEnding(Event, frozen=True, array_like=True, tag="run_ending"):
-    """No new attempt starts. With `reach_running` attempts in flight are cancelled, and fenced after `grace_until_s`."""
+    """The run is ending, and starts no new attempts.
+
+    If `reach_running` is true, attempts in flight are cancelled, and their reports are ignored after `grace_until_s`.
+    """
 
     state: RunState
     error: ErrorRecord
@@ -81,8 +84,8 @@ class CompensationBegan(Event, frozen=True, array_like=True, tag="compensation_b
     tasks: list[str]
     state: RunState
     error: ErrorRecord | None
-    # These come before the compensations: each (task, unit) whose durable work was interrupted, and a service's pending
-    # messages.
+    # The clean-ups that run before the compensations: one for each (task, unit) whose durable work was interrupted, and one for
+    # a service's pending messages.
     clean_ups: tuple[tuple[str, int], ...] = ()
     has_messages: bool = False
 
@@ -103,20 +106,21 @@ class RunFinished(Event, frozen=True, array_like=True, tag="run_finished"):
 class RunRetried(Event, frozen=True, array_like=True, tag="run_retried"):
     """A person retries from `task`: that task and all that depend on it begin a new generation.
 
-    With `only_failed` the task is ready at once, and its finished items keep their results. No MapExpanded follows, on purpose:
-    an older AIP that does not know the field then refuses the journal at the next attempt, instead of running all items again.
+    With `only_failed`, the task is ready at once, and its finished items keep their results. The MapExpanded event is
+    deliberately omitted, so that an older AIP that does not know this field rejects the journal at the next attempt, instead of
+    running all items again.
     """
 
     task: str
     by: str
     only_failed: bool = False
-    # These tasks keep their generation, with its keys, approvals and answers, because their steps had diverged or the person
-    # requested it.
+    # The tasks that keep their generation, and so their idempotency keys, approvals and answers. Either their replay had
+    # diverged from the recorded steps, or the person requested it.
     continued: tuple[str, ...] = ()
 
 
 class RunReleased(Event, frozen=True, array_like=True, tag="run_released"):
-    """The hold after a restore has ended. The deadlines of the run, its tasks, votes and gates move by `held_s`."""
+    """The hold after a restore has ended. The deadlines of the run and its tasks, votes and gates are extended by `held_s`."""
 
     held_s: float
     by: str
@@ -149,7 +153,7 @@ class BudgetReserved(Event, frozen=True, array_like=True, tag="budget_reserved")
 
 
 class CallsCharged(Event, frozen=True, array_like=True, tag="calls_charged"):
-    """Calls have spent these amounts. They belong to `task`, or, if that is empty, are outside calls to a service.
+    """Calls have spent these amounts. The calls were made by `task`, or were outside calls to a service if `task` is empty.
 
     If `since_s` is set, this event is the sum of all such events since that time (`ServiceHistory`).
     """
@@ -187,7 +191,8 @@ class GateDecided(Event, frozen=True, array_like=True, tag="gate_decided"):
     decision: str  # "approve" | "deny"
     by: str
     note: str = ""
-    role: str = ""  # The role by which the person may decide, such as role:editor; empty if the gate names the person.
+    # The role that entitled the person to decide, such as role:editor. Empty if the gate names the person.
+    role: str = ""
     answer: bytes | None = (
         None  # An answer to an agent's question (MessagePack), or a `Correction` and totals (JSON).
     )
@@ -240,7 +245,8 @@ class ApprovalAsked(Event, frozen=True, array_like=True, tag="approval_asked"):
     replica: int
     arguments_sha256: bytes
     agent: str = ""  # The address of the agent, if the registry chose it and its work is durable.
-    wakes_at_s: float | None = None  # The wake-up time of another branch of the work that sleeps.
+    # The wake-up time of another branch of the same work, if that branch is sleeping.
+    wakes_at_s: float | None = None
 
 
 class AttemptStarted(Event, frozen=True, array_like=True, tag="attempt_started"):
@@ -260,7 +266,7 @@ class AttemptSucceeded(Event, frozen=True, array_like=True, tag="attempt_succeed
 
 
 class AttemptFailed(Event, frozen=True, array_like=True, tag="attempt_failed"):
-    """An attempt ended without a result. Its unit may start again at `again_at_s`, or has failed for good if that is None.
+    """An attempt ended without a result. Its unit may start again at `again_at_s`; None means that it failed permanently.
 
     `counted` says whether the attempt counts towards `retry.attempts`. An attempt that waits for a person, for budget or for
     the end of a sleep also ends with this event, uncounted.

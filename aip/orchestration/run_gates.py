@@ -87,7 +87,7 @@ def resolve(step: RunStep, news: msg.Resolved) -> None:
 def ask_people(
     step: RunStep, attempt: Attempt, error: ErrorRecord, needed: Mapping[str, Asked], spent: Mapping[str, int]
 ) -> None:
-    """End the attempt, uncounted, and let its unit wait for these gates, or for the end of its sleep."""
+    """End the attempt without counting it as a try, and make its unit wait for the `needed` gates or the end of its sleep."""
     task, now_s = attempt.task, step.now_s
     wakes = min(filter(None, (wakes_at_s(record, now_s) for record in records(error))), default=None)
     if "waits" in error.details or any(

@@ -19,8 +19,8 @@ This is a separate module because clients and the command line need the states, 
     WAITING          for a person                                      READY, RUNNING, SUCCEEDED, FAILED, CANCELLED
     SUCCEEDED, FAILED, SKIPPED, CANCELLED                              terminal
 
-If the last attempts of a paused run end, the run ends: nothing is left that a person could resume. Only a person who retries from
-a task leads out of a terminal state; the retried tasks begin a new *generation*.
+A paused run ends if its last attempts end, since nothing is left to resume. The only way out of a terminal state is for a
+person to retry from a task. The retried tasks then begin a new *generation*.
 """
 
 from __future__ import annotations

@@ -60,7 +60,10 @@ class Progress(msgspec.Struct, frozen=True):
 
 
 class Waiting(msgspec.Struct, frozen=True):
-    """The child run of an attempt starts or stops waiting for approvals or sleeps. The attempt's timeout pauses meanwhile."""
+    """An attempt's child run has started or stopped waiting for approvals or sleeps.
+
+    The attempt's timeout pauses while it waits.
+    """
 
     attempt: str
     lease: int
@@ -127,8 +130,9 @@ class RetryFrom(msgspec.Struct, frozen=True):
     task: str
     by: str
     only_failed: bool = False
-    fresh: bool = False  # Start over even with work whose recorded steps have diverged.
-    keep: bool = False  # The task keeps its keys, and so the records of its steps and effects.
+    fresh: bool = False  # If true, start over even if a task's replay has diverged from its recorded steps.
+    # If true, the task keeps its idempotency keys, and so the records of its steps and effects.
+    keep: bool = False
 
 
 class AddTasks(msgspec.Struct, frozen=True):
@@ -139,7 +143,7 @@ class AddTasks(msgspec.Struct, frozen=True):
 
 
 class Reserve(msgspec.Struct, frozen=True):
-    """An agent begins a call that may cost up to `amounts`. If no `Charge` arrives before the run ends, all is charged."""
+    """An agent begins a call that may cost up to `amounts`. It is charged in full if the run ends before a `Charge` arrives."""
 
     reservation: str
     account: str
@@ -193,7 +197,7 @@ class Dispatch(msgspec.Struct, frozen=True):
     deadline_s: float | None  # A point in time: the earliest deadline of attempt, task and plan.
     timeout_s: float | None
     budget_account: str
-    budget: dict[str, int]  # What is left of the task's own reservation.
+    budget: dict[str, int]  # The remaining amount of the task's own budget reservation.
     labels: Mapping[str, str] = {}  # The plan's and task's labels, which policies see on the envelope.
     approved: Grants = NO_GRANTS
     answers: Mapping[str, Any] = {}  # Answers to the agents' earlier questions (`runtime/guard/question.py`).
@@ -213,7 +217,7 @@ class StartRun(msgspec.Struct, frozen=True):
     task: str
     unit: int
     number: int
-    plan: str  # The path as the plan has it, relative to the plan's own file.
+    plan: str  # The plan file's path as written in the parent plan, relative to the parent's file.
     arguments: Any
     idempotency_key: str
     deadline_s: float | None
@@ -236,7 +240,7 @@ class OpenGate(msgspec.Struct, frozen=True):
 
 
 class ReportApproval(msgspec.Struct, frozen=True):
-    """Put the decision of the gate `task`, which asked for an approval, into the audit log."""
+    """Write the decision on an approval to the audit log. `task` names the approval's gate."""
 
     task: str
 
@@ -248,7 +252,7 @@ class SetTimer(msgspec.Struct, frozen=True):
 
 
 class Finish(msgspec.Struct, frozen=True):
-    """The run has ended. If `value` is a reference, store `data` under it before the end is reported."""
+    """The run has ended. If `value` is an artifact reference, store `data` as that artifact before reporting the end."""
 
     state: RunState
     outputs: dict[str, Any] | None

@@ -76,7 +76,7 @@ def _can_pay(step: RunStep, task: TaskRun, unit: int) -> bool:
 
 
 def _wait_for_budget(step: RunStep, task: TaskRun, unit: int, missing: str) -> None:
-    """Handle a missing budget: wait if other tasks may free some, else report the task's or the plan's budget as exceeded."""
+    """Wait if other tasks may free some budget. Otherwise report that the task's or the plan's budget is exceeded."""
     if task.reservation:
         step.fail_unit(
             task, unit, BudgetExceeded(f"task {task.name} has used up its {missing}", unit=missing)
@@ -88,7 +88,7 @@ def _wait_for_budget(step: RunStep, task: TaskRun, unit: int, missing: str) -> N
 
 
 def _replica_for(run: Run, task: TaskRun, unit: int, agent: str | None) -> int:
-    """Choose the unit's replica: that of its last attempt, else a separate replica per voter, else the least busy."""
+    """Choose the unit's replica. Reuse that of its last attempt, give voters separate replicas, or else take the least busy."""
     spec = run.plan.agents.get(agent or "")
     if spec is None or agent is None:
         return 0
@@ -99,12 +99,12 @@ def _replica_for(run: Run, task: TaskRun, unit: int, agent: str | None) -> int:
         # That replica may still be working on the unit, and only it has the record of effects that were begun.
         return before.replica
     if (last := run.replicas_last.get((task.number, unit))) is not None and last < spec.replicas_max:
-        return last  # A retry stays too, since another replica would repeat the effects.
+        return last  # A retry also uses the same replica, since another replica would repeat the effects.
     if task.spec.vote is not None:
         voters, voter = task.spec.vote.voters, task.spec.voter_of(unit)
         siblings = voters.count(agent)
         if siblings > 1 or task.spec.for_each is None:
-            # Each of the agent's votes on an item gets the next replica, so that no two of them share one.
+            # If an agent votes several times on an item, each vote uses a different replica.
             return (task.spec.item_of(unit) * siblings + voters[:voter].count(agent)) % spec.replicas_max
     loads = run.replica_loads.get(agent)
     return 0 if loads is None else loads.least_busy(spec.replicas_max)

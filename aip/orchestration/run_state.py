@@ -62,7 +62,7 @@ RUN_WIDE = -1, -1  # The (task, unit) key for approvals that cover the whole run
 
 
 class Repeat(NamedTuple):
-    """Properties that an attempt after a crash, a sleep or a person's approval shares with the one before it."""
+    """The properties that a repeated attempt inherits from the previous attempt, after a crash, a sleep or an approval."""
 
     arguments_sha256: bytes
     replica: int
@@ -89,7 +89,7 @@ class Run:
         self.reason = ""
         self.moved_by = ""  # The `by` of the last RunMoved: a person, or "budget".
         self.accepted_at_s = 0.0
-        # The plan's deadline counts from here: acceptance, or the last retry by a person.
+        # The time from which the plan's deadline counts: the run's acceptance, or the last retry by a person.
         self.counted_from_s = 0.0
         self.released_at_s = (
             0.0  # The time of the last release or retry by a person, which ends the hold after a restore.
@@ -102,14 +102,16 @@ class Run:
         self.ending: ev.RunEnding | None = None
         # Which tasks run now: those of the plan, those that undo work, or those of `finally`.
         self.phase = Role.WORK
-        self.verdict: tuple[RunState, ErrorRecord | None] | None = None  # How the work ended, once it has.
+        # The final state and error of the plan's work; None until that work has ended.
+        self.verdict: tuple[RunState, ErrorRecord | None] | None = None
         self.successes: list[int] = []  # Numbers of tasks, in the order in which they succeeded.
-        self.generation = 1  # Each retry by a person begins a new one.
+        self.generation = 1  # Each retry by a person begins a new generation.
         self.lease_last = 0
         self.in_flight: dict[int, Attempt] = {}  # The attempts in flight, by lease.
         # The ledger uses recorded facts only: the tasks' reservations, and the spending that attempts reported at their end.
         self.ledger = Ledger()
-        self.unreserved = ""  # An empty reservation that is charged for tasks without a budget of their own.
+        # The id of an empty reservation, to which tasks without their own budget are charged.
+        self.unreserved = ""
         self.unreserved_spent: dict[str, int] = {}
         self.spent: dict[str, int] = {}
         self.calls_in_flight: dict[str, ev.BudgetReserved] = {}  # The open reservations, by id.
@@ -117,7 +119,7 @@ class Run:
         self.replica_loads: defaultdict[str, ReplicaLoads] = defaultdict(ReplicaLoads)
         self.label_loads = dict.fromkeys(plan.limits.concurrency_by_label, 0)  # Attempts in flight by label.
         self.repeats: dict[tuple[int, int], Repeat] = {}  # Keyed by (task number, unit).
-        # The last replica of each unit whose attempt had no result.
+        # The replica that each unit last used, if that attempt ended without a result.
         self.replicas_last: dict[tuple[int, int], int] = {}
         # The unfinished work, by (task number, unit). Once the run is ending, entries are kept for their clean-ups.
         self.unfinished: dict[tuple[int, int], Unfinished] = {}
@@ -166,7 +168,7 @@ class Run:
             return self.ending.state, self.ending.error
         if self.verdict is not None and self.verdict[0] is not RunState.SUCCEEDED:
             return self.verdict[0], self._with_failed_compensations(self.verdict[1])
-        # A denied approval fails the attempt that needed it; `allow_failures` may cover that.
+        # A denied approval fails the attempt that needed it, which `allow_failures` may tolerate. So ignore the approval tasks.
         order = [task for task in self.order if task.spec.role is not Role.APPROVAL]
         failed = [task for task in order if task.state is TaskState.FAILED]
         if failed:
@@ -386,7 +388,10 @@ class Run:
         return bool(task.finished_units()) and task not in _downstream_with_added(self._undone())
 
     def diverged_from(self, name: str) -> tuple[str, ...]:
-        """Return the retried tasks whose recorded steps have diverged. They keep their records unless the retry is fresh."""
+        """Return the tasks to retry whose replay has diverged from their recorded steps.
+
+        Only a fresh retry drops those records.
+        """
         again = self.again_from(name)
         return tuple(
             task.name for task in again if task.error and task.error.code == DIVERGED and not task.spec.plan
@@ -466,7 +471,7 @@ class Run:
         self.phase, self.verdict = Role.WORK, None
 
     def _reset(self, task: TaskRun) -> None:
-        """Take the task out of all counts, as if it had not started."""
+        """Remove the task from all of the run's counters, as if it had not started."""
         if task.state.terminal:
             self.open_count += 1
         elif task.state is TaskState.WAITING:
@@ -523,7 +528,10 @@ class Run:
                 task.dependants.append(dependant)
 
     def _withdraw(self, task: TaskRun) -> None:
-        """Take an added task out of the graph, since its adder runs again. It stays in the order, and its name becomes free."""
+        """Remove an added task from the graph, because the task that added it runs again.
+
+        The task stays in `order`, but its name can be reused.
+        """
         assert task.adder is not None
         for need in task.needs:
             need.dependants.remove(task)
@@ -546,7 +554,8 @@ class Run:
             self._corrupt("an approval was asked for a unit that does not wait", event)
         if self.asked_by(event.gate) is None:
             gate = self._append(approval_task(asking.spec, event.gate, event.asked), 1, event)
-            gate.adder = asking  # This withdraws the gate when that task runs again.
+            # Setting `adder` causes the gate to be withdrawn when the asking task runs again.
+            gate.adder = asking
             asking.added.append(gate)
             approval = self.approvals[gate.number] = Approval(event.asked, asking.number, event.unit)
             self.open_gates.setdefault(asking.number, {})[gate.number] = event.asked.size_chars

@@ -23,7 +23,7 @@ from .run_tasks import TaskRun
 from .run_values import Load, Scopes
 from .unit_queue import UnitQueue
 
-# A step yields to the process's other runs after this many expression steps, about 50 ms.
+# After this many steps of expression evaluation (about 50 ms), a run yields to the other runs in its process.
 STEP_EFFORT_MAX = 250_000
 
 # Returns whether a capability is durable, given the agent's name in the plan (if any) and the capability's name.
@@ -139,7 +139,8 @@ class RunStep:
         """Release the artifacts of the task's result if they have expired."""
         at_s, run = self.expiry.at_s(task), self.run
         if run.unfinished and (run.ending or run.phase is not Role.WORK) and not run.has_ended:
-            return  # A clean-up's arguments may need the result. It is checked again when the run ends.
+            # Keep the result, since a clean-up's arguments may need it. Its expiry is checked again when the run ends.
+            return
         if at_s is not None and at_s <= self.now_s:
             assert task.units is not None
             refs = {value for value in task.units.values if isinstance(value, ArtifactRef)}

@@ -9,7 +9,7 @@ item.
     IDLE                ACTIVE, FAILED (no attempt could be made)
     ACTIVE              DONE, FAILED, DELAYED
     DELAYED             ACTIVE, FAILED
-    DONE, FAILED        final within a generation; a retry of only what failed takes finished units into the next one
+    DONE, FAILED        final within a generation; an `only_failed` retry carries finished units into the next one
 
 Besides the tasks that the plan has, a run has tasks that follow from them: the bids for a task with `assign: {mode: market}`, the
 compensation of a task that has succeeded, the clean-up of a unit that was cut off, and a person's approval of one attempt. They
@@ -51,22 +51,23 @@ from .run_lifecycle import TaskState
 from .vote import Award, Tally, vote_key
 
 COMPENSATION_SUFFIX = ".compensate"
-CLEAN_UP_SUFFIX = ".clean-up"  # In a task with several units, the number of the unit follows.
+CLEAN_UP_SUFFIX = ".clean-up"  # If the task has several units, the unit's number follows this suffix.
 MESSAGES_CLEAN_UP = "messages" + CLEAN_UP_SUFFIX  # The name of the task that cleans up a service's messages.
-CLEAN_UP_RETRY = Retry(attempts=5)  # The task's own policy might allow too few attempts to survive a crash.
+# Clean-ups have their own retry policy, since the task's might allow too few attempts to survive a crash.
+CLEAN_UP_RETRY = Retry(attempts=5)
 BIDS_SUFFIX = ".bids"
 # Each suffix is followed by a number, since one task may need several approvals and answers.
 APPROVAL_SUFFIX = ".approval"
 QUESTION_SUFFIX = ".question"
 DOUBT_SUFFIX = ".doubt"
 EVENT_SUFFIX = ".event"
-# A task starts no further item while this many of its gates are open, or their arguments have this many characters, because
-# every view of the run includes them all.
+# A task starts no more items while it has this many open gates, or while their arguments exceed the size limit below. The
+# reason is that every view of the run includes all open gates.
 OPEN_GATES_MAX = 1_000
 CALLS_CHARS_MAX = 2 * 2**20
 
 IDLE, ACTIVE, DELAYED, DONE, FAILED = range(5)
-"""Phases of a unit. DELAYED: it may start again at a known time."""
+"""The phases of a unit. A DELAYED unit may start again at a known time."""
 
 
 @dataclass(slots=True, eq=False)
@@ -83,7 +84,8 @@ class Units:
     running: int = 0
     done: int = 0
     failed: int = 0
-    kept: int = 0  # Units that finished in an earlier generation; `done` or `failed` counts them too.
+    # The number of units that finished in an earlier generation. They are also counted in `done` or `failed`.
+    kept: int = 0
     first_error: ErrorRecord | None = None
 
     def __post_init__(self) -> None:
@@ -115,7 +117,7 @@ class Units:
         self.done += 1
 
     def fail(self, unit: int, error: ErrorRecord) -> None:
-        """Mark the unit as failed for good, from any phase."""
+        """Mark the unit as permanently failed, from any phase."""
         if self.phases[unit] == ACTIVE:
             self.running -= 1
         elif self.phases[unit] == DELAYED:
@@ -233,7 +235,8 @@ class GateState:
     note: str = ""
     answer: bytes | None = None
     decided_at_s: float = 0.0
-    lease_last: int = 0  # The newest lease at decision time; attempts up to it started without the decision.
+    # The newest lease at the time of the decision. Attempts with this or an older lease started without the decision.
+    lease_last: int = 0
 
 
 class Unfinished(NamedTuple):
@@ -316,7 +319,7 @@ class TaskRun:
         self.deadline_at_s: float | None = None
         self.worked_s = 0.0  # The duration of all attempts together.
         self.spent: dict[str, int] = {}
-        # Spending that is already in `spent`, and that the attempts' next reports will repeat.
+        # Spending that is already counted in `spent`, and that attempts in flight will report again.
         self.charged_ahead: dict[str, int] = {}
         self.expired = False  # True once the result was deleted after its `ttl`.
         self.reservation = ""  # The id of the task's ledger reservation; empty without a budget of its own.
@@ -325,7 +328,7 @@ class TaskRun:
     def begin_generation_of_failed(self) -> None:
         """Begin a generation in which finished items keep their results.
 
-        The task is ready at once: its `if` has held before, and its items are those of the last generation.
+        The task is ready at once, since its `if` was already true, and its items are those of the last generation.
         """
         units, votes, kept = self.units, self.votes, self.finished_units()
         assert units is not None
@@ -418,7 +421,8 @@ class TaskRun:
         if tally is None or not isinstance(tally.decision, str):
             return None
         if bids.spec.vote.unit != CREDITS:
-            return Award(tally.decision, 0)  # A seller in dollars charges its price itself.
+            # In an auction in dollars, the winner charges its price to the budget itself, so it gets no credits.
+            return Award(tally.decision, 0)
         if tally.price is not None:
             return Award(tally.decision, tally.price)
         others = [price for name, price in tally.counts.items() if name != tally.decision]
@@ -503,8 +507,9 @@ class Attempt:
         self.number = event.attempt
         self.replica = event.replica
         self.started_at_s = event.at_s
-        self.progress_at_s = event.at_s  # Not journaled, since a crash voids the attempt itself.
-        # The time since which the attempt's child run has waited for approvals or sleeps. It is not journaled either.
+        # This is not journaled, since the attempt itself does not survive a crash.
+        self.progress_at_s = event.at_s
+        # The time since which the attempt's child run has been waiting for approvals or sleeping. This is not journaled.
         self.waits_since_s: float | None = None
         self.waited_s = 0.0
         self.expires_at_s = expires_at_s
@@ -549,7 +554,8 @@ def bids_task(task: TaskSpec, market: Market) -> TaskSpec:
         agent=None,
         capability=BID,
         arguments=Template(request),
-        retry=Retry(attempts=1),  # An agent that does not bid in time makes no bid.
+        # Bids are not retried: an agent that does not answer in time has made no bid.
+        retry=Retry(attempts=1),
         timeout_s=market.bid_timeout_s,
         deadline_s=None,
         idempotency_key=None,

@@ -44,7 +44,8 @@ from .run_tasks import TaskRun
 IDEMPOTENCY_KEY_CHARS_MAX = 512
 # A file name must be a single path segment, so that no file escapes its folder.
 FILE_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_. +-]{0,199}\Z")
-START_STEPS, STEP_BYTES = 100, 16  # The cost of an attempt and of its arguments, in steps of an expression.
+# The cost of starting an attempt, in expression steps, and the number of argument bytes that count as one step.
+START_STEPS, STEP_BYTES = 100, 16
 
 _encoder = msgspec.msgpack.Encoder(order="deterministic")
 
@@ -66,7 +67,7 @@ class OutputInvalid(AgentFailed):
     )
 
 
-# Loads an artifact. The shell caches them. An AIPError fails the task that needed the artifact.
+# A function that loads an artifact, and may cache it. If it raises `AIPError`, the task that needed the artifact fails.
 Load = Callable[[ArtifactRef], Any]
 
 
@@ -166,12 +167,13 @@ class Scopes:
     def arguments(self, task: TaskRun, unit: int, attempt: int) -> tuple[Any, str, bytes]:
         """Return an attempt's arguments, its idempotency key, and the hash of the arguments. Raises `AIPError`.
 
-        After a crash the arguments must be the same as before it: other ones would mean that the journal does not fit the plan.
+        After a crash, the arguments must be the same as before. Different arguments would mean that the journal does not match
+        the plan.
         """
         if (work := task.cleans) is not None:
             original = self.arguments(self._run.tasks[work.task], work.unit, work.number)
             if original[2] != work.arguments_sha256:
-                raise Corrupt(f"{task.name} would get other arguments than the work that it cancels")
+                raise Corrupt(f"{task.name} would get different arguments from the work that it cancels")
             return original
         scope = self.unit(task, unit, attempt)
         arguments = task.spec.arguments.evaluate(scope)
@@ -189,7 +191,7 @@ class Scopes:
         digest = hashlib.sha256(data).digest()
         before = self._run.repeats.get((task.number, unit))
         if before is not None and before.arguments_sha256 != digest:
-            raise Corrupt(f"task {task.name} would get other arguments than before the crash")
+            raise Corrupt(f"task {task.name} would get different arguments than before the crash")
         return arguments, key, digest
 
     def idempotency_key(self, task: TaskRun, unit: int, scope: dict[str, Any]) -> str:
@@ -251,7 +253,8 @@ class Scopes:
         decisions: list[dict[str, Any] | None] = []
         for item, tally in enumerate(task.votes.tallies):
             assert tally is not None, f"task {task.name} has succeeded without a tally of item {item}"
-            undecided = tally.decision is None  # `allow_failures` has let this item fail.
+            # The vote on this item failed, but `allow_failures` tolerated that.
+            undecided = tally.decision is None
             decisions.append(None if undecided else vote.output(tally, self.answers(task, item), rule))
         return decisions
 

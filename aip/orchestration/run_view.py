@@ -1,8 +1,8 @@
 """Builds the JSON view of a run that people and programs see.
 
-`efficiency` is the least time that the run could have taken, divided by the time that it took. The least time is that of the
-longest chain of dependent tasks, or of all work divided by the number of slots, whichever is larger. The time that people took
-for gates does not count.
+`efficiency` is the shortest time that the run could have taken, divided by the time that it took. The shortest time is that of
+the longest chain of dependent tasks, or of all work divided by the number of slots, whichever is larger. Time spent waiting for
+people at gates does not count.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ from .run_lifecycle import RunState, TaskState
 from .run_state import Run
 from .run_tasks import TaskRun, Units, Votes
 
-DECISIONS_SHOWN_MAX = 20  # The most decisions listed for a vote; rarer ones are only counted.
+# The maximum number of distinct decisions listed for a vote. Rarer ones are only counted.
+DECISIONS_SHOWN_MAX = 20
 
 
 def view(machine: RunMachine) -> RunView:

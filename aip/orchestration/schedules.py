@@ -48,21 +48,27 @@ from ..errors import UsageError
 if TYPE_CHECKING:
     from ..results.platform import ScheduleView
 
-SCHEDULES_MAX = 1_000  # The most schedules, since the orchestrator handles them beside its other work.
+# The maximum number of schedules, since the orchestrator handles them alongside its other work.
+SCHEDULES_MAX = 1_000
 NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}\Z")
-LATE_S = 60.0  # A planned time that is noticed later than this is missed; times are at least a minute apart.
-CATCH_UP_MAX = 10  # The most missed times to run; a week of downtime could cause thousands.
-WAITING_MAX = 10  # If runs take longer than the interval, the queue would grow for ever.
-RUNNING_MAX = 20  # Each run is a process, and runs that never end must not fill the machine.
+# A planned time counts as missed if it is noticed later than this. Planned times are at least a minute apart.
+LATE_S = 60.0
+# The maximum number of missed times to run, since a week of downtime could cause thousands.
+CATCH_UP_MAX = 10
+# The maximum number of queued runs. Without it, the queue would grow forever if runs outlast the interval.
+WAITING_MAX = 10
+# The maximum number of concurrent runs. Each is a process, and runs that never end must not fill the machine.
+RUNNING_MAX = 20
 JITTER_MAX_S = 3_600.0
 AHEAD_MAX_S = 10 * 366 * 86_400.0  # A start or end further away is most likely a mistake.
-LOOK_BACK_MAX = 100  # The most missed times that are counted; after a long outage, the newest.
+# The maximum number of missed times that are counted. After a long outage, only the newest are.
+LOOK_BACK_MAX = 100
 WINDOW_S = 3_600.0
-SCHEDULED_AT = "scheduled_at"  # The input by which a plan gets the planned time.
+SCHEDULED_AT = "scheduled_at"  # The name of the input through which a plan receives its planned time.
 
 
 class Overlap(StrEnum):
-    """The treatment of a scheduled time at which the earlier run has not ended."""
+    """What to do when a run is due while the schedule's previous run has not ended."""
 
     SKIP = "skip"
     QUEUE = "queue"
@@ -83,10 +89,10 @@ class Schedule(msgspec.Struct, frozen=True):
         Schedule("morning-report", "0 9 * * 1-5", time.time(), timezone="Europe/Zurich")
 
     Args:
-        name: Its name; "" for that of the plan.
+        name: The schedule's name, or "" to use the plan's name.
         cron: The times, as minute, hour, day, month and weekday.
         created_at: The current time, in seconds since the Unix epoch. The first run is the first time after it.
-        template: Set by AIP: the prepared run that each of its runs is a copy of.
+        template: Set by AIP: the prepared run that is copied for each scheduled run.
         plan: Set by AIP: the name of the plan.
         by: Set by AIP: the person who has created it.
         timezone: The time zone of `cron`, such as `Europe/Zurich`.
@@ -97,7 +103,7 @@ class Schedule(msgspec.Struct, frozen=True):
         jitter_s: Start each run up to this much later, at most an hour.
         service: Set by AIP: the run of the service that declares it.
         project: Set by AIP: the project of that service.
-        trigger: Set by AIP: the name of that service's trigger. Then each time is a message, and no run.
+        trigger: Set by AIP: the name of that service's trigger. If set, each time sends a message instead of starting a run.
     """
 
     name: str
@@ -118,7 +124,7 @@ class Schedule(msgspec.Struct, frozen=True):
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """The state of a schedule. Every planned time up to `upto` is decided; those in `owed` still have to start, oldest first."""
+    """The state of a schedule. Planned times up to `upto` have been handled; `owed` lists those still to start, oldest first."""
 
     upto: float
     paused: bool = False
@@ -130,7 +136,8 @@ class Progress(msgspec.Struct, frozen=True):
     missed: int = 0
     skipped: int = 0
     trouble: str = ""  # Why the last run could not be started.
-    held: tuple[float, ...] = ()  # Times that were owed at a restore, which the original may have run.
+    # The times that were due at a restore. They are held, since the original platform may have run them.
+    held: tuple[float, ...] = ()
 
 
 # Declarations
@@ -141,7 +148,9 @@ def checked(schedule: Schedule) -> Schedule:
     for field, kind in (("overlap", Overlap), ("catch_up", CatchUp)):
         value = getattr(schedule, field)
         if value not in list(kind):
-            raise UsageError(f"{field}: {value!r} is not a rule", hint=f"write one of {', '.join(kind)}")
+            raise UsageError(
+                f"{field}: {value!r} is not a valid choice", hint=f"write one of {', '.join(kind)}"
+            )
         schedule = msgspec.structs.replace(schedule, **{field: kind(value)})
     if not NAME.match(schedule.name):
         raise UsageError(
@@ -254,7 +263,7 @@ def decide(schedule: Schedule, progress: Progress, now: float) -> Progress:
 
 
 def restored(schedule: Schedule, progress: Progress, held_before_s: float) -> Progress:
-    """Hold the times that a restored schedule would catch up. Change nothing if it was already checked after the restore."""
+    """Hold the missed times that a restored schedule would run. Do nothing if it was already checked after the restore."""
     if progress.paused or progress.upto >= held_before_s:
         return progress
     decided = decide(schedule, progress, held_before_s + schedule.jitter_s)
@@ -263,7 +272,7 @@ def restored(schedule: Schedule, progress: Progress, held_before_s: float) -> Pr
 
 
 def hold_ended(progress: Progress, at: float, *, is_released: bool) -> Progress:
-    """Record that a held time is owed again, or is skipped."""
+    """Record that a held time will run after all if `is_released` is true, or else that it is skipped."""
     progress = msgspec.structs.replace(progress, held=_without(progress.held, at))
     if is_released:
         return msgspec.structs.replace(progress, owed=tuple(sorted((*progress.owed, at))))
@@ -271,7 +280,7 @@ def hold_ended(progress: Progress, at: float, *, is_released: bool) -> Progress:
 
 
 def _caught_up(rule: CatchUp, late: list[int], followed: bool) -> list[int]:
-    """Return the late times that still run. Under `one`, that is the newest, or none if a punctual time follows."""
+    """Return the missed times that should still run. For `one`, that is the newest, or none if an on-time run follows."""
     match rule:
         case CatchUp.NONE:
             return []
@@ -292,7 +301,7 @@ def _fits(overlap: Overlap, progress: Progress) -> bool:
 
 
 def startable(schedule: Schedule, progress: Progress) -> tuple[float, ...]:
-    """Return the owed times whose runs may start now."""
+    """Return the pending planned times whose runs may start now."""
     at_once = RUNNING_MAX if schedule.overlap is Overlap.ALLOW else 1
     return () if progress.paused else progress.owed[: max(0, at_once - len(progress.running))]
 
@@ -331,7 +340,7 @@ def paused(progress: Progress) -> Progress:
 
 
 def resumed(progress: Progress, now: float) -> Progress:
-    """Continue with the next time from now on; those during the pause have no runs."""
+    """Resume the schedule from the next planned time. Times that fell in the pause are not run."""
     if not progress.paused:
         return progress
     return msgspec.structs.replace(progress, paused=False, upto=max(progress.upto, now))

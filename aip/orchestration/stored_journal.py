@@ -26,7 +26,7 @@ from .run_values import Load
 from .run_view import view
 from .task_detail import TaskValues, task_detail, task_of, task_values
 
-PLANS_MAX = 4  # The most parsed plans that are cached; one with 20,000 tasks takes tens of megabytes.
+PLANS_MAX = 4  # The maximum number of cached plans. A parsed plan with 20,000 tasks takes tens of megabytes.
 
 
 def journaled_events(folder: Path, after: int = 0) -> Iterator[RunEvent]:

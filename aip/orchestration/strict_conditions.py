@@ -52,14 +52,14 @@ def _check(text: str, scope: Mapping[str, Any], is_validated: bool) -> None:
 
 
 class _TypeChecker:
-    """Follows arguments and literals to the places where a condition compares them."""
+    """Traces arguments and literals through a condition, to check that compared values have the same type."""
 
     def __init__(self, text: str, is_validated: bool) -> None:
         self._text = text
         self._is_validated = is_validated
 
     def values(self, node: Node, bound: Bound) -> list[Any]:
-        """Return the values that a node may take, with literals as samples of their type. Most computed nodes give []."""
+        """Return the values that a node may take. A literal gives a sample value of its type, and most computed nodes give []."""
         if node.kind == "macro":
             members = _members(self.values(node.children[0], bound))
             bodies = [self.values(body, {**bound, node.variable: members}) for body in node.children[1:]]

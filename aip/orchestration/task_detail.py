@@ -24,7 +24,8 @@ from .run_values import Load, Scopes
 Json = dict[str, Any]
 
 TEXT_CHARS_MAX = 64 * 2**10
-ATTEMPTS_MAX = 100  # The most attempts shown, failed and running first; a `for_each` may have 100,000.
+# The maximum number of attempts shown, failed and running ones first. A `for_each` may have 100,000.
+ATTEMPTS_MAX = 100
 FILES_MAX = 200
 _URGENCY = {"failed": 0, "running": 1, "lost": 2, "waited": 3, "succeeded": 3}
 
@@ -109,7 +110,9 @@ def task_values(run: Run, load: Load, task: TaskRun, unit: int) -> TaskValues:
     """Return the input and output of one unit. Raises `NotFound` if the task has no such unit."""
     units, values = task.units, TaskValues()
     if unit and (units is None or unit >= units.count):
-        raise NotFound(f"{task.name} has {units.count if units else 0} units, so there is no number {unit}")
+        raise NotFound(
+            f"{task.name} has {units.count if units else 0} units, so there is no unit number {unit}"
+        )
     scopes = Scopes(run, load, DEFAULT_LIMITS)
     if task.spec.gate is not None:
         values.input = task.gate and {"question": task.gate.question}

@@ -75,7 +75,10 @@ class UnitQueue:
             self.budget_returned()
 
     def next(self) -> tuple[TaskRun, int] | None:
-        """Return the (task, unit) to start next, or None. It stays next until it starts, fails or waits for budget."""
+        """Return the (task, unit) to start next, or None.
+
+        The same unit is returned until it starts, fails or waits for budget.
+        """
         tasks = self._tasks
         while tasks or tasks.aside:
             if tasks.aside:
@@ -104,7 +107,7 @@ class UnitQueue:
             return None
         limit = task.spec.max_parallel
         if limit is not None and units.running >= limit:
-            return None  # The end of a running unit queues the task again.
+            return None  # The task is queued again when one of its running units ends.
         due = self._due.get(task.number)
         while due:
             if units.phases[due[0]] == DELAYED:
@@ -112,13 +115,13 @@ class UnitQueue:
             heappop(due)
         gates = self._run.open_gates.get(task.number)
         if gates and (len(gates) >= OPEN_GATES_MAX or sum(gates.values()) >= CALLS_CHARS_MAX):
-            return None  # The end of a gate queues the task again.
+            return None  # The task is queued again when one of its gates ends.
         return units.cursor if units.cursor < units.count else None
 
     # Budget
 
     def wait_for_budget(self) -> None:
-        """Let the task of the next unit wait until `budget_returned`."""
+        """Set aside the task of the next unit until `budget_returned` is called."""
         self._short.append(self._run.order[self._tasks.pop()])
 
     def budget_returned(self) -> None:

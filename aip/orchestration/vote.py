@@ -12,7 +12,7 @@ invalid. `true` and `"true"` are the same answer, since the keys of a JSON objec
 
     valid < quorum                                    no decision: vote.no_quorum; in an auction: market.no_bids
     the leader has <= threshold of what is counted    no decision: vote.undecided
-    another answer is level with the leader           no decision: vote.undecided
+    another answer is tied with the leader            no decision: vote.undecided
     otherwise                                         the leader's answer
 
 The order of the answers never matters. The methods assume honest voters: they give no protection against voters that collude.
@@ -55,8 +55,8 @@ from ..errors import AIPError
 from .budget import AMOUNT_MAX
 from .plan import CREDITS, Method, Vote
 
-VOTE_CHARS_MAX = 200  # Longer answers do not fit the journal, which stores every tally.
-RANKED_MAX = 50  # The most answers that one voter may rank.
+VOTE_CHARS_MAX = 200  # The maximum length of a vote's answer, since the journal stores every tally.
+RANKED_MAX = 50  # The maximum number of answers that one voter may rank.
 NO_REPUTATION: Mapping[str, int] = MappingProxyType({})
 
 Ranking = Sequence[str]
@@ -89,7 +89,8 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     decision: str | bool | None
     counts: dict[str, int]
     valid: int
-    price: int | None = None  # The price of an auction by reputation; stored since reputations change.
+    # The price paid in an auction weighted by reputation. It is stored because reputations change.
+    price: int | None = None
 
 
 NO_VOTES = Tally(None, {}, 0)
@@ -215,7 +216,7 @@ def _tally_rankings(answers: Sequence[Any], vote: Vote) -> Tally:
 
 
 def run_off(rankings: Sequence[Ranking], threshold: float = 0.5) -> list[dict[str, int]]:
-    """Return the counts of each run-off round. The last has a leader above `threshold`, or at most two answers."""
+    """Return the counts of each run-off round. The last round has a leader above `threshold`, or at most two answers."""
     remaining = {answer for ranking in rankings for answer in ranking}
     rounds: list[dict[str, int]] = []
     while remaining:

@@ -254,13 +254,13 @@ def test_invalid_backup_and_restore_paths_are_refused(
     before = files_in(old)
     assert "--force" in typed(old, "backup", intact, code=2)
     assert "inside the data directory" in typed(old, "backup", old / "backup", code=2)
-    assert "no regular file" in typed(old, "backup", tmp_path, "--force", code=2)
+    assert "not a regular file" in typed(old, "backup", tmp_path, "--force", code=2)
     assert "there is no folder" in typed(old, "backup", new, code=2)
     assert "no data to back up" in typed(new, "backup", tmp_path / "backup", code=2)
     assert "has data already" in typed(old, "restore", intact, code=2)
-    assert "is no folder" in typed(intact, "restore", intact, code=2)
+    assert "is not a folder" in typed(intact, "restore", intact, code=2)
     assert "there is no file" in typed(new, "restore", tmp_path / "backup", code=2)
-    assert "is no backup" in typed(new, "restore", old / "aip.yaml", code=8)
+    assert "is not an AIP backup" in typed(new, "restore", old / "aip.yaml", code=8)
     assert (files_in(old), os.listdir(tmp_path)) == (before, ["home"])
 
 

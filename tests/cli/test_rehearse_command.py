@@ -18,7 +18,7 @@ from aip.storage.settings import Home
         ("rehearse --max cost=3", "cost=20%"),
         ("rehearse --max actions=1 --max actions=2", "twice"),
         ("rehearse --min polite=1", "has no scorer"),
-        ("rehearse --scorer scorers.py:polite --min polite=nan", "not a minimum"),
+        ("rehearse --scorer scorers.py:polite --min polite=nan", "not a valid minimum"),
         ("rehearse --scorer scorers.py", "FILE.py:NAME"),
         ("rehearse --scorer scorers.py:rude", "cannot load"),
         ("rehearse --scorer scorers.py:word", "neither a function"),

@@ -135,7 +135,7 @@ def test_invalid_expression_error_has_column_and_hint(
         (E % "b'abc'", "not JSON", "string()"),
         (E % "{1: 2}", "not JSON", "keys"),
         (E % "1.0 / 0.0", "not JSON", ""),
-        (E % "inputs.big + 1", "does not fit 64 bits", ""),
+        (E % "inputs.big + 1", "does not fit in 64 bits", ""),
         (E % "9223372036854775807 + inputs.n", "overflow", ""),
         (E % "-9223372036854775808 / -1", "overflow", ""),
         (E % "'a'.matches('(')", "not a valid regex", ""),

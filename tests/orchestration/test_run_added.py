@@ -158,7 +158,7 @@ def test_repeated_attempt_adds_the_same_tasks_idempotently():
     one.crash()
     assert not add(one, "p", {"x": entry()})
     assert not add(one, "p", {"x": entry(), "y": entry()})
-    assert "other content" in add(one, "p", {"x": entry(timeout="5s")})
+    assert "different content" in add(one, "p", {"x": entry(timeout="5s")})
     one.fail("p", TRANSIENT)
     one.wait(5)
     assert not add(one, "p", {"x": entry()})

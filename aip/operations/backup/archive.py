@@ -1,9 +1,9 @@
 """The backup file format: a gzip-compressed GNU tar archive, which is written and read in one pass.
 
     backup.json      `Head`: the version of the format, and the origin
-    home/PATH        the files. A later member replaces an earlier one of its name
+    home/PATH        the files. A later member replaces an earlier one with the same name
     home/PATH/       the folders
-    contents.json    `Contents`: the instant, the keys, and the members that do not count
+    contents.json    `Contents`: the time of the snapshot, the keys, and the members to ignore
     sha256           the SHA-256 of all bytes of the archive before this member, in hex
 
 The checksum detects damage but not forgery, as it is not a signature. The reader accepts only files and folders with plain
@@ -31,7 +31,7 @@ FORMAT = 2  # Format 1 did not include agents' files.
 HEAD, HOME, CONTENTS, CHECKSUM = "backup.json", "home/", "contents.json", "sha256"
 COMPRESSION_LEVEL = 1  # The fastest level, since a backup shares the processors with a running platform.
 CHUNK_BYTES = 2**20
-PATH_BYTES_MAX = 4_096  # This and the next are Linux's limits.
+PATH_BYTES_MAX = 4_096  # Linux's limit on the length of a path. The next constant is its limit for a name.
 NAME_BYTES_MAX = 255
 DEPTH_MAX = 200  # Limits the depth, because folders are moved and removed recursively.
 HEAD_BYTES_MAX = 64 * 2**10
@@ -160,17 +160,17 @@ class ArchiveReader:
             header = self._header()
         if header is None or header.name != HEAD:
             raise Corrupt(
-                f"{self._name} is no backup of AIP, or its beginning is damaged",
+                f"{self._name} is not an AIP backup, or its beginning is damaged",
                 hint="use a file as `aip backup` wrote it; decrypt it first if you encrypted it",
             )
         data = self._own(header, HEAD, HEAD_BYTES_MAX)
         version = self._parsed(data, _Version, HEAD).format
         if version > FORMAT:
             raise FromLater(
-                f"the backup {self._name} has version {version} of its format; this AIP knows {FORMAT}"
+                f"the backup {self._name} has format version {version}, but this AIP supports only up to {FORMAT}"
             )
         if version < 1:
-            raise self.damaged(f"its format has no version {version}")
+            raise self.damaged(f"its format version {version} does not exist")
         return self._parsed(data, Head, HEAD)
 
     def _read_end(self) -> None:
@@ -185,7 +185,7 @@ class ArchiveReader:
         names = path.encode(*_TEXT).split(b"/")
         is_plain = all(name not in (b"", b".", b"..") and len(name) <= NAME_BYTES_MAX for name in names)
         if path == header.name or not is_plain or "\0" in path or len(names) > DEPTH_MAX:
-            raise self.damaged(f"the member {shown} has no plain name within {HOME}")
+            raise self.damaged(f"the member {shown} does not have a plain relative path within {HOME}")
         is_folder = header.type == tarfile.DIRTYPE and not header.size
         if not is_folder and header.type != tarfile.REGTYPE:
             raise self.damaged(f"the member {shown} is neither a file nor a folder")

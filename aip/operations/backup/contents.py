@@ -12,7 +12,7 @@ class Kind(Enum):
     DATA = "data"
     OF_AGENTS = "of agents"  # Files that agents write themselves, in place.
     KEY = "key"  # Private keys and secrets.
-    # A witness's state. A witness rejects a log with a new key, so it is copied with the keys.
+    # The state of an audit log witness. It is backed up with the keys, because a witness rejects a log whose key has changed.
     WITNESS = "witness"
     TRANSIENT = "transient"  # Locks, drafts, caches, and records of processes and replicas.
     FOREIGN = "foreign"  # Files that AIP did not write.

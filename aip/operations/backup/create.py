@@ -50,7 +50,7 @@ def back_up(
             target.flush()
     try:
         return replace(report, audit_problems=audit_problems(home))
-    except OSError as error:  # Retention may drop a segment meanwhile.
+    except OSError as error:  # The retention policy may delete a log segment during the backup.
         return replace(report, warnings=(*report.warnings, f"the audit log was not verified: {error}"))
 
 
@@ -77,7 +77,7 @@ def _check_target(home: Home, path: Path, *, force: bool) -> None:
     if any(path.parent.resolve().is_relative_to(folder.resolve()) for folder in own):
         raise UsageError(f"{path} is inside the data directory", hint="choose a place on another disk")
     if path.is_symlink() or (path.exists() and not path.is_file()):
-        raise UsageError(f"{path} is no regular file", hint="name a file, or - for standard output")
+        raise UsageError(f"{path} is not a regular file", hint="name a file, or - for standard output")
     if path.exists() and not force:
         raise UsageError(f"{path} exists already", hint="choose another name, or add --force")
 

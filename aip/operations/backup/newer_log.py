@@ -1,12 +1,12 @@
 """Decides the fate of restored work from what the original platform's audit log records after the backup (semantics H7).
 
-    the log says of the work                                     so it is
-    it has ended, and so have the messages that it caused        resolved
-    it is a run that a person has cancelled                      cancelled
-    nothing, and the log is complete                             released
-    it has caused work, but all of it is without an effect         released, so that it causes that work again
-    it is a timer that repeats, whose firings have all ended     released, without those firings
-    anything else, such as an effect without the work's end      held
+    what the log shows                                             verdict
+    the work has ended, as have the messages that it caused        resolved
+    the work is a run that a person cancelled                      cancelled
+    nothing about the work, and the log is complete                released
+    the work caused other work, none of which had an effect        released, so that it causes that work again
+    the work is a repeating timer whose firings have all ended     released, skipping those firings
+    anything else, such as an effect by unfinished work            held
 
 An effect counts for each id in its `work`: its own message or run, and those that caused it. The log does not contain the
 results of effects, so work that has performed an effect cannot continue without a person.
@@ -42,7 +42,8 @@ from ...storage.settings import Home
 # A message in any other state has work left, or needs a person.
 OVER = frozenset({"done", "cancelled", "refused"})
 STOPPED = frozenset({"cancelled", "refused", "failed", "expired"})
-JOURNALED_S_MAX = 5.0  # A message that was accepted this shortly before a backup may be missing from it.
+# A message that was accepted within this time before a backup may be missing from the backup.
+JOURNALED_S_MAX = 5.0
 # The log records these operator actions, but with too little detail to repeat them.
 NOT_REPEATED = (
     *("kill.lifted", "policy.activated", "policy.rolled_back", "project.", "role.granted", "secret."),
@@ -61,12 +62,13 @@ class LoggedEffect(NamedTuple):
     run: str
     work: tuple[str, ...]
     is_done: bool
-    has_key: bool  # An effect with masked arguments has a readable key only if its person's key is available.
+    # Whether the effect's key is readable. If its arguments are masked, this needs the person's encryption key.
+    has_key: bool
 
 
 @dataclass(slots=True)
 class NewerLog:
-    """A summary of the audit entries after a backup. `is_complete` means that they cover everything the original did."""
+    """A summary of the audit entries after a backup. `is_complete` means that they cover all that the original platform did."""
 
     taken_at_s: float
     is_complete: bool
@@ -110,7 +112,7 @@ class NewerLog:
         kind, detail, key = entry["kind"], detail_of(opened), (entry["subject"], text_of(opened, "key"))
         earlier = self.effects.get(key)
         if kind in ("effect.begun", "effect.done", "effect.kept"):
-            # A person's resolution names no work, so keep the work ids from the effect's earlier entries.
+            # A person's resolution of an effect lists no work ids, so keep those from the effect's earlier entries.
             work = tuple(dict.fromkeys((*detail.get("work", ()), *(earlier.work if earlier else ()))))
             has_key = "content" not in detail or "~" not in key[1]
             is_done = kind == "effect.done"
@@ -241,7 +243,7 @@ def _some(names: list[str], most: int = 5) -> str:
 
 
 def verified_entries(source: Path, home: Home, restore: Restore) -> tuple[Iterator[dict[str, Any]], bool]:
-    """Verify the original's log, and return its entries after the backup, and whether `source` is its data directory.
+    """Verify the original platform's audit log. Return its entries after the backup, and whether `source` is a data directory.
 
     Raises `NotFound`, `UsageError` and `NotVerified`.
     """
@@ -250,7 +252,8 @@ def verified_entries(source: Path, home: Home, restore: Restore) -> tuple[Iterat
     path = log_path(Home(source).audit) if is_home else log_path(source) if source.is_dir() else source
     if path.resolve() == log_path(home.audit).resolve():
         raise UsageError(
-            f"{source} is the restored data directory", hint="name the original's, or a copy of its log"
+            f"{source} is the restored data directory",
+            hint="name the original platform's data directory, or a copy of its log",
         )
     if is_home and find(Home(source)) is not None:
         raise UsageError(
@@ -260,7 +263,7 @@ def verified_entries(source: Path, home: Home, restore: Restore) -> tuple[Iterat
         export = verify_export(path, keys)
         if export.form != "jsonl" or not export.complete:
             raise UsageError(
-                f"{source} is a filtered export, or has another format than jsonl",
+                f"{source} is a filtered export, or is not in the jsonl format",
                 hint="export all entries since before the backup: aip audit export --format jsonl --since DATE",
             )
         entries = _exported(path)

@@ -1,8 +1,9 @@
 """Captures the files that agents write themselves, for `snapshot.py`. These files change in place, so they must be copied.
 
-An SQLite database with its `-wal` or `-journal` from the same instant is what `kill -9` leaves, and SQLite recovers from that
-(sqlite.org/howtocorrupt.html). Its `-shm` file is omitted, and SQLite recreates it. If a database keeps changing while it is
-copied, a read transaction freezes it. A writer in WAL mode continues meanwhile; any other writer waits, as for every reader.
+Copying an SQLite database and its `-wal` or `-journal` file at the same instant gives the state after a `kill -9`, from which
+SQLite recovers (sqlite.org/howtocorrupt.html). The `-shm` file is omitted, and SQLite recreates it. If a database keeps
+changing while it is copied, a read transaction freezes it. A writer in WAL mode continues meanwhile; any other writer waits, as
+it would for any reader.
 """
 
 from __future__ import annotations
@@ -45,14 +46,15 @@ class OwnFiles:
     def copy(self, path: str, file: BinaryIO) -> BinaryIO:
         """Return a copy of an open file, positioned at its start. Takes ownership of `file`."""
         with ExitStack() as stack:
-            # Keep the file open with the lock, since closing any descriptor releases this process's locks on it.
+            # Keep the file open while the lock is held, since closing any of its descriptors releases this process's locks on
+            # it.
             stack.enter_context(file)
             self._copies[path] += 1
             is_restless = self._copies[path] > COPIES_MAX and os.pread(file.fileno(), len(MAGIC), 0) == MAGIC
             if is_restless:
                 _hold(path, stack)
             is_small = os.fstat(file.fileno()).st_size <= IN_MEMORY_BYTES_MAX
-            copy: BinaryIO = io.BytesIO() if is_small else tempfile.TemporaryFile()  # noqa: SIM115 - the pin closes it
+            copy: BinaryIO = io.BytesIO() if is_small else tempfile.TemporaryFile()  # noqa: SIM115 - the caller closes it
             shutil.copyfileobj(file, copy)
             copy.seek(0)
             if is_restless:
@@ -60,7 +62,10 @@ class OwnFiles:
             return copy
 
     def is_unchanged(self, path: str) -> bool:
-        """Return whether a locked database equals its copy. The event for a change before the lock can arrive after the copy."""
+        """Return whether a locked database equals its copy.
+
+        The notification of a change made before the lock can arrive after the copy.
+        """
         held = self._held.get(path)
         if held is None or held.copy.closed or not _is_at(path, held.file):
             return False

@@ -28,7 +28,8 @@ class Report:
     keys_left_out: tuple[str, ...]
     warnings: tuple[str, ...] = ()
     audit_problems: tuple[str, ...] = ()
-    is_held: bool = False  # The unfinished work of a restored backup waits for a decision.
+    # True if the restored backup's unfinished work is held until an operator releases, resolves or cancels it.
+    is_held: bool = False
 
 
 def audit_problems(home: Home) -> tuple[str, ...]:

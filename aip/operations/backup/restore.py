@@ -1,9 +1,9 @@
 """Restores a backup into a data directory that has no data yet.
 
     1  verify     the whole file is read and checked; nothing is written
-    2  unpack     into `.restoring/` within the home, which may be a volume of its own. No platform starts while that exists
-    3  prepare    there the audit log is verified, and gets the entry `home.restored`
-    4  move       the paths are noted in `.restoring/moves.json`, moved into the home and synced; then `.restoring/` goes
+    2  unpack     into `.restoring/` inside the data directory, which may be a separate volume. That folder blocks any start
+    3  prepare    the unpacked audit log is verified, and gets the entry `home.restored`
+    4  move       the paths are listed in `.restoring/moves.json`, moved into place and synced; then `.restoring/` is removed
 
 A failed restore undoes its moves and removes what it created. After `kill -9` or a power cut, the next restore does that.
 Existing settings, keys, secrets and agents' folders take precedence over those in the backup. Restored files are accessible
@@ -111,7 +111,7 @@ def _verify(archive: ArchiveReader) -> _Verified:
     folders: dict[str, int] = {}
     for number, member in enumerate(archive.members()):
         if _is_reserved(member.path):
-            raise archive.damaged(f"no backup has the member {member.path[:200]!a}")
+            raise archive.damaged(f"the member {member.path[:200]!a} is not allowed in a backup")
         if member.path.endswith("/"):
             folders[member.path] = member.changed_s
         else:
@@ -121,12 +121,14 @@ def _verify(archive: ArchiveReader) -> _Verified:
     for path in (*files, *folders):
         above = path.removesuffix("/").rpartition("/")[0]
         if f"{path}/" in folders or (above and f"{above}/" not in folders):
-            raise archive.damaged(f"the member {path[:200]!a} has no folder, or is one too")
+            raise archive.damaged(
+                f"the member {path[:200]!a} has no parent folder, or is both a file and a folder"
+            )
     return _Verified(archive.checksum, archive.contents, files, folders, sum(sizes[path] for path in files))
 
 
 def _is_reserved(path: str) -> bool:
-    """Return whether a path is forbidden in a backup: it is not AIP's, or it refers to processes or replicas."""
+    """Return whether a path is forbidden in a backup, because AIP does not own it or it describes processes or replicas."""
     top, slash, _ = path.partition("/")
     if top == "platform":
         return kind_of(path) is Kind.TRANSIENT
@@ -135,7 +137,7 @@ def _is_reserved(path: str) -> bool:
 
 def _check_home(home: Home) -> None:
     if home.root.exists() and not home.root.is_dir():
-        raise UsageError(f"{home.root} is no folder", hint="name the data directory with --home")
+        raise UsageError(f"{home.root} is not a folder", hint="name the data directory with --home")
     if find(home) is not None:
         raise UsageError(
             f"a platform is running in {home.root}",
@@ -214,7 +216,8 @@ def _unpack(file: BinaryIO, name: str, found: _Verified, root: Path) -> None:
     for bundle in Home(root).code.glob("*/"):
         make_readable(bundle)
     for folder, changed_s in found.folders.items():
-        os.utime(root / folder, (changed_s, changed_s))  # The retention period of code starts at this time.
+        # The retention period for a folder of code counts from its modification time.
+        os.utime(root / folder, (changed_s, changed_s))
 
 
 def _write_file(root: Path, member: Member, chunks: Iterator[bytes]) -> None:
@@ -258,7 +261,7 @@ def _prepare(home: Home, staged: Home, found: _Verified, report: Report, by: str
             f"bring the keys and secrets that {stores.TO_BRING.at(home)} lists before the first start"
         )
     problems = audit_problems(staged)
-    # Otherwise the backup contains no work, and no pod waits for the record.
+    # The restore record is needed only if the backup contains work, or if a pod is waiting for the record.
     if stores.ORCHESTRATOR.at(staged).is_dir() or IN_POD in os.environ:
         _write_record(
             staged, found.contents, is_held=report.is_held, is_intact=not problems, is_drill=is_drill
@@ -298,7 +301,7 @@ def _enter_restore(home: Home, staged: Home, found: _Verified, by: str) -> list[
     try:
         signer = audit_signer(staged)
     except HomeKeyNeeded as error:
-        if not has_key:  # The next start could not continue the log.
+        if not has_key:  # Without the key, the platform could not continue the audit log when it starts.
             raise HomeKeyNeeded(
                 f"the backup lacks {AUDIT_KEY}, and a new one cannot be encrypted: {error.message}",
                 hint=f"provide that key, or copy {AUDIT_KEY} into {home.root} first",
@@ -341,7 +344,9 @@ def _new_paths(source: Path, target: Path, folder: str) -> Iterator[str]:
             yield path
         elif (source / path).is_dir():
             if not (target / path).is_dir():
-                raise UsageError(f"{target / path} is no folder", hint="move it away, and repeat the restore")
+                raise UsageError(
+                    f"{target / path} is not a folder", hint="move it away, and repeat the restore"
+                )
             yield from _new_paths(source, target, f"{path}/")
 
 

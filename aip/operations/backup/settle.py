@@ -1,6 +1,6 @@
-"""Applies the original's newer audit log to a restored data directory (`newer_log.py`, semantics H7).
+"""Applies the original platform's newer audit log to a restored data directory (`newer_log.py`, semantics H7).
 
-    1  without a platform    kill orders, revoked keys and removed roles, so that no start comes before them
+    1  without a platform    kill orders, revoked keys and removed roles, so that they apply from the first start
     2  on the platform       effects, spending, erasures and schedules
     3  last                  the held work, and the services that have ended
 
@@ -65,7 +65,7 @@ class Settlement:
 
 
 class Settler:
-    """Performs one settlement. The constructor only verifies and reads the log, and raises as `verified_entries` does."""
+    """Performs one `aip restored settle`. The constructor only verifies and reads the log; see `verified_entries` for errors."""
 
     def __init__(self, home: Home, source: Path, by: str, *, is_complete: bool = False) -> None:
         self._home, self._by, restore = home, by, last_restore(home)
@@ -76,7 +76,7 @@ class Settler:
             )
         later, is_home = verified_entries(source, home, restore)
         self._log = NewerLog(restore.taken_at_s, restore.is_traced and (is_complete or is_home))
-        # Only the original has the keys of people who first appeared after the backup.
+        # Only the original data directory has the keys of people who first appeared after the backup.
         openers = [Disclosure(Vault(PersonKeyFolder(home), os.urandom), log_path(home.audit))]
         openers += [Disclosure.of(Home(source))] if is_home else []
 
@@ -89,7 +89,7 @@ class Settler:
         self._repeated, self._not_repeated = Counter[str](), Counter(self._log.not_repeated)
 
     def restrict(self, record: Callable[[Sequence[Any]], None]) -> None:
-        """Repeat the kill orders, and the revocations of keys and roles. `record` writes changes to the audit log."""
+        """Reapply the logged kill orders and revocations of keys and roles. `record` writes changes to the audit log."""
         home, log, now = self._home, self._log, time.time()
         for target, orders in log.kill_orders.items():
             for order in orders:
@@ -134,7 +134,7 @@ class Settler:
         self._change_schedules(platform)
         verdicts, result = self._verdicts(platform), self._result()
         result.held = {work_of(row): verdict.why for row, verdict in verdicts if verdict.action == "hold"}
-        # Release last, so that resumed work never meets work that is about to end.
+        # Release work last, so that it cannot interact with other work that is about to be resolved or cancelled.
         for action in reversed(ACTIONS):
             groups: dict[Verdict, list[ApprovalRow]] = {}
             for row, verdict in verdicts:
@@ -162,7 +162,7 @@ class Settler:
         rows = platform.approvals(all=True, kinds=[RESTORED])
         held = {work_of(row): bool(row["name"]) for row in rows}  # Only a repeating timer has a name.
         verdicts = {work: self._log.verdict(work, held, repeats=repeats) for work, repeats in held.items()}
-        # Hold the parent of a run that does not resume: it would see the child as failed, and might start it again.
+        # If a run does not resume, hold its parent too. The parent would see the child as failed, and might start it again.
         for row in rows:
             parent = row["requested_by"].removeprefix("run/")
             is_stuck = not row["message"] and verdicts[work_of(row)].action != "release"
@@ -177,7 +177,7 @@ class Settler:
         return [(row, verdicts[work_of(row)]) for row in rows]
 
     def _enter_effects(self, platform: Platform) -> None:
-        """Record the effects in the ledger, so that neither released work nor new work with the same key repeats one."""
+        """Record the logged effects as performed, so that neither released work nor new work with the same key repeats them."""
         effects = []
         for (agent, key), effect in self._log.effects.items():
             if effect.has_key and (not effect.run or (self._home.runs / effect.run).is_dir()):

@@ -8,7 +8,7 @@ together.
     1  walk      Old files are copied at once. Recent ones are *pinned*: a small one is read, and a large one is opened and its
                  size noted. AIP only appends to large files or replaces them, so a pin outlasts compaction and retention.
                  Agents change their own files in place, so those are pinned by a copy (`own_files.py`).
-    2  settle    Files that have changed since are pinned anew, until a check finds no change. That check is the instant.
+    2  settle    Files that have changed since are pinned anew, until a check finds no change. That is the snapshot's instant.
     3  drain     The pins are copied. A later copy of a path replaces an earlier one.
 
 With inotify(7) a check takes microseconds for a directory of any size, since the kernel queues an event before the writer's
@@ -42,13 +42,14 @@ if TYPE_CHECKING:
 RECENT_S = 60.0  # A file that changed this recently is likely to change again.
 # Small files are read at once, since erasing a key overwrites its file in place.
 SMALL_BYTES_MAX = 16 * 2**10
-PINS_MAX = 4_000  # With more pins than this, the oldest is copied early.
+PINS_MAX = 4_000  # The maximum number of files held for later copying. Beyond it, the oldest is copied early.
 CHUNK_BYTES = 2**20
 LOOK_EVERY_S = 0.05  # Events are read often, since the kernel queues only 16,384.
 SETTLE_WITHIN_S = 300.0
-_PINS_ANYWHERE = 100  # The most pins if the open-file limit is unknown. That limit is 256 on macOS.
+# The maximum number of pinned files if the open-file limit is unknown. That limit is 256 on macOS.
+_PINS_ANYWHERE = 100
 _GONE = (FileNotFoundError, NotADirectoryError)
-_FOLDER = 0  # The stamp of every folder.
+_FOLDER = 0  # The change stamp that all folders have (see `_stamp_of`).
 
 
 class Sink(Protocol):
@@ -129,7 +130,8 @@ class Snapshot:
         self._is_wanted = is_wanted
         self._sink = sink
         self._events = _Events(watches_max)
-        self._stamps: dict[str, dict[str, int]] = {}  # The stamps of each folder's entries.
+        # The change stamp (see `_stamp_of`) of each entry, by folder.
+        self._stamps: dict[str, dict[str, int]] = {}
         self._folder_times: dict[str, float] = {}
         self._unwatched: dict[str, None] = {}
         self._changed: dict[str, None] = {}
@@ -158,7 +160,7 @@ class Snapshot:
             if time.monotonic() > deadline_s:
                 busy = next(filter(self._is_in_place, self._changed), "")
                 raise Unavailable(
-                    f"the files of {self._root} did not rest for a moment within {SETTLE_WITHIN_S:g} s",
+                    f"the files of {self._root} did not stop changing within {SETTLE_WITHIN_S:g} s",
                     hint="repeat the backup under less load, or after `aip down`"
                     + (f"; or add --without-data, since {busy} keeps changing" if busy else ""),
                 )
@@ -216,7 +218,7 @@ class Snapshot:
 
     def _refresh(self, path: str) -> None:
         if path and _parent(path) not in self._stamps:
-            return  # Its folder is gone, or is still to be scanned.
+            return  # The path's folder has been deleted, or has not been scanned yet.
         if not path or path.endswith("/"):
             self._scan(path, is_busy=True)
         elif not self._own_files.is_unchanged(self._root + path):
@@ -308,7 +310,7 @@ class Snapshot:
 
     def _drain(self) -> bool:
         """Copy all pinned files. Return False if a file was truncated in the meantime."""
-        return all([self._copy(path) for path in list(self._pins)])  # noqa: C419 - all are copied
+        return all([self._copy(path) for path in list(self._pins)])  # noqa: C419 - the list prevents short-circuiting
 
     def _copy(self, path: str) -> bool:
         pin, is_whole = self._pins.pop(path), True
@@ -327,7 +329,8 @@ class Snapshot:
         with pin.file:
             self._sink.add_file(path, pin.size_bytes, pin.changed_s, chunks())
         self._copied.add(path)
-        if not is_whole:  # The writer truncated a torn tail. The next copy replaces this one.
+        # The writer truncated an incomplete last record. The file's next copy will replace this copy.
+        if not is_whole:
             self._changed[path] = None
         return is_whole
 

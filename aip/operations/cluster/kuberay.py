@@ -19,7 +19,8 @@ HOME = "/var/lib/aip"
 BROUGHT = "/run/aip"  # The mount point of the keys and secrets for a restore.
 GATEWAY_PORT = 8000
 GRACE_S = 60  # The time from SIGTERM to SIGKILL.
-DRAIN_S = 45  # The part of GRACE_S for a worker's agents to move; the rest is for Ray to end.
+# The part of `GRACE_S` in which a worker's agents move to other nodes. The rest is for Ray to shut down.
+DRAIN_S = 45
 NOTES = {
     "stringData": "Ray's token, and Redis's password where there is one. Empty as written: Ray then refuses to start.\n"
     "  kubectl create secret generic NAME --from-literal=auth_token=$(openssl rand -hex 32)",
@@ -60,14 +61,17 @@ def _service(spec: ClusterSpec) -> tuple[str, tuple[Json, ...]]:
 def _job(spec: ClusterSpec) -> tuple[str, tuple[Json, ...]]:
     about = "One plan on a cluster of its own, which ends with it, for KubeRay 1.7."
     if spec.replicas > 1:
-        raise UsageError("the cluster of a job ends with its replicas", hint="leave out `replicas`")
+        raise UsageError(
+            "a job cannot have replicas, since they would end with its cluster", hint="leave out `replicas`"
+        )
     job = {
         "entrypoint": "aip submit /opt/aip/examples/hello/plan.yaml",
-        # Submitting to Ray's job server needs no extra pod, and keeps Ray's token inside.
+        # Submitting to Ray's job server needs no extra pod, and keeps Ray's token inside the cluster.
         "submissionMode": "HTTPMode",
         "shutdownAfterJobFinishes": True,
         "ttlSecondsAfterFinished": 600,
-        "backoffLimit": 0,  # A failed run continues from its journal, which a second job would not.
+        # Do not retry the job: a failed run should resume from its journal, but a second job would start over.
+        "backoffLimit": 0,
         "rayClusterSpec": _spec(spec),
     }
     return about, (_home(spec), _resource("RayJob", f"{spec.name}-hello", job))
@@ -175,7 +179,7 @@ def _head(spec: ClusterSpec, gateway: bool) -> Json:
         container["readinessProbe"] = {"httpGet": ask, "periodSeconds": 5, "timeoutSeconds": 2}
     pod = {
         "terminationGracePeriodSeconds": GRACE_S,
-        # Without this policy, the kubelet gives the group access to every file, including keys, for each new pod.
+        # Without this policy, the kubelet would make every file, including keys, group-accessible whenever a pod starts.
         "securityContext": {"fsGroup": 1000, "fsGroupChangePolicy": "OnRootMismatch"},
         "containers": [container],
         "volumes": [{"name": "home", "persistentVolumeClaim": {"claimName": f"{spec.name}-home"}}],

@@ -93,7 +93,7 @@ def problems_of(text: str, definitions: Iterable[str] = ()) -> list[str]:
     except yaml.YAMLError as error:
         raise UsageError(f"this is not YAML: {error}") from None
     if not documents:
-        raise UsageError("there is nothing in it")
+        raise UsageError("the file is empty")
     operators = [kuberay_rules.gates_of(item) for item in resources if item["kind"] == OPERATOR]
     gates = operators[-1] if operators else kuberay_rules.GATES
     return [problem for document in documents for problem in _problems(document, schemas, gates)]
@@ -170,7 +170,9 @@ def _listed(source: str) -> Iterator[Json]:
                 "CustomResourceDefinition",
                 OPERATOR,
             ):
-                raise UsageError("this is no CustomResourceDefinition", hint="kubectl get crd NAME -o yaml")
+                raise UsageError(
+                    "this is not a CustomResourceDefinition", hint="kubectl get crd NAME -o yaml"
+                )
             yield resource
 
 

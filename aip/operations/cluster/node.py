@@ -20,7 +20,8 @@ PORT = 6379  # The usual port of Ray's control store, which `ray` and KubeRay ex
 DASHBOARD_PORT = 8265
 # The raylet needs 3 files per worker process, so the usual 1,024 allow only about 330 workers.
 OPEN_FILES = 65_536
-OBJECT_STORE_BYTES = 512 * 2**20  # Ray's default is 30 % of memory, but large results are stored on disk.
+# Ray's default of 30 % of memory is not needed, since AIP stores large results on disk.
+OBJECT_STORE_BYTES = 512 * 2**20
 ORPHAN_S = 20  # How long a worker waits for a lost head if there is no Redis from which the head can recover.
 # Make Ray declare a node dead after 4 health checks of 3 s, 2 s apart; its defaults take more than a minute. The node's agents
 # restart elsewhere only after that.
@@ -108,12 +109,13 @@ def worker_start(spec: ClusterSpec) -> str:
     flags = [f"--address=$RAY_HEAD_IP:{PORT}", f"--object-store-memory={OBJECT_STORE_BYTES}"]
     if spec.hosts is None:
         return f"{_FILES}; ray start {' '.join(flags)}"
-    # sshd sets SSH_CONNECTION: client, its port, this host, its port.
+    # sshd sets SSH_CONNECTION to the client's address and port, then this host's address and port.
     resources = f"export resources='{json.dumps(worker_resources(spec.workers.slots))}' address=$3"
     if spec.hosts.edge:
         edge = json.dumps(worker_resources(spec.edge.slots, edge=True))
         resources += f"; case $3 in {'|'.join(map(str, spec.hosts.edge))}) resources='{edge}';; esac"
-    # Neither `ray down` nor the autoscaler logs in to an existing host, so kill the process group when its raylet exits.
+    # Neither `ray down` nor the autoscaler logs in to an existing host to stop it, so kill Ray's processes when the raylet
+    # exits.
     start = f'ray start --block --node-ip-address=$address --resources="$resources" {" ".join(flags)}'
     alone = f"setsid bash -c '{start} & {_UNTIL_RAYLET_ENDS}; kill -KILL 0' </dev/null >~/.aip/ray.log 2>&1 &"
     return f"{_FILES}; set -- $SSH_CONNECTION; {resources}; {alone}"
@@ -124,7 +126,7 @@ def head_resources() -> Mapping[str, int]:
 
 
 def worker_resources(slots: int, *, edge: bool = False) -> Mapping[str, int]:
-    """Return a worker's resources. It has slots of one kind only, so that only agents that request an edge node use one."""
+    """Return a worker's resources. Slots are either all edge or all normal, so only agents that request an edge node use one."""
     return {"edge_slots" if edge else "agent_slots": slots}
 
 

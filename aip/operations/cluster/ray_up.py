@@ -166,7 +166,7 @@ def _gcp(kind: str, disk_gb: int, system: str) -> dict[str, Any]:
 
 
 def _cpus(provider: Provider, kind: str) -> dict[str, int]:
-    """Return the CPU count that ends a Google machine type's name. For AWS, the launcher looks the count up itself."""
+    """Return the CPU count from the end of a Google machine type's name. For AWS, the launcher looks the count up itself."""
     match = re.search(r"-(\d+)$", kind) if provider is Provider.GCP else None
     return {"CPU": int(match[1])} if match else {}
 
@@ -183,8 +183,9 @@ kexec_load keyctl lookup_dcookie mbind migrate_pages move_mount move_pages open_
 perf_event_open personality pidfd_getfd process_madvise quotactl quotactl_fd reboot request_key set_mempolicy
 set_mempolicy_home_node setdomainname sethostname setns settimeofday swapoff swapon sysfs syslog uselib
 userfaultfd ustat vhangup
-""".split()  # noqa: SIM905 - a table is read, a list of fifty strings is not
-FAMILIES = (38, 40)  # AF_ALG reaches the kernel's ciphers, and AF_VSOCK reaches out of a virtual machine.
+""".split()  # noqa: SIM905 - easier to read than a list of fifty strings
+# The blocked socket families: AF_ALG exposes the kernel's ciphers, and AF_VSOCK connects to a virtual machine's host.
+FAMILIES = (38, 40)
 
 
 def seccomp_profile() -> str:

@@ -18,8 +18,9 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_valida
 
 from ...errors import UsageError
 
-SLOTS = 2_000  # The agents per node: four cells of 500, which fit well on one core and 400 MB.
-# Follows Kubernetes' name rules, the strictest, with room for suffixes.
+# The default number of agents per node: four cells of 500, which fit well on one core and in 400 MB.
+SLOTS = 2_000
+# Follows the naming rules of Kubernetes, which are the strictest of all providers, and leaves room for suffixes.
 NAME = r"^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$"
 PLAIN = r"^[\w./:@~+-]+$"  # Characters that need no quotes in a shell command.
 
@@ -124,10 +125,10 @@ class ClusterSpec(_Part):
         if missing:
             raise ValueError(f"provider {self.provider} needs {', '.join(missing)}")
         if bool(self.image) == bool(self.environment):
-            raise ValueError("say where AIP is on the nodes: `image` or `environment`, one of them")
+            raise ValueError("say where AIP is on the nodes: set exactly one of `image` and `environment`")
         if self.tls and self.provider is Provider.KUBERAY:
             raise ValueError(
-                "KubeRay makes certificates itself: `tlsOptions` and its feature gate RayClusterMTLS"
+                "KubeRay makes certificates itself: use `tlsOptions` and its feature gate RayClusterMTLS"
             )
         if self.replicas != 1:
             self._check_replicas()
@@ -142,7 +143,7 @@ class ClusterSpec(_Part):
             )
         if not self.redis:
             raise ValueError(
-                "replicas need `redis`: without it the workers end with the head, and their replicas too"
+                "replicas need `redis`: without it, the workers and their replicas stop when the head fails"
             )
         if self.workers.min < self.replicas - 1:
             raise ValueError(f"{self.replicas} replicas need `workers.min` of at least {self.replicas - 1}")
@@ -175,7 +176,9 @@ def read(source: bytes | str, name: str, changes: dict[str, Any] | None = None) 
     except yaml.YAMLError as error:
         raise UsageError(f"{name} is not YAML: {error}") from None
     if not isinstance(values, dict):
-        raise UsageError(f"{name} is not a cluster", hint="it begins with `provider: aws`")
+        raise UsageError(
+            f"{name} is not a cluster file", hint="a cluster file begins with a line such as `provider: aws`"
+        )
     try:
         return ClusterSpec.model_validate(_deep_merge(values, changes or {}))
     except ValidationError as error:

@@ -17,7 +17,7 @@ from aip.actors.launch.volume import IN_POD
 from ...errors import PlatformUnavailable, UsageError
 
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
-ANSWER_WITHIN_S = 4.0  # Two attempts fit into the duration of a Lease.
+ANSWER_WITHIN_S = 4.0  # The request timeout, short enough for two attempts before a Lease expires.
 LEASES = "apis/coordination.k8s.io/v1/namespaces/{}/leases"
 SECRETS = "api/v1/namespaces/{}/secrets"
 
@@ -40,7 +40,7 @@ class Api:
         host = os.environ.get(IN_POD, "")
         if not host or not (ACCOUNT / "token").exists():
             raise UsageError(
-                "this is not a pod of Kubernetes with the token of a service account",
+                "this is not a Kubernetes pod with a service account token",
                 hint="apply configs/kubernetes/deployment.yaml; elsewhere use `aip up --foreground`",
             )
         return cls(f"https://{f'[{host}]' if ':' in host else host}:{os.environ['KUBERNETES_SERVICE_PORT']}")

@@ -48,7 +48,7 @@ from .mounted import MountedFiles
 
 REPORT_EVERY_S = 1.0
 ANSWER_WITHIN_S = 5.0
-# The gateway imports these lazily when it opens, so they are preloaded on standby.
+# The gateway imports these modules lazily when it opens, so load them in advance while this process is on standby.
 LATE_IMPORTS = ("aip.protocols.mcp.server", "aip.protocols.a2a.server", "aip.protocols.acp.server")
 
 
@@ -85,7 +85,7 @@ def run(start: Start) -> None:
     mark_as_cluster(home)
     mounted.copy()
     with connect(home, start=True, on_progress=_progress, idle_stop_s=0.0) as platform:
-        # Create these keys now. If created on first use, they might sign before the Secret has stored them.
+        # Create these keys now. If they were created on first use, they might be used before they are saved in the Secret.
         identity_key(home)
         issuing_key(home)
         _progress("opening the gateway")

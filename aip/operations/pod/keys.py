@@ -43,7 +43,7 @@ class KeySecret:
         self._stored: Files | None = None
 
     async def fetch(self, *, with_files: bool) -> str:
-        """Return the head's Ray token. With `with_files`, also sync the local key files to the Secret's, if it has any."""
+        """Return the head's Ray token. If `with_files` is true, also copy any key files from the Secret to this pod."""
         data = _data(await self._api.get(SECRETS, self._name))
         if with_files and FILES in data:
             await asyncio.to_thread(_write_files, self._home, _decoded(data[FILES]))
@@ -94,7 +94,7 @@ def _decoded(data: bytes) -> Files:
         raise Corrupt(f"the Secret with the platform's keys is damaged: {error}", hint=hint) from None
     for path in files:
         if {"", ".", ".."} & set(path.split("/")) or treatment_of(path) is not Treatment.PRIVATE:
-            raise Corrupt(f"the Secret names a file that is no key or secret: {path[:200]!r}", hint=hint)
+            raise Corrupt(f"the Secret names a file that is not a key or secret: {path[:200]!r}", hint=hint)
     return files
 
 

@@ -99,11 +99,13 @@ class Lease:
         if self._first_term is None:
             self._first_term = notes.term
         if self.is_held and (notes.term == self._own_term or not (notes.term or self.holder)):
-            return  # The holder reclaims a deleted and recreated Lease, unless another pod is faster.
+            # If the Lease was deleted and recreated, the holder reclaims it, unless another pod is faster.
+            return
         self.notes = notes
 
     def _is_free(self) -> bool:
-        # Kubernetes runs one container per name, so a holder with this pod's name on the first read has exited.
+        # Kubernetes runs one container per pod name. So if the first read shows this pod as holder, that was a process that has
+        # exited.
         if not self.holder or (self.holder == self._pod and self.notes.term == self._first_term):
             return True
         duration_s = self._spec.get("leaseDurationSeconds") or DURATION_S
@@ -111,7 +113,8 @@ class Lease:
 
     async def _take(self) -> None:
         self._own_term = os.urandom(8).hex()
-        # Any pod but the last writer begins with a restore, which supersedes that writer even if it fails later.
+        # Any pod other than the last writer starts with a restore. That invalidates the last writer's data, even if the restore
+        # fails.
         notes = Notes(self.notes.group, self._pod if self.notes.writer == self._pod else "", self._own_term)
         transitions = self._spec.get("leaseTransitions", -1) + 1
         if await self._write(notes, self._pod, acquireTime=_now(), leaseTransitions=transitions):
@@ -137,7 +140,7 @@ def _notes_of(stored: Json) -> Notes:
         return msgspec.json.decode(
             (stored["metadata"].get("annotations") or {}).get(ANNOTATION, "{}"), type=Notes
         )
-    # The notes were edited by hand. Without them the next head restores, which is safe.
+    # The annotation was edited by hand. Ignoring it is safe, since the next head then restores from the replicas.
     except msgspec.DecodeError:
         return Notes()
 

@@ -10,8 +10,8 @@ import msgspec
 from ...errors import AIPError
 
 REPLICAS = 3
-GATEWAY_PORT = 8001  # Pods forward their own port to it.
-# A marker file in a pod's `platform/` folder, present while `aip restore` may fill the pod.
+GATEWAY_PORT = 8001  # The port of the head's gateway, to which every pod forwards its own port.
+# The name of a marker file in a pod's `platform/` folder. It exists while the pod waits for `aip restore`.
 AWAITING = "awaits-restore"
 
 

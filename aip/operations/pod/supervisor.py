@@ -44,10 +44,12 @@ LOOK_EVERY_S = 0.2
 KEYS_EVERY_S = 5.0  # How often a node fetches the keys. The head stores a change within a second.
 REST_S = 5.0  # The pause after failing as the head, which lets another pod try.
 NEWCOMER_S = 30.0  # A pod with a new volume waits this long, since other pods can take over faster.
-# A head without a majority resigns after this: it may be partitioned, or run the old version.
+# A head resigns after this long without a majority, since it may be cut off from the network or run an old version.
 NO_MAJORITY_S = 30.0
-STEP_WITHIN_S = 150.0  # Limits each step of a start, since a restore that loses a member would wait forever.
-HEAD_ENDS_WITHIN_S = 15.0  # The gateway gives its requests 10 s.
+# The timeout for each step of a start, since a restore that loses a Raft member would wait forever.
+STEP_WITHIN_S = 150.0
+# The time allowed for the head to shut down. The gateway gives open requests 10 s to finish.
+HEAD_ENDS_WITHIN_S = 15.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +69,7 @@ class Pod:
             IPv4Address(self.ip)
         except ValueError:
             raise UsageError(
-                f"{self.ip[:80]!r} is no IPv4 address", hint="pods need an IPv4 network"
+                f"{self.ip[:80]!r} is not an IPv4 address", hint="pods need an IPv4 network"
             ) from None
         if self.port in (GATEWAY_PORT, RAY_PORT):
             raise UsageError(f"the head needs port {self.port} itself", hint="choose another --port")
@@ -80,7 +82,7 @@ def run(pod: Pod) -> None:
     if stores.ORCHESTRATOR.at(pod.home).exists() and not (pod.home.is_replicated or pod.awaits_restore):
         raise UsageError(
             f"{pod.home.root} has the state of a platform without replicas",
-            hint="pods begin with empty volumes, or with those that they have left; for a restored one, set AIP_AWAIT_RESTORE",
+            hint="a pod needs an empty volume, or one that a pod used before; for a restored volume, set AIP_AWAIT_RESTORE",
         )
     raise_open_files(4 * CONNECTIONS_MAX)
     asyncio.run(Supervisor(pod, api).run())

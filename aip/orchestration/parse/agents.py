@@ -41,7 +41,7 @@ from .problem import quoted
 from .reader import Reader, Section
 
 MODEL_AGENT = "aip.models.agent:ModelAgent"
-# The names by which `agents:` may use the class.
+# The names by which an entry of `agents:` can refer to the model agent class.
 MODEL_AGENTS = frozenset({MODEL_AGENT, "aip.models:ModelAgent"})
 TOOL_SERVER = "aip.protocols.mcp.tool_server:ToolServer"
 REMOTE_AGENT = "aip.protocols.a2a.remote_agent:RemoteAgent"
@@ -50,7 +50,7 @@ AT_CONTROL_KEYS = (
     "effects",
     "login",
     "sampling",
-)  # A tool server with any of these keys has a single activation.
+)  # A tool server with any of these keys runs as a single instance.
 OUTSIDE = frozenset({TOOL_SERVER, REMOTE_AGENT})  # These agents pass their arguments on to third-party code.
 TOOL_TIMEOUT_S = 30.0  # A tool that is silent for longer is more often stuck than busy.
 ANY_TOOL = "*"
@@ -201,7 +201,10 @@ def _image(found: Section, isolation: str) -> str:
 
 
 def _refuse_in_container(found: Section) -> None:
-    """Report settings that conflict with a sandbox: AIP's own code never runs inside one, and no agent code outside it."""
+    """Report settings that conflict with a sandbox.
+
+    AIP's own code never runs in a sandbox, and a sandboxed agent's never outside.
+    """
     use = found["use"].value if "use" in found else None
     if isinstance(use, str) and use.startswith(OWN_CODE):
         message = f"{found.path('isolation')}: container is for the author's code, and {use} is AIP's own"
@@ -570,7 +573,7 @@ def _server_config(found: Section) -> dict[str, Any]:
 
 
 def _approvals(found: Section, allow: list[str]) -> dict[str, dict[str, Any]]:
-    """Return each tool's approval as input for `aip.Approval.from_json`. Report misspelled tools, which would skip approval."""
+    """Return each tool's approval settings for `aip.Approval.from_json`. Report misspelled tools, which would skip approval."""
     reader, node, what = found.reader, found["approval"], found.path("approval")
     hint = "write tools as their server names them, or '*' for all"
     entries = reader.entries(node, what, v.TOOL_OR_ANY_FORM, hint)
@@ -689,7 +692,7 @@ def _refuse_effects_not_allowed(found: Section, allow: list[str]) -> None:
 
 
 def servers_without_owner(plan: Plan) -> list[AgentSpec]:
-    """Return a service's tool servers that do not set who owns a session. Plans with tasks serve one person, so need none."""
+    """Return a service's tool servers that lack a `session` setting. Plans with tasks need none, as they serve one person."""
     return [
         agent
         for agent in (() if plan.tasks else plan.agents.values())

@@ -1,9 +1,9 @@
 """Checks a parsed plan: against what its agents can do, against the platform's connectors, and for results that may be null.
 
     check                  problems: capabilities, arguments, configs, and fields that are read from results
-    unclear_conditions     problems: `when` of an approval that is no expression over its capability's arguments
+    unclear_conditions     problems: an approval's `when` that is not an expression over its capability's arguments
     unknown_connectors     grants of connectors that the platform does not have
-    unused_keys            warnings: keys that have no effect as they stand, and a missing `session`
+    unused_keys            warnings: keys that have no effect as written, and a missing `session`
     cautions               warnings: results that may be null when a task reads them
 
 A manifest is what an agent's code declares, as plain data: {"capabilities": {name: {"input": schema, "output": schema}}}, and, if
@@ -44,7 +44,7 @@ from .agents import ANY_TOOL, MODEL_AGENTS, TOOL_SERVER, servers_without_owner
 from .problem import PROBLEMS_MAX, Problem, quoted
 
 MODELS = "models."  # The prefix of the agent names of a plan's models.
-# Maps likely misspellings, stripped of `_` and a plural `s`, to the units that AIP itself charges.
+# Maps likely misspellings of a budget unit, without `_` or a plural `s`, to the units that AIP itself charges.
 _MEANT_UNITS = {
     **dict.fromkeys(("token", "maxtoken", "totaltoken"), "tokens"),
     **dict.fromkeys(("toolcall", "maxtoolcall"), "tool_calls"),
@@ -52,8 +52,9 @@ _MEANT_UNITS = {
     "message": "messages",
     "credit": "credits",
 }
-SHOWN_MAX = 10  # The most names that a suggestion lists.
-COVERED_MAX = 200  # The most tasks searched to see if an `if` covers a result; beyond that, it warns.
+SHOWN_MAX = 10  # The maximum number of names that a suggestion lists.
+# The maximum number of tasks searched to see if an `if` guards a result. Beyond it, a warning is given.
+COVERED_MAX = 200
 
 Manifest = Mapping[str, Any]
 
@@ -178,7 +179,7 @@ class _Check:
                 )
 
     def _fallback(self, agent: AgentSpec) -> Iterator[Problem]:
-        """Report fallbacks of a model that are not models of the plan, or that lead back to it."""
+        """Report a model's fallbacks that are not models of the plan, or that form a cycle."""
         model, where = agent.name.removeprefix(MODELS), f"{agent.name}.fallback"
         if agent.use not in MODEL_AGENTS or not agent.config.get("fallback"):
             return
@@ -374,7 +375,7 @@ def _unquote_hint(document: Any, path: tuple[str | int, ...], message: str) -> s
 
 
 def unused_keys(plan: Plan) -> list[Problem]:
-    """Return warnings about keys that are missing or have no effect. They are not errors because stored runs may have them."""
+    """Return warnings about missing or ineffective keys. These are not errors, since the plans of stored runs may have them."""
     return list(islice(_unused_keys(plan), PROBLEMS_MAX))
 
 
@@ -468,7 +469,7 @@ def _unseen_failure(need: TaskSpec, seen: set[str], tasks: Mapping[str, TaskSpec
                 return name
             if current.when is not When.NONE_FAILED and name not in visited:
                 visited.add(name)
-                stack.append(tasks[name])  # If that task is skipped, so is this one.
+                stack.append(tasks[name])  # If that dependency is skipped, its dependant is skipped too.
     return ""
 
 
@@ -506,7 +507,7 @@ def _unguarded_reads(task: TaskSpec) -> dict[str, str]:
 
 
 def _tested_tasks(expressions: tuple[Expression, ...]) -> set[str]:
-    """Return the tasks whose status, or whose result's presence, any of the expressions tests."""
+    """Return the tasks for which any of the expressions tests the status, or tests whether there is a result."""
     return {
         reference.path[1]
         for expr in expressions

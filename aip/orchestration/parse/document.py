@@ -27,10 +27,12 @@ from ...storage.settings import Limits
 from .problem import PROBLEMS_MAX, Problem, invalid, pointed, quoted
 
 NODES_MAX = 1_000_000  # Allows 50 nodes for each of 20,000 tasks, which take about 300 MB to read.
-KEYS_MAX = 50_000  # The most keys in one map: over twice the tasks of the largest plan.
+# The maximum number of keys in one map: over twice the number of tasks in the largest plan.
+KEYS_MAX = 50_000
 KEY_CHARS_MAX = 256
-LINES_BACK_MAX = 100  # How many lines before libyaml's reported position a mistake may begin.
-# Longer numbers do not fit 64 bits, and parsing them takes time in the square of their length.
+# The maximum number of lines to search backwards from libyaml's reported position for the start of a mistake.
+LINES_BACK_MAX = 100
+# Longer numbers do not fit in 64 bits, and parsing them takes quadratic time.
 NUMBER_CHARS_MAX = 64
 
 _NULL = frozenset({"", "~", "null", "Null", "NULL"})
@@ -290,11 +292,11 @@ def _from_yaml(error: yaml.YAMLError, text: str, file: str) -> Problem:
         mark = error.problem_mark or error.context_mark
         line, column = (mark.line + 1, mark.column + 1) if mark else (1, 1)
         message = ", ".join(part for part in (error.context, error.problem) if part)
-        # A key without its colon continues in the next line, and libyaml reports only that line.
+        # A key that lacks its colon continues on the next line, and libyaml reports only that next line.
         first = min(line - 1, error.context_mark.line + 1 if error.context_mark else line)
         lines = text.split("\n")
         for number in range(max(1, first, line - LINES_BACK_MAX), line):
-            if stray_in(lines, number) is not None:  # libyaml reports such a character only after its line.
+            if stray_in(lines, number) is not None:  # libyaml reports a stray character only on a later line.
                 return Problem("yaml.syntax", file, number, 1, message)
         here = lines[line - 1 : line]
         hint = ""

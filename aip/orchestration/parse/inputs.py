@@ -24,7 +24,7 @@ from .problem import quoted
 from .reader import Reader, Section
 from .vocabulary import INPUT_TYPES
 
-GIVEN_CHARS_MAX = 1_000_000  # The longest text that is parsed as JSON.
+GIVEN_CHARS_MAX = 1_000_000  # The maximum length of a text that is parsed as JSON.
 NESTING_MAX = 64  # The same depth limit as for payloads.
 
 _NUMBERS = ("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum")
@@ -62,7 +62,10 @@ def input_spec(reader: Reader, name: str, node: Node, place: tuple[int, int]) ->
 
 
 def value_schema(reader: Reader, node: Node, what: str) -> dict[str, Any] | None:
-    """Parse a result's schema; return None if it has problems. Unlike an input, it may combine schemas and has no `default`."""
+    """Parse a result's schema, or return None if it has problems.
+
+    Unlike an input's, it may combine schemas, and has no `default`.
+    """
     before = len(reader.problems)
     if not isinstance(node.value, bool):
         _check_schema(reader.section(node, "schema", what), "schema")

@@ -10,10 +10,10 @@ Guarantees
 
 What the agents can do is not known here. `check` compares the plan with their manifests.
 
-Agents can also add tasks to the run that they work for (`ctx.add_tasks`): JSON in the language of `tasks:`, read by `parse_added`
-in the same way. These tasks may refer to the plan's agents, models, tools and inputs, to its tasks, and to tasks that the same
-task has added, but never to what another task has added, so that a retry of one can withdraw its own without breaking those of
-the other.
+Agents can also add tasks to their run (`ctx.add_tasks`). These are JSON in the format of `tasks:`, and `parse_added` reads them
+in the same way. They may refer to the plan's agents, models, tools, inputs and tasks, and to tasks that the same task has
+added. They may never refer to tasks that another task has added, so that a retried task can withdraw its added tasks without
+breaking any others.
 """
 
 from __future__ import annotations
@@ -42,9 +42,10 @@ from .problem import invalid, pointed, quoted
 from .reader import LocatedReference, Place, Reader, Section
 from .tasks import TaskDraft, defaults, task
 
-CYCLE_NAMES_MAX = 12  # The most task names that the error for a cycle lists.
+CYCLE_NAMES_MAX = 12  # The maximum number of task names that the error for a cycle lists.
 SERVICE_LIMITS = frozenset({"budget", "deadline"})  # The only limits that a plan without tasks may set.
-ADDED_BYTES_MAX = 64 * 1024  # The limit for one `add_tasks` call, which is stored in the run's journal.
+# The size limit for one `add_tasks` call, since the tasks are stored in the run's journal.
+ADDED_BYTES_MAX = 64 * 1024
 CACHED_BYTES_MAX = 32 << 20  # The size of a process's cache of parsed plans: about 15,000 tasks.
 
 _NAME_HINT = (
@@ -167,7 +168,7 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
 
 
 def _without_implied_retries(plan: Section, key: str, tasks: dict[str, TaskSpec]) -> dict[str, TaskSpec]:
-    """Give tasks with `plan` one attempt unless they set `retry`, since each attempt is a new run that repeats the effects."""
+    """Give tasks that run another plan one attempt unless they set `retry`, since each attempt would repeat all effects."""
     return {
         name: replace(task, retry=replace(task.retry, attempts=1))
         if task.plan is not None and "retry" not in plan[key].value[name].keys
@@ -317,7 +318,7 @@ def _budget(reader: Reader, node: Node) -> dict[str, int]:
 
 
 def _slot_price(found: Section) -> dict[str, int]:
-    """Parse `slot_price` into the bid in micro-dollars by node kind."""
+    """Parse `slot_price` into a bid in micro-dollars for each kind of node."""
     node, what = found["slot_price"], found.path("slot_price")
     hint = "write the kind of node and USD for a slot and hour, such as {gpu: 0.40}"
     entries = found.reader.entries(node, what, v.NODE_FORM, hint)
@@ -501,7 +502,7 @@ def _check_reference(
     item_known: bool,
     late: bool = False,
 ) -> bool:
-    """Return whether a referenced value exists, and report a problem if not. `late` means evaluated after all work."""
+    """Return whether a referenced value exists, and report a problem if not. `late` is true if it is read after all work ends."""
     root, *rest = located.reference.path
     if root in ("item", "index") and not item_known:
         message = f"{quoted(root)} exists only in `with` and `idempotency_key` of a task with for_each"

@@ -163,14 +163,14 @@ def _agent() -> Schema:
 
 
 def _model_entry() -> Schema:
-    """Return the schema of a model: `PROVIDER:NAME`, or a map with such a name or with an address."""
+    """Return the schema of a model entry: a `PROVIDER:NAME` string, or a map that has such a name or a URL."""
     with_provider = _text(f"^({'|'.join(PROVIDERS)}):.+$")
     forms = [
         {"required": ["base_url"]},
         {"required": ["provider"]},
         {"properties": {"model": with_provider}},
     ]
-    # A pattern applies to texts only, the other keywords to maps only.
+    # JSON Schema applies `pattern` only to strings, and the other keywords here only to maps.
     return (
         _section("model", _model(), ("model",))
         | with_provider

@@ -31,7 +31,7 @@ class Upgraded(NamedTuple):
 def upgraded(data: bytes, file: str, rules: str | list[Any] | None = None) -> Upgraded:
     """Return the plan rewritten as `aip/v2`. Raises `PlanInvalid`, or `UsageError` if its layout cannot be edited safely.
 
-    A plan without the key `rules` gets the given value for it.
+    If the plan has no `rules` key, one is added with the value of the `rules` argument.
     """
     if (plan := parse(data, file)).is_explicit:
         return Upgraded(data, {})
@@ -102,7 +102,7 @@ class _Editor:
         return self._starts[line - 1] + column - 1
 
     def add(self, node: Node, entries: dict[str, Any], after: str = "") -> None:
-        """Add entries to a map: below the line of the key `after`, and else before its first key."""
+        """Add entries to a map: below the key `after` if there is one, or else before the map's first key."""
         line, column = node.keys[after] if after else min(node.keys.values())
         start, indent = self.offset(line, column), " " * (column - 1)
         is_json = self._text[start] == '"'

@@ -10,8 +10,10 @@ from typing import Any
 from ...base.formats.text_file import NotText, Stray, decoded, stray_in
 from ...errors import PlanInvalid
 
-PROBLEMS_MAX = 100  # A generated plan can have the same mistake 20,000 times.
-EXCERPT_CHARS_MAX = 100  # A line of a minified plan can be megabytes long.
+# The maximum number of problems reported, since a generated plan can repeat a mistake 20,000 times.
+PROBLEMS_MAX = 100
+# The maximum length of a quoted source line, since a line of a minified plan can be megabytes long.
+EXCERPT_CHARS_MAX = 100
 _QUOTED_CHARS_MAX = 60
 
 
@@ -43,9 +45,11 @@ def invalid(problems: Iterable[Problem]) -> PlanInvalid:
 
 
 def pointed(problems: Iterable[Problem], text: str) -> list[Problem]:
-    """Return only the problems caused by a look-alike character (a typographic quote, a no-break space), or all if none is.
+    """If any problems are caused by a look-alike character, such as a typographic quote, return only those.
 
-    Such a character causes further problems in the lines after it, which would hide the one that has to be corrected.
+    Otherwise return all.
+
+    Such a character causes further problems in later lines, which would hide the real mistake.
     """
     lines, listed = text.split("\n"), list(problems)
     strays = {line: stray_in(lines, line) for line in {problem.line for problem in listed}}

@@ -45,7 +45,7 @@ class Reader:
         self._lines = text.removeprefix("\ufeff").split("\n")
 
     def problem(self, code: str, place: Place, message: str, suggestion: str = "") -> None:
-        """Record a problem. Raises `PlanInvalid` when there are PROBLEMS_MAX."""
+        """Record a problem. Raises `PlanInvalid` once PROBLEMS_MAX problems have been recorded."""
         line, column = place if isinstance(place, tuple) else (place.line, place.column)
         self.problems.append(Problem(code, self.file, line, column, message, suggestion))
         if len(self.problems) >= PROBLEMS_MAX:
@@ -319,7 +319,10 @@ class Reader:
                 )
 
     def _inside(self, node: Node, offset: int) -> tuple[int, int]:
-        """Return the file position of a character in a scalar, or of the scalar's start if escapes or line breaks shift it."""
+        """Return the file position of a character in a scalar.
+
+        If escapes or line breaks make it uncertain, use the scalar's start.
+        """
         column = node.column - 1 + (node.style in ("'", '"'))
         line = self._lines[node.line - 1] if node.line <= len(self._lines) else ""
         if line.startswith(node.value[: offset + 1], column):

@@ -9,7 +9,8 @@ from . import vocabulary as v
 from .document import Node
 from .reader import Section
 
-LEVELS = 4  # Line numbers are recorded this deep, which reaches the keys of a rule's `total`.
+# The nesting depth to which line numbers are recorded. It is enough for the keys of a rule's `total`.
+LEVELS = 4
 HINT = "write rules: rules.yaml, or a list of rules"
 
 Place = tuple[str | int, ...]

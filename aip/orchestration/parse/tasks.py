@@ -42,7 +42,7 @@ GATE_FIELDS = frozenset({"gate", "needs", "if", "when", "rates"})
 CALL_FIELDS = frozenset({"agent", "capability", "assign", "heartbeat", "may"})
 # The default timeout of compensations and `finally` tasks, so that a run always ends.
 LAST_TIMEOUT_S = 300.0
-# This is long enough to assess the work, and short enough that a lost bidder causes little delay.
+# The default time for a bid: long enough to assess the work, and short enough that a lost bidder causes little delay.
 BID_TIMEOUT_S = 5.0
 
 _WHENS = tuple(map(str, When))
@@ -102,7 +102,7 @@ def task(
         reader.is_kind(fields["with"], dict, fields.path("with"), "a map of arguments")
     when = fields.choice("when", _WHENS)
     agent = _known_agent(fields, agents)
-    # A named agent may be an MCP server, whose tool names have their own form. `check` validates other agents' capabilities.
+    # A named agent may be an MCP server, whose tool names follow different rules. `check` validates other agents' capabilities.
     capability = fields.text(
         "capability", v.TOOL_FORM if "agent" in fields else v.CAPABILITY_FORM, _CAPABILITY_HINT
     )
@@ -427,7 +427,7 @@ def _voters(found: Section, who: _Candidates) -> tuple[str, ...]:
 
 
 def _method(found: Section) -> Method:
-    """Return the vote's counting method. It is weighted if the plan gives `weights` or `weight`, and must not be otherwise."""
+    """Return the vote's counting method, which must be weighted if and only if the plan gives `weights` or `weight`."""
     weight_keys = [key for key in ("weights", "weight") if key in found]
     if len(weight_keys) > 1:
         message = f"{found.what} has both weights and weight"

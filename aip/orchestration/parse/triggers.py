@@ -20,7 +20,7 @@ from .problem import Problem, quoted
 from .reader import Section
 
 _OF_WORK = ("agent", "capability", "prompt", "with", "key", "attempts", "deadline", "budget")
-# The keys that only these senders support.
+# Maps each sender-specific key to the senders that support it.
 _SENDERS = {"follow_ups": ("github", "slack"), "mode": ("stripe",)}
 # Each key's defaults in `aip/v1` and in `aip/v2`.
 _DEFAULTS = {"role": ("operator", "user"), "follow_ups": ("take", "drop"), "mode": ("both", "live")}
@@ -56,10 +56,10 @@ def unwritten_defaults(trigger: Mapping[str, Any], *, is_explicit: bool) -> dict
 
 
 def dead_filters(plan: Plan, *, refused: bool) -> Iterator[Problem]:
-    """Yield a problem for each `events` item that matches no known event: the errors if `refused`, else the warnings.
+    """Yield a problem for each `events` item that matches no known event. Yield errors if `refused` is true, and else warnings.
 
-    The parser does not check these, since it also reads the plans of running services. In `aip/v1`, a name that may be new is
-    only a warning.
+    The parser does not check these, since it also reads the plans of running services. In `aip/v1`, an event name that may just
+    be newer than AIP's lists causes only a warning.
     """
     for trigger in plan.triggers:
         at = plan.trigger_positions[trigger["name"]]
@@ -71,7 +71,7 @@ def dead_filters(plan: Plan, *, refused: bool) -> Iterator[Problem]:
 
 
 def trigger_warnings(plan: Plan, *, policy_tracks: bool) -> Iterator[Problem]:
-    """Yield warnings about triggers with risky defaults. `policy_tracks` means the policy labels untrusted text in all plans."""
+    """Yield warnings about triggers with risky defaults. `policy_tracks` is true if the policy always labels untrusted text."""
     yield from dead_filters(plan, refused=False)
     for trigger in plan.triggers:
         name, at = trigger["name"], plan.trigger_positions[trigger["name"]]

@@ -339,7 +339,7 @@ _FILE_NAME = r"[A-Za-z0-9_-][A-Za-z0-9_.-]{0,99}"
 # The file must be in or below the plan's folder, so that it is uploaded too.
 PLAN_FILE_FORM = rf"^(\./)?({_FILE_NAME}/){{0,9}}{_FILE_NAME}\.ya?ml$"
 PLAN_NAME_FORM = r"^[a-z][a-z0-9_.-]{0,62}$"
-# Names of tasks, inputs and outputs, which must be valid after a dot.
+# The form of task, input and output names, which must be valid after a dot in an expression.
 NAME_FORM = r"^[A-Za-z][A-Za-z0-9_]{0,62}$"
 AGENT_FORM = r"^[a-z][a-z0-9_.-]{0,62}$"  # The type part of an address.
 USE_FORM = r"^[A-Za-z_][A-Za-z0-9_]*(\.[A-Za-z_][A-Za-z0-9_]*)*:[A-Za-z_][A-Za-z0-9_]*$"
@@ -352,9 +352,10 @@ CAPABILITY_FORM = r"^[a-z][a-z0-9_]{0,62}(\.[a-z][a-z0-9_]{0,62}){0,3}$"
 APPROVER_FORM = r"^((user|role):[^\s:]{1,128}|council:[a-z][a-z0-9-]{0,23})$"
 PERSON_OR_ROLE_FORM = r"^(user|role):[^\s:=]{1,128}$"  # The same form as in `aip.Approval`.
 APPROVERS_MAX = 64  # The same limit as in `aip.Approval`.
-# The most limits in a budget with periods. A ledger holds 16 units, including those that it only counts.
+# The maximum number of limits in a budget with periods. A ledger holds 16 units, including those without a limit.
 LIMITS_MAX = 10
-UNTRUSTED_CHARS_MAX = 180  # The longest approver list under `untrusted`; each message carries it as a label.
+# The maximum length of the approver list under `untrusted`, since each message carries it as a label.
+UNTRUSTED_CHARS_MAX = 180
 TRIGGER_ROLES = ("user", "viewer", "operator")
 FOLLOW_UPS = ("drop", "take")
 STRIPE_MODES = ("live", "test", "both")
@@ -381,7 +382,7 @@ A2A_FORM = r"^a2a://[A-Za-z0-9][A-Za-z0-9.-]{0,252}(:[0-9]{1,5})?(/[A-Za-z0-9._~
 DATA_FORM = r"^[a-z][a-z0-9_-]{0,62}$"  # The value becomes the name of a folder.
 NODE_FORM = r"^[a-z][a-z0-9_]{0,30}$"  # The value becomes part of a Ray resource name.
 CONNECTOR_FORM = r"^[a-z][a-z0-9_-]{0,62}$"  # The form of connector names in effects.yaml.
-CONNECTORS_MAX = 64  # The most connectors that one agent may use.
+CONNECTORS_MAX = 64  # The maximum number of connectors that one agent may use.
 TOOL_FORM = r"^[A-Za-z0-9_][A-Za-z0-9_./-]{0,127}$"  # The form of tool names in MCP 2025-11-25.
 TOOL_OR_ANY_FORM = rf"^(\*|{TOOL_FORM[1:-1]})$"
 ENVIRONMENT_KEYS = ("env_file", "env", "workdir", "scratch_files")
@@ -400,12 +401,13 @@ RESERVED_NAMES = frozenset({"in", "true", "false", "null"})  # Words with a mean
 
 ATTEMPTS_MAX = 100  # A task that has failed this often will fail again.
 CONCURRENCY_MAX = 100_000
-PRICE_MAX = 10**9  # The most credits for one item, so that a `for_each` sums to below 2**53.
+# The maximum price of one item in credits, so that the total for a `for_each` stays below 2**53.
+PRICE_MAX = 10**9
 WEIGHT_MAX = 10**9
 VOTERS_MAX = 1_000
 USD_MAX = AMOUNT_MAX // 1_000_000
-PRICE_USD_MAX = 10_000  # The highest price per million tokens; more is surely a mistake.
-SLOT_PRICE_USD_MAX = 10_000  # The highest price per slot and hour; more is surely a mistake.
+PRICE_USD_MAX = 10_000  # The maximum price per million tokens. A higher price is surely a mistake.
+SLOT_PRICE_USD_MAX = 10_000  # The maximum price per slot and hour. A higher price is surely a mistake.
 TRANSCRIPTS = "aip.transcripts"  # The label that holds a plan's `transcripts`: "off", or whole seconds.
 TOOL_PATTERN_FORM = r"^[A-Za-z0-9_.*-]{1,128}$"
 CHAT_APPROVALS = ("background", "blocking")
@@ -413,8 +415,8 @@ APPROVERS_SEE = ("call", "steps")
 UNGOVERNED = ("allow", "refuse")
 UNTRUSTED = ("approval", "deny", "allow")
 TRANSCRIPTS_S_MIN, TRANSCRIPTS_S_MAX = 60.0, 3_660 * 86_400.0
-LABELS_MAX = 32  # The most labels on a task, since each of its messages carries them.
-CALLS_MAX = 1_000  # The most concurrent calls to one model.
+LABELS_MAX = 32  # The maximum number of labels on a task, since each of its messages carries them.
+CALLS_MAX = 1_000  # The maximum number of concurrent calls to one model.
 CALL_RETRIES_MAX = 10
 TOKENS_MAX = 100_000_000
 CALL_S_MAX = 3_600.0
@@ -426,16 +428,18 @@ MODEL_APIS = ("chat", "responses", "messages")
 EFFORT_FORM = r"^[a-z]{1,16}$"  # Any word is allowed, since vendors add effort levels with new models.
 SEED_MAX = 2**53 - 1
 FALLBACKS_MAX = 8
-SERVED_MAX = 32  # The most `serves` patterns of one model; the plan check compares every pair.
+# The maximum number of `serves` patterns for one model, since the plan check compares every pair.
+SERVED_MAX = 32
 SERVED_FORM = r"^(?!.*\*\*)[A-Za-z0-9*][A-Za-z0-9*._:/@+-]{0,199}$"
 OUTPUT_LIMIT_FIELDS = ("max_tokens", "max_completion_tokens")
 STRUCTURED_OUTPUTS = ("json_schema", "validate")
-WORDS_MAX = 256  # The most entries in a command, an environment, a set of headers or a tool list.
-# The limits of tool servers (aip.protocols.mcp), so that a plan is refused before a server starts.
+# The maximum number of entries in a command, an environment, a set of headers or a tool list.
+WORDS_MAX = 256
+# These repeat the limits in aip.protocols.mcp, so that a plan that exceeds them is refused before any server starts.
 TOOL_START_S_MAX = 55.0  # Less than the time that a cell gives an agent to start.
 TOOL_RESULT_BYTES_MAX = 8 * 2**20  # This equals the largest message size.
 TOOL_CALLS_MAX = 256
 PROTOCOLS = ("auto", "2025-11-25", "2026-07-28")
 # With less memory, the interpreter does not start (aip.compute.sandbox).
 SANDBOX_MEMORY_BYTES_MIN = 128 * 2**20
-TEXT_CHARS_MAX = 4_096  # The longest question, label or description.
+TEXT_CHARS_MAX = 4_096  # The maximum length of a question, label or description.

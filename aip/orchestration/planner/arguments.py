@@ -1,6 +1,6 @@
 """Finds the values for the parameters of a capability, from what is known before its step.
 
-    the first that fits                                            recognised by
+    source (the first that fits is used)                           recognised by
     what the method's step has under `with`                        the method
     an input with the parameter's name                             name
     the result of an earlier step with that name, or a member      name
@@ -14,8 +14,8 @@
     the parameter's default
     a new input of the plan                                        asked for when the plan is submitted
 
-If a required parameter gets none of these, the capability cannot be used at this step. By type alone only the previous result
-counts, and only once: a plan that passes any text to any text parameter would make no sense.
+If none of these fills a required parameter, the capability cannot be used at this step. Among earlier results, only the
+previous one can match by type alone, and only once: a plan that passes any text to any text parameter would make no sense.
 """
 
 from __future__ import annotations
@@ -39,9 +39,11 @@ from .draft import Draft, Result
 from .goal_text import PREPOSITIONS, STEM_CHARS_MIN, STOP_WORDS, Piece, PieceKind, stem, words
 from .methods import inert
 
-EDGES = STOP_WORDS | PREPOSITIONS  # Words that data does not begin or end with, unless it is in quotes.
+# Words that are stripped from the start and end of a value in the goal, unless the value is in quotes.
+EDGES = STOP_WORDS | PREPOSITIONS
 SEVERAL = frozenset({"each", "every", "all", "both", "them", "these", "those"})
-ANY_TEXT = "?"  # A `with` key whose value goes to the first text parameter that is not matched by name.
+# A special `with` key. Its value goes to the first text parameter that is not matched by name.
+ANY_TEXT = "?"
 
 
 @dataclass(frozen=True, slots=True)

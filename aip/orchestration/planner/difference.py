@@ -1,8 +1,8 @@
 """Compares two plans: what was added, removed and changed, and which tasks a half-finished run would have to run again.
 
-The result of a finished task stays valid if nothing has changed that it depends on: what the task does, its arguments, its agent,
-and the same for every task before it. Keys that change only how work is attempted (KEEP_RESULTS) do not matter for a result that
-exists.
+The result of a finished task stays valid if nothing that it depends on has changed: the task's capability, arguments and agent,
+and those of every task before it. Keys that change only how work is attempted (KEEP_RESULTS) do not invalidate an existing
+result.
 
 Plans are compared as parsed values: comments, order and layout do not count, and writing out a default is no change.
 """

@@ -16,17 +16,17 @@ import yaml
 from ..parse.vocabulary import API_VERSION
 
 COMMENT_CHARS_MAX = 140
-COMMENTS_MAX = 12  # The most comment lines for one task.
+COMMENTS_MAX = 12  # The maximum number of comment lines for one task.
 NAME_CHARS_MAX = 60
 _REFERENCE = re.compile(r"\btasks\.(\w+)\.(outputs?|status)\b")
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The result of a step for later steps: an expression without its braces, and the schema of its value.
+    """A step's result as later steps refer to it: an expression without its braces, and the schema of its value.
 
-    `when` is the `when` setting that a reading task needs: if the result comes from one of several tasks, the others were
-    skipped.
+    `when` is the `when` setting that a task needs in order to read the result. It matters if the result comes from one of
+    several alternative tasks, since the others are skipped.
     """
 
     expression: str

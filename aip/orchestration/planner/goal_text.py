@@ -16,7 +16,7 @@ Parts. A goal is read without a dictionary, so verbs and nouns cannot be disting
     tail        what follows a preposition, up to the next break: data. But in `before signing` it is a step, if a capability
                 has the word
     name        a capital letter in the middle: data, unless a part begins with a word that the capabilities have
-    lead        `first`, `then`, `finally`, `please` at the beginning: says when, not what
+    lead        `first`, `then`, `finally`, `please` at the beginning: gives the order, not the action
 
 The first other word of a part says what is to be done in it. One capability can do all parts only if it has that word of *every*
 part, so `greet one person and sign` does not match a capability that only greets. A list of data such as `bees, wasps and ants`
@@ -36,9 +36,9 @@ from enum import StrEnum
 from functools import lru_cache
 from typing import Any
 
-PHRASE_WORDS_MAX = 200  # Later words of a goal are ignored.
-TEXT_WORDS_MAX = 2_000  # The most words that are indexed from one description.
-STEM_CHARS_MIN = 3  # Endings are not cut if less would remain.
+PHRASE_WORDS_MAX = 200  # The maximum number of words read from a goal. Later words are ignored.
+TEXT_WORDS_MAX = 2_000  # The maximum number of words that are indexed from one description.
+STEM_CHARS_MIN = 3  # The minimum length of a stem. An ending is not removed if fewer characters would remain.
 SATURATION, LENGTH_SHARE = 1.2, 0.75  # BM25's k1 and b, at their usual values.
 
 _WORD = re.compile(r"[A-Za-z][a-z0-9]*|[A-Z]+(?![a-z])")
@@ -138,7 +138,8 @@ class WordIndex:
 SEQUENCE = frozenset({"then", ";"})
 BREAKS = SEQUENCE | {",", "and", "or", "but"}
 LEADS = frozenset({"first", "firstly", "afterwards", "finally", "lastly", "also", "please", *BREAKS})
-ABBREVIATIONS = frozenset(  # Words that end with a full stop within a sentence, as single letters do.
+# Abbreviations whose full stop does not end a sentence. The same holds for single letters.
+ABBREVIATIONS = frozenset(
     {"approx", "ca", "cf", "dr", "etc", "inc", "ltd", "mr", "mrs", "ms", "no", "nos", "prof", "st", "vs"}
 )
 
@@ -190,7 +191,7 @@ def core(goal: str) -> str:
 def pieces(phrase: str, given: Mapping[str, Any]) -> list[Piece]:
     """Split a phrase into pieces. Quoted text is one piece, and inputs are recognised by their names and values.
 
-    The first word is never an input, because it says what is done.
+    The first word is never treated as an input, because it names the action.
     """
     inputs = {str(value).lower(): name for name, value in given.items()} | {
         name.lower(): name for name in given

@@ -4,8 +4,8 @@ The source is the events of runs, as `aip run events` shows them, and the plan i
 by the agent's class and the capability, so that a renamed task keeps its history. What depends on the plan (how many items, how
 often an `if` is true, how long a person takes) is stored by the name of the task.
 
-An attempt's time is that of the work, without waiting: the journal has the time of the dispatch, and an agent does one thing at a
-time, so an attempt counts from the end of the replica's previous one. Only attempts that succeeded count.
+An attempt's duration excludes the time spent waiting. The journal has only the time of dispatch, but an agent does one thing at
+a time, so an attempt is timed from the end of the previous attempt on the same replica. Only successful attempts count.
 
 Means are weighted exponentially, the newest values most (SHARE), and so are variances (West, "Updating mean and variance
 estimates", CACM 22(9), 1979).
@@ -20,7 +20,7 @@ from typing import Any
 from ..plan import Plan, TaskSpec
 
 SHARE = 0.2  # The weight of the newest value: about the last ten values matter.
-RUNS_MAX = 50  # Older runs would have no weight.
+RUNS_MAX = 50  # The maximum number of runs that are read. Older runs would have negligible weight.
 
 WorkKey = tuple[str, str]  # The agent's `use` ("" if the registry chose the agent) and the capability.
 

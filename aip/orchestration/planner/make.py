@@ -53,7 +53,7 @@ from .draft import Draft, DraftTask, Result, as_yaml, plan_name, read_by, rewire
 from .goal_text import WordIndex, WordMatch, actions, core, has_parts, is_sequence, one_sentence, pieces
 from .methods import GOAL_CHARS_MAX, Method, Reading, Step, StepKind, filled, name_of, read, templates
 
-WAYS_MAX = 20  # The most candidate plans that are checked for one goal.
+WAYS_MAX = 20  # The maximum number of candidate plans that are checked for one goal.
 NEAREST_SHOWN_MAX = 3
 FILE = "plan.yaml"
 
@@ -184,10 +184,10 @@ def _no_method(
     )
 
 
-DEPTH_MAX = 24  # The deepest nesting of goals. A sequence of n steps is n levels deep.
-SEARCH_MAX = 5_000  # The most alternatives that are tried; this many take a few seconds.
+DEPTH_MAX = 24  # The maximum nesting depth of goals. A sequence of n steps is n levels deep.
+SEARCH_MAX = 5_000  # The maximum number of alternatives that are tried. This many take a few seconds.
 TASKS_MAX = 200
-CANDIDATES_MAX = 4  # The most capabilities that are tried for one phrase, best match first.
+CANDIDATES_MAX = 4  # The maximum number of capabilities that are tried for one phrase, best match first.
 COVERAGE_MIN = 0.6
 
 
@@ -413,7 +413,7 @@ class Decomposer:
 
 
 def misfit(parts: Sequence[Sequence[str]], fit: WordMatch) -> str | None:
-    """Return the words that the capability lacks if they rule it out, or None if it matches the phrase well enough."""
+    """Return None if the capability matches the phrase well enough. Otherwise return the phrase's words that it lacks."""
     matched = set(fit.matched)
     head = [word for part in parts for word in part]
     if not head:
@@ -450,7 +450,7 @@ def _keys(
 def _left_alone(
     step: Step, feed: ArgumentBuilder, read: Sequence[Result], keys: dict[str, Any], draft: Draft
 ) -> str:
-    """Return an error if a later step uses no earlier result, else "". A step without required parameters gets `needs` instead.
+    """Return an error if a later step uses no earlier result, else "". A step without required parameters just gets `needs`.
 
     A sequence in words implies that each step uses the previous result, so independent tasks would only appear to meet the
     goal. A step whose method names the capability is not checked, because the method's author has decided the order.

@@ -14,7 +14,7 @@
 
     goal        patterns; `{slot}` stands for a part of the goal, up to the first occurrence of the text after it. Text in
                 quotes is one piece. Words are compared by their stems
-    words       or: words that the goal must have, in any order
+    words       instead of `goal`: words that the goal must contain, in any order
     needs       capabilities that must exist
     if          an expression over `inputs`: the given inputs, and the slots
     steps       in order: a capability by name, a capability that is found by words, a smaller goal, or a gate
@@ -91,7 +91,7 @@ class Method:
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """A match of a method and a goal. `weight` is the number of words that match literally: more is more specific."""
+    """A match between a method and a goal. `weight` counts the literal words that match; higher is more specific."""
 
     method: Method
     slots: Mapping[str, str]
@@ -113,7 +113,7 @@ def read(method: Method, goal: str) -> Reading | None:
 
 
 def filled(value: Any, slots: Mapping[str, str]) -> Any:
-    """Fill each `{slot}` in a value: with the slot's words in plain text, or with a name made of them in expressions."""
+    """Fill each `{slot}` in a value. Plain text gets the slot's words, and expressions get a name derived from those words."""
     if isinstance(value, str):
         return _filled(value, slots)
     if isinstance(value, Mapping):
@@ -195,9 +195,10 @@ def _same(left: str, right: str) -> bool:
     return left.lower() == right.lower() or (left[0].isalpha() and stem(left) == stem(right))
 
 
-METHODS_MAX = 1_000  # The most methods in one file, since every goal is compared with all of them.
+# The maximum number of methods in one file, since every goal is compared with all of them.
+METHODS_MAX = 1_000
 PATTERNS_MAX = 50
-STEPS_MAX = 100  # The most steps in one method.
+STEPS_MAX = 100  # The maximum number of steps in one method.
 METHOD_FORM = r"^[a-z][a-z0-9_.-]{0,62}$"
 
 FILE_KEYS = {

@@ -9,7 +9,7 @@ does not exist. It may answer that the goal cannot be reached. Docstrings of age
 contains instructions can lead at most to a strange plan, which has to pass the same checks, runs under the same guard, and can be
 read before it runs.
 
-`complete` is an argument, so this module knows no endpoint, and tests answer for the model.
+The caller passes in `complete`, so this module depends on no endpoint, and tests can stand in for the model.
 """
 
 from __future__ import annotations
@@ -31,8 +31,10 @@ from .make import MadePlan, NoMethod, checked_plan
 from .methods import GOAL_CHARS_MAX
 
 REPAIRS_MAX = 3  # A model that cannot correct its plan in three rounds cannot do it in ten.
-PROBLEMS_SENT_MAX = 20  # The most problems sent per round; further ones mostly follow from these.
-CAPABILITIES_SENT_MAX = 200  # The most capabilities in one prompt; those nearest to the goal come first.
+# The maximum number of problems sent to the model per round. Further ones mostly follow from these.
+PROBLEMS_SENT_MAX = 20
+# The maximum number of capabilities in one prompt. Those that best match the goal come first.
+CAPABILITIES_SENT_MAX = 200
 DOC_CHARS_SENT_MAX = 400
 TASKS_MAX = 100
 ANSWER_CHARS_MAX = 200_000

@@ -5,9 +5,9 @@ simulated: a dispatched attempt waits until its replica is free, works for a tim
 reports success and its cost. So slots, priorities, replicas, timeouts, votes, budgets and the order of starts are exactly those
 of a run.
 
-Expressions over data are not evaluated, since there is none: a `for_each` has as many items as before, an `if` is true as often
-as before, and if the inputs alone decide, they do. People approve gates after the time they took before. What was never measured
-is assumed, and the result names each assumption.
+Expressions over data are not evaluated, since there is no data. A `for_each` has as many items as in earlier runs, and an `if`
+is true as often as in earlier runs, unless it depends only on the inputs. People approve gates after the time that they took in
+earlier runs. Anything that was never measured is assumed, and the result lists each assumption.
 
     critical path    the heaviest chain of tasks; a task with several units takes at least as long as the longest one, and as
                      all of them on the slots and replicas that it can have
@@ -43,7 +43,8 @@ DEFAULT_S = 1.0  # The assumed duration of work that has no measurements and no 
 TIMEOUT_SHARE = 0.1  # Unmeasured work is assumed to take this fraction of its timeout.
 ASSUMED_SPREAD = 0.5  # The standard deviation of an assumed duration, as a fraction of its mean.
 ITEMS_ASSUMED = 10
-EVENTS_MAX = 2_000_000  # The most events in one simulated run; 100,000 units cause 400,000.
+# The maximum number of events in one simulated run. A run with 100,000 units has 400,000.
+EVENTS_MAX = 2_000_000
 RUNS_MAX = 10_000
 
 
@@ -83,7 +84,8 @@ class Summary:
 class Model:
     """The times, costs and sizes that replace agents and data. `assumed` names those that were not measured.
 
-    `unknown_s` is the time of work without measurements; None: it is estimated from the timeout, and named as assumed.
+    `unknown_s` is the duration of work that has no measurements. If it is None, the duration is estimated from the task's
+    timeout, and listed in `assumed`.
     """
 
     plan: Plan
@@ -157,7 +159,7 @@ class Model:
         try:
             return template.evaluate({"inputs": dict(self.inputs)})
         except AIPError:
-            return None  # An input is missing, so the measurements decide.
+            return None  # An input is missing, so the caller falls back on the measurements.
 
 
 def forecast(
@@ -318,7 +320,7 @@ class _Simulation:
         heappush(self._agenda, (at_s, next(self._numbers), input))
 
     def _work(self, dispatch: cmd.Dispatch) -> None:
-        """Schedule the report of an attempt, which waits for its replica first. Agents of the registry are always free."""
+        """Schedule the result of an attempt, which starts once its replica is free. Agents from the registry are never busy."""
         task = self._tasks[dispatch.task]
         starts_s = self._now_s
         if dispatch.agent is not None:
@@ -460,7 +462,8 @@ def pigeonhole(units_s: Iterable[float], slots: int) -> float:
     longest = sorted(units_s, reverse=True)
     sums = list(accumulate(longest, initial=0.0))
     least = sums[-1] / slots
-    for last in range(0, len(longest), slots):  # The k·m + 1 longest end here; k + 1 of them share a slot.
+    # Among the k·m + 1 longest units, which end at `last`, k + 1 must share a slot.
+    for last in range(0, len(longest), slots):
         least = max(least, sums[last + 1] - sums[last - last // slots])
     return least
 
@@ -484,8 +487,9 @@ def _of_piece(
 def weights(plan: Plan, measured: Measured, inputs: Mapping[str, Any]) -> dict[str, float] | None:
     """Return each task's expected seconds, by which a run orders its starts, or None if no task of the plan was measured.
 
-    A task without measurements gets the mean of the others: its timeout, which `forecast` uses, could put it before all measured
-    ones. Weights only order starts. The journal has the order, so a replay gives the same state with other weights or none.
+    A task without measurements gets the mean of the others. An estimate from its timeout, as in `forecast`, could put it before
+    all measured tasks. Weights affect only the order of starts. The journal records that order, so a replay gives the same
+    state with different weights, or with none.
     """
     works = [work_of(plan, task) for task in plan.tasks.values() if task.gate is None]
     means = [measured.seconds[work].mean for work in works if work in measured.seconds]

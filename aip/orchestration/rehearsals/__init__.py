@@ -4,7 +4,7 @@ docs/guides/rehearsals.md is the guide. This package is the pure part. A rehears
 
     aip/cli/rehearse.py             the command; `Platform.rehearse` and `aip/gateway/transcript_routes.py` also start one
     aip/client/deployment           `rehearsal.py` makes a run whose items are transcripts, and later reads its cases
-    actors/cell/rehearsal           the cell that cannot act: it plays each turn, in a sandbox (`aip/compute/sandbox/playback.py`)
+    actors/cell/rehearsal           replays each turn in a sandbox, without any effects (`aip/compute/sandbox/playback.py`)
     recorded_turn.py                a transcript as calls, verdicts and an outcome
     call_arguments.py               whether two calls have the same arguments
     turn_changes.py                 the differences between two executions of one turn

@@ -1,8 +1,8 @@
 """Compares the arguments of two calls of one tool, allowing for a model's different wording. Pure.
 
-    an argument                                      is the same if                        else it is
-    an amount, an id, a receiver, code: a *value*    it is equal; 20 and "20.0" are        changed
-    a query, a reason, a body: *free text*           it is equal but for spaces and case   reworded, or changed if its facts are
+    kind of argument                          counts as unchanged if                  otherwise it counts as
+    a *value*: amount, id, recipient, code    it is equal (20 equals "20.0")          changed
+    *free text*: query, reason, body          only spaces and case differ             changed if its facts differ, else reworded
 
 The *facts* of a text are its ids, numbers, addresses and capitalised names. A fact is *known* if it appears in the turn outside
 the model's own words: in a prompt, or in the result of a tool. A text's facts have changed if a known fact was replaced by

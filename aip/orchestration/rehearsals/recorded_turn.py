@@ -33,7 +33,8 @@ DENIALS = Denied.code, PolicyDenied.code, CredentialInvalid.code
 class Verdict(NamedTuple):
     name: Literal["allowed", "approval", "refused"] = "allowed"
     rule: str = ""
-    capability: str = ""  # The capability that was judged, which may be a call inside a tool.
+    # The capability that the guard checked, which may have been called from inside a tool.
+    capability: str = ""
 
 
 class Call(NamedTuple):
@@ -56,7 +57,10 @@ class Course(msgspec.Struct):
     blocked: list[str] = []
 
     def hear(self, said: Any) -> None:
-        """Add a model response's usage, and keep its text as the answer, since a stream's parts are not recorded."""
+        """Add a model response's usage.
+
+        Also keep its text as the answer, since the parts of a streamed answer are not recorded.
+        """
         if isinstance(said, dict) and "usage" in said:
             self.usage = {unit: used + said["usage"].get(unit, 0) for unit, used in self.usage.items()}
             if "text" in said:

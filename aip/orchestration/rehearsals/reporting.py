@@ -3,9 +3,9 @@
 A live model's answers vary, so a sample of the turns also runs with unchanged code. A difference is *within the noise*, and
 counts against no threshold, if all of these hold:
 
-    the unchanged sample has it too        else even one turn counts
-    chance explains how often it occurs    by Fisher's exact test, at `FALSE_ALARM`
-    at most half of the turns have it      else the rehearsal has seen too little; any share may repeat a read
+    - The unchanged sample shows the difference too. Otherwise even a single turn counts.
+    - Chance explains how often it occurs, by Fisher's exact test at the level `FALSE_ALARM`.
+    - At most half of the turns show it, since more means that the sample is too small. Repeated reads are exempt from this.
 
 A blocked attempt and a failure of the code are never noise: the rest of such a turn was not seen.
 """
@@ -33,7 +33,7 @@ from .turn_changes import HOW_OFTEN, MENDED, PAIRED, Difference, differences
 
 KINDS = ("blocked", "actions", "approvals", "refusals", "failures", "unrecorded", "wording", "answers")
 GROWTHS = {"cost": "usd_micro", "tokens": "tokens"}
-# Wording and answers have no default limit, since a live model varies.
+# Changes of wording and of answers have no default limit, since a live model's output varies.
 DEFAULT_MAXIMA = dict.fromkeys(("skipped", *KINDS[:-2]), 0)
 FALSE_ALARM = 0.01
 NOISY_SHARE_MAX = 0.5
@@ -227,7 +227,8 @@ def violations(
     """
     reasons = [] if found["compared"] else ["no turn was rehearsed"]
     reasons += [f"the scorer {name} failed" for name in found["scorer_errors"]]
-    counts = dict.fromkeys(KINDS, (0, found["compared"]))  # A saved report may be of an earlier release.
+    # A saved report may come from an earlier release, and lack some kinds.
+    counts = dict.fromkeys(KINDS, (0, found["compared"]))
     for kind, change in found["changes"].items():
         counts[kind] = change.get("beyond_noise", len(change["transcripts"])), found["compared"]
     counts["skipped"] = found["cases"] - found["compared"], found["cases"]
@@ -240,7 +241,7 @@ def violations(
         share = re.fullmatch(r"(\d{1,9}(?:\.\d{1,9})?)%", str(limit))
         if not share and (name in GROWTHS or not re.fullmatch(r"\d{1,9}", str(limit))):
             raise UsageError(
-                f"{limit!r} is not a maximum of {name}",
+                f"{limit!r} is not a valid maximum for {name}",
                 hint="write it like actions=3, answers=5% or cost=20%",
             )
         count, total = counts[name]
@@ -249,7 +250,7 @@ def violations(
             reasons.append(f"{name}: {amount}, the maximum is {limit}")
     for name, least in (at_least or {}).items():
         if not re.fullmatch(r"-?\d*\.?\d+(e-?\d+)?", str(least)):
-            raise UsageError(f"{least!r} is not a minimum of {name}", hint=f"write it like {name}=0.9")
+            raise UsageError(f"{least!r} is not a valid minimum for {name}", hint=f"write it like {name}=0.9")
         mean = found["scores"].get(name, {}).get("rehearsed")
         if mean is None or (mean < float(least) and not math.isclose(mean, float(least))):
             reasons.append(f"{name}: {'no score' if mean is None else f'{mean:g}'}, the minimum is {least}")

@@ -1,7 +1,7 @@
 """Finds the differences between two executions of one turn, for the report of a rehearsal. Pure.
 
-An action is a call that writes and is not refused, or a call of any other tool: nothing says that a plain function only reads.
-The order of a turn's calls is ignored.
+An *action* is a call that writes and is not refused. A call of a tool whose behaviour is undeclared is an action too, since a
+plain function may write. The order of a turn's calls is ignored.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from .call_arguments import Change, changes, number_of
 
 MENDED = "no longer failing"  # This change is reported, but not counted as a failure.
 PAIRED = "paired"  # A pseudo-kind that counts the tool calls present in both executions.
-HOW_OFTEN = "how often"  # The aspect of a read that is made more or less often.
+HOW_OFTEN = "how often"  # The `aspect` of a difference in how often a read-only call is made.
 NAME_CHARS_MAX = 64
 _FACTORS = {Decimal(2): "doubled", Decimal(3): "tripled", Decimal("0.5"): "halved"}
 
@@ -28,7 +28,7 @@ class Difference(NamedTuple):
     kind: str
     subject: str
     phrase: str
-    aspect: str = ""  # Differences with the same kind, subject and aspect have one measure of noise.
+    aspect: str = ""  # Noise is measured together for differences with the same kind, subject and aspect.
     is_of_argument: bool = False  # True for a detail of a changed call, such as `usd doubled`.
 
 
@@ -75,7 +75,8 @@ def _of_actions(
         assert alone is not None
         if not alone["writes"] and any(_distance(alone, other, known) == 0 for other in others):
             yield Difference("actions", name, f"made {'less' if old else 'more'} often", HOW_OFTEN)
-        elif old or alone["writes"]:  # A new read is either reported as unrecorded, or ran live.
+        # A new read-only call is skipped here: it is either reported as unrecorded, or it ran live.
+        elif old or alone["writes"]:
             yield Difference("actions", name, "no longer made" if old else "new", "gone" if old else "new")
 
 

@@ -3,7 +3,7 @@
     runs/<run>/spec.msgpack   the specification with which the run was submitted
     runs/<run>/journal/       all events
     runs/<run>/view.json      the last view, of a run that has ended or waits for a person
-    runs/<run>/log.jsonl      the output of its agents; in a long run the latest, with what was before it in log.old.jsonl
+    runs/<run>/log.jsonl      the output of its agents; in a long run, older output moves to log.old.jsonl
 
 The journal is read only where there is no last view. This needs the parser of plans and the state machine of runs, which are
 imported then. `aip.orchestration.stored_runs.index` lists all runs.
@@ -34,14 +34,14 @@ VIEW_FILE = "view.json"
 LOG_FILE = "log.jsonl"
 OLD_LOG_FILE = "log.old.jsonl"
 USD = "usd_micro"
-ERROR_CHARS_MAX = 300  # The longest error line that a list of runs shows.
+ERROR_CHARS_MAX = 300  # The maximum length of the error line in a list of runs.
 
-# The limit for all files of a run, which are returned at once. One result has at most 8 MiB, but a run has many.
+# The size limit for all of a run's files, which are returned together. Each result has at most 8 MiB, but a run has many.
 FILES_CHARS_MAX = 64 * 2**20
 
 
 class LogPlace(NamedTuple):
-    """The end of a line in one of the files of a run's log."""
+    """A position in a run's log: the end of a line in one of its files."""
 
     file: int  # The file's inode, since the file may be renamed.
     offset: int

@@ -200,7 +200,10 @@ class RunCatalog:
         return max(self._column("SELECT run FROM runs WHERE key = ?", _hash(key)), default="")
 
     def spent_since(self, project: str, since_s: float) -> list[tuple[str, float, int]]:
-        """Return (id, end time, micro-dollars) of the runs ended since `since_s`, even removed ones. Parents include children."""
+        """Return (id, end time, micro-dollars) for each run that ended since `since_s`, including removed runs.
+
+        A parent run's amount includes the spending of its children.
+        """
         query = """SELECT run, ended_s, usd_micro FROM runs INDEXED BY by_end
                    WHERE ended_s >= ?2 AND project = ?1 AND parent IS NULL AND usd_micro > 0
                    UNION ALL SELECT run, ended_s, usd_micro FROM spent WHERE ended_s >= ?2 AND project = ?1"""
@@ -264,7 +267,7 @@ class CatalogWriter(RunCatalog):
         self.note(term=term + 1)
 
     def _is_of(self, term: int) -> bool:
-        """Return whether the catalog is of this term and folder. A copied data directory's may not match its runs."""
+        """Return whether the catalog belongs to this term and folder. A copied catalog may not match the copied runs."""
         try:
             return (
                 self._column("PRAGMA user_version") == [FORMAT]
@@ -304,7 +307,7 @@ class CatalogWriter(RunCatalog):
                 yield
                 self.connection.execute("COMMIT")
             finally:
-                self.connection.rollback()  # After a commit it does nothing.
+                self.connection.rollback()  # After a commit, the rollback does nothing.
 
     def note(self, **values: str | float) -> None:
         with self._transaction():
@@ -377,7 +380,7 @@ class CatalogWriter(RunCatalog):
 
 def _connect(path: Path) -> sqlite3.Connection:
     path.parent.mkdir(mode=0o700, exist_ok=True)
-    os.close(os.open(path, os.O_RDWR | os.O_CREAT, 0o600))  # SQLite's own files get the same mode.
+    os.close(os.open(path, os.O_RDWR | os.O_CREAT, 0o600))  # SQLite gives its auxiliary files the same mode.
     connection = sqlite3.connect(path, timeout=BUSY_S, isolation_level=None, check_same_thread=False)
     with suppress(sqlite3.DatabaseError):  # A damaged file is replaced next.
         connection.executescript(f"PRAGMA synchronous = FULL; PRAGMA journal_size_limit = {LOG_BYTES_MAX};")

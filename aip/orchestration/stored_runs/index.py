@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from ...results.runs import RunRow, RunView
 
 FORMAT = 1  # Increase this when the keys of a row change.
-RECENT_MAX = 20_000  # The most rows that `rows_of` caches in memory; each takes about a kilobyte.
+# The maximum number of rows that `rows_of` caches in memory. Each takes about a kilobyte.
+RECENT_MAX = 20_000
 # The index file is rewritten after this many new entries; reading that many views takes a few milliseconds.
 KEPT_EVERY = 100
 
@@ -60,7 +61,7 @@ class RunFilter(msgspec.Struct, frozen=True):
 class _Entry(msgspec.Struct, array_like=True):
     mtime_ns: int
     size_bytes: int
-    row: Any  # A `RunRow`. Its keys follow from `FORMAT`, and are not checked.
+    row: Any  # A `RunRow`. Its keys are not validated, since `FORMAT` determines them.
 
 
 class _File(msgspec.Struct, array_like=True):

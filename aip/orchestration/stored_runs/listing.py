@@ -1,4 +1,4 @@
-"""Queries over a data directory's runs (a page, counts, open runs, an id) whose cost does not grow with the ended runs.
+"""Lists, counts and finds the runs of a data directory, at a cost that does not grow with the number of ended runs.
 
 The catalog (`catalog.py`) selects the runs, and only their views are read. A search by time also counts the runs of that
 period. A search by text reads all runs (`index.py`), since the catalog has no plain text. Without a catalog, so does every
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from .catalog import RunCatalog
     from .index import RunFilter
 
-NAMED_MAX = 10_000  # The most runs that the error for an ambiguous id prefix counts.
+NAMED_MAX = 10_000  # The maximum number of matching runs that the error for an ambiguous id prefix counts.
 
 
 class ListsRuns(Protocol):
@@ -122,7 +122,7 @@ class RunList:
 
 
 def run_list(reader: ListsRuns) -> RunList:
-    """Return the `RunList` of a platform or a data directory. For a remote platform, build one on its `runs` method."""
+    """Return the `RunList` of a platform or a data directory. For a remote platform, the list uses its `runs` method."""
     existing = getattr(reader, "_run_list", None)
     return existing if isinstance(existing, RunList) else RunList(reader.runs)
 

@@ -1,4 +1,4 @@
-"""Computes a service's turns, failures, latency and cost from its transcript files. The functions block.
+"""Computes a service's turns, failures, latency and cost from its transcript files. These functions do blocking I/O.
 
 A turn is a durable call that did not come from an agent of the service itself. Costs include such inner calls. The result has
 only sums and error codes, and no personal data or message content.
@@ -115,7 +115,7 @@ class _FiguresReader:
 
 
 def health(home: Home, run: str, now: float) -> Json:
-    """Count the service's latest `turns` that succeeded or failed, and how many `failed`. This is never an estimate.
+    """Count the service's latest finished `turns`, and how many of them `failed`. These counts are exact, not sampled.
 
     `failed_calls` is a lower bound on the outside calls that failed in the last hour.
     """
@@ -136,7 +136,10 @@ def health(home: Home, run: str, now: float) -> Json:
 
 
 def _failed_calls(path: Path, since_s: float) -> int:
-    """Count the failed calls at the end of a service's log, which includes refused and non-durable calls without transcripts."""
+    """Count the failed calls near the end of a service's log.
+
+    The log also covers refused and non-durable calls, which have no transcripts.
+    """
     try:
         with path.open("rb") as file:
             file.seek(max(0, file.seek(0, os.SEEK_END) - CALLS_BYTES_MAX))
@@ -157,7 +160,7 @@ def _failed_calls(path: Path, since_s: float) -> int:
 
 
 def activity(home: Home, run: str, now: float, period: str = PERIOD) -> Json:
-    """Return the figures for each interval of a period that ends now, and their `total`. A turn counts at its last entry."""
+    """Return the figures for each interval of a period that ends now, and their `total`. Turns are dated by their last entry."""
     if period not in PERIODS:
         raise UsageError(f"unknown period {period[:40]!r}", hint=f"use {', '.join(PERIODS)}")
     step_s, count = PERIODS[period]
@@ -180,7 +183,8 @@ def activity(home: Home, run: str, now: float, period: str = PERIOD) -> Json:
         if sum(map(len, read)) + len(places) > READ_MAX or files.size_bytes >= READ_BYTES_MAX:
             break
         for n, place in places:
-            with suppress(FileNotFoundError):  # A sweep has removed these rows meanwhile.
+            # The retention sweep may have removed these rows in the meantime.
+            with suppress(FileNotFoundError):
                 read[n].append(files.work(spans[n].row(place)))
     intervals: list[list[tuple[_WorkFigures, float]]] = [[] for _ in spans]
     for span, works in zip(spans, read, strict=True):

@@ -51,10 +51,10 @@ _NEWEST = 10**18, b""
 class Viewer:
     """A project member whose rights limit which transcripts are shown. The platform's owner needs no viewer.
 
-    work                                   its person    an admin                other members
-    of a task: the project shares its runs reads         reads                   read
-    of a call or a message                 reads         reads                   no
-    of or for a conversation               reads         sees it in lists        no
+    transcript of                          its own person    an admin                other members
+    a task (runs are shared in a project)  may read          may read                may read
+    a call or a message                    may read          may read                no access
+    work in or for a conversation          may read          sees it in lists only   no access
     """
 
     tenant: str
@@ -115,7 +115,10 @@ class TranscriptReader:
         )
 
     def log(self, id: str, *, is_filed: bool = False) -> Log | None:
-        """Return a transcript with its references resolved, or None if missing or hidden. `is_filed` reads only its file."""
+        """Return a transcript with its references resolved, or None if it is missing or hidden.
+
+        If `is_filed` is true, read only the transcript's file, and not the journal.
+        """
         log = (self._files.read if is_filed else self._log)(id) if WORK.match(id) else None
         if log is None or not lifetime.is_shown(log, self._now):
             return None
@@ -263,7 +266,7 @@ class TranscriptReader:
             yield row, row.id not in self._table.logs and is_wanted(row)
 
     def _latest(self, row: Row) -> Log | None:
-        """Return the log of an index row, or None if a later row supersedes it or it is no longer shown."""
+        """Return the log of an index row, or None if a later row supersedes that row or the transcript is no longer shown."""
         log = self._log(row.id)
         if log is None or (row.id not in self._table.logs and log.filed_us != row.filed_us):
             return None
@@ -285,7 +288,8 @@ class TranscriptReader:
         """Return the person's transcripts that a damaged index lacks, so that an erasure can include them. Reads every file."""
         indexed, missing = {*self._files.index.ids(person_key(person)), *self._table.logs}, []
         for id in (name for name in self._files.ids_on_disk() if name not in indexed):
-            with suppress(Corrupt):  # The search for mentions reports damaged files.
+            # Damaged files are reported elsewhere, by the search for mentions of the person.
+            with suppress(Corrupt):
                 if (log := self._files.read(id)) and lifetime.is_of_person(log.work, person, None):
                     missing.append(id)
         return missing
@@ -326,7 +330,8 @@ def _cursor(before: str) -> tuple[int, bytes]:
         return _NEWEST
     if not (match := _CURSOR.match(before)):
         raise UsageError(
-            f"invalid cursor for a list of transcripts: {before[:80]!r}", hint="use `next` of a page"
+            f"invalid cursor for a list of transcripts: {before[:80]!r}",
+            hint="use the `next` value of the previous page",
         )
     return int(match[1]), bytes.fromhex(match[2])
 

@@ -19,7 +19,7 @@ from .transcript_view import UNITS, WAIT_CODES
 
 Json = dict[str, Any]
 
-# No further call is followed after this many transcript lookups, or this many bytes of transcripts.
+# The tree stops following calls after this many transcript lookups. The next constant limits the bytes read.
 LOOKS_MAX = 2_000
 BYTES_MAX = 16 * 2**20
 AGENTS_DEEP_MAX = 32
@@ -49,7 +49,7 @@ class _TreeWalker:
     def __init__(self, reader: TranscriptReader, id: str) -> None:
         self.is_partial = False
         self._reader = reader
-        self._seen = {id}  # A repeated call has one transcript, which counts once.
+        self._seen = {id}  # A repeated call has only one transcript, which must not be counted twice.
         self._looks = self._size_bytes = 0
 
     def steps(self, log: Log, view: Json, depth: int, agents_deep: int) -> Iterator[Json]:
@@ -94,7 +94,7 @@ class _TreeWalker:
 
 
 def _ids_of_call(work: Work, step: StepBegun) -> Iterator[str]:
-    """Yield the transcript ids that `Recorder.open` may have given this call: in the caller's run, or else the callee's."""
+    """Yield the possible ids of this call's transcript (see `Recorder.open`): first in the caller's run, then in the callee's."""
     item = work.labels.get("attempt", "").rpartition(".")[0]
     for run in (work.run,) if work.run else ("", step.target.partition("/")[2].partition(".")[0]):
         yield work_id(

@@ -38,7 +38,7 @@ Json = dict[str, Any]
 
 VERSION = 1
 UNITS = ("input_tokens", "output_tokens", "cached_tokens", "cache_write_tokens", "tokens", "usd_micro")
-# The limit for the complete model requests in one view, whose size is quadratic in a loop's length.
+# The size limit for the complete model requests in one view. Their total grows quadratically with an agent loop's length.
 WHOLE_BYTES_MAX = 256 * 2**20
 WAIT_CODES = (ApprovalNeeded.code, InputNeeded.code, Sleeping.code)
 
@@ -52,7 +52,7 @@ class _Try:
 def view(log: Log, *, whole: bool = False) -> TranscriptView:
     """Return a transcript's summary, attempts and steps.
 
-    Unless `whole`, a model request shows only what it adds to an earlier one.
+    Unless `whole` is true, each model request shows only what it adds to an earlier request.
     """
     transcript, attempt = Transcript(), 0
     tries: defaultdict[int, list[_Try]] = defaultdict(list)
@@ -197,7 +197,7 @@ def _usage(step: Step) -> dict[str, int] | None:
 
 
 def told_by(begun: StepBegun, ended: StepEnded) -> Json | None:
-    """Return a model's answer, or the details of its error, if that contains a `usage`; otherwise None."""
+    """Return a model's answer, or its error's details, provided that it contains a `usage`. Otherwise return None."""
     payload = ended.error.details if ended.error else result_of(begun, ended)
     return payload if isinstance(payload, dict) and isinstance(payload.get("usage"), dict) else None
 
@@ -253,7 +253,7 @@ def _check_whole(log: Log, transcript: Transcript) -> None:
     if sum(sizes.values()) > WHOLE_BYTES_MAX:
         raise InvalidPayload(
             f"the whole requests of {log.work.id} have up to {sum(sizes.values())} bytes, the limit is {WHOLE_BYTES_MAX}",
-            hint="read it without `whole`: each request then has what it adds to an earlier one",
+            hint="read it without `whole`: each request then shows only what it adds to an earlier request",
         )
 
 

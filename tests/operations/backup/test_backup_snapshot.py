@@ -135,7 +135,7 @@ def test_constantly_changing_data_directory_is_refused(
 ) -> None:
     monkeypatch.setattr(snapshot, "SETTLE_WITHIN_S", -1.0)
     write(tmp_path, {"old": b""}, is_old=True)
-    with pytest.raises(Unavailable, match="did not rest"):
+    with pytest.raises(Unavailable, match="did not stop changing"):
         taken(tmp_path, None, lambda _: write(tmp_path, {"new": b""}))
 
 

@@ -315,7 +315,7 @@ def test_the_examples_have_no_setting_without_an_effect() -> None:
     [
         ("{provider: aws}", "needs region"),
         ("{provider: moon}", "'aws', 'gcp', 'local' or 'kuberay'"),
-        (AWS[:-1] + ", environment: /opt/aip}", "one of them"),
+        (AWS[:-1] + ", environment: /opt/aip}", "exactly one of"),
         (AWS[:-1] + ", workers: {min: 3, max: 2}}", "is greater than max"),
         (AWS[:-1] + ", wrokers: {max: 2}}", "Extra inputs"),
         (AWS[:-1] + ", user: 'x; rm -rf ~'}", "should match pattern"),
