@@ -35,42 +35,44 @@
 #kill:
 #  reset_signers:                         # Operators who must sign before an order is lowered. Without it 2 on a cluster, else 1. [1 to 16]
 #  triggers:                              # Conditions that issue a kill order automatically.
-#    breaker_storm:                       # Many circuits open at once: something that they share is broken, and more work makes it worse.
+#    breaker_storm:                       # Triggers when many circuit breakers open at once, since a shared dependency is down and more work makes it worse.
 #      enabled: false                     # Whether this trigger is on.
 #      circuits: 20                       # The number of distinct circuits that must open within `window_s`. [at least 2]
 #      window_s: 10                       # How far back it looks. [more than 0, at most 86400]
 #      level: pause                       # The level of the kill order that it issues. [one of throttle, pause, quarantine, drain, terminate]
 #      rate: 1                            # The rate of a throttle, in turns a second. [more than 0]
-#    spend_rate:                          # A run spends faster than anybody meant: it is stopped before its budget is gone.
+#    spend_rate:                          # Triggers when a run spends faster than its limit, to stop the run before its budget is gone.
 #      enabled: false                     # Whether this trigger is on; it covers only runs whose plan has a budget.
 #      per_minute: {}                     # The most of each unit that one run may spend: {tokens: 100000}.
 #      level: pause                       # The level of the kill order that it issues. [one of throttle, pause, quarantine, drain, terminate]
 #      rate: 1                            # The rate of a throttle, in turns a second. [more than 0]
-#    audit_failure:                       # The audit log does not answer. Effects wait for it anyway; this says so, and keeps them from piling up.
+#    audit_failure:                       # Triggers when the audit log does not answer. Effects wait for the log anyway; the kill order stops them piling up.
 #      enabled: true                      # Whether this trigger is on.
 #      after_s: 30                        # How long the audit log may not answer. [more than 0, at most 86400]
 #      level: quarantine                  # The level of the kill order that it issues. [one of throttle, pause, quarantine, drain, terminate]
 #      rate: 1                            # The rate of a throttle, in turns a second. [more than 0]
-#    lost_quorum:                         # The replicas have no majority. Durable work waits anyway; this holds the rest too, until the majority is back.
+#    lost_quorum:                         # Triggers when the replicas lose their majority.
+
+Durable work waits anyway. The kill order also holds back other work until the majority is restored.
 #      enabled: false                     # Whether this trigger is on; it needs several replicas.
 #      after_s: 10                        # How long the majority may be lost. [more than 0, at most 86400]
 #      level: quarantine                  # The level of the kill order that it issues. [one of throttle, pause, quarantine, drain, terminate]
 #      rate: 1                            # The rate of a throttle, in turns a second. [more than 0]
 
-# Receivers of kill orders and of waiting work. Changes apply within a second.
+# Who is notified of kill orders and of work that waits for a person. Changes apply within a second.
 #notify:
 #  console_url: "http://127.0.0.1:8700"   # The gateway's URL, for links.
 #  receivers:                             # The receivers, by names that you choose.
-#    finance:                             # Exactly one of `webhook`, `slack` and `smtp`.
-#      slack:                             # An incoming webhook of Slack.
+#    finance:                             # A receiver of notifications, with exactly one of `webhook`, `slack` and `smtp`.
+#      slack:                             # A receiver that gets messages through a Slack incoming webhook.
 #        url: "secret:SLACK_URL"          # The secret with its URL.
 #      events: ["approval", "doubt", "budget", "failed"]  # Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback.
 #      project: default                   # The project whose work it hears of.
 #      arguments: true                    # Whether it gets unlabelled arguments.
 #      per_minute: 10                     # More waiting work becomes a summary. [1 to 1000]
 #      from_level: throttle               # The lowest level that is reported; lowered orders are always reported. [one of throttle, pause, quarantine, drain, terminate, revoke, lockdown]
-#    night-shift:                         # Exactly one of `webhook`, `slack` and `smtp`.
-#      smtp:                              # A mail.
+#    night-shift:                         # A receiver of notifications, with exactly one of `webhook`, `slack` and `smtp`.
+#      smtp:                              # A receiver that gets email through an SMTP server.
 #        host: mail.example               # The mail server.
 #        port: 587                        # Its port. [1 to 65535]
 #        tls: starttls                    # How the connection is encrypted. [one of starttls, implicit, none]
@@ -84,8 +86,8 @@
 #      arguments: true                    # Whether it gets unlabelled arguments.
 #      per_minute: 10                     # More waiting work becomes a summary. [1 to 1000]
 #      from_level: throttle               # The lowest level that is reported; lowered orders are always reported. [one of throttle, pause, quarantine, drain, terminate, revoke, lockdown]
-#    pager:                               # Exactly one of `webhook`, `slack` and `smtp`.
-#      webhook:                           # A POST with a CloudEvent, signed as standardwebhooks.com has it.
+#    pager:                               # A receiver of notifications, with exactly one of `webhook`, `slack` and `smtp`.
+#      webhook:                           # A receiver that gets a CloudEvent by HTTP POST, signed according to standardwebhooks.com.
 #        url: "https://pager.example/hooks/aip"  # The webhook's URL.
 #        secret: "secret:PAGER_HOOK"      # What it is signed with: whsec_… in base64, or any text of 24 bytes and more.
 #        timeout_s: 10                    # The time limit of one attempt. [more than 0, at most 60]
@@ -117,7 +119,7 @@
 #  with_data: true                        # Whether they have agents' own folders in data/.
 #  timeout_s: 3600                        # The time limit of one backup, and that of the command. [more than 0, at most 86400]
 
-# The headquarters of a site: its kill orders hold here, too. Changes apply within a second.
+# The headquarters platform whose kill orders also apply to this site. Changes apply within a second.
 #site:
 #  of: "https://hq.example.com"           # The gateway of headquarters.
 #  key: "secret:HQ"                       # A key for that gateway, with the scope kill.
@@ -145,7 +147,7 @@
 #at_rest:
 #  key: ""                                # secret:NAME of a random key in the environment or the keyring, or nodes; empty: no encryption.
 
-# Nodes that get the platform's keys only with evidence. Changes apply to each node that joins.
+# The nodes that must pass attestation to get the platform's keys. A changed setting applies to nodes that join later.
 #nodes:
 #  confidential:                          # A kind of node, by the name of its slots: `confidential` for `confidential_slots`, `agent` for ordinary nodes.
 #    attest: rules.yaml                   # Rules for its evidence, a file in AIP_HOME (docs/operate/security.md).

@@ -254,6 +254,8 @@ class CellProcess(Process):
         while True:
             before, at, used_before_s, used_s = at, time.monotonic(), used_s, runnable_s()
             busy = (used_s - used_before_s) / max(at - before, REPORT_EVERY_S)
+            if len(self.cell.threads) >= self.cell.limits.threads_max:
+                busy = max(busy, BUSY_WITHOUT_THREADS)
             gathers = not self.site.is_control and len(self.cell.host.turns) >= MANY_TURNS
             gather_s = GATHER_S if gathers else 0.0
             self.steps.gather_s = self.ledger.gather_s = self.cell.router.frames.gather_s = gather_s

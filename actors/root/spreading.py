@@ -3,8 +3,8 @@
 A cell is busy while its event loop is using or waiting for a CPU. Calls that wait for a vendor need no CPU, so they add no cell
 or node. A turn that has begun stays in its cell, so an added cell helps only later work.
 
-On a single machine, agents at the default density get another cell only if a core is idle (`IdleCores`). Otherwise the new cell
-would take CPU time from the others, and make their batches smaller.
+On a single machine, agents at the default density get another cell only if a core is idle (`IdleCores`), and their cells are
+at least `LOADED`. Otherwise the new cell would gain nothing, and the first turns in it would wait for its imports.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from ..nodes.cluster import slots_of
 from ..records.pool import Pool
 
 BUSY = 0.8  # A pool counts as busy if its cells are busy for at least this fraction of the time, on average.
+LOADED = BUSY / 2  # A cell below this fraction has time for further agents.
 BUSY_FOR_S = 10.0  # How long a pool must stay busy before it grows. This is longer than a cell's startup.
 # The time that new agents' calls need to reach the vendor's queue, which shows whether they must wait there.
 GATE_WITHIN_S = 20.0
@@ -53,7 +54,8 @@ class IdleCores:
         if self._left is None or pool.spec.density or pool.density != DEFAULT_LIMITS.density:
             return most
         cells = len(pool.serving())
-        further = min(self._left, max(0, pool.cells_needed(most) - cells)) if cells else 0
+        is_loaded = any(pool.busy.get(cell, 0.0) >= LOADED for cell in pool.serving())
+        further = min(self._left, max(0, pool.cells_needed(most) - cells)) if is_loaded else 0
         self._left -= further
         return min(most, cells + further)
 
@@ -118,7 +120,7 @@ class Spreading:
                 node = other.members[cell].node if cell in other.members else self._chosen.get(cell, "")
                 used[node] += 0 if other.spec.at_control else other.slots(cell)
                 own[node] += other is pool
-                busy[node] += other.busy.get(cell, 0.0) >= BUSY / 2
+                busy[node] += other.busy.get(cell, 0.0) >= LOADED
         return sorted(
             (busy[name] >= max(1, node["Resources"].get("CPU", 1)), own[name], name)
             for name, node in nodes.items()
