@@ -51,9 +51,7 @@
 #      after_s: 30                        # How long the audit log may not answer. [more than 0, at most 86400]
 #      level: quarantine                  # The level of the kill order that it issues. [one of throttle, pause, quarantine, drain, terminate]
 #      rate: 1                            # The rate of a throttle, in turns a second. [more than 0]
-#    lost_quorum:                         # Triggers when the replicas lose their majority.
-
-Durable work waits anyway. The kill order also holds back other work until the majority is restored.
+#    lost_quorum:                         # Triggers when the replicas lose their majority. Durable work waits anyway. The kill order also holds back other work until the majority is restored.
 #      enabled: false                     # Whether this trigger is on; it needs several replicas.
 #      after_s: 10                        # How long the majority may be lost. [more than 0, at most 86400]
 #      level: quarantine                  # The level of the kill order that it issues. [one of throttle, pause, quarantine, drain, terminate]

@@ -71,6 +71,8 @@ LISTED_MAX = 10_000
 # A call through Ray costs the control node more than the few steps that it carries, so a cell with many turns batches its
 # requests.
 MANY_TURNS, GATHER_S = 100, 0.05
+# A cell whose threads are all blocked reports at least this load, since another cell would bring further threads.
+BUSY_WITHOUT_THREADS = 0.5
 
 
 def guard_of(process: Process, policy: LocalPolicy, ledger: LedgerClient) -> tuple[Guard, Breakers]:

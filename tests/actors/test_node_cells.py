@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from aip.actors.cell.process import BUSY_WITHOUT_THREADS
 from aip.actors.records.pool import Pool, PoolSpec
 from aip.actors.root.membership import membership
 from aip.actors.root.node_cells import STARTED_WITHIN_S, follow_callers, may_read, portable_types
@@ -128,7 +129,7 @@ def test_bursts_that_wait_only_for_a_moment_get_a_node(waits_s, grows) -> None:
     assert (100 in found) is grows
 
 
-def cells_after(idle_cores: float | None, *pools: Pool) -> list[int]:
+def cells_after(idle_cores: float | None, *pools: Pool, busy: float = 1.0) -> list[int]:
     """The cells of these pools, each with 5,000 agents, after a second with so many idle cores."""
     readings = iter((None, None) if idle_cores is None else (100.0, 100.0 + idle_cores))
     cores = IdleCores(lambda: next(readings))
@@ -136,6 +137,7 @@ def cells_after(idle_cores: float | None, *pools: Pool) -> list[int]:
     cores.look(1)
     for pool in pools:
         pool.load[f"cell-{pool.spec.pool}-0"] = 5_000
+        pool.busy[f"cell-{pool.spec.pool}-0"] = busy
         pool.resize(1, cores.cells_max(pool, 4))
     return [len(pool.serving()) for pool in pools]
 
@@ -149,6 +151,11 @@ def test_pools_of_one_machine_add_a_cell_only_for_an_idle_core(
 ) -> None:
     pools = (running(PoolSpec(name, {}, "/code"), "node-0") for name in "ab")
     assert cells_after(idle_cores, *pools) == cells
+
+
+@pytest.mark.parametrize(("busy", "cells"), [(0.2, 1), (BUSY_WITHOUT_THREADS, 4)])
+def test_mostly_idle_agents_get_no_further_cell_on_one_machine(busy: float, cells: int) -> None:
+    assert cells_after(8.0, running(PoolSpec("a", {}, "/code"), "node-0"), busy=busy) == [cells]
 
 
 def test_a_density_that_was_set_is_obeyed_without_an_idle_core() -> None:

@@ -455,7 +455,7 @@ def _entries(shape: Shape, schema: dict[str, Any], examples: dict[str, Any], dep
 
 def _line(depth: int, text: str, meaning: str) -> str:
     line = f"#{'  ' * depth}{text}"
-    return f"{line:<{COMMENT_COLUMN}}  # {meaning}" if meaning else line
+    return f"{line:<{COMMENT_COLUMN}}  # {' '.join(meaning.split())}" if meaning else line
 
 
 def _written(value: Any) -> str:
