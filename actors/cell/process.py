@@ -72,7 +72,7 @@ LISTED_MAX = 10_000
 # requests.
 MANY_TURNS, GATHER_S = 100, 0.05
 # A cell whose threads are all blocked reports at least this load, since another cell would bring further threads.
-BUSY_WITHOUT_THREADS = 0.5
+BUSY_WITHOUT_THREADS = 0.75
 
 
 def guard_of(process: Process, policy: LocalPolicy, ledger: LedgerClient) -> tuple[Guard, Breakers]:

@@ -21,7 +21,7 @@ from ..nodes.cluster import slots_of
 from ..records.pool import Pool
 
 BUSY = 0.8  # A pool counts as busy if its cells are busy for at least this fraction of the time, on average.
-LOADED = BUSY / 2  # A cell below this fraction has time for further agents.
+LOADED = 0.7  # A cell that is busy for a smaller fraction has time for further agents.
 BUSY_FOR_S = 10.0  # How long a pool must stay busy before it grows. This is longer than a cell's startup.
 # The time that new agents' calls need to reach the vendor's queue, which shows whether they must wait there.
 GATE_WITHIN_S = 20.0
@@ -120,7 +120,7 @@ class Spreading:
                 node = other.members[cell].node if cell in other.members else self._chosen.get(cell, "")
                 used[node] += 0 if other.spec.at_control else other.slots(cell)
                 own[node] += other is pool
-                busy[node] += other.busy.get(cell, 0.0) >= LOADED
+                busy[node] += other.busy.get(cell, 0.0) >= BUSY / 2
         return sorted(
             (busy[name] >= max(1, node["Resources"].get("CPU", 1)), own[name], name)
             for name, node in nodes.items()

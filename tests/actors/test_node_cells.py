@@ -153,7 +153,7 @@ def test_pools_of_one_machine_add_a_cell_only_for_an_idle_core(
     assert cells_after(idle_cores, *pools) == cells
 
 
-@pytest.mark.parametrize(("busy", "cells"), [(0.2, 1), (BUSY_WITHOUT_THREADS, 4)])
+@pytest.mark.parametrize(("busy", "cells"), [(0.5, 1), (BUSY_WITHOUT_THREADS, 4)])
 def test_mostly_idle_agents_get_no_further_cell_on_one_machine(busy: float, cells: int) -> None:
     assert cells_after(8.0, running(PoolSpec("a", {}, "/code"), "node-0"), busy=busy) == [cells]
 
