@@ -30,7 +30,7 @@ DETAILS = re.compile(
     r"shell completion|aip run list|kept effects|nothing else, p99|stale epoch|effects offered|"
     r"file appends|the same, reference|reload: |verify 100,042 entries, (1|2 at once, by)|index 100,042|query by (?!run)|"
     r"1 senders|1 payers|16 payers|as a task of a plan|single writes|batches of 64|a refresh of|the work of all|"
-    r"recall by text|remember \(index|vector search|words and vectors|recall, 100,000 items: |8 partitions|two requests"
+    r"recall by text|remember \(index|vector search|words and vectors|recall, 100,000 items: |two requests"
 )
 Row = dict[str, Any]
 

@@ -58,7 +58,7 @@ def last(views):
 
 @pytest.fixture
 def plan(tmp_path):
-    (tmp_path / "passivated_agents.py").write_text(SLEEPER)
+    (tmp_path / "sleepers.py").write_text(SLEEPER)
     (tmp_path / "plan.yaml").write_text(PLAN)
     return tmp_path / "plan.yaml"
 

@@ -91,7 +91,7 @@ class Sleeper(aip.Agent):
 def test_a_run_that_sleeps_keeps_an_idle_platform_up(tmp_path: Path, tmp_path_factory) -> None:
     home = Home(tmp_path_factory.mktemp("idle"))
     (home.root / "aip.yaml").write_text("limits: {idle_run_s: 1}")
-    (tmp_path / "passivated_agents.py").write_text(NAP)
+    (tmp_path / "sleepers.py").write_text(NAP)
     tasks = "tasks: {nap: {agent: till, capability: nap}}"
     (tmp_path / "plan.yaml").write_text(PLAN.replace("tills:Till", "sleepers:Sleeper") + tasks)
     try:

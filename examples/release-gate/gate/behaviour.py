@@ -5,7 +5,7 @@ those call. The tracer follows exactly that: it starts at the top level and ente
 name (a function of the module, a method through `self`, `cls` or an instance whose class is known, a nested function, a
 lambda, a name that was assigned from one of these, `getattr(os, "system")`, `__import__("os").system`). A function that
 nobody calls at import is not entered, and what it would do is not reported. Calls that leave the module are `Leap`s;
-`reachability.py` follows them. Text that is handed to `exec` as a literal is parsed and followed too.
+`reach.py` follows them. Text that is handed to `exec` as a literal is parsed and followed too.
 
 What it does not see: targets chosen at run time (a table of callables, a plug-in name), effects of native code, and arguments'
 values. It also does not know which branch of an `if` is taken: both are. An honest "nothing found" is therefore no proof.

@@ -1,7 +1,7 @@
 """One slice, scanned: the three scans that the plan fans out over. Each answers with a small value.
 
 `behaviour` gives facts rather than findings: what is risky can only be said once the calls that leave a module are followed
-(`reachability.py`), and whether an import is declared only once every distribution is known (`dependency.py`).
+(`reach.py`), and whether an import is declared only once every distribution is known (`dependency.py`).
 """
 
 from __future__ import annotations
