@@ -211,7 +211,7 @@ def test_workers_take_over_after_a_kill_and_in_a_rolling_restart(shop):
     assert shop.platform.record.pid == second.process.pid
 
     shop.plan.with_name("hosted_shop.py").write_text(AGENTS.replace("VERSION = 1", "VERSION = 1 + 1"))
-    with pytest.raises(Unavailable, match="only the code that it has imported"):
+    with pytest.raises(Unavailable, match="only the code that it imported"):
         shop.platform.submit(shop.plan, {}, update=True)
     newer, turns = shop.started(Application), []
     with ThreadPoolExecutor(1) as thread:
