@@ -147,7 +147,7 @@ SECTIONS = {
         "restore": Listed("backup:restore", "Restore a backup into a new data directory."),
         "restored": Listed(
             "restored:restored",
-            "Decide on the work that is held after a restore: list, settle, release, resolve, cancel.",
+            "Handle the work that is held after a restore: list, settle, release, resolve, cancel.",
         ),
         "erase": Listed("erase:erase", "Erase a person's data in all projects, and list what remains."),
         "gc": Listed(
@@ -214,7 +214,7 @@ SECTIONS = {
     "Advanced": {
         "council": Listed(
             "council:council",
-            "Let projects that do not trust each other decide gates: make, list, show, vote, export, verify.",
+            "Let projects that do not trust each other vote on approvals: make, list, show, vote, export, verify.",
         ),
         "bank": Listed(
             "bank:bank",
