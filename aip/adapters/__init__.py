@@ -2,7 +2,7 @@
 
     researcher = aip.adapters.pydantic_ai.agent_of(pydantic_agent, tools=["library.book.find"])
 
-Start reading at `adapted_agent.py`, the base of all adapters. A framework is imported only by the modules named after it.
+Begin with `adapted_agent.py`, the base of all adapters. A framework is imported only by the modules named after it.
 """
 
 from .adapted_agent import OwnModel

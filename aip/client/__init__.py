@@ -5,7 +5,7 @@
         for view in platform.watch(run):
             print(view["state"])
 
-Start with `interface.py`, which defines the methods of every client. `local.py` is the client for the platform's own machine,
+Begin with `interface.py`, which defines the methods of every client. `local.py` is the client for the platform's own machine,
 and `remote.py` is the HTTP client. The `deployment` package checks and packs a plan, and starts its pools. The clients are
 imported on first use, because every `aip` command reads the platform's address (`Place`) but only some commands connect.
 """

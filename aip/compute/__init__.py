@@ -1,4 +1,4 @@
-"""The compute layer: agents' code, and the environments in which it runs. Start with `bundle.py`.
+"""The compute layer: agents' code, and the environments in which it runs. Begin with `bundle.py`.
 
 bundle.py        the code beside a plan, stored by its digest
 copy_guard.py    refuses writes to that copy

@@ -1,6 +1,6 @@
 """The result types of the platform's methods and routes. Each is a `TypedDict`: a plain dict whose keys an editor can complete.
 
-Each topic has its own module. Start with `runs.py`.
+Each topic has its own module. Begin with `runs.py`.
 """
 
 from __future__ import annotations

@@ -253,7 +253,7 @@ def test_times_are_read_as_people_write_them(text: str) -> None:
         (b"text\na\n\xe9", "line 3: this is not UTF-8"),
         ('{"text": "a"}\n\n{"text": "b"\n{"text": "c"}', "line 3: invalid JSON"),
         ('{"text": "a"}\n{"text": "\\ud83d"}', "line 2: text has half"),
-        ('{"text": "a"}\n{"text": "b", "labels": ["a b"]}', "line 2: not a label"),
+        ('{"text": "a"}\n{"text": "b", "labels": ["a b"]}', "line 2: invalid data label"),
         ('[{"text": "a"}, {"text": []}]', "line 1: row 2: text is not a text"),
         ('{"id": 1, "text": "a", "sources": [2]}\n{"id": 2, "text": "b"}', "line 1: its source 2"),
         ('{"text": "a"}\n{"subject": "a", "relation": "b"}', "line 2: the object of a relation"),
