@@ -177,8 +177,8 @@ async def test_a_stated_cost_is_charged_in_each_api_also_without_prices(api):
     [
         ("anthropic:claude-sonnet-5-5", "none", ""),
         ("anthropic:claude-opus-5-5", "none", "always thinks"),
-        ("anthropic:claude-sonnet-5-5", 2_000, "not a number of tokens"),
-        ("anthropic:claude-haiku-4-5", "low", "not an effort level"),
+        ("anthropic:claude-sonnet-5-5", 2_000, "no number of tokens"),
+        ("anthropic:claude-haiku-4-5", "low", "no effort"),
         ("xai:grok-4.3", "low", "can pass a budget"),
         ("xai:grok-4.3", "none", ""),
     ],
