@@ -236,7 +236,9 @@ class Conversation:
         if id in self._open:
             raise _InvalidMessage(INVALID_REQUEST, f"the request {id!r} has no answer yet: take another id")
         if len(self._open) >= OPEN_MAX:
-            raise _InvalidMessage(INVALID_REQUEST, f"limit of {OPEN_MAX} unanswered requests reached", id)
+            raise _InvalidMessage(
+                INVALID_REQUEST, f"{OPEN_MAX} requests are unanswered, which is the limit", id
+            )
         if method in UNGUARDED or (method == LISTEN and _is_for_lists(fields)):
             self._open[id] = None
             if method == "initialize":
