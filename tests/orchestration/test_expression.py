@@ -141,7 +141,7 @@ def test_invalid_expression_error_has_column_and_hint(
         (E % "'a'.matches('(')", "not a valid regex", ""),
         (E % "[1][7]", "out of bounds", ""),
         (E % "inputs.list.all(a, inputs.list.all(b, a + b > 0))", "too much work", "for_each"),
-        (E % "inputs.list.filter(a, a > 1)", "too much work", "square"),
+        (E % "inputs.list.filter(a, a > 1)", "too much work", "quadratic"),
         (E % ("[1]" + ".map(a, [a, a])" * 60), "too much work", ""),
         (E % ("['a']" + ".map(a, a + a + a)" * 60), "too much work", ""),
         (E % "'a'.matches('a{1000}{1000}{1000}')", "too much work", ""),
