@@ -53,10 +53,9 @@ def a_mailbox_takes_what_comes_late(patch: pytest.MonkeyPatch) -> None:
 def a_hand_over_drops_the_mail(patch: pytest.MonkeyPatch) -> None:
     send = Router.send
 
-    def mutant(self: Router, destination: str, item: Any) -> None:
-        send(
-            self, destination, msgspec.structs.replace(item, mail=()) if isinstance(item, HandOver) else item
-        )
+    def mutant(self: Router, destination: str, item: Any, is_deferred: bool = False) -> None:
+        emptied = msgspec.structs.replace(item, mail=()) if isinstance(item, HandOver) else item
+        send(self, destination, emptied, is_deferred)
 
     patch.setattr(Router, "send", mutant)
 
