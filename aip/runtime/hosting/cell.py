@@ -84,7 +84,6 @@ from ..ports import (
     Transport,
 )
 from ..state.version_routing import MOVES_MAX
-from ..tick import next_tick
 from ..turns.activation import Activation
 from ..turns.caller_log import LogReader, send_to_callers
 from ..turns.services import TurnServices
@@ -556,7 +555,7 @@ class Cell:
 
     async def _watch(self) -> None:
         while True:
-            await next_tick(SWEEP_S)
+            await asyncio.sleep(SWEEP_S)
             self.sweep()
 
     def sweep(self) -> None:
