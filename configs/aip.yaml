@@ -57,7 +57,7 @@
 #      level: quarantine                  # The level of the kill order that it issues. [one of throttle, pause, quarantine, drain, terminate]
 #      rate: 1                            # The rate of a throttle, in turns a second. [more than 0]
 
-# Who is notified of kill orders and of work that waits for a person. Changes apply within a second.
+# The receivers that are notified of kill orders and of work that waits for a person. Changes apply within a second.
 #notify:
 #  console_url: "http://127.0.0.1:8700"   # The gateway's URL, for links.
 #  receivers:                             # The receivers, by names that you choose.

@@ -108,7 +108,7 @@ class BrokerChat:
         ):
             head = messages.chats.head(sender, conversation)
             await project.files.check_readable(sender, head.key if head else "", prompt)
-        # Nothing is awaited from here to the write, so the second of two requests with the same history starts a branch.
+        # This code does not await until the write, so the second of two requests with the same history starts a branch.
         now = broker.clock()
         is_new = message.id not in messages  # A known id means that this request is a repeat.
         known = None if fresh and is_new else _sent_before(messages, sender, message.key, now)

@@ -345,7 +345,7 @@ class LedgerClient:
         try:
             await self._ask(account, {})
         except AIPError:
-            return  # Nothing awaits this renewal. The next request reports the error.
+            return  # No caller awaits this renewal. The next request reports the error.
         finally:
             del self._ahead[account]
 

@@ -83,7 +83,7 @@ COMPACT_AFTER_S = 60.0
 SWEEP_EVERY_S = 2.0
 WORKS_OF_RUN = 100  # Checking one run's files costs as much as scanning this many transcripts in memory.
 PLANS_MAX = 1_000  # The maximum number of plans whose `transcripts` setting is cached.
-# Nothing expires for this long after a start, so that work interrupted by a long downtime is resent first.
+# No transcript expires for this long after a start, so that work interrupted by a long downtime is resent first.
 SWEEP_AFTER_START_S = 60.0
 # The maximum total size of entries per answer. One more entry of the largest size still fits a packet.
 PAGE_BYTES_MAX = MESSAGE_BYTES_MAX // 3
@@ -176,7 +176,7 @@ class StepStore:
                 await self.file()
                 await self._end_runs()
                 await self._compact()
-            except (OSError, AIPError) as error:  # Nothing is lost, since the journal has everything.
+            except (OSError, AIPError) as error:  # The journal still has every record.
                 self._not_filed(error)
             await self._journal.close()
 

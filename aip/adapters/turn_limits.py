@@ -224,7 +224,7 @@ class TurnLimits:
         self.earlier: list[Exchange] = []  # The earlier turns of the chat.
         self.state: dict[str, Any] = {}  # The state that the agent saved after the earlier turns.
         self.has_tools = True  # False if the caller set `tool_choice: none`.
-        self.approval = APPROVAL  # Who decides the framework's approval requests.
+        self.approval = APPROVAL  # The approvers of the framework's approval requests.
         # True if an earlier release of AIP began this work. The records then contain only the calls which that release
         # governed.
         self.is_older: bool = getattr(turn, "is_older", False)

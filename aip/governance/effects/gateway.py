@@ -618,7 +618,7 @@ class Gateway:
         try:
             await asyncio.shield(self._end(effect, None))
         except AIPError as lost:
-            # Nothing happened, but the ledger still shows the effect as begun. It stays in doubt, which errs on the safe side.
+            # The effect did not happen, but the ledger still shows it as begun. It stays in doubt, which is the safe side.
             self._note(effect, "effect.unrecorded", why=lost.message)
         if isinstance(error, AIPError) or not isinstance(error, Exception):
             return error

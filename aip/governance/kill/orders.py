@@ -94,7 +94,7 @@ class Level(Enum):
 
 
 class Treatment(IntEnum):
-    """What a kill order does to a message, turn or effect, from mild to strict."""
+    """A kill order's treatment of a message, turn or effect, from mild to strict."""
 
     GOES_ON = 0
     METERED = 1
@@ -120,7 +120,7 @@ _WORDS = {
 
 @dataclass(frozen=True, slots=True)
 class LevelRules:
-    """What a kill level does to its target. Held messages wait until the order is lowered or their deadline passes."""
+    """The effects of a kill level on its target. Held messages wait until the order is lowered or their deadline passes."""
 
     messages: Treatment  # New messages to, from and on behalf of the target.
     waiting: Treatment  # The treatment of messages that are already in a mailbox.

@@ -149,7 +149,7 @@ class Receiver(Section):
 
 
 class NotifySettings(Section):
-    """Who is notified of kill orders and of work that waits for a person. Changes apply within a second."""
+    """The receivers that are notified of kill orders and of work that waits for a person. Changes apply within a second."""
 
     console_url: Annotated[
         str, AfterValidator(_console_url), Field(description="The gateway's URL, for links.")
