@@ -79,6 +79,6 @@ def test_paths_inside_an_input_are_made_absolute() -> None:
     paths = "{type: array, items: {type: string, format: path}}"
     nested = plan(TASKS + f"inputs: {{job: {{type: object, properties: {{files: {paths}}}}}}}")
     given = {"job": {"files": ["a.txt", "/b.txt"], "name": "c.txt"}}
-    assert resolve_inputs(nested, given, Path("/work")) == {
-        "job": {"files": ["/work/a.txt", "/b.txt"], "name": "c.txt"}
+    assert resolve_inputs(nested, given, Path("/project")) == {
+        "job": {"files": ["/project/a.txt", "/b.txt"], "name": "c.txt"}
     }
