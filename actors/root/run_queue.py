@@ -62,7 +62,7 @@ class RunQueue:
         if self._has_begun(run):
             self._claimed_until[run] = time.monotonic() + CLAIM_S
             self._scheduler.enqueue(run, *self._scheduling_of(owner))
-            await self.start_fitting()
+        await self.start_fitting()
         if not self._scheduler.holds(run):
             raise RunQueued(f"run {run} is waiting for slots that other runs hold", retry_after_s=1)
         self._claimed_until.pop(run, None)

@@ -256,7 +256,9 @@ class ActiveRun:
             source = self.spec.plan_source.decode()
             inputs = self.values.store_if_large(self.spec.inputs)
             # A run that was still queued when the backup was made is held after a restore too.
-            at_s = self.spec.submitted_at if restore.holds(self.spec.submitted_at) else time.time()
+            # Older specifications of child runs have no time of submission.
+            submitted_at_s = self.spec.submitted_at or restore.taken_at_s
+            at_s = submitted_at_s if restore.holds(submitted_at_s) else time.time()
             step = self.machine.accept(self.run, source, inputs, self.spec.submitted_by, at_s)
         remove_file(self._view_path())  # A run that had ended is resuming, so its final view is stale.
         self.ledger = self.accounts.open(self.generation)

@@ -9,6 +9,7 @@ children hold, and the task pays for it. It is cancelled with the attempt, and a
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import replace
 from typing import Any
@@ -63,6 +64,7 @@ def child_spec(parent: RunSpec, path: str, key: str, arguments: Any, budget: Map
         inputs=_encode(inputs),
         pools=[renamed(use, template.run, child) for use in template.pools],
         submitted_by=f"run/{parent.run}",
+        submitted_at=time.time(),
         idempotency_key=f"{parent.run}\0{key}",
         budget=dict(budget),
         causes=(parent.run, *parent.causes),

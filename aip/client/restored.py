@@ -10,6 +10,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from ..errors import AIPError, Denied, NotFound, UsageError
+from ..runtime import codec
 from ..runtime.guard.restore_note import ACTIONS, Action, Restore, last_restore
 from ..runtime.guard.waiting import OPERATORS, IsApprover, row_of
 from ..runtime.waits import RESTORED
@@ -18,6 +19,7 @@ from ..storage.settings import Home
 if TYPE_CHECKING:
     from aip.actors.clients.broker import BrokerClient
     from aip.actors.clients.orchestrator import OrchestratorClient
+    from aip.actors.records.run_spec import RunSpec
 
     from ..results.approvals import ApprovalRow, HoldsEnded
     from ..results.runs import RunRow
@@ -57,15 +59,20 @@ def held_rows(
         return
     warning = restore.error().message
     for run in runs:
-        if (inputs := _inputs_of_held(platform.home, restore, run)) is not None:
-            question = f"{warning} It is a run of {run['plan']}, with {run['tasks_done']} of {run['tasks']} tasks done."
+        if (spec := _spec_of_held(platform.home, restore, run)) is not None:
+            plan = run["plan"] or spec.plan
+            progress = (
+                f"{run['tasks_done']} of {run['tasks']} tasks done" if run["tasks"] else "no task begun"
+            )
             fields: dict[str, Any] = {
-                "run": run["run"],
-                "plan": run["plan"],
-                "requested_by": run["submitted_by"],
+                "run": spec.run,
+                "plan": plan,
+                "requested_by": spec.submitted_by,
+                "question": f"{warning} It is a run of {plan}, with {progress}.",
+                "arguments": codec.as_json(codec.decode(spec.inputs)),
+                "since_s": restore.taken_at_s,
             }
-            fields |= {"question": question, "arguments": inputs, "since_s": restore.taken_at_s}
-            yield _row(run["run"], run["project"] or "", fields, is_approver)
+            yield _row(spec.run, spec.project, fields, is_approver)
     for schedule in platform.get(platform.orchestrator.schedules(project)):
         for stamp in schedule.get("held", ()):
             question = f"{warning} It is the firing of {schedule['name']} at {stamp}."
@@ -74,16 +81,16 @@ def held_rows(
             yield _row(f"{FIRING}{schedule['name']}/{stamp}", schedule["project"], fields, is_approver)
 
 
-def _inputs_of_held(home: Home, restore: Restore, run: RunRow) -> Any:
-    """Return the inputs of a run that is held; None for any other run."""
-    if not restore.holds_run(run):
-        return None
+def _spec_of_held(home: Home, restore: Restore, run: RunRow) -> RunSpec | None:
+    """Return the specification of a run that is held; None for any other run."""
     from aip.actors.records.run_spec import read_spec
 
-    from ..runtime import codec
-
+    # A run that was still queued at the backup has no journal, so only its specification says when it was submitted.
+    is_queued = run["state"] == "accepted" and run["project"] is not None
+    if not (is_queued or restore.holds_run(run)):
+        return None
     spec = read_spec(home, run["run"])
-    return None if spec.serves else codec.as_json(codec.decode(spec.inputs))
+    return spec if restore.holds(spec.submitted_at) and not spec.serves else None
 
 
 def _row(work: str, project: str, known: dict[str, Any], is_approver: IsApprover) -> ApprovalRow:

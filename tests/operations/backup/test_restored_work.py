@@ -19,6 +19,7 @@ from aip.cli.framework.session import Session
 from aip.cli.main import aip as command_line
 from aip.errors import AIPError, Killed, NotFound, UsageError
 from aip.gateway.app import application
+from aip.governance.projects import FairScheduler
 from aip.storage.settings import Home
 
 PAYABLES = Path(__file__).parent / "payables"
@@ -143,6 +144,37 @@ def test_the_work_of_a_stopped_platform_goes_on_unless_it_is_to_be_held(flags, i
     typed("third", "restore", "second", "--resume")  # This does not end the hold of the first restore.
     with opened("third") as platform:
         assert (work in held(platform)) is is_held
+
+
+def test_a_run_that_was_queued_at_the_backup_is_listed_and_released(paid, monkeypatch):
+    start_next = FairScheduler.start_next
+    with opened("old") as platform:
+        monkeypatch.setattr(FairScheduler, "start_next", lambda self: [])  # No slot is free.
+        run = platform.submit(PAYABLES / "run.yaml", {"invoice": "A1"})
+        typed("old", "backup", "backup")
+    typed("new", "restore", "backup")
+    with opened("new") as platform:
+        assert state(platform, run) == "accepted"
+        row = held(platform)[run]
+        assert (row["plan"], row["arguments"]) == ("payment", {"invoice": "A1"})
+        monkeypatch.setattr(FairScheduler, "start_next", start_next)
+        assert platform.decide_restored("release", all=True)["ended"] == [run]
+        approve(platform, run)
+        until(lambda: state(platform, run) == "succeeded")
+    assert paid() == ["A1"]
+
+
+def test_a_new_child_run_is_not_held_after_a_restore(paid):
+    with opened("old"):
+        typed("old", "backup", "backup")
+    typed("new", "restore", "backup")
+    with opened("new") as platform:
+        run = platform.submit(PAYABLES / "parent.yaml", {"invoice": "B1"})
+        (row,) = until(platform.approvals)
+        assert row["kind"] == "approval"
+        platform.decide_approval(row["id"])
+        until(lambda: state(platform, run) == "succeeded")
+    assert paid() == ["B1"]
 
 
 def test_a_missed_firing_is_held_and_an_operator_releases_it_through_the_gateway(monkeypatch):

@@ -1,0 +1,6 @@
+apiVersion: aip/v2
+kind: Plan
+metadata: {name: parent}
+inputs: {invoice: {type: string}}
+tasks:
+  payment: {plan: ./run.yaml, with: {invoice: "${{ inputs.invoice }}"}}
