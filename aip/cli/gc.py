@@ -51,7 +51,10 @@ def gc(session: Session, dry_run: bool, older_than_s: float | None, yes: bool) -
     load(session.home)  # Validate the settings first, so that an invalid file does not start a platform.
     if older_than_s is not None and not (dry_run or yes):
         if not can_ask(session):
-            raise UsageError("a removal cannot be undone", hint="check it with --dry-run, then add --yes")
+            raise UsageError(
+                "--older-than needs confirmation, because a removal cannot be undone",
+                hint="check it with --dry-run, then add --yes",
+            )
         if not click.confirm(f"Remove all that is older than {text.duration(older_than_s)}?", err=True):
             raise UsageError("nothing was removed", hint="answer y to confirm, or add --yes")
     with session.started_local_platform() as platform:

@@ -114,7 +114,9 @@ def _claims(given: Mapping[str, Any], kind: str, may: tuple[str, ...], name: str
     if taken := {"id", "agent", name} & given.keys():
         raise UsageError(f"--claim {taken.pop()}: this name is reserved", hint="choose another one")
     if may and kind != "authorization":
-        raise UsageError("--may is only valid for an authorization", hint="add --kind authorization")
+        raise UsageError(
+            "--may is only valid for an authorization credential", hint="add --kind authorization"
+        )
     if may:
         condition(CALL, may)  # This raises if a capability is invalid.
     return {**given, **({name: list(may)} if may else {})}
@@ -246,14 +248,18 @@ def _trusted(session: Session, named: tuple[str, ...]) -> Issuers:
         elif name.startswith(DID_WEB):
             document = fetch_document(document_url(name))
             if document.get("id") != name:
-                raise UsageError(f"the document of {name} is about {str(document.get('id'))[:100]!r}")
+                raise UsageError(
+                    f"the DID document of {name} has the wrong id: it is about {str(document.get('id'))[:100]!r}"
+                )
             issuers |= issuers_of(document)
         else:
             issuers |= issuers_of(read_file(Path(name)))
     if not issuers:
         local = _own_issuer(session)
         if local is None:
-            raise UsageError("no trusted issuer is given", hint="--trust did:key:z6Mk…")
+            raise UsageError(
+                "no trusted issuer is given", hint="name the issuer to trust: --trust did:key:z6Mk…"
+            )
         issuers = dict(local.issuers)
     return issuers
 
@@ -272,7 +278,8 @@ def _is_revoked(session: Session, found: Verified, issuers: Issuers, path: Path 
     from ..identity.status import is_revoked
 
     local = _own_issuer(session) if path is None and found.statuses else None
-    # Read this platform's own records instead of its signed status list, since signing may need a running platform.
+    # If this platform issued the credential, read its revocations directly. Its status list would have to be signed first,
+    # which may need a running platform.
     if local is not None and local.did == found.issuer:
         revoked = set(map(str, local.revoked()))
         return any(entry.get("statusListIndex") in revoked for entry in found.statuses)

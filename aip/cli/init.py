@@ -65,7 +65,10 @@ def init(session: Session, folder: Path, kind: str, model: str | None) -> None:
             hint="name another folder: aip init hello",
         )
     if kind == "hello" and model is not None:
-        raise UsageError("the template hello has no model", hint="add --template assistant")
+        raise UsageError(
+            "--model cannot be used here, because the template `hello` has no model",
+            hint="add --template assistant",
+        )
     model = "" if kind == "hello" else _model(session, model)
     try:
         folder.mkdir(parents=True, exist_ok=True)

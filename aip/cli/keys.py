@@ -104,7 +104,7 @@ def refresh(session: Session, holders: int | None, without: tuple[str, ...]) -> 
 @WITHOUT
 @click.option("--yes", is_flag=True, help="Continue although credentials of the old key are still valid.")
 def replace(session: Session, holders: int | None, without: tuple[str, ...], yes: bool) -> None:
-    """Have the nodes make a new issuing key that never exists in one place.
+    """Replace the key that signs credentials. The nodes generate the new key jointly, so it never exists in one place.
 
     The platform gets a new DID, and its credentials must be issued again. Prints the old key's endorsement of the new one.
     """
@@ -113,7 +113,7 @@ def replace(session: Session, holders: int | None, without: tuple[str, ...], yes
     if not yes and (valid := sum(1 for _ in Issuer(session.home, clock=session.clock).valid())):
         raise UsageError(
             f"{text.count(valid, 'credential')} of the present key would no longer verify",
-            hint="add --yes, then issue them again; `aip keys refresh` keeps them",
+            hint="add --yes and issue the credentials again, or use `aip keys refresh`, which does not change the key",
         )
     endorsement = _deal(session, "replace", holders, without)[0]["endorsement"]
     session.say(f"the platform is now {endorsement['credentialSubject']['id']}")
@@ -142,7 +142,7 @@ def _deal(
 )
 @click.option("--yes", is_flag=True, help="Replace the shares that were dealt before.")
 def recovery(session: Session, people: tuple[str, ...], need: int, out: Path, yes: bool) -> None:
-    """Give people recovery shares. Together they restore the key for encryption at rest, and the keys that nodes hold."""
+    """Give people recovery shares. Enough shares together restore the encryption key and the keys that the nodes hold."""
     from aip.actors.keys.recovery import deal_shares
     from aip.actors.records.running import find
 
@@ -153,7 +153,8 @@ def recovery(session: Session, people: tuple[str, ...], need: int, out: Path, ye
         raise UsageError("this data directory has recovery shares already", hint="add --yes to replace them")
     if home.shared_keys and find(home) is None:
         raise UsageError(
-            "the key holders must be told of the new shares, which needs a running platform", hint="aip up"
+            "no platform is running, but the nodes that hold the keys must be told of the new shares",
+            hint="start the platform: aip up",
         )
 
     def record(made: Recovery) -> None:
@@ -203,7 +204,7 @@ def recover(session: Session, paths: tuple[Path, ...], key: str | None, dry_run:
 def _record_recovery(session: Session, recovery_id: str, names: list[str]) -> None:
     try:
         _record(session, "keys.recovered", recovery_id, {"keys": names})
-    except AIPError as error:  # Do not fail, since a damaged log may be the reason for the recovery.
+    except AIPError as error:  # Do not fail, since a damaged audit log may be the reason for the recovery.
         session.say(text.line(f"the recovery is not in the audit log: {error.message}"))
 
 
@@ -269,7 +270,8 @@ def _stopped(home: Home) -> Iterator[None]:
     with locked(home):
         if launcher.find(home) is not None:
             raise UsageError(
-                "a platform is running in this data directory, and uses these files", hint="aip down"
+                "a platform is running in this data directory, and uses the files that this command would change",
+                hint="stop it first: aip down",
             )
         yield
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 PAGE = 1_000  # The number of items requested per call: the maximum that one answer can hold.
-ANY = "any"  # A placeholder name: any memory agent can list all the others.
+ANY = "any"  # The memory name used to list all memories. Any name would work.
 
 
 @contextmanager
@@ -358,7 +358,10 @@ def erase(session: Session, person: str, dry_run: bool) -> None:
     their id. Doubtful mentions, such as a number that happens to equal their id, are listed and kept.
     """
     if not person.strip():
-        raise UsageError("the person is empty", hint="give their id, such as ada@example.org")
+        raise UsageError(
+            "the person is empty: PERSON must not be blank",
+            hint="give the person's id, such as ada@example.org",
+        )
     with _memory(ANY) as call:
         memories = call("memories")
     reports: dict[str, Json] = {}

@@ -276,7 +276,10 @@ def retry(session: Session, message: str | None, of_all: bool, fresh: bool, **ch
     """
     _check_named(message, of_all, chosen)
     if fresh and not message:
-        raise UsageError("--fresh repeats effects, so it takes one MESSAGE", hint="leave out --fresh")
+        raise UsageError(
+            "--fresh repeats effects, so it takes one MESSAGE and cannot be used for a bulk retry",
+            hint="leave out --fresh",
+        )
     with session.platform() as platform:
         if message:
             record = platform.retry_message(message, fresh=fresh)
@@ -286,7 +289,9 @@ def retry(session: Session, message: str | None, of_all: bool, fresh: bool, **ch
     summary = f"{counts['retried']:,} retried" + (f", {counts['woken']:,} woken" if counts["woken"] else "")
     if counts["left"]:
         raise AIPError(
-            f"{summary}, {counts['left']:,} left: {counts['problem']}", hint="repeat this command", **counts
+            f"{summary}, {counts['left']:,} left unsent: {counts['problem']}",
+            hint="repeat this command",
+            **counts,
         )
     show_value(session, counts, lambda: session.say(summary))
 
@@ -415,7 +420,7 @@ def answer(session: Session, message: str, answer: str | None) -> None:
             )
         if answer is None and not can_ask(session):
             raise UsageError(
-                f"message {message} asks: {questions[0]['text']}",
+                f"no answer was given, and message {message} asks: {questions[0]['text']}",
                 hint="add the answer after the message's id",
             )
         answers = {}

@@ -156,7 +156,8 @@ def submit(session: Session, submission: dict[str, Any]) -> None:
             follow(platform, run_id, submission["files"])
         except KeyboardInterrupt:
             if submission.get("update"):
-                raise  # Do not cancel a service that may have been running before this update.
+                # Ctrl-C during an update must not cancel the service, which may have been running before.
+                raise
             platform.cancel(run_id, "Ctrl-C")
             follow(platform, run_id, submission["files"])
 

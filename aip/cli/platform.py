@@ -130,7 +130,9 @@ def up(
     if foreground and idle_stop is not None:
         raise click.UsageError("with --foreground the platform never stops when idle: leave out --idle-stop")
     if drain is not None and not foreground:
-        raise click.UsageError("--drain needs --foreground; `aip down --drain` ends other platforms")
+        raise click.UsageError(
+            "--drain needs --foreground; to drain a background platform, use `aip down --drain`"
+        )
     opening = None if gateway is None else _opening(session, gateway)
     launch = LaunchOptions(
         address, dashboard, nodes=nodes[0], nodes_max=nodes[1], slots_per_node=slots_per_node

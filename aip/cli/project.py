@@ -205,7 +205,8 @@ def quota(
     unknown = changes.keys() - set(Quota.__struct_fields__)
     if unknown:
         raise UsageError(
-            f"there is no quota of {', '.join(sorted(unknown))}", hint="agents, slots, usd or stored_bytes"
+            f"there is no quota named {', '.join(sorted(unknown))}",
+            hint="choose from agents, slots, usd or stored_bytes",
         )
     with _store(session).changed(recorder(session)) as page:
         project = page.project(name)
@@ -239,10 +240,10 @@ def _unit(name: str) -> str:
 def grant(session: Session, name: str, what: str, role: str | None, take_back: bool) -> None:
     """Make a person a member of a project, offer an agent to its end users, or let its plans use a resource.
 
-    WHAT is one of: user:NAME with a ROLE (user, approver, viewer, operator, admin), for people who log in with a token;
-    chat:SERVICE.AGENT, an agent that people with the role user may chat with; rehearse:PLAN, which lets a deploy key rehearse
-    everyone's turns of that plan without reading them; or a resource: secret:NAME, cloud:NAME, connector:NAME, origin:URL,
-    agent:module:Name, image:NAME@sha256:DIGEST or workspace.
+    WHAT is one of four things. `user:NAME` with a ROLE (user, approver, viewer, operator, admin) adds a member who logs in with
+    a token. `chat:SERVICE.AGENT` lets people with the role `user` chat with that agent. `rehearse:PLAN` lets a deploy key
+    rehearse everyone's turns of that plan without reading them. A resource is one of secret:NAME, cloud:NAME, connector:NAME,
+    origin:URL, agent:module:Name, image:NAME@sha256:DIGEST or workspace.
     """
     from ..base.principals import is_same
     from ..governance.projects import Role
@@ -351,16 +352,22 @@ def key(
         return
     limits = budget_of(budget, ("usd_micro", "tokens", "model_calls"))
     if limits and names_users:
-        raise UsageError("--budget is only for the model proxy, and would not limit users", hint=ALL_USERS)
+        raise UsageError(
+            "--budget cannot be combined with --names-users: it is only for the model proxy, and would not limit users",
+            hint=ALL_USERS,
+        )
     if limits and (set(scopes) - {PROXY_SCOPE} or role != "operator"):
         raise UsageError(
             "a key with a budget is only for the model proxy",
             hint="leave out --scope and --role, or make two keys",
         )
     if (limits or PROXY_SCOPE in scopes) and "usd_micro" not in limits:
-        raise UsageError("a key of the model proxy needs a budget of money", hint="add --budget usd=50")
+        raise UsageError("a key for the model proxy needs a budget in USD", hint="add --budget usd=50")
     if deploy and (limits or Role.named(role) < Role.OPERATOR or (scopes and "runs" not in scopes)):
-        raise UsageError("a deploy key must be able to submit", hint="leave out --role, --scope and --budget")
+        raise UsageError(
+            "a deploy key must be able to submit plans, but the given role, scope or budget prevents that",
+            hint="leave out --role, --scope and --budget",
+        )
     if role == "user" and not whom:
         raise UsageError(
             "an end user's key needs a person, or it would give access to your own conversations",
@@ -368,14 +375,14 @@ def key(
         )
     if role == "approver" and not whom:
         raise UsageError(
-            "an approver's key needs a person, whom the receipts name", hint="add --for user:NAME"
+            "an approver's key needs a person, who is recorded with each decision", hint="add --for user:NAME"
         )
     whom = check_member(whom or person())
     if names_approvers and not names_users:
-        raise UsageError("--names-approvers extends a key that names users", hint="add --names-users")
+        raise UsageError("--names-approvers needs --names-users", hint="add --names-users")
     if names_users and (role not in ("user", "approver") or "/" in whom):
         raise UsageError(
-            "a key that names users needs the role user or approver, and a name without a slash",
+            "--names-users needs the role `user` or `approver`, and a --for name without a slash",
             hint="write --role user --for user:APPLICATION",
         )
     if may:
@@ -487,8 +494,8 @@ def offer(
         raise UsageError("--within needs --stake", hint="add --stake")
     if stake and not 0 < PENALTY_TIMES * price <= stake:
         raise UsageError(
-            f"the stake is too small: it must be at least {PENALTY_TIMES} times the price",
-            hint="raise --stake, or --price",
+            f"the stake is too small: it must be at least {PENALTY_TIMES} times the price, which must not be zero",
+            hint="raise --stake, or change --price",
         )
     with _store(session).changed(recorder(session)) as page:
         seller = page.project(project)
@@ -499,7 +506,7 @@ def offer(
         elif name not in seller.offers:
             raise NotFound(f"{project} has no offer {name!r}", hint=f"see `aip project show {project}`")
         updated = page.put(msgspec.structs.replace(seller, offers=offers))
-    if stake:  # The offer stays closed until its stake is deposited.
+    if stake:  # An offer with a stake cannot be bought until the stake is deposited in the bank.
         with session.started_local_platform() as platform:
             platform.get(platform.bank.stake(f"{project}/{name}", stake, person()))
     outcome = "is no longer sold" if withdraw else f"costs {text.amount('usd_micro', price)} a call"

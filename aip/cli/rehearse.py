@@ -103,7 +103,8 @@ def rehearse(
     for name in ("path", "since", "rating", "inputs", *options, *(("budget", "resume") if show else ())):
         if earlier and ctx.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
             raise UsageError(
-                f"--{'show' if show else 'resume'} takes no {name.replace('_', '-')}", hint="leave one out"
+                f"--{'show' if show else 'resume'} cannot be combined with {name.replace('_', '-')}",
+                hint="leave out one of the two arguments",
             )
     gate, limits = Gate(at_most, at_least, scorers), budget_of(budget, ("usd_micro", "tokens", "model_calls"))
     if not earlier:
@@ -113,8 +114,8 @@ def rehearse(
     with session.started_platform() as platform:
         if earlier:
             run = _find(platform, earlier)
-            # Wait for running turns first. A turn that the old budget refused would pause the run again if it ended after the
-            # resume.
+            # Before resuming, wait for running turns to end. Otherwise a turn that had exceeded the old budget could fail after
+            # the resume and pause the run again.
             for _ in range(POLLS_MAX):
                 view = read(platform.run(run))
                 if show or view.state != "paused" or view.at_rest:
@@ -165,9 +166,12 @@ class Gate:
         if len([*self._at_most, *self._at_least, *self._scorers]) < len([*at_most, *at_least, *scorers]):
             raise UsageError("a threshold or a scorer's name is given twice", hint="give each once")
         for name in {metric.partition(".")[0] for metric in self._at_least} - self._scorers.keys():
-            raise UsageError(f"--min {name} has no scorer", hint=f"add --scorer FILE.py:{name}")
+            raise UsageError(f"--min {name} has no scorer of that name", hint=f"add --scorer FILE.py:{name}")
         if not (untried := self._at_most.pop("untried", "0")).isdecimal():
-            raise UsageError(f"{untried!r} is not a maximum of untried", hint="write it like untried=1")
+            raise UsageError(
+                f"{untried!r} is not a whole number, which `--max untried` needs",
+                hint="write it like --max untried=1",
+            )
         self._untried_max = int(untried)
         violations(report([]), self._at_most, self._at_least)
 
@@ -196,7 +200,7 @@ class Gate:
 
         run, folder = _find(platform, typed), plan.resolve().parent
         result, tried = self.judge(platform, run), platform.run(run)["rehearsal"]
-        # Hash the files only after the scorers have run, since they may take minutes.
+        # The scorers may take minutes, so hash the files afterwards to notice edits made meanwhile.
         here = digest_of(folder, files_of(folder)), hashlib.sha256(plan.read_bytes()).hexdigest()
         if here != (tried["code"], tried["plan"]):
             result["violations"].append(f"{plan} or a file beside it differs from what was rehearsed")

@@ -127,7 +127,7 @@ def create(
 )
 def list_schedules(session: Session) -> None:
     """List schedules, each with its next run time and the number of its past runs."""
-    with session.local_platform() as platform:  # A remote platform has `schedules` too.
+    with session.local_platform() as platform:
         rows = platform.schedules()
     nothing = 'no schedules; create one: aip schedule create plan.yaml --cron "0 9 * * *"'
     show_rows(session, rows, COLUMNS, nothing=nothing)

@@ -135,7 +135,10 @@ def submit(
             hint="write them later: aip run files RUN --to DIR",
         )
     if update and (folder is not None or chaos is not None):
-        raise UsageError("--update is for a service, whose run is not followed", hint="leave out --files")
+        raise UsageError(
+            "--files and --chaos need a followed run, but --update is for a service, whose run is not followed",
+            hint="leave out --files and --chaos",
+        )
     if chaos is not None and (detach or address):
         raise UsageError(
             "--chaos needs a run that is followed on this machine", hint="leave out --detach and --address"
@@ -145,7 +148,7 @@ def submit(
 
         if not (rehearsal and update) or address:
             raise UsageError(
-                "a rehearsal gate needs --update and --rehearsal RUN, without --address",
+                "checking a rehearsal needs --update and --rehearsal RUN, and does not work with --address",
                 hint="see `aip rehearse -h`",
             )
         gate = Gate(**thresholds)
@@ -158,7 +161,7 @@ def submit(
     if warnings := [*unused_keys(parsed), *model_warnings(session, parsed, runs_here=not address)]:
         session.say("\n".join(f"{w.file}:{w.line}: warning: {w.message}; {w.suggestion}" for w in warnings))
     resolved = resolve_inputs(parsed, collect_inputs(inputs), Path.cwd())
-    # None selects the default.
+    # Leave out inputs that are None, so that the platform applies their defaults.
     values = {name: value for name, value in resolved.items() if value is not None}
     options: dict[str, Any] = {"idempotency_key": idempotency_key, "by": person(), "rank_by": rank_by}
     if update:
@@ -206,7 +209,7 @@ def submit(
 
 def show_run_id(session: Session, run_id: str) -> None:
     show_value(session, {"run": run_id}, lambda: session.write(run_id))
-    if run_id.startswith("m-"):  # A trigger sends a message instead of starting a run.
+    if run_id.startswith("m-"):  # Running a trigger's schedule returns a message id, not a run id.
         session.say(f"next  aip messages show {run_id}")
     else:
         session.say(f"next  aip logs -f {run_id}   or   aip run show {run_id}")
@@ -324,7 +327,7 @@ class JobPlatform:
         raise self._lost()
 
     def run(self, run_id: str) -> RunView:
-        if not self._end:  # Logs and files may follow the last view.
+        if not self._end:  # Read the job's remaining output, since logs and files may follow the last view.
             for _ in self.watch(run_id):
                 pass
         if self._last is None:

@@ -69,12 +69,13 @@ def save_test(session: Session, id: str, name: str, entry: str, into: Path) -> N
         saved = source.transcript(find_transcript(source, id), whole=True)
     if is_guarded(saved["address"]):
         raise UsageError(
-            f"{saved['id']} is the transcript of a guarded program, which AIP cannot replay",
+            f"{saved['id']} is the transcript of a guarded program (`aip guard`), which AIP cannot replay",
             hint="choose an agent's transcript",
         )
     if saved["state"] not in ("succeeded", "failed"):
         raise UsageError(
-            f"the work of {saved['id']} is {saved['state']}", hint="choose a transcript whose work has ended"
+            f"the work of {saved['id']} is {saved['state']}, so it cannot be saved as a test",
+            hint="choose a transcript whose work has ended",
         )
     planned, config = _of_plan(session, saved)
     match = ENTRY.match(entry or planned)

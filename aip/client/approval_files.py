@@ -25,14 +25,20 @@ def by_digest(wait: ApprovalRow) -> dict[str, File]:
 def linked(wait: ApprovalRow, sha256: str) -> File:
     """Return the approval's file link that has this digest, or raise `NotFound`."""
     if (file := by_digest(wait).get(sha256)) is None:
-        raise NotFound(f"the arguments of {wait['id']} link to no such file", hint="see its `files`")
+        raise NotFound(
+            f"the arguments of {wait['id']} link to no such file",
+            hint="choose a digest from the approval's `files`",
+        )
     return file
 
 
 async def read(
     broker: BrokerClient, home: Home, tenant: str, wait: ApprovalRow, link: File, as_text: bool = False
 ) -> tuple[bytes, str, str]:
-    """Return a linked file's bytes, its text, and the reason if it has no text."""
+    """Open `link`, a file in the arguments of the approval `wait`.
+
+    Return (the file's bytes, its extracted text, the reason why no text could be extracted).
+    """
     if wait["message"]:
         origin = await broker.origin(wait["message"], tenant)
         person, chat = origin["person"], origin["chat"]
@@ -44,8 +50,8 @@ async def read(
         return await broker.open_file(Who(tenant, person, ""), link.link, chat, as_text)
     except NotFound:
         raise NotFound(
-            f"the call links to {link.name!r}, but its work has no such file",
-            hint="deny it, and ask for the file again",
+            f"the call links to {link.name!r}, but its person or conversation has no such file",
+            hint="deny the call, and ask for the file again",
         ) from None
 
 

@@ -148,7 +148,10 @@ def waiting(platform: WaitSource, reader: Reader, query: WaitQuery) -> WaitPage:
 def _with_current_totals(
     platform: WaitSource, project: str | None, rows: list[ApprovalRow]
 ) -> list[ApprovalRow]:
-    """Return the rows with the current totals of their rules, and with the amounts of other calls that are still waiting."""
+    """Update each row's `totals`, the running sums that policy rules limit.
+
+    Each sum gets its current value, and the amount that other calls awaiting approval would add to it.
+    """
     if not (periods := {total["key"]: total["period"] for row in rows for total in row.get("totals", ())}):
         return rows
     from ..governance.policy.rule_memory import Query, Sum, conversation_name
@@ -196,7 +199,7 @@ def _in_doubt(platform: WaitSource, project: str | None) -> list[ApprovalRow]:
 
 
 def listed(platform: WaitSource, reader: Reader, limit: int | None, **wanted: Any) -> list[ApprovalRow]:
-    """Return the rows of all pages of waiting work. `wanted` holds the arguments for `WaitQuery.of`."""
+    """Return up to `limit` rows of the work that waits for people. `wanted` holds the filters for `WaitQuery.of`."""
     size = PAGE_MAX if limit is None else min(limit, PAGE_MAX)
 
     def read(after: str) -> WaitPage:
@@ -215,10 +218,10 @@ def all_pages(read: Callable[[str], WaitPage], limit: int | None = None) -> list
 
 
 def _may_resolve(doubt: Doubt, role: str, is_approver: IsApprover) -> bool:
-    """Return whether the person may resolve an effect in doubt. The owner and admins always may.
+    """Return whether a person with `role` may record the outcome of an effect whose outcome is unknown (`doubt`).
 
-    An operator must be among the effect's approvers, if it has any, because the answer "it did not happen" runs the effect
-    again.
+    Admins and the platform's owner (role "") always may. An operator must be among the effect's approvers, if it has any,
+    because the answer "it did not happen" runs the effect again.
     """
     return role in ("", "admin") or (role == "operator" and is_approver(doubt.project, doubt.approvers, True))
 
@@ -302,10 +305,14 @@ def decide(
     verdict_of(id, row["kind"], Decision(approve, by, answer=answer, arguments=arguments), row["name"])
     if row["kind"] == "approval":
         platform.get(platform.broker.decide(of, name, approve, by, role, comment, **more))
-    elif row["mine"] or project is None:  # The owner of the data directory can answer every message.
+    # Only the platform's owner has no project, and may answer any message.
+    elif row["mine"] or project is None:
         platform._answer_as(by, of, {name: answer})
     else:
-        raise Denied(f"{by} may not answer the question of message {of}", hint="its sender answers it")
+        raise Denied(
+            f"{by} may not answer the question of message {of}",
+            hint="ask the person who sent the message to answer",
+        )
     return _decided(id, approve, answer)
 
 
@@ -334,7 +341,9 @@ def resolve(
         raise not_in_doubt(id)
     if not _may_resolve(doubts[0], role, _approver_check(platform.home, by, role)):
         whom = ", ".join(doubts[0].approvers) or "an operator"
-        raise Denied(f"{by} may not resolve {id}", hint=f"ask an admin, or {whom}")
+        raise Denied(
+            f"{by} may not resolve {id}, an effect whose outcome is unknown", hint=f"ask an admin, or {whom}"
+        )
     messages = [row["message"] for row in _in_doubt(platform, project) if row["id"].endswith(f"/{id}")]
     runs = platform._run_list.unfinished()
     gates = [(run["run"], gate["task"]) for run in runs for gate in run["gates"] if gate.get("doubt") == id]

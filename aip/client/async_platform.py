@@ -142,7 +142,7 @@ class AsyncPlatform:
         return AsyncUserClient(self, NamedUser.of(id, app, role, timeout_s))
 
     async def _prepared(self, call: Call) -> tuple[Call, Callable[[Any], Any]]:
-        # The request may have to wait for a free thread.
+        # Apply the timeout here too, so that it covers the wait for a free thread. Deploying a class has no time limit.
         async with within(None if call.deploys else call.remaining_s + GRACE_S):
             return await self._in_thread(lambda client: client._prepared(call))
 

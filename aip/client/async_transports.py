@@ -1,6 +1,7 @@
 """Variants of the local and remote clients for `AsyncPlatform`, which wait for an agent or a run without holding a thread.
 
-Their streams are either async generators, or plain generators that yield the number of seconds to pause.
+A stream is an async generator or a plain generator. A plain generator does not sleep: it yields the number of seconds that its
+caller should wait.
 """
 
 from __future__ import annotations

@@ -75,10 +75,10 @@ class ChatAPI(Protocol):
         """
 
     def resume(self, conversation: str, answers: Maps) -> TurnView:
-        """Answer the interrupts of a conversation, so that its turn continues. The request is safe to repeat.
+        """Answer the approvals and questions that a conversation's turn waits for. The request is safe to repeat.
 
         Args:
-            answers: A map for each interrupt, with its `id`, `approve`, and perhaps `answer`, `arguments` and `comment`.
+            answers: One map per approval or question, with `id`, `approve`, and optionally `answer`, `arguments` and `comment`.
         """
 
     def stop(self, conversation: str, turn: str = "") -> ConversationRow:

@@ -39,7 +39,7 @@ def chat_agents(types: Mapping[str, TypeRecord]) -> list[ChatAgent]:
 
 
 class How(TypedDict, total=False):
-    """Optional arguments of `BrokerClient.chat_send`, which the protocols of chat front ends use."""
+    """Optional arguments of `BrokerClient.chat_send`. The gateway sets them for requests from chat front ends."""
 
     context: str
     branch: bool
@@ -137,7 +137,8 @@ class ChatClient:
         try:
             await self._broker.chat_delete(self._who, conversation)
         except NotFound:
-            return  # The request was repeated after a restart of the broker.
+            # The conversation is already deleted: a broker restart caused the request to be sent twice.
+            return
 
 
 async def _sent(request: Awaitable[T]) -> T:

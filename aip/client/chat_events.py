@@ -17,7 +17,7 @@ from ..messaging.turn_log import Cursor, Event
 from ..results.chat import TurnEvent
 from ..runtime.delivery.live_text import Follower, LiveText
 
-# Takes the `after`, `told` and `ticket` arguments of `chat_events`.
+# Polls the broker for a turn's events. Its arguments are `after`, `told` and `ticket` of `BrokerClient.chat_events`.
 Ask = Callable[[str, str, str], Awaitable[ChatNews]]
 
 
@@ -31,8 +31,9 @@ class Passage:
         self._end = start  # The cursor at the end of the text taken so far.
 
     def after(self, cursor: Cursor) -> str | None:
-        """Return the text that has arrived after `cursor`, or None if the text that the reader already has differs from this
-        passage.
+        """Return the live text that has arrived after `cursor`, the reader's position.
+
+        Return None if the live text before `cursor` differs from the text that the reader has received.
         """
         text, known = self._follower.take(), cursor.position - self._end.position
         before = self._end.behind(Event("text", text[:known])) if known else self._end
@@ -101,7 +102,7 @@ def _begun(request: Awaitable[ChatNews], wake: asyncio.Event) -> asyncio.Future[
 
 
 def _strip_delivered(said: str, events: list[TurnEvent]) -> bool:
-    """Strip the text that the reader already has from the start of `events`. Return False if the events do not start with it."""
+    """Strip `said`, the text that the reader already has, from the start of `events`. Return False if it is not there."""
     if not (events and events[0]["type"] == "text" and events[0]["text"].startswith(said)):
         return False
     events[0]["text"] = events[0]["text"][len(said) :]

@@ -18,7 +18,10 @@ if TYPE_CHECKING:
 
 
 def tenants_with_messages(home: Home) -> list[str]:
-    """Return the tenants that have a broker journal. A request about any other tenant would start the broker and create one."""
+    """Return the tenants that have a broker journal.
+
+    Use this to skip the other tenants, since a request for one of them would start the broker and create a journal.
+    """
     return [
         project.tenant
         for project in ProjectStore(home).page().all()
@@ -51,9 +54,9 @@ def erase_conversations(platform: Platform, person: str, tenant: str, by: str) -
 
 
 def erase_under(platform: Platform, person: str, tenant: str, by: str) -> Json:
-    """Erase the conversations under one spelling of a name.
+    """Erase the conversations stored under exactly the name `person`, and not under its other spellings.
 
-    Messages are erased first, so that none can recreate an agent's state.
+    Messages are erased first, because delivering a leftover message would recreate an agent's state.
     """
     messages = platform.get(platform.broker.erase_conversations(person, tenant))
     agents, busy = platform.get(platform.shard.erase_conversations(person, tenant, by))
@@ -61,7 +64,7 @@ def erase_under(platform: Platform, person: str, tenant: str, by: str) -> Json:
     platform.get(platform.orchestrator.erase_spender(person, tenant))
     if busy:
         raise PlatformUnavailable(
-            f"the conversations of {person} are erased from the disk, but {busy} of their agents are still in a call",
-            hint="repeat this when the calls have ended; `aip kill ADDRESS` ends them now",
+            f"the conversations of {person} are erased from the disk, but {busy} of the chat agents are still in a call",
+            hint="repeat the erasure when the calls have ended; `aip kill ADDRESS` ends a call now",
         )
     return {"person": person, "agents": agents, "messages": messages, "transcripts": transcripts}

@@ -22,9 +22,9 @@ def fetch_document(url: str) -> Json:
     """Fetch and parse a signed document. A failed fetch raises `ProofRefused`, just as an invalid document does."""
     if not _SAFE.match(url):
         raise ProofRefused(
-            f"{url[:200]} cannot be fetched safely",
+            f"{url[:200]} cannot be fetched safely, because it is not an HTTPS URL",
             reason="status",
-            hint="have the issuer write it with `aip identity status`, and add --status FILE",
+            hint="ask the issuer to export the status list with `aip identity status`, and pass it with --status FILE",
         )
     data = b""
     try:

@@ -1,7 +1,8 @@
 """Erases a person's data in all projects and stores (semantics U5).
 
-Messages are erased first, so that none can recreate an agent's state. The audit log's keys are erased last, because each step
-writes audit entries. A failed step is reported and does not stop the others; repeating the erasure completes it.
+Messages are erased first, because delivering a leftover message would recreate an agent's state. The keys that decrypt the
+person's audit entries are erased last, because each step writes such entries. A failed step is reported and does not stop the
+others; repeating the erasure completes it.
 """
 
 from __future__ import annotations

@@ -120,7 +120,7 @@ class Call:
 
     @property
     def deploys(self) -> bool:
-        """Whether the target is a class of the current folder, as `module:Class`."""
+        """Whether the call must deploy its target first, because the target is a local class written as `module:Class`."""
         return ":" in self.target.partition("/")[0]
 
     def repeated(self, needed: InputNeeded, answers: Json) -> Call:
@@ -134,7 +134,7 @@ class RunReader(Protocol):
     """Reads runs. A run that does not exist raises `NotFound`."""
 
     def run(self, run_id: str) -> RunView:
-        """Return the complete view of a run: its state, tasks, open gates and spending. Raises `NotFound`."""
+        """Return the complete view of a run: its state, tasks, pending approvals and spending. Raises `NotFound`."""
 
     def events(self, run_id: str, after: int = 0, follow: bool = False) -> Iterator[RunEvent]:
         """Yield the events of a run's journal, oldest first.
@@ -412,11 +412,13 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     def decide_restored(
         self, action: str, ids: Sequence[str] = (), *, all: bool = False, comment: str = ""
     ) -> HoldsEnded:
-        """Release, resolve or cancel work that is held after a restore. `approvals(kinds=["restored"])` lists that work.
+        """Decide what happens to unfinished work that is on hold after a restore from backup.
+
+        `approvals(kinds=["restored"])` lists that work.
 
         Args:
-            action: `release` resumes the work, `resolve` ends it as done by the original platform, and `cancel` cancels it.
-            ids: The ids of its rows, messages or runs.
+            action: `release` resumes the work, `resolve` marks it as done by the original platform, and `cancel` cancels it.
+            ids: The work to decide, as ids of `approvals` rows, messages or runs.
             all: Apply the action to all held work, instead of to `ids`.
             comment: A comment, for the audit log.
         """
@@ -452,8 +454,8 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
 
         Args:
             task: The task's name in the plan.
-            all: As for `retry`.
-            fresh: As for `retry`.
+            all: Include the finished items of a `for_each`, as `retry` does with `all`.
+            fresh: List the effects for a retry with `fresh`, which discards the recorded steps.
         """
 
     def retry(
@@ -469,7 +471,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     ) -> RetryEffects:
         """Run a task again, with all tasks that depend on it.
 
-        Returns the effects that the retry repeats. With `keep`, returns the effects that it keeps instead.
+        Returns the effects that the retry repeats. With `keep`, returns the recorded effects that it reuses instead.
 
         Under `aip/v2`, effects are repeated only with `fresh`. Under `aip/v1`, they are repeated unless `keep` is set, and the
         logger `aip.retry` gets a warning that lists them.
@@ -478,15 +480,16 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
             task: The task's name in the plan.
             all: Run every item of a `for_each` again. Without it only unfinished items run, or every item if all have finished.
             current_code: Let the agents use the code that is in the plan's folder now. A gateway refuses this.
-            fresh: Repeat the effects, even those of work that failed with `steps.diverged`, which otherwise keeps its records.
-            keep: Let the task continue from its records, with its keys and approvals, so that it repeats no effect.
+            fresh: Discard the recorded steps and repeat the effects, even for work that failed with `steps.diverged`.
+            keep: Reuse the task's recorded steps, idempotency keys and approvals, so that it repeats no effect.
 
         Raises:
             UsageError: The task has not ended, or `keep` is impossible (see `why_not_kept` in `retry_effects`).
         """
         if keep and fresh:
             raise UsageError(
-                "a retry cannot both keep its records and start fresh", hint="give only one of the two"
+                "a retry cannot both keep its records and start fresh",
+                hint="pass `keep` or `fresh`, but not both",
             )
         try:
             effects = self.retry_effects(run_id, task, all=all, fresh=fresh)
@@ -635,7 +638,9 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         return self._send(Sent(target, message, capability, idempotency_key))
 
     def send_event(self, name: str, data: Any = None, *, idempotency_key: str = "") -> str:
-        """Deliver an external event to one `ctx.wait_for_event` call, and return the event's id once it is on disk.
+        """Send the event `name` to one agent that waits for it in `ctx.wait_for_event`.
+
+        Returns the event's id once it is on disk.
 
         The event is kept for seven days, so a wait that begins later still receives it (docs/guides/durable.md).
 
@@ -726,9 +731,9 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     def council_vote(
         self, name: str, number: int, approve: bool, *, comment: str = "", member: str = "", by: str = ""
     ) -> QuestionRow:
-        """Cast a member's vote, and return the question once the vote is counted.
+        """Cast a vote on question `number` of the council `name`, and return the question once the vote is counted.
 
-        At a gateway, the member is the key's project.
+        `member` names the voter. Through a gateway, the voter is always the project of the API key.
         """
 
     def council_decision(self, name: str, number: int) -> DecisionView:
@@ -809,9 +814,9 @@ def effect_lines(made: RetryEffects) -> list[str]:
 
 
 def is_kept_by_default(made: RetryEffects, fresh: bool) -> bool:
-    """Return whether a retry keeps its records even without `keep`.
+    """Return whether a retry reuses the task's recorded steps even without `keep`. `made` is the result of `retry_effects`.
 
-    If the records cannot be kept and there is no effect to repeat, the retry starts fresh instead.
+    If the steps cannot be reused and there is no effect to repeat, the retry starts fresh instead.
     """
     return (
         made.get("keeps_by_default", False) and not fresh and bool(made["total"] or not made["why_not_kept"])

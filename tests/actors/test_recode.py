@@ -174,5 +174,5 @@ def test_new_code_is_refused_during_an_attempt_or_without_a_source_folder(run: S
     with pytest.raises(UsageError, match="has 2 running attempts"):
         run.given(in_flight=2)
     write_spec(run.home, msgspec.structs.replace(run.spec, code_from=""))
-    with pytest.raises(UsageError, match="came over a gateway"):
+    with pytest.raises(UsageError, match="uploaded through a gateway"):
         run.given()

@@ -37,7 +37,10 @@ def find_transcript(source: TranscriptSource, typed: str) -> str:
     for row in transcript_rows(source, 50):
         if row["readable"]:
             return str(row["id"])
-    raise NotFound("there are no transcripts yet", hint="durable work has them, such as `ask` of an LLMAgent")
+    raise NotFound(
+        "there are no transcripts yet",
+        hint="run durable work first, such as the `ask` capability of an LLMAgent",
+    )
 
 
 def views_of_run(source: TranscriptSource, run: str) -> Iterator[Json]:

@@ -83,7 +83,10 @@ def guard(
             raise UsageError(f"{option} cannot be {value!r}", hint="use a-z, 0-9, _ and -, up to 40")
     limits = budget_of(budget, UNITS)
     if account and not limits:
-        raise UsageError("an account keeps its spending, but not its limit", hint="add --budget")
+        raise UsageError(
+            "--account needs --budget: an account stores its spending between commands, but not its limit",
+            hint="add --budget",
+        )
     if shutil.which(command[0]) is None:
         raise NotFound(f"there is no program {command[0]!r}", hint="correct the command after `--`")
     listed = {model: _prices(model, rates) for model, rates in prices}

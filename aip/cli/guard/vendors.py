@@ -82,7 +82,8 @@ class Vendors:
                         vendor, address or usual.base_url, ApiKey.fixed(key), prices, output_tokens_max
                     )
                     self.upstreams.setdefault((vendor, None), upstream)
-                    # Skip short keys, which are probably placeholders that other local users could guess.
+                    # The proxy also accepts these keys from its clients. Leave out short keys, which are probably placeholders
+                    # that other local users could guess.
                     if len(key) >= KEY_CHARS_MIN:
                         self.upstreams[vendor, key] = upstream
         if not self.upstreams:

@@ -48,7 +48,10 @@ def target_of(typed: str | None, everything: bool) -> str:
     if typed is None:
         return "platform"
     if typed in COMMANDS:
-        raise UsageError(f"{typed!r} is a command", hint=f"for the agent type of that name: type:{typed}")
+        raise UsageError(
+            f"{typed!r} is a command, not a target",
+            hint=f"for the agent type of that name, write type:{typed}",
+        )
     is_run = "/" not in typed and (typed == LAST or typed.startswith("r-"))
     return f"run/{typed}" if is_run else typed
 
@@ -101,10 +104,11 @@ def raise_order(
     target = order["target"]
     state = "killed" if level == "terminate" else f"under {_level_of(order)}"
     if order["near"] is not None and target.startswith("capability:"):
-        # MCP servers' tools are not recorded on disk, so the name cannot be checked.
+        # The target matches no known name. It may still be a tool of an MCP server, since those are not recorded on disk.
         state = f"{state}, if an MCP server has this tool; no deployed agent declares it"
     elif order["near"] is not None and target.startswith((GUARDED, "models.openai", "models.anthropic")):
-        # The names of guarded programs and of keys are not recorded on disk, so they cannot be checked.
+        # The target matches no known name. It may still be a guarded program or a model proxy key, since their names are not
+        # recorded on disk.
         state = f"{state}, for each guarded program or key that has this name"
     elif order["near"] is not None:
         state = "nothing has this name now; the order applies if it appears"
@@ -135,8 +139,9 @@ def raise_order(
 def status(session: Session) -> None:
     """Show kill orders in force, nodes that do not respond, and effects whose outcome is unknown.
 
-    This reads only files, so it works even if no process responds. A node is unreachable if its lease has expired; its effects
-    have stopped by then. ORDERS is the last order that a node has received.
+    This reads only files, so it works even if no process responds. A node counts as unreachable once its lease has expired, and
+    by then it has stopped performing effects. The ORDERS column shows the number of the last kill order that a node has
+    received.
     """
     with session.kill_switch() as switch:
         report = switch.kill_status()

@@ -36,10 +36,10 @@ OPERATOR_COLUMNS = (
     "aip kill reset sign reset.json --as eve --key eve.key\n    aip kill reset submit reset.json\n    ",
 )
 def reset() -> None:
-    """Lower a kill order with signatures: make a reset, have operators sign it, submit it.
+    """Lower or revoke a kill order with a reset, a request that operators sign: make, sign, submit.
 
-    A reset needs one signature on a laptop, and signatures of two different operators on a cluster, unless `kill.reset_signers`
-    in aip.yaml sets another number. Register operators with `key` before you need them.
+    A reset needs one signature on a single machine, and signatures of two different operators on a cluster, unless
+    `kill.reset_signers` in aip.yaml sets another number. Register operators in advance with `aip kill reset key`.
     """
 
 

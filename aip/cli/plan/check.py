@@ -89,7 +89,7 @@ def check_rules(plan: Plan, path: Path, known: Mapping[str, Mapping[str, Any]] |
 
 
 def _setup(plan: Plan, path: Path, outer: Setup | None = None) -> Setup:
-    """Return the environment in which to import a plan's code. A plan that declares none inherits that of `outer`."""
+    """Return the setup for importing a plan's code. A sub-plan without its own environment uses `outer`, its parent's setup."""
     from ...compute.inspection import Setup
 
     setup = (outer or Setup(""))._replace(plan_file=str(path.absolute()), is_explicit=plan.is_explicit)
@@ -151,7 +151,7 @@ def rules_in_force(session: Session) -> RuleBook | None:
     try:
         bundle = active_bundle(session.home)
     except AIPError:
-        return None  # This is not the plan's fault, and `aip policy show` reports it.
+        return None  # An unreadable policy is not the plan's fault. `aip policy show` reports the error.
     return None if bundle is None else RuleBook(bundle.data)
 
 

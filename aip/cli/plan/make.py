@@ -245,7 +245,7 @@ def _model(url: str | None, name: str | None, key: str) -> dict[str, Any]:
     settings = with_defaults({field: value for field, value in options.items() if value})
     if not {"base_url", "model"} <= settings.keys():
         hint = "give --model PROVIDER:NAME, or --model-url and --model-name"
-        raise UsageError("the model's address or name is missing", hint=hint)
+        raise UsageError("the model's URL or name is missing", hint=hint)
     return settings if "provider" in settings else {**settings, "max_output_tokens": MODEL_TOKENS_MAX}
 
 

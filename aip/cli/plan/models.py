@@ -28,7 +28,10 @@ _LABELS = {
 
 
 def described(written: Plan, priced: Plan) -> dict[str, Json]:
-    """Return the effective settings of each entry of `models:`, by name. Prices are in USD, as in a plan."""
+    """Return the effective settings of each entry of `models:`, by name, with prices in USD.
+
+    `written` is the plan as its file has it, and `priced` is the same plan with the catalogue's prices added.
+    """
     models = {}
     for model in (agent for agent in priced.agents.values() if agent.name.startswith(MODELS)):
         config, prices = model.config, model.config.get("prices")

@@ -155,7 +155,7 @@ def _of_tests(session: Session, folder: Path, tests: Path | None) -> tuple[list[
 
 
 def _recorded(home: Home, plan: str) -> Iterator[list[Guess]]:
-    """Yield the guesses that `aip/v1` made in each recorded transcript of the plan, newest first."""
+    """For each `aip/v1` transcript of the plan, newest first, yield the source lines that would not work under `aip/v2`."""
     from aip.actors.records.run_spec import plan_name, read_spec
 
     from ...orchestration.stored_runs.transcript_reader import LISTED_MAX
@@ -186,7 +186,7 @@ def _recorded(home: Home, plan: str) -> Iterator[list[Guess]]:
 
 
 def _without_known(of_tests: list[Guess], logs: list[list[Guess]]) -> Iterator[Guess]:
-    """Yield the guesses found in transcripts, except those that the tests already found."""
+    """Yield the `Guess` findings from transcripts (`logs`) that are not already among the tests' findings (`of_tests`)."""
     reported = {(guess.place, guess.cure) for guess in of_tests} | {guess.text for guess in of_tests}
     for guess in (guess for log in logs for guess in log):
         if (guess.place, guess.cure) not in reported and (":" in guess.place or guess.text not in reported):

@@ -28,16 +28,23 @@ from ..framework.session import Session
 
 
 def input_of_call(session: Session, bundle: Bundle, call: str, arguments: str, is_untrusted: bool) -> Any:
-    """Build the policy input for a call by the current user, and print why a condition fails. Raises `UsageError`."""
+    """Build the policy input for a call by the current user. Raises `UsageError` if `call` or `arguments` is malformed.
+
+    If a rule's condition cannot be evaluated, the reason is printed.
+    """
     words = call.split(".")
     length = 2 if words[0] in SERVERS else 1
     agent, capability = ".".join(words[:length]), ".".join(words[length:])
     if not agent or not capability:
-        raise UsageError(f"--call {call[:80]!r} is not AGENT.CAPABILITY", hint="such as support.refund")
+        raise UsageError(
+            f"--call {call[:80]!r} is not AGENT.CAPABILITY", hint="write it like --call support.refund"
+        )
     try:
         args = msgspec.json.decode(arguments, type=dict[str, Any])
     except (ValueError, RecursionError, msgspec.DecodeError) as error:
-        raise UsageError(f"--args is not a JSON object: {error}", hint="""such as '{"usd": 600}'""") from None
+        raise UsageError(
+            f"--args is not a JSON object: {error}", hint="""write it like --args '{"usd": 600}'"""
+        ) from None
     name = f"user:{getpass.getuser()}"
     roles = config_of(bundle.data).get("members", {}).get("principals", {}).get(name, ())
     person = {"id": name, "roles": [OWNER_ROLE, *roles], "attributes": {}}

@@ -164,8 +164,8 @@ def refuse_unknown_names(warnings: Sequence[str], plans: Sequence[Path]) -> None
     if warnings and plans:
         raise BundleRejected(
             f"the rules have {text.count(len(warnings), 'name')} that the plans lack: {warnings[0]}",
-            hint="correct them, or give each plan that they are for. A framework's tools, those behind `aip mcp guard` "
-            "and the names of `ctx.effect` are known only when they run: for rules on those, leave --plan out",
+            hint="correct the names, or pass --plan for every plan that the rules cover. Leave --plan out for rules on "
+            "names known only at run time: a framework's tools, tools behind `aip mcp guard`, and `ctx.effect` names",
             warnings=list(warnings),
         )
 
@@ -421,7 +421,10 @@ def explain(
     if [path, from_audit, call].count(None) != 2:
         raise UsageError("one input is required", hint="give a file, - for stdin, --call, or --from-audit ID")
     if call is None and (arguments is not None or untrusted):
-        raise UsageError("--args and --untrusted describe a call", hint="add --call AGENT.CAPABILITY")
+        raise UsageError(
+            "--args and --untrusted describe a call, but --call is missing",
+            hint="add --call AGENT.CAPABILITY",
+        )
     bundle = read_bundle(asked, config)
     if call is not None:
         from .call_input import input_of_call
@@ -460,8 +463,8 @@ def _recorded_input(session: Session, wanted: str) -> Any:
         detail = Disclosure.of(session.home)(entry).get("detail") or {}
         if not isinstance(detail.get("input"), dict):
             raise NotFound(
-                f"audit entry {entry.get('index')} ({entry.get('kind')}) has no input of a decision",
-                hint="`aip audit tail --kind message.refused` lists refusals; those by a policy have an input until erasure",
+                f"audit entry {entry.get('index')} ({entry.get('kind')}) has no input of a decision by the policy",
+                hint="choose a policy refusal whose input is not erased: see `aip audit tail --kind message.refused`",
             )
         return detail["input"]
     raise NotFound(f"no audit entry or decision {wanted}", hint="see `aip audit tail --kind message.refused`")

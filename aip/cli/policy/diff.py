@@ -124,7 +124,10 @@ def written_rules(data: Any) -> dict[Any, str]:
 
 
 def compare(before: Any, after: Any, inputs: Iterable[Any]) -> tuple[Counter[str], list[dict[str, Any]]]:
-    """Evaluate both policies on the inputs. Return the counts by kind of change, and the first changes, worst first."""
+    """Evaluate the policies `before` and `after` on the inputs.
+
+    Return the number of inputs per kind of change, and up to `CHANGES_KEPT_MAX` changed decisions, most severe first.
+    """
     counts: Counter[str] = Counter()
     changes: list[dict[str, Any]] = []
     for document in inputs:

@@ -37,7 +37,7 @@ async def _listed(given: Mapping[str, Any]) -> dict[str, Any]:
 
     config = ServerConfig.model_validate(given)
     if config.login == PERSONAL:
-        raise Unavailable("the server needs personal logins")
+        raise Unavailable("the server's tools cannot be listed, because it needs personal logins")
     connection = await (link := Link(config)).connected()
     try:
         described = connection.catalogue.described()["capabilities"]
@@ -48,4 +48,4 @@ async def _listed(given: Mapping[str, Any]) -> dict[str, Any]:
         return {name: tool | {"effect": effects[name]} for name, tool in described.items()}
     finally:
         await connection.close()
-        del link  # Keep `link` alive until here, since an unreferenced link stops its server.
+        del link  # Keep `link` alive until here, since garbage-collecting it stops the MCP server.

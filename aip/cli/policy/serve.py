@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 PORT = 8181  # OPA's default port.
 CONNECTIONS_MAX = 512  # Twice the engine's queue length; further requests would get a 503 anyway.
-SHUTDOWN_S = 10  # The same as the time limit of one request.
+SHUTDOWN_S = 10  # How long shutdown waits for open requests. It equals the time limit of one request.
 
 
 @click.command(

@@ -100,7 +100,10 @@ def approve(
         raise UsageError("a decision needs an ID", hint="`aip approve` lists your pending approvals")
     for flag, is_given in (("all", of_all), ("kind", kinds), ("agent", agent), ("limit", limit)):
         if address is not None and is_given:
-            raise UsageError(f"--{flag} only applies to the list", hint="decide each approval by its ID")
+            raise UsageError(
+                f"--{flag} only applies to the list of approvals, and cannot be used with an ID",
+                hint="decide each approval by its ID",
+            )
     with session.platform() as platform:
         if address is None:
             # Only tables are truncated, since a script may need every row.
@@ -183,7 +186,7 @@ def _decide(
     check_decidable(row["id"], row["kind"], row["name"])
     name, takes_answer = row["task"] or row["id"], row["kind"] == "question" and not deny
     if typed is not None and not takes_answer:
-        raise UsageError(f"{name} asks for a decision", hint="leave out --answer")
+        raise UsageError(f"{name} asks for a decision, not for an answer", hint="leave out --answer")
     more: dict[str, Any] = {"arguments": corrected(row["arguments"], changes)} if changes else {}
     # A run's view has the totals from when the approval was requested, so fetch the current totals.
     if row.get("totals") and not row["message"]:
@@ -207,9 +210,11 @@ def _decide(
 
 
 def _has_grown(session: Session, row: Json, seen: Sequence[float], deny: bool) -> bool:
-    """Return whether a rule's running total has grown beyond what the approver saw, so that they must confirm again.
+    """Return whether the approver must confirm again, because a policy rule's running total has grown.
 
-    Without a terminal the approver cannot confirm, so raise `UsageError`. If no total is binding and `--total` was not given,
+    `seen` holds the totals that the approver accepted with `--total`. It defaults to the totals at the time of the request.
+
+    Without a terminal the approver cannot confirm, so raise `UsageError`. If no total has `is_binding` and `seen` is empty,
     only print a warning.
     """
     from ..framework.question import can_ask
@@ -217,8 +222,8 @@ def _has_grown(session: Session, row: Json, seen: Sequence[float], deny: bool) -
     totals = () if deny else row.get("totals", ())
     if seen and len(seen) != len(totals):
         raise UsageError(
-            f"--total is given {text.count(len(seen), 'time')}, and this decision has {text.count(len(totals), 'sum')}",
-            hint="give it once for each sum of a call that you approve, in the order of its `totals`",
+            f"--total is given {text.count(len(seen), 'time')}, but this decision has {text.count(len(totals), 'sum')}",
+            hint="when approving, give --total once for each entry of the approval's `totals`, in that order",
         )
     accepted = seen or [total["asked_total"] for total in totals]
     if all(total["total"] <= most for total, most in zip(totals, accepted, strict=True)):
@@ -234,7 +239,7 @@ def _has_grown(session: Session, row: Json, seen: Sequence[float], deny: bool) -
         f" --total {figure(in_millionths(total['total'])).replace(',', '')}" for total in totals
     )
     raise UsageError(
-        f"a total has grown, so nothing was decided: {row['question']}",
+        f"a policy rule's running total has grown, so nothing was decided: {row['question']}",
         hint=f"to approve it all the same: aip approve {row['id']}{options}",
     )
 
@@ -279,7 +284,7 @@ def _only(session: Session, work: str, rows: Sequence[Json]) -> Json:
         if session.format is Format.TABLE:
             session.write("\n\n".join("\n".join(_lines(row)) for row in rows[:ROWS_SHOWN]))
         raise UsageError(
-            f"{work} asks {len(rows)} questions",
+            f"{work} asks {len(rows)} questions, so its id is ambiguous",
             hint=f"name one: aip approve {rows[0]['id']}",
             ids=[row["id"] for row in rows[:ROWS_SHOWN]],
         )

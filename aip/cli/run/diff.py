@@ -126,7 +126,8 @@ class RunRecord:
 def fold(run_id: str, events: Iterable[Json]) -> RunRecord:
     """Apply all events of a run's journal, and return the resulting state."""
     record = RunRecord(run_id)
-    # The spending already counted for each task. Later reports of attempts include it again.
+    # The spending from `calls_charged` events, by task. An attempt's result reports these amounts again, so they are subtracted
+    # from it.
     charged_ahead: dict[str, Counter[str]] = defaultdict(Counter)
     running: dict[int, tuple[str, int]] = {}  # The task and unit of each running attempt, by lease.
     for event in events:
@@ -143,7 +144,8 @@ def fold(run_id: str, events: Iterable[Json]) -> RunRecord:
                     event["at_s"],
                 )
             case "task_ready" | "map_expanded":
-                record.tasks[event["task"]] = TaskRecord("ready")  # Replaces an earlier generation.
+                # After a retry, this replaces the old record.
+                record.tasks[event["task"]] = TaskRecord("ready")
             case "run_retried" if event.get("only_failed"):
                 # Keep the results of finished items. The results of the other items are overwritten.
                 old = record.tasks[event["task"]]
@@ -290,7 +292,8 @@ def opener(home: Home) -> Open:
         try:
             return codec.decode(store.get(ArtifactRef(value["sha256"], value["size_bytes"])))
         except AIPError:
-            return value  # The artifact was deleted, or an agent's value only looks like a reference.
+            # The artifact was deleted, or `value` is ordinary data that has the keys of a reference.
+            return value
 
     return opened
 

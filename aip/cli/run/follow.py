@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 FRAMES_PER_S = 8
 TAIL_LINES = 8  # The number of log lines shown for a failed task; `aip logs` prints all.
 FAILED_TASKS_SHOWN_MAX = 3  # The maximum number of failed tasks shown. They usually share one cause.
-POLL_EVERY_S = 1.0  # Starting a process takes about a second.
+POLL_EVERY_S = 1.0  # How often the audit log is checked for failed starts. A start takes about a second.
 WARNINGS_MAX = 20  # The maximum number of warnings about distinct start failures.
 # Matches ids, addresses and times, which differ between repeats of the same failure.
 _CHANGING = re.compile(r"\b[0-9a-f]{8,}\b|\d+")
@@ -300,6 +300,6 @@ class StartFailureWatch:
                 for line in failures.warnings(self._log.new()):
                     self._session.say(line)
         except NotFound:
-            return  # The run is on another machine, and so is its audit log.
+            return  # The run is on another machine, so there is no local audit log to watch.
         except AIPError as error:  # An unreadable log must not interrupt following the run.
             self._session.say(f"cannot watch for failed starts: {error.message}")

@@ -48,12 +48,12 @@ def show_indexing(session: Session, platform: PlatformAPI, run_id: str) -> None:
 )
 @click.argument("address", metavar="RUN", type=RUN)
 def documents(session: Session, address: RunAddress) -> None:
-    """Show what a service or unfinished run has indexed of its knowledge and skills, and each skipped file or page."""
+    """Show what a running plan has indexed from its `knowledge` and `skills` folders, and each skipped file or page."""
     with session.platform() as platform:
         run_id = address.find(platform)
         if not (folders := _folders(platform, run_id, BEGIN_WITH_FOLDERS_S_MAX)):
             raise NotFound(
-                f"{run_id} serves no folder now",
+                f"{run_id} serves no folder now: it has ended, has not started, or has no `knowledge` or `skills`",
                 hint=f"name a running plan with `knowledge` or `skills`; for one that has ended: aip logs {run_id}",
             )
         reports = [_report(session, platform, name, agent) for name, agent in folders.items()]

@@ -54,8 +54,8 @@ def trace(session: Session, address: RunAddress, send: bool, content: bool) -> N
     is_otlp = chosen_output() == OTLP
     if content and not (send or is_otlp):
         raise UsageError(
-            "--content only applies to spans",
-            hint=f"add --export or -o {OTLP}; to read them: aip transcript list",
+            "--content only applies to spans, which this command is not exporting",
+            hint=f"add --export or -o {OTLP}; to read prompts and answers: aip transcript list",
         )
     with session.runs() as runs:
         run_id = address.find(runs)

@@ -70,7 +70,7 @@ AIP_FOLDER = Path(__file__).parents[2]  # The folder of the `aip` package.
 RECORDS = "aip.records:Records"
 OFFER = "aip.offers:Offer"
 PUBLISHED_PLAN = "aip.actors.published_plan:PublishedPlan"
-# These agents need secrets or the files of runs, which only the control node has.
+# The agent classes that must run on the control node, because only that node has the secrets and the runs' files.
 AT_CONTROL = agents.MODEL_AGENTS | agents.OUTSIDE | {RECORDS, OFFER, PUBLISHED_PLAN}
 
 Rule = Callable[[Plan], Iterable[Problem]]
@@ -142,7 +142,7 @@ class Code(NamedTuple):
     def claim(self, kind: str, use: str) -> bool:
         """Claim a type name for a class, and return whether the class owns the name. The first claim wins, even in a race."""
         if self.folder is None:
-            return True  # AIP's own agents have unique names.
+            return True  # Without a folder the class is built in, and built-in names never collide.
         claim_file = self.folder.with_name(f"{kind}.use")
         if not claim_file.exists():
             with contextlib.suppress(FileExistsError):
@@ -160,7 +160,7 @@ def is_own(use: str) -> bool:
 
 
 def inspect_contained(folder: Path, entries: Sequence[str], image: str = "") -> dict[str, dict[str, Any]]:
-    """Return the manifest of each entry (`module:Class`), read inside a sandbox or a container of `image`."""
+    """Return the manifest of each entry (`module:Class`), importing it in a sandbox or, if `image` is set, a container."""
     with tempfile.TemporaryDirectory(prefix="aip-inspect-") as scratch:
         _, bundle = pack(folder, Path(scratch))  # Packing leaves out files that are not part of the code.
         return _in_sandboxes(bundle, entries, image)
@@ -216,12 +216,15 @@ def prepare(
 
     All errors are found before the platform is contacted.
 
-    If `inputs` is None, the plan is only checked and the spec cannot be run. The agents' pools belong to `project`. `rule` is
-    applied to the plan and to each sub-plan. `density` is the number of agents per process, unless the plan sets it. Models get
-    the current catalogue prices, or keep the prices in `earlier`, the spec of the same run with older code. `bundled` returns
-    the digest and path of the folder's bundle, for a caller that may have stored it already. `trusted` is set for code from a
-    deploy key, whose dependencies are installed. `is_confined` is set for a rehearsal: the code is imported only in a sandbox,
-    and schedules are omitted. `environment` is the environment of the service that schedules the plan.
+    If `inputs` is None, the plan is only checked and the spec cannot be run. The agents' pools belong to `project`. `rule`
+    returns the problems that the project's restrictions find in the plan and in each sub-plan. `density` is the number of
+    agents per process, unless the plan sets it.
+
+    Models get the current catalogue prices, or keep the prices in `earlier`, the spec of the same run with older code.
+    `bundled` returns the digest and path of the folder's bundle, for a caller that may have stored it already. `trusted` is set
+    for code uploaded with a deploy key: it reads the manifests with the code's dependencies installed. `is_confined` is set for
+    a rehearsal: the code is imported only in a sandbox, and schedules are omitted. If a service schedules this plan,
+    `environment` is that service's environment.
     """
     plan = parse(source, file, DEFAULT_LIMITS)
     resolved = {} if inputs is None else resolve_inputs(plan, inputs, Path.cwd())
@@ -230,7 +233,7 @@ def prepare(
     now = time.time()
     run = new_id("r", now, random.Random(os.urandom(16)))
     if not bundled and (imported := IMPORTED.get(home.root)) and imported.folder == folder.resolve():
-        bundled = imported.stored  # The files on disk may have changed since they were imported.
+        bundled = imported.stored  # Use the bundle packed at import, because the files may have changed.
     bundle = Code(
         *(bundled() if bundled else pack(folder, home.code, is_whole=bool(submitter or project))), is_confined
     )
@@ -304,7 +307,10 @@ def prepare_schedule(
 def _admitted(
     home: Home, plan: Plan, file: str, folder: Path, code: Code, rule: Rule, is_local: bool
 ) -> Code:
-    """Check the plan against `rule`. Return `code` with the plan's environment or, if it has none, the outer plan's."""
+    """Raise `PlanInvalid` if `rule` finds problems in the plan. Otherwise return `code` with the plan's environment.
+
+    A plan that declares no environment keeps the one in `code`, which comes from its parent plan.
+    """
     if refused := list(rule(plan)):
         raise invalid(file, refused)
     path = str(folder / Path(file).name) if is_local else file
@@ -401,7 +407,8 @@ def _spec(
     if is_local:
         warn_of_unused_rules(plan, file, here)
     packed = Path(bundle.digest, here.relative_to(root))
-    # The upload folder is temporary, but a tool server's type must stay the same after an update.
+    # A tool server's type name depends on the plan's folder, and must not change in an update. Uploads are unpacked into
+    # temporary folders, so use a fixed path instead.
     if owner.trusted:
         here = home.code / "uploaded" / plan.name
     types, pools = _pools(_with_folders(plan, here, packed), run, bundle, manifests, owner.project)
@@ -435,7 +442,10 @@ def _check_once(plan: Plan, manifests: Mapping[str, dict[str, Any]]) -> list[Pro
 
 
 def _with_prices(plan: Plan, earlier: RunSpec | None) -> tuple[Plan, list[Problem]]:
-    """Return the plan with its models' prices pinned. A model whose definition is the same in `earlier` keeps those settings."""
+    """Return the plan with its models' prices filled in, and any problems.
+
+    A model that is defined identically in `earlier` keeps the prices and settings that it had there.
+    """
     models = agents.models_of(plan.agents.values())
     if not models:
         return plan, []
@@ -506,7 +516,7 @@ def _misplaced(plan: Plan, code: Code) -> list[Problem]:
 
 
 def _slots_over_budget(plan: Plan, demand: Demand) -> list[Problem]:
-    """Return a problem if the bid for slots could use up the run's entire budget, which must also pay for the tasks."""
+    """Return a problem if renting node slots at the plan's `slot_price` could leave no budget for the run's tasks."""
     budget = plan.limits.budget.get(USD_MICRO)
     if demand.bid is None or budget is None:
         return []
@@ -575,7 +585,7 @@ def manifests_of(
     """Return the manifest of each agent, by its name in the plan."""
     contained = {(agent.image, agent.use) for agent in plan.agents.values() if is_contained(agent)}
     uses = {agent.use for agent in plan.agents.values() if not is_contained(agent)}
-    # Inspect contained code first: if no sandbox is available, none of the plan's code may run.
+    # Inspect sandboxed agents first, so that a machine without sandboxes fails before any of the plan's code has run.
     in_sandbox = {
         image: bundle.contained_manifests(home, sorted(use for at, use in contained if at == image), image)
         for image in sorted({image for image, _ in contained})
@@ -666,7 +676,7 @@ def single(
             environment.workdir,
             environment.scratch_files,
         )
-        if environment.file_secret:  # The older version's secret is removed together with its bundle.
+        if environment.file_secret:  # Copy the `env_file` values, which are deleted with the older bundle.
             values = Environment(file_secret=environment.file_secret).variables(home)
             environment = msgspec.structs.replace(
                 environment, file_secret=store_values(home, code.digest, values)
@@ -712,7 +722,8 @@ def _pools(
     uses: dict[str, PoolUse] = {}
     for name, agent in plan.agents.items():
         code = own_code() if is_own(agent.use) else bundle
-        # All plans in a folder get the same value, because they share pools, and a plan shares files with its sub-plans.
+        # Agents with the same `together` value run on one node. All plans in a folder get the same value, because they share
+        # pools, and a plan shares files with its sub-plans.
         together = (
             f"{project}/{bundle.digest[:12]}" if plan.together and code is bundle and not agent.data else ""
         )
@@ -742,8 +753,8 @@ def _kind(agent: AgentSpec, base: str, pool: str, code: Code) -> str:
     if not is_contained(agent):
         config = agent.config
         if agent.use == agents.TOOL_SERVER:
-            # The agent type must not change when a file next to the plan is edited, or a default is written out. Otherwise the
-            # tool server would lose its recorded effects.
+            # Leave two settings out of the type's digest: `packed`, which changes with any file next to the plan, and the
+            # default `session`. A tool server whose type changed would lose its recorded effects.
             config = {
                 key: value
                 for key, value in config.items()
@@ -760,7 +771,7 @@ def _kind(agent: AgentSpec, base: str, pool: str, code: Code) -> str:
 def _class_and_config(
     agent: AgentSpec, code: Code, manifest: Mapping[str, Any]
 ) -> tuple[str, dict[str, Any]]:
-    """Return the class that the pool's processes instantiate, and its configuration."""
+    """Return the `module:Class` and configuration that run `agent`. For a sandboxed agent, the class is AIP's wrapper."""
     if not is_contained(agent):
         return agent.use, dict(agent.config)
     from aip.actors.sandboxed import sandboxed_entry
@@ -772,7 +783,10 @@ def _class_and_config(
 def _pool_of(
     agent: AgentSpec, code: Code, project: str, together: str = "", like: Plan | PoolSpec | None = None
 ) -> PoolSpec:
-    """Return the pool for an agent. `like` supplies the plan's settings for agent frameworks."""
+    """Return the pool for an agent.
+
+    `like` is the plan, or an older pool, from which the new pool takes settings such as `repeated_tools`.
+    """
     if agent.use in WELL_KNOWN.values() or (agent.use in SERVED_BY.values() and not is_contained(agent)):
         return well_known_pool(project)
     environment = None if is_contained(agent) else code.environment
@@ -803,13 +817,17 @@ def _pool_of(
 
 
 def _has_plan_rules(agent: AgentSpec, like: Plan | PoolSpec | None) -> bool:
-    """Return whether the plan's rules apply to the agent. An agent with a `key` is exempt, since it also serves other callers."""
+    """Return whether `like` is a plan with rules that apply to the agent.
+
+    An agent with a `key` is exempt, since it also serves callers outside the plan.
+    """
     return isinstance(like, Plan) and agent.key is None and like.rules is not None and like.rules.inline != []
 
 
 def _density(agent: AgentSpec) -> int:
     if not is_contained(agent):
-        # 0 means the platform's default. The actual number would make the pool's id change with that setting.
+        # 0 selects the platform's default density. Storing the default's value would change the pool's id whenever the default
+        # changes.
         return 0
     return IMAGES_PER_CELL if agent.image else SANDBOXES_PER_CELL
 
@@ -828,7 +846,10 @@ def _digest(value: Any) -> str:
 
 
 def _warm(agent: AgentSpec, kind: str, run: str) -> list[str]:
-    """Return the addresses of the agents that start with the run. An agent shared between runs starts on its first message."""
+    """Return the addresses of the replicas of `agent` that start with the run.
+
+    An agent with a `key` has none: it is shared between runs, and starts on its first message.
+    """
     replicas = range(agent.replicas_min) if agent.key is None else ()
     return [address_of(kind, run, agent.name, replica) for replica in replicas]
 

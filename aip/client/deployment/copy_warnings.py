@@ -60,7 +60,7 @@ def copy_warnings(plan: Plan, folder: Path, *, is_local: bool = True) -> Iterato
 
 def warn_of_upload(source: bytes, plan_path: Path) -> None:
     """Print the warnings for a plan that is uploaded to another machine."""
-    with contextlib.suppress(PlanInvalid):  # The recipient reports the plan's problems.
+    with contextlib.suppress(PlanInvalid):  # The receiving platform reports an invalid plan.
         plan, folder = parse(source, str(plan_path)), plan_path.resolve().parent
         for warning in copy_warnings(plan, folder, is_local=False):
             warn_once(f"warning: {plan_path}: {warning}")
@@ -76,12 +76,15 @@ def is_database(path: Path) -> bool:
 
 
 def _unread_env_files(plan: Plan, folder: Path) -> list[str]:
-    """Return the `.env` files that the project's code would load, unless the plan already names all their variables."""
+    """Return the paths of the `.env` files that the plan's code may expect, but that its agents will not see.
+
+    Files are left out if the plan already supplies all their variables, through `env` or as secrets.
+    """
     from ...base.formats.env_file import NAMES, read_env, read_files
 
     named = set(re.findall(r"secret:(\w+)", repr([agent.config for agent in plan.agents.values()])))
     named.update(plan.environment.env if plan.environment else ())
-    # Some projects keep the file beside their settings module.
+    # Search subfolders too, since some projects keep `.env` beside their settings module.
     below = sorted(
         path for depth in ("*", "src/*") for name in NAMES for path in folder.glob(f"{depth}/{name}")
     )

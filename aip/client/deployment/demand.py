@@ -26,7 +26,7 @@ def demand_of(
     rooms = {
         use.spec.pool: (agents_of[use.spec.pool], 1 if use.dedicated else use.spec.density or density)
         for use in pools
-        if not use.spec.at_control  # Pools on the control node take no slots.
+        if not use.spec.at_control  # Pools on the control node do not count against the slot quota.
     }
     apart = {use.spec.pool: use.spec.node for use in pools if use.spec.node}
     all_rooms = SlotUsage()
@@ -44,6 +44,6 @@ def demand_of(
 def _bid(plan: Plan) -> SlotBid | None:
     limits = plan.limits
     for kind, usd_micro in limits.slot_price.items():
-        assert limits.deadline_s is not None  # The parser requires a deadline for a slot price.
+        assert limits.deadline_s is not None  # The parser rejects `slot_price` without `deadline`.
         return SlotBid(kind, usd_micro, limits.deadline_s)
     return None

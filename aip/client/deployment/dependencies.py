@@ -68,14 +68,16 @@ def _listed_in(project: dict[str, Any]) -> list[str]:
     try:
         return metadata.requires(project["name"]) or []
     except (KeyError, metadata.PackageNotFoundError):
-        raise ValueError("they are dynamic, and the project is not installed") from None
+        raise ValueError(
+            "the dependencies are dynamic, and cannot be read because the project is not installed"
+        ) from None
 
 
 def _is_met(wanted: Requirement, extra: str = "", entered: frozenset[tuple[str, str]] = frozenset()) -> bool:
-    """Return whether the package is installed, from the required URL and with the packages of the required extras.
+    """Return whether the requirement `wanted` is installed, in the right version, from the right URL and with its extras.
 
-    `extra` is the extra that lists the requirement. `entered` holds the extras already visited, because extras may form a
-    cycle.
+    `extra` names the package extra that listed `wanted`, if any. `entered` holds the (package, extra) pairs already visited,
+    because extras may form a cycle.
     """
     if wanted.marker and not wanted.marker.evaluate({"extra": extra}):
         return True

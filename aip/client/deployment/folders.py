@@ -41,7 +41,10 @@ def with_folder_agents(
                 name, SERVED_BY[setting], 1, 1, Isolation.CELL, None, None, None, {}, Restart(), at
             )
             if agents.setdefault(name, replace(spec, config=config)).config != config:
-                raise UsageError(f"another folder or agent is called {name} too", hint="rename one of them")
+                raise UsageError(
+                    f"this folder's agent would be named {name}, but another folder or agent is called that too",
+                    hint="rename one of them",
+                )
         except UsageError as error:
             message = f"agents.{agent.name}: {setting}: {folder[:200]!r}: {error.message}"
             if is_of_plan or name in agents:
@@ -69,7 +72,8 @@ def _config(setting: str, path: Path, bundle: Path, source: Path | None) -> dict
         # An attribute such as `HERE / "handbook"` is an absolute path under the folder from which its class was imported.
         packed = Path(os.path.normpath(bundle / str(path).rpartition(f"/{bundle.name}/")[2]))
         if packed.is_relative_to(bundle) and (packed.is_dir() or documents_below(packed)):
-            # The documents are not encrypted yet if the folder's name is computed, or the bundle predates encryption.
+            # Encrypt the documents now. Packing misses them if the code computes the folder's name, or if the bundle was stored
+            # before encryption was enabled.
             if setting == SETTING and packed.is_dir():
                 for warning in seal_documents(bundle, [packed.relative_to(bundle)]).warnings:
                     warn_once(warning)
@@ -78,7 +82,9 @@ def _config(setting: str, path: Path, bundle: Path, source: Path | None) -> dict
         if source is not None and (source / path).is_dir():
             return {"folder": str((source / path).resolve()), **_contents(source / path, source / path)}
     except OSError as error:
-        raise UsageError(f"cannot read it: {error}", hint="check its name and its permissions") from None
+        raise UsageError(
+            f"cannot read the folder: {error}", hint="check its name and its permissions"
+        ) from None
     raise UsageError("there is no such folder", hint="name a folder beside the plan")
 
 

@@ -31,7 +31,10 @@ class KeyReused(UserError):
 
 
 def first_run(home: Home, wanted: RunSpec, run: str) -> str:
-    """Return `run`, the run id that the orchestrator returned. Raises `KeyReused` if a different submission created that run."""
+    """Check that `run`, the id that the orchestrator returned for the submission `wanted`, is its run, and return the id.
+
+    Raises `KeyReused` if a different submission with the same idempotency key created that run.
+    """
     if run == wanted.run:
         return run
     try:
@@ -40,7 +43,7 @@ def first_run(home: Home, wanted: RunSpec, run: str) -> str:
         return run  # The first run's files were removed: there is nothing left to compare.
     if differences := list(_differences(home, first, wanted)):
         raise KeyReused(
-            f"this idempotency key belongs to run {run}, which has another {', '.join(differences)}",
+            f"this idempotency key belongs to run {run}, which was submitted with another {', '.join(differences)}",
             hint=f"use a new key for a new run; `aip run show {run}` shows the first one",
             run=run,
         )
@@ -55,7 +58,7 @@ def _differences(home: Home, first: RunSpec, wanted: RunSpec) -> Iterator[str]:
         if before.get(name) != now.get(name):
             yield f"input {name}"
     old, new = _code(home, first), _code(home, wanted)
-    # A run with predecessors has been given newer code since it was submitted.
+    # Skip the code comparison if the first run was upgraded (`predecessors`): its spec no longer names the submitted code.
     if old == new or first.predecessors:
         return
     for file in sorted(_modules(old) & _modules(new)):

@@ -23,9 +23,11 @@ _DEARER = ("cache_write", "tiers", "request")
 def with_prices(
     plan: Plan, now_s: float, kept: Mapping[str, Mapping[str, Any]]
 ) -> tuple[Plan, list[Problem]]:
-    """Return the plan with the catalogue's prices and context windows, and a problem for each unknown model or bad setting.
+    """Add the catalogue's prices and context windows to the plan's models.
 
-    `kept` maps the names of models whose prices were pinned earlier to their settings.
+    Return the new plan, and a problem for each unknown model or invalid setting.
+
+    `kept` maps model names to settings from an earlier version of the run, which are used instead of the catalogue.
     """
     agents, problems = dict(plan.agents), []
     for model in models_of(plan.agents.values()):
@@ -136,7 +138,7 @@ def unused_prefixes(plan: Plan) -> Iterator[Problem]:
 
 
 def _listed(config: Mapping[str, Any], now_s: float) -> Mapping[str, Any]:
-    """Return the list prices of a model that names its provider or uses a provider's base URL."""
+    """Return the catalogue prices for a model's `config`, or {} if its provider or model is not in the catalogue."""
     address = str(config.get("base_url")).rstrip("/")
     for name, provider in PROVIDERS.items():
         if provider.listed_as and (name == config.get("provider") or provider.base_url == address):

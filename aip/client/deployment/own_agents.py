@@ -1,8 +1,8 @@
 """Preserves the state of built-in agents that have a `key`, such as an `LLMAgent`, when AIP is updated.
 
-The type of such an agent contains the digest of AIP's code, so an update creates a new type, and `aip upgrade` moves only
-users' classes. The first plan that uses the new type therefore makes it the successor of all types that differ only in AIP's
-code.
+The type name of such an agent contains the digest of AIP's code, so updating AIP creates a new type without any state. `aip
+upgrade` does not help, since it handles only users' classes. Instead, the first plan that uses the new type registers it as the
+successor of the older types that have the same settings.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def continue_own_agents(platform: Platform, spec: RunSpec) -> None:
 
 
 def _keyed(spec: RunSpec) -> Iterator[tuple[str, PoolSpec]]:
-    """Yield the type and pool of each built-in agent that does not start with the run."""
+    """Yield the type and pool of each built-in agent that has a `key`. Only such agents are not started with the run."""
     named = {kind for name, kind in spec.types.items() if not name.startswith(("models.", "tools."))}
     for use in spec.pools:
         for kind, entry in use.spec.types.items():

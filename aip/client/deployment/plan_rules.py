@@ -82,8 +82,9 @@ def checked_rules(
 
 
 def rules_to_name(plan: Plan, folder: Path) -> str | list[Any] | None:
-    """Return the `rules` value for a plan that migrates to `aip/v2`: the rules file beside it, or `[]` if a plan cannot use
-    that file.
+    """Return the `rules` value to write into a plan that migrates to `aip/v2`, or None if it needs no new value.
+
+    The value is the name of the rules file in `folder`, or `[]` if that file is not valid as a plan's rules.
     """
     if plan.rules is not None or not (
         name := next((name for name in BESIDE if (folder / name).is_file()), "")
@@ -103,7 +104,8 @@ def _opened(plan: Plan, folder: Path, root: Path) -> RulesFile:
     path = Path(os.path.abspath(folder / name))
     if Path(name).is_absolute() or not path.is_relative_to(os.path.abspath(root)):
         raise BundleRejected(
-            f"{name} is outside the plan's folder", hint="move it beside the plan, or below it"
+            f"the rules file {name} is outside the plan's folder",
+            hint="move it into the plan's folder or a subfolder",
         )
     try:
         with path.open("rb") as opened:
@@ -111,7 +113,7 @@ def _opened(plan: Plan, folder: Path, root: Path) -> RulesFile:
     except OSError as error:
         raise BundleRejected(
             f"cannot read the rules {name}: {error.strerror}",
-            hint="the path is relative to the plan, and no ignore file may leave it out",
+            hint="check that the path is relative to the plan, and that no ignore file excludes it",
         ) from None
 
 
@@ -140,7 +142,10 @@ def _unknown(
 
 
 def _added_agents(plan: Plan, manifests: Manifests) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Yield the name and manifest of each folder agent and of the workspace agent, unless `manifests` already has them."""
+    """Yield the name and manifest of each agent that AIP adds to the plan for `knowledge`, `skills` or `workspace`.
+
+    Agents that are already in `manifests` are skipped.
+    """
     from ...agent.base import manifest
     from ...agent.folders import agent_name
     from .folders import named_folders

@@ -28,7 +28,10 @@ FILES_PER_S = 600
 
 
 def use_of(home: Home, tenant: str, now: float) -> Use:
-    """Return the usage of a project's runs and calls. Agents outside of runs are omitted: only a running platform knows them."""
+    """Return a project's quota usage, computed from the stored files of its runs and calls.
+
+    Agents outside of runs are not counted, because only a running platform has that number.
+    """
     usage, ledger = tally_of(home, tenant), stored_ledger(home)
     usage.of_today = ledger.of_run
     use = usage.use(now, called_usd_micro=sum(ledger.of_calls(project_account(tenant), now)))

@@ -34,8 +34,8 @@ def publish(platform: Platform, plan_path: Path, by: str, density: int) -> Publi
     plan = parse(source, str(plan_path), DEFAULT_LIMITS)
     if plan.serves:
         raise UsageError(
-            f"{plan.name} has no tasks that a call could run",
-            hint=f"others call its agents: aip submit {plan_path}",
+            f"{plan.name} cannot be published: it has no tasks that a call could run",
+            hint=f"start it as a service, so that clients can call its agents: aip submit {plan_path}",
         )
     _check_name(plan.name)
     types = _types(platform)
@@ -61,7 +61,7 @@ def _check_name(name: str) -> None:
     if len(name) > NAME_CHARS_MAX or capability_name(name).startswith(OWN_CODE):
         raise UsageError(
             f"a plan cannot be published as {name!r}",
-            hint=f"metadata.name: up to {NAME_CHARS_MAX} characters, and not {OWN_CODE}…",
+            hint=f"choose a metadata.name of up to {NAME_CHARS_MAX} characters that does not start with `{OWN_CODE}`",
         )
 
 

@@ -1,7 +1,8 @@
 """Builds the run spec for a plan's rehearsal, and reads the cases of a rehearsal.
 
-Each version's agents get separate pools, whose cells cannot cause side effects (`actors/cell/rehearsal`). The run has one task
-per pool, with transcript ids as its items. Each outcome is stored as a transcript of the same person and message.
+A rehearsal replays recorded turns with new code, and a sample of them with the old code as a control. The agents of each
+version get separate pools, whose cells cannot cause side effects (`actors/cell/rehearsal`). The run has one task per pool,
+which iterates over transcript ids. Each outcome is stored as a new transcript, under the original turn's person and message.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ from ...runtime.transcripts.transcript import work_id
 from ...storage.settings import DEFAULT_LIMITS, Home
 
 CASES_MAX = 10_000
-# The number of turns rehearsed concurrently. A turn cut off by a crash or the budget calls its model again.
+# The number of turns rehearsed concurrently. After a crash or a budget pause, the interrupted turns repeat their model calls.
 AT_ONCE = 16
 GONE = "its transcript is gone"
 _SIDES = "rehearsed", "control"
@@ -70,9 +71,11 @@ class Options(msgspec.Struct, frozen=True):
 def rehearsal_of(
     home: Home, spec: RunSpec, given: dict[str, Any], viewer: Viewer | None = None, counts: bool = False
 ) -> RunSpec:
-    """Return the spec of a rehearsal of `spec`. Raises `NotFound` if no turn matches, `UsageError` or `BundleRejected`.
+    """Return the spec of a run that replays recorded turns with the code of `spec`. `given` holds the `Options`.
 
-    Turns that the viewer may not read become skipped cases, unless `counts` lets the viewer see statistics about them.
+    Turns that `viewer` may not read are skipped, unless `counts` is set, which lets the viewer see statistics about them.
+
+    Raises `NotFound` if no turn matches, and `UsageError` or `BundleRejected` for invalid options or rules.
     """
     try:
         options = msgspec.convert(given, Options)
@@ -82,8 +85,8 @@ def rehearsal_of(
     config, in_force = _policies(home, spec, tried)
     if tried.labels.get(lifetime.LABEL) == lifetime.OFF:
         raise UsageError(
-            f"{spec.plan_file} has `transcripts: off`, and the outcomes of a rehearsal are transcripts",
-            hint="write a short time instead, such as `transcripts: 1h`",
+            f"{spec.plan_file} has `transcripts: off`, but a rehearsal stores its outcomes as transcripts",
+            hint="set a short retention instead, such as `transcripts: 1h`",
         )
     matches = list(islice(_turns(home, spec, options, viewer), options.limit))
     turns = [turn[:3] for turn in matches if turn[3] or counts]
@@ -108,7 +111,7 @@ def rehearsal_of(
             pool, manifests = (
                 use.spec,
                 {} if use.spec.rehearses else use.manifests,
-            )  # Rehearsal pools register no manifests, so no caller can find their types.
+            )  # Register no manifests for a rehearsal pool, so that no caller can look up its agent types.
             types |= {name: kind for name, kind in version.types.items() if kind in manifests}
             if pool.rehearses and (
                 ids := [id for id, name, _ in chosen if version.types.get(name) in pool.types]
@@ -120,7 +123,9 @@ def rehearsal_of(
             known = pools.get(pool.pool, PoolUse(pool, {}))
             pools[pool.pool] = PoolUse(known.spec.joined(pool), known.manifests | manifests)
     if "rehearsed" not in items:
-        raise NotFound(f"{spec.plan_file} has none of the recorded agents, such as {turns[0][1]}")
+        raise NotFound(
+            f"{spec.plan_file} has none of the recorded agents (those that handled the selected turns), such as {turns[0][1]}"
+        )
     source = _plan(spec.plan, list(items), _budget(tried, options.budget or {}))
     try:
         plan = parse(source, "rehearsal.yaml")
@@ -155,8 +160,9 @@ def _grant_hint(project: str, plan: str) -> str:
 
 
 def _budget(plan: Plan, given: dict[str, int | float]) -> dict[str, int | float]:
-    """Return the rehearsal's budget: the given limits and, for every other unit, the plan's strictest limit that is not per
-    person.
+    """Return the rehearsal's budget, by unit.
+
+    The limits in `given` come first. Every other unit gets the lowest of the plan's overall, daily and monthly limits.
     """
     limits: dict[str, int | float] = {}
     for name, amount in plan.limits.budget.items():
@@ -167,7 +173,7 @@ def _budget(plan: Plan, given: dict[str, int | float]) -> dict[str, int | float]
 
 
 def _changed_programs(plan: Plan, before: RunSpec) -> list[str]:
-    """List the changes to tool servers that may have made their recorded tools out of date."""
+    """List the tool servers whose `command` or `allow` differs from the run `before`. Their recorded tools may be outdated."""
     old = agents.programs_of(parse(before.plan_source, before.plan_file).agents.values())
     return [
         f"the {key} of {name}"
@@ -188,7 +194,7 @@ def _refuse_unpriced(pools: Iterable[PoolUse]) -> None:
 
 
 def _policies(home: Home, spec: RunSpec, plan: Plan) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the policy configuration that judges rehearsed calls, and the configuration of the active policy."""
+    """Return two policy configurations: the one to apply during the rehearsal, and the one that is active now."""
     active = rollout.active_bundle(home)
     config = in_force = config_of(active.data) if active else {}
     files = (home.code / spec.bundle / name for name in RULES_FILES if name != _rules_file(plan))
@@ -215,8 +221,9 @@ def _untried(
     in_force: dict[str, Any],
     turns: Iterator[str],
 ) -> list[str]:
-    """List the policy changes that these turns do not exercise: changed rules that match none of their calls, and changed
-    settings.
+    """List the policy changes, from `in_force` to `config`, that replaying `turns` would not test.
+
+    These are the changed rules that match no call in those turns, and all changed settings.
     """
     new, old = (
         {(repr(replace(rule, name="", file="", line=0)), rule.capability) for rule in book.rules}
@@ -253,7 +260,7 @@ def _without_rules(home: Home, spec: RunSpec) -> object:
 def _turns(
     home: Home, spec: RunSpec, options: Options, viewer: Viewer | None
 ) -> Iterator[tuple[str, str, str, bool]]:
-    """Yield the plan's finished turns, latest first, as (id, agent, run, whether the viewer may read the turn)."""
+    """Yield the plan's finished turns, latest first, as (transcript id, agent name, run id, whether `viewer` may read it)."""
 
     @cache
     def is_of_plan(run: str) -> bool:
@@ -323,7 +330,8 @@ def cases_of(
 ) -> Iterator[RehearsalCase]:
     """Yield the cases of a rehearsal, with the outcomes recorded so far. This works without a running platform.
 
-    `counts` returns, for a plan's name, whether the viewer may see the differences of turns that the viewer may not read.
+    `counts` takes a plan's name. It returns whether `viewer` may see how that plan's turns changed, even for turns whose text
+    the viewer may not read.
     """
     if (rehearsal := (spec := read_spec(home, run)).rehearsal) is None:
         raise UsageError(f"{run} is not a rehearsal", hint="start one: aip rehearse FOLDER")
@@ -352,7 +360,8 @@ def cases_of(
         }
 
     def side(course: Course) -> RehearsalSide:
-        # Omit the memory write that an agent with `memory.recall` makes for each answer, since the answer is compared anyway.
+        # An agent with `memory.recall` saves each answer to its memory. Omit those calls, since the answer itself is already
+        # compared.
         calls = [
             shown(call) for call in course.calls if call.kind != "memory" or "session" not in call.arguments
         ]

@@ -31,28 +31,37 @@ def check_schedule(
     plan = parse(source, str(plan_path), DEFAULT_LIMITS)
     if plan.serves:
         raise UsageError(
-            f"{plan.name} has no tasks to run at set times",
-            hint=f"others call its agents: aip submit {plan_path}",
+            f"{plan.name} cannot be scheduled: it has no tasks to run at set times",
+            hint=f"start it as a service, so that clients can call its agents: aip submit {plan_path}",
         )
     values = dict(inputs)
     if SCHEDULED_AT in plan.inputs:
         if SCHEDULED_AT in values:
-            raise UsageError(f"the schedule sets the input {SCHEDULED_AT} itself", hint="leave it out")
+            raise UsageError(
+                f"the schedule sets the input {SCHEDULED_AT} itself, so it must not be given",
+                hint="leave it out",
+            )
         if plan.inputs[SCHEDULED_AT].schema.get("type") != "string":
-            raise UsageError(f"inputs.{SCHEDULED_AT} is not a string", hint="declare it as {type: string}")
+            raise UsageError(
+                f"inputs.{SCHEDULED_AT} is not a string, but the schedule passes its time as one",
+                hint="declare it as {type: string}",
+            )
         values[SCHEDULED_AT] = stamp(int(schedule.created_at), schedule.timezone)
     named = msgspec.structs.replace(schedule, name=schedule.name or plan.name.lower(), plan=plan.name, by=by)
     return values, checked(named)
 
 
 def of_triggers(plan: Plan, spec: RunSpec, project: str, by: str, now: float) -> Iterator[Schedule]:
-    """Check each trigger against its agent, and yield a schedule for each trigger that has `cron`. Raises `UsageError`."""
+    """Yield a schedule for each of the plan's triggers that has `cron`.
+
+    Raises `UsageError` if a trigger does not fit its agent's manifest, or has the name of a schedule.
+    """
     for trigger in msgspec.convert(plan.triggers, list[Trigger]):
         try:
             if not trigger.delivers:
                 trigger.call(spec.manifests()[trigger.agent], {})
             if any(trigger.name == other.name for other, _ in plan.schedules):
-                raise UsageError("a schedule has the same name", hint="rename one of them")
+                raise UsageError("a schedule has the same name as this trigger", hint="rename one of them")
         except AIPError as error:
             raise UsageError(f"triggers.{trigger.name}: {error.message}", hint=error.hint) from None
         if trigger.cron:

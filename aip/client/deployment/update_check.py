@@ -5,8 +5,8 @@
     fails                   reaches the wait            The update is refused.
     fails                   fails too                   The update proceeds with a warning.
 
-Both replays may fail only because a replay has no network and gets no answers from other agents. Each version runs in a process
-of its own (`cli/run/replay/waiting.py`).
+If both replays fail, the cause may be the replay itself, which has no network and gets no answers from other agents. Each
+version runs in a process of its own (`cli/run/replay/waiting.py`).
 """
 
 from __future__ import annotations
@@ -89,7 +89,9 @@ def _service(home: Home, update: RunSpec) -> str:
 
 
 def _waiting(home: Home, run: str) -> tuple[dict[str, str], bool]:
-    """Return the agent and capability of each piece of waiting work by its id, and whether all transcripts were searched."""
+    """Return a map from transcript id to `AGENT.CAPABILITY` for the run's waiting work, and whether the search finished in
+    time.
+    """
     reader, until_s, works = transcript_reader(home), time.monotonic() + SEARCH_S_MAX, dict[str, str]()
     before: str | None = ""
     while before is not None and time.monotonic() < until_s:

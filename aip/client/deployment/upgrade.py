@@ -2,9 +2,9 @@
 
 **Agents outside of runs** move to the new version of their class with their checkpoints (semantics A6), in three steps:
 
-    1  the new version's pool is declared, and one of its cells starts        messages still go to the old version
-    2  the checkpoint shard journals the new version as the successor         messages go to the new one; old turns finish
-    3  the registry learns of the new version                                 names without a digest resolve to it
+    1. The new version's pool is declared, and one of its cells starts. Messages still go to the old version.
+    2. The checkpoint shard records the new version as the successor. New messages go to it, while running turns finish.
+    3. The new version is registered. Type names without a code digest then resolve to it.
 
 One of the two versions always handles messages. An upgrade that stops half-way is completed by running it again: before step 2
 no name resolves to the new version, and from then on the shard redirects requests for an old version.
@@ -58,7 +58,7 @@ from .build import invalid, prepare, read_plan, single
 START_WITHIN_S = 120.0
 POLL_EVERY_S = 0.2
 WATCHED_SHARE = 10  # The canary's share in percent, if a watch is requested without a share.
-IDLE_GONE_S = 1.0  # Idle agents move to the new version within this time, so any others are in a turn.
+IDLE_GONE_S = 1.0  # The time that idle agents need to move to the new version. Any that take longer are busy.
 EDITS_NAMED_MAX = 10  # The maximum number of edited keys that one error message lists.
 ENDING = frozenset({RunState.COMPENSATING, RunState.CLOSING})
 # The JSON Schema keywords that do not affect validation.
@@ -98,7 +98,7 @@ class Version(NamedTuple):
 
 
 class WatchFor(NamedTuple):
-    """How long a canary is watched, and whether a rollback restores the agents' states from before the upgrade."""
+    """How long to monitor a canary (new code for some agents), and whether a rollback restores their old states (`before`)."""
 
     duration_s: float
     before: bool = False
@@ -127,7 +127,7 @@ def upgrade(
         raise UsageError(f"{share} % is not a valid share of the agents", hint="give 1 to 100")
     if watch is not None and (share == ALL or watch.duration_s <= 0):
         raise UsageError(
-            "a watch compares two versions for some time: both need agents",
+            "watching a canary needs a positive duration, and a share that leaves agents on both versions",
             hint="give a share below 100 %, and a duration such as 10m",
         )
     pools = _pools_of(platform, project)
@@ -154,7 +154,7 @@ def take_back(
     project: str = "",
     by: str = "",
 ) -> list[UpgradeRow]:
-    """Roll back the last upgrade of one class, or of every upgraded class in the folder. Return one row per class.
+    """Roll back the last upgrade of the class `entry` or, if it is "", of every class in `folder`. Return one row per class.
 
     The agents keep their current state or, if `before` is set, get their state from before the upgrade. Raises `NotFound` if
     there is no version to roll back to.
@@ -170,7 +170,7 @@ def take_back(
     if not previous:
         raise NotFound(
             f"{entry or folder} has no upgrade that could be rolled back",
-            hint="an upgrade is final a day after all agents have moved: upgrade with the older code instead",
+            hint="a rollback is possible until a day after all agents have moved; after that, upgrade to the older code",
         )
     rows = [_take_back(platform, pools, new, old, before, by) for new, old in previous.items()]
     _await_idle(platform, rows, drain)
@@ -201,16 +201,16 @@ def _deployed_entries(platform: Platform, folder: Path, pools: list[PoolSpec]) -
     here = sorted(entry for entry in entries if _is_in(folder, entry))
     if not here:
         raise NotFound(
-            f"no class in {folder} has agents outside of runs",
+            f"nothing to upgrade: no class in {folder} has agents outside of runs",
             hint="name a class: aip upgrade module:Class; `aip agents list` shows the agents in memory",
         )
     return here
 
 
 def _entries(pool: PoolSpec) -> dict[str, str]:
-    """Return the `module:Class` of each type in a pool, sandboxed or not.
+    """Map each agent type of a pool to its `module:Class`. For a sandboxed type, this is the class inside the sandbox.
 
-    Types that a plan configured belong to that plan and are left out.
+    Types that have a `config` from a plan belong to that plan, and are left out.
     """
     entries = {}
     for kind, entry in pool.types.items():
@@ -239,19 +239,23 @@ def _version(
     project: str = "",
     standing: Container[str] = (),
 ) -> Version:
-    """Prepare the new version of a class. It inherits isolation and resources from the newest version that is in `standing`."""
+    """Prepare the new version of the class `entry`.
+
+    `standing` holds the types that have agents outside of runs. The new version inherits its isolation and resources from the
+    class's newest such type.
+    """
     deployed = [(kind, pool) for pool in pools for kind, use in _entries(pool).items() if use == entry]
     kind, like = next(((kind, pool) for kind, pool in reversed(deployed) if kind in standing), ("", None))
     if like is None and project:
-        # Refuse unless one of the project's plans has deployed a version, since only that shows whether the code must be
-        # sandboxed.
+        # In a project, refuse a class that none of its plans has deployed. Only a plan says whether the code must be sandboxed.
         raise _not_deployed(entry, f"a plan of {project} deploys it: give the agent a key")
     last = like or (deployed[-1][1] if deployed else None)
     isolation = Isolation(last.isolation) if last else Isolation.CELL
     image = str(like.configs[kind].get("image", "")) if like and is_sandboxed(like.types[kind]) else ""
     spec, new_manifests = single(home, folder, entry, isolation, project, like, image)
     new = next(iter(spec.types))
-    # Match by class, since two classes may share a name. Fall back to the name, in case the class has moved to another module.
+    # Find the older versions by `module:Class`, since two classes may share a type name. Fall back to the type name, in case
+    # the class has moved to another module.
     kinds = [kind for kind, _ in deployed] or [
         kind for pool in pools for kind in pool.types if base_type(kind) == base_type(new)
     ]
@@ -276,14 +280,14 @@ def _upgrade(
     get, registry = platform.get, platform.registry
     get(platform.orchestrator.declare_pool(spec, {}, {new: older}))
     _start_cell(platform, new, spec.pool)
-    # A project's types come from its plans, and are not offered to other callers.
+    # Agent types that belong to a project can be called only from plans.
     in_plans_only, manifest = bool(project_of(new)), version.manifests[new]
     if beside:
         _let_precede(platform, pools, beside, [new])
         get(registry.declare(new, spec.pool, manifest, in_plans_only, behind=beside))
     row["moved"], row["kept"] = get(platform.shard.succeed(new, older, share, seen, watch=watch, by=by))
     if not beside:
-        # Retract first, or a version that was registered earlier would not become the newest.
+        # Unregister the version first. If it was registered before, registering it again would not make it the newest.
         get(registry.retract(new))
         if in_plans_only:
             get(registry.declare(new, spec.pool, manifest, in_plans_only))
@@ -298,7 +302,7 @@ def _take_back(
 ) -> UpgradeRow:
     row = _row(old, [new], ALL)
     _start_cell(platform, old, _let_precede(platform, pools, old, [new]))
-    # Update the registry before the switch. Until the switch, the shard redirects messages to the new version.
+    # Update the registry before the shard rolls back. Until the rollback, the shard still redirects messages to `new`.
     platform.get(platform.registry.make_newest(name=old))
     row["moved"], row["kept"] = platform.get(platform.shard.take_back(successor=new, before=before, by=by))
     row["at_work"] = platform.get(platform.shard.staying([new]))
@@ -318,7 +322,10 @@ def _row(to: str, older: list[str], share: int) -> UpgradeRow:
 
 
 def _let_precede(platform: Platform, pools: list[PoolSpec], kind: str, others: list[str]) -> str:
-    """Let a deployed version take over the messages of the versions `others`, and return its pool."""
+    """Declare the deployed type `kind` as the successor of the types `others`, so it can take their messages.
+
+    Return its pool id.
+    """
     pool = next(pool for pool in pools if kind in pool.types)
     platform.get(platform.orchestrator.declare_pool(pool, {}, {kind: others}))
     return pool.pool
@@ -354,7 +361,7 @@ def with_current_code(
     folder = Path(spec.code_from)
     if not spec.code_from or not folder.is_dir():
         raise UsageError(
-            f"the code of run {spec.run} has no folder on this machine: {spec.code_from or 'it came over a gateway'}",
+            f"the code of run {spec.run} has no folder on this machine: {spec.code_from or 'it was uploaded through a gateway'}",
             hint="submit the plan again",
         )
     if view["in_flight"] or view["state"] in ENDING:
@@ -416,7 +423,7 @@ def _refuse_edits(remaining: Mapping[str, TaskView], plan: Plan, submitted: byte
     old, new = (read(text, str(file), DEFAULT_LIMITS).plain() for text in (submitted, source))
     for name, task in plan.tasks.items():
         if name not in current.tasks and task.compensate is None:
-            del old["tasks"][name]  # The task has finished, and has no compensation.
+            del old["tasks"][name]  # Removing a finished task without `compensate` is not an edit.
     edits = [key for key in _edited_keys(old, new) if key != "metadata.description"]
     if edits:
         more = f" and {len(edits) - EDITS_NAMED_MAX} more" if len(edits) > EDITS_NAMED_MAX else ""
@@ -426,7 +433,7 @@ def _refuse_edits(remaining: Mapping[str, TaskView], plan: Plan, submitted: byte
             f"{file.name} was edited since the run was submitted: {', '.join(edits[:EDITS_NAMED_MAX])}{more}",
             hint=f"update the plan too: aip submit {file} --update"
             if plan.serves
-            else f"a run keeps its plan: undo these edits, or submit the plan as it is now{budget}",
+            else f"a run keeps its plan: undo these edits, or submit the edited plan as a new run{budget}",
         )
 
 
@@ -446,7 +453,7 @@ def _changed_arguments(
     for name, task in remaining.items():
         agent, capability = task["agent"], task["capability"]
         if agent is None or capability is None:
-            continue  # The task is a gate, or its agent is looked up in the registry.
+            continue  # The task is an approval gate, or its agent is chosen at run time.
         before = old[agent]["capabilities"].get(capability)
         now = new[agent]["capabilities"].get(capability)
         if before is None or before == now:
@@ -482,7 +489,7 @@ def _validation_of(schema: Any) -> Any:
 
 
 def _types_of(spec: RunSpec) -> Any:
-    """Return the source, rules and agent types of a run's plan and of its sub-plans."""
+    """Return a value that differs between two specs if the source, rules or agent types of their plans or sub-plans differ."""
     inner = {path: _types_of(inner) for path, inner in spec.plans.items()}
     return spec.plan_source, spec.rules, spec.types, inner
 
@@ -491,7 +498,8 @@ def _older_types(spec: RunSpec, new: RunSpec) -> dict[str, list[str]]:
     """Map each new type to its older types, newest first. A run may get new code more than once."""
     by_type: dict[str, list[str]] = {}
     for name, kind in new.types.items():
-        last = spec.types.get(name, kind)  # New code may name a new folder, whose agent has no older type.
+        # The new code may add an agent, for a new knowledge folder for example.
+        last = spec.types.get(name, kind)
         older = [last, *spec.predecessors.get(last, ())]
         by_type[kind] = list(dict.fromkeys(old for old in (*by_type.get(kind, ()), *older) if old != kind))
     return {kind: older for kind, older in by_type.items() if older}

@@ -12,7 +12,7 @@ from ...orchestration.parse import parse
 CACHED_BYTES_MAX = 1 << 20
 ENTRY_BYTES = 1_024
 
-# Maps (store, file name, plan digest, archive digest) to the bundle's digest and whether the bundle contains code.
+# Maps (bundle folder, plan file name, plan digest, zip digest) to (bundle digest, whether the bundle contains code).
 _stored: SizedCache[tuple[Path, str, bytes, bytes], tuple[str, bool]] = SizedCache(CACHED_BYTES_MAX)
 
 

@@ -57,7 +57,10 @@ class Embedded:
         from .worker import Worker
 
         if self._opened is not None:
-            raise UsageError("this platform is open already", hint="share its client")
+            raise UsageError(
+                "this platform is open already",
+                hint="open it only once, and reuse the client that it returned",
+            )
         if not (self._home or os.environ.get("AIP_HOME") or LocalConnection.test_home):
             # Two checkouts that shared ~/.aip would mistake each other for workers of one application.
             raise UsageError(
@@ -65,7 +68,7 @@ class Embedded:
                 hint='pass home=".aip", or set AIP_HOME',
             )
         home = Home.find(self._home)
-        # A test runs its own platform.
+        # Start no worker in a test, where the test harness already runs a platform.
         worker = None if LocalConnection.test_home else Worker(home, self._plan)
         self._opened = worker, connect(home, lazy=True)
         return self._opened[1]

@@ -67,7 +67,11 @@ class Application:
         return self.home.code / f"{digest}.embedded-{parse(self.source, self.file).name}"
 
     def host(self, host_type: HostType, site: NodePaths, code: ImportedCode) -> EmbeddedHost:
-        """Create the host, and register the application's older bundles with it before the orchestrator runs missed schedules."""
+        """Create the `EmbeddedHost` that runs the platform in this process.
+
+        The host gets the digests of the application's older bundles now, because missed schedules may use them right at
+        startup.
+        """
         bundles = self.earlier_bundles()
         self._mark(code.digest).touch(0o600)
         host = host_type(site, code)
@@ -88,11 +92,14 @@ class Application:
             )
 
     def earlier_bundles(self) -> set[str]:
-        """Return this application's bundles that runs or schedules refer to. Raises `Unavailable` if they refer to other code."""
+        """Return the digests of this application's code bundles: the current one, and those of unfinished runs and schedules.
+
+        Raises `Unavailable` if a run or schedule needs code that does not belong to this application.
+        """
         runs = [*self._unfinished_runs(), *self._templates()]
         name = parse(self.source, self.file).name
         own_runs = [run for run in runs if run.plan == name and not run.project]
-        # Each release may be installed in a new folder.
+        # Each release of the application may be installed in a new folder, so include the folders of its earlier runs.
         folders = {str(self.code.folder), *(run.code_from for run in own_runs)}
         bundles = {
             self.code.digest,
@@ -102,10 +109,11 @@ class Application:
         for run in runs:
             if any(pool.code_root and Path(pool.code_root).name not in bundles for pool in pools_of(run)):
                 raise Unavailable(
-                    f"{self.home.root} has unfinished work of other code: the plan {run.plan} ({run.run})",
+                    f"cannot use {self.home.root}, which has unfinished work of other code: the plan {run.plan} ({run.run})",
                     hint=f"give the application its own data directory with home=…, or {TO_RAY}",
                 )
-            if not (run in own_runs and run.serves):  # The deployment replaces the service's settings.
+            # Skip the application's own service, which is redeployed.
+            if not (run in own_runs and run.serves):
                 check_settings(run)
         return bundles
 
@@ -151,7 +159,7 @@ def imported(home: Home, plan: PlanSource) -> Iterator[Application]:
         application.earlier_bundles()
         for warning in application.warnings():
             logging.getLogger("aip.embedded").warning("%s", warning)
-        renewed(code.bundle)  # Renew the bundle, so that a later refused submission does not remove it.
+        renewed(code.bundle)  # Mark the bundle as in use, or a failed submission would delete it.
         yield application
     finally:
         del build.IMPORTED[home.root]
@@ -169,8 +177,9 @@ def _refuse_unguarded_tools() -> None:
 
 
 def _name_the_program(folder: Path) -> None:
-    """Register `__main__` under the name by which Ray would import it, so that loading a record of its classes does not import
-    it again.
+    """Register `__main__` in `sys.modules` under its importable name too, which is the name that Ray would use.
+
+    Stored values refer to the program's classes by that name, so loading them would otherwise run the program a second time.
     """
     program = sys.modules["__main__"]
     path = Path(getattr(program, "__file__", None) or "").resolve()
@@ -181,9 +190,9 @@ def _name_the_program(folder: Path) -> None:
 
 
 def _of_map(plan: Mapping[str, Any]) -> tuple[bytes, Path, dict[str, type[Agent]]]:
-    """Convert a plan given as a map.
+    """Convert a plan given as a mapping to JSON source.
 
-    Return its source, the folder from which its classes were imported, and the classes by entry.
+    Return the source, the folder from which the plan's classes were imported, and those classes by `module:Class`.
     """
     agents, classes, folders = plan.get("agents"), dict[str, type[Agent]](), list[Path]()
     if not isinstance(agents, Mapping):
@@ -219,7 +228,7 @@ def _entry_of(name: str, kind: type[Agent]) -> tuple[str, Path]:
     if module is None or file is None or is_made_by_aip:
         raise UsageError(
             f"the class of the agent {name} is not defined in a file of the application",
-            hint='give it a name in a module, and write "module:name" in its place',
+            hint='assign the class to a name in a module, and write "module:name" in the plan',
         )
     path = Path(file).resolve()
     module_name = module.__spec__.name if module.__spec__ else path.stem

@@ -42,7 +42,8 @@ class Worker:
     """
 
     current: ClassVar[Worker | None] = None
-    _inherited: ClassVar[list[Worker]] = []  # A forked child must not finalize its parent's platform.
+    # Keeps the parent's worker alive after a fork, so that the child never finalizes it.
+    _inherited: ClassVar[list[Worker]] = []
     _opening = threading.Lock()
 
     def __init__(self, home: Home, plan: PlanSource, host_type: HostType = EmbeddedHost) -> None:

@@ -64,7 +64,7 @@ from ....testing.transcripts import other_end
 from .debugger import Debugger
 from .journal import StoredRun, arguments_hash, recorded_effects
 
-# The entry prefix of built-in agents, such as models and tool servers, which contact outside systems.
+# The `module:Class` prefix of built-in agents, such as models and tool servers, which contact outside systems.
 AIP_PREFIX = "aip."
 CALL_TIMEOUT_S = 3_600.0  # Applies to an attempt that has no timeout of its own.
 COPIED_BYTES_MAX = 2**30  # The maximum size of an agent's data folder that a replay copies.
@@ -105,9 +105,10 @@ def outcome(value: Any, error: ErrorRecord | None) -> dict[str, Any]:
 
 
 def find_attempt(stored: StoredRun, task: str, unit: int | None, number: int | None) -> Attempt:
-    """Find an attempt of the task's latest generation. The default is the last attempt of the unit that failed last.
+    """Find attempt `number` of a task, among the attempts since the task's last `aip retry`.
 
-    If no unit has failed, the first unit is used.
+    `unit` is the index of a `for_each` item or a vote. It defaults to the unit that failed last, or else the first unit.
+    `number` defaults to that unit's last attempt.
     """
     run = RunMachine(stored.plan, load=stored.load, rng=random.Random(0)).run
     chosen = _chosen(stored, task, unit, number)
@@ -166,7 +167,7 @@ def _prepared(
     arguments = task.spec.arguments.evaluate(scope)
     if arguments_hash(arguments) != event.arguments_sha256:
         raise Corrupt(
-            f"the arguments of {task.name} differ from those that were sent",
+            f"the recomputed arguments of {task.name} differ from those that were sent",
             hint=f"find the first wrong event: aip run replay {stored.run}",
         )
     capability = str(task.spec.capability)
@@ -175,7 +176,8 @@ def _prepared(
     entry, place = entries(stored)[kind]
     if entry.startswith(AIP_PREFIX):
         raise NotReplayed(
-            f"{agent} is an agent of AIP that reaches outside", hint=f"replay the agent that calls {agent}"
+            f"{agent} cannot be replayed: it is a built-in agent that reaches outside AIP",
+            hint=f"replay the agent that calls {agent}",
         )
     return Attempt(
         task=task.name,
@@ -206,7 +208,7 @@ def _agent_with(stored: StoredRun, capability: str) -> str:
         if kind in able:
             return name
     raise UsageError(
-        f"no agent of the plan has the capability {capability}: the run called one of another plan",
+        f"no agent of the plan has the capability {capability}: the run called an agent of another plan",
         hint="replay works for the plan's own agents only",
     )
 
@@ -233,7 +235,7 @@ class OutsideAgent(Agent):
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
         raise NotReplayed(
-            f"{ctx.agent}.{capability} reaches outside, and its answers are not recorded",
+            f"{ctx.agent}.{capability} cannot be replayed: it reaches outside AIP, and its answers are not recorded",
             hint="catch this error in the agent, or test it with a double of the other agent (aip.testing)",
         )
 
@@ -244,7 +246,7 @@ class RecordedEffects:
     def __init__(self, inner: Checkpoints, recorded: CheckpointTable, aliases: Mapping[str, str]) -> None:
         self._inner = inner
         self._recorded = recorded
-        # Maps an agent's address under its name in the plan to its address in the run.
+        # Maps each address that uses an agent's name in the plan to the address that the agent had in the run.
         self._aliases = aliases
         self.answered: list[str] = []
         self.refused: list[str] = []
@@ -266,7 +268,7 @@ class RecordedEffects:
     ) -> EffectGrant:
         address = self._aliases.get(agent, agent)
         if last := self._recorded.incarnation(address):
-            # Query as the agent's last incarnation, to learn whether the effect is done or in doubt.
+            # Look up the effect's recorded status (done or in doubt), using the number of the agent's last start.
             grant, _ = self._recorded.decide_begin(address, last, key, False)
             if grant.status != "go":
                 self.answered.append(key)
@@ -275,7 +277,7 @@ class RecordedEffects:
         raise NotReplayed(f"effect {key!r} was not recorded, and a replay performs no effects")
 
     async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None:
-        raise AssertionError("a replay must never begin an effect")
+        raise AssertionError("`end_effect` was called, but a replay must never begin an effect")
 
     async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
         return await self._inner.count_tries(agent, incarnation, key, at_least)
@@ -412,7 +414,10 @@ def confined(
 
 
 def _transcript(stored: StoredRun, attempt: Attempt, name: str) -> Mapping[str, Any] | None:
-    """Return the transcript of the named attempt, or None if the capability is not durable or the transcript is gone."""
+    """Return the transcript that contains the attempt called `name`.
+
+    Return None if the capability is not durable or the transcript is gone.
+    """
     reader = transcript_reader(stored.home, now=time.time())
     before: str | None = ""
     while before is not None:
@@ -427,7 +432,10 @@ def _transcript(stored: StoredRun, attempt: Attempt, name: str) -> Mapping[str, 
 
 
 def _player(saved: Mapping[str, Any], attempt: Attempt, name: str) -> Player:
-    """Return a player for this attempt's recorded steps. The agent's own capabilities run again, unless they were refused."""
+    """Return a player that answers calls from the transcript `saved`, for the attempt called `name`.
+
+    Calls to the agent's own capabilities run again instead, unless the transcript shows that they were refused.
+    """
     numbers = [entry["number"] for entry in saved["attempts"] if entry["name"] == name]
     steps = [step for step in saved["steps"] if step["attempt"] in numbers or not step["dropped"]]
     denied = {step["key"] for step in steps if (step["error"] or {}).get("code", "").startswith(Refused.code)}
@@ -469,7 +477,10 @@ def _credential(saved: Mapping[str, Any]) -> str:
 
 
 def agent_of_transcript(stored: StoredRun, saved: Mapping[str, Any], hint: str) -> tuple[str, Path]:
-    """Return the address of a transcript's agent in the run's newest version, and the folder of its code."""
+    """Return the current address and the code folder of the agent that recorded the transcript `saved`.
+
+    Raises `NotReplayed` with `hint` if the agent is sandboxed or has no code in the plan's folder.
+    """
     kind = stored.spec.types.get(saved["agent"]) or type_of(saved["address"])
     entry, code = entries(stored).get(kind, (AIP_PREFIX, Path()))
     if entry.startswith(AIP_PREFIX):

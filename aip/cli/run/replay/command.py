@@ -63,7 +63,10 @@ def replay(
     if debug and session.machine:
         raise UsageError("--pdb is interactive and cannot print JSON", hint="leave out -o")
     if unit and not unit.isdecimal():
-        raise UsageError(f"{unit!r} is not a unit", hint=f"units are numbered from 0: {run_id}/{task}/0")
+        raise UsageError(
+            f"{unit!r} is not a unit number (the index of a `for_each` item or vote)",
+            hint=f"units are numbered from 0: {run_id}/{task}/0",
+        )
     from .attempt import confined, find_attempt, importable, plan_environment, replay_attempt
     from .debugger import Debugger
     from .journal import StoredRun
@@ -115,7 +118,7 @@ def _replay_run(session: Session, run_id: str) -> None:
         show_value(session, result, lambda: _show_run(session, replayed))
     if replayed.problems:
         raise Corrupt(
-            f"the journal of {run_id} does not give the stored state",
+            f"replaying the journal of {run_id} does not give the stored state",
             hint="compare the run's folder with a backup; `aip audit verify` checks the audit log",
             problems=replayed.problems[:DIFFERENCES_MAX],
         )

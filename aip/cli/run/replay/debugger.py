@@ -65,7 +65,7 @@ class Debugger:
             # A synchronous capability runs in a thread, where signal handlers cannot be set.
             debugger = pdb.Pdb(skip=["aip.*"], nosigint=True)
             debugger.reset()
-            sys.settrace(debugger.trace_dispatch)  # This stops in the next frame, which is the capability's.
+            sys.settrace(debugger.trace_dispatch)  # The debugger stops in the next call, to the capability.
         try:
             yield
         except bdb.BdbQuit:

@@ -34,9 +34,9 @@ from .command import say_blocked
 def replay_turn(session: Session, id: str, debug: bool, allow_side_effects: bool) -> None:
     """Run a recorded call or chat turn again in this process, with the newest submitted code.
 
-    Models, other agents and effects return their recorded results. The agent's other tools run again, on a copy of its data
-    folder. The code cannot use the network, start programs or change other files; a tool that tries gets its recorded result
-    instead. The exit code is 1 if the agent departs from the record.
+    Models, other agents and effects return their recorded results. Tools without effects run again, on a copy of the agent's
+    data folder. The code cannot use the network, start programs or change other files; a tool that tries gets its recorded
+    result instead. The exit code is 1 if the agent departs from the record.
     """
     from ...framework.transcripts import find_transcript, transcripts_of
     from .attempt import agent_of_transcript, confined, importable, plan_environment, replay_transcript
@@ -51,7 +51,9 @@ def replay_turn(session: Session, id: str, debug: bool, allow_side_effects: bool
     with transcripts_of(session) as source:
         saved = source.transcript(find_transcript(source, id), whole=True)
     if not saved["run"]:
-        raise UsageError(f"{saved['agent']} is not an agent of a plan", hint=as_test)
+        raise UsageError(
+            f"{saved['agent']} is not an agent of a plan, and only those can be replayed", hint=as_test
+        )
     stored = StoredRun.read(session.home, saved["run"])
     address, code = agent_of_transcript(stored, saved, as_test)
     debugger = Debugger(at_entry=not any(map(_has_raised, (saved, *saved["steps"])))) if debug else None

@@ -95,9 +95,9 @@ class _Playback:
         self._code = entries(version)
 
     def _name_of(self, log: Log) -> str:
-        """Return the plan's name for the agent of a piece of work.
+        """Return the name in the plan of the agent that recorded the transcript `log`.
 
-        The address of an agent outside of runs does not contain that name, and may use an older type.
+        An agent outside of runs has no such name in its address, so it is matched by its type, ignoring the code version.
         """
         types, address = self._running.spec.types, log.work.agent
         alike = (name for name, kind in types.items() if plain_type(kind) == plain_type(address))
@@ -108,10 +108,10 @@ class _Playback:
         return any(use.spec.is_sandboxed and kind in use.spec.types for use in self._version.spec.pools)
 
     def _kinds(self, log: Log, scratch: Path) -> list[AgentType]:
-        """Return the new version's agents under the recorded type names.
+        """Return the new version's agent types, registered under the type names that the transcript `log` uses.
 
-        If the work is sandboxed, the plan's unsandboxed agents are replaced by stubs, because this process is not confined
-        while it replays sandboxed work.
+        If the transcript's agent is sandboxed, the plan's unsandboxed agents are replaced by stubs. Their code would otherwise
+        run unrestricted, because this process does not block I/O while it replays a sandboxed agent.
         """
         spec, is_sandboxed = self._version.spec, self.is_sandboxed(log)
         by_name = {kind.name: kind for kind in agent_types(self._version, scratch)}
@@ -188,7 +188,8 @@ def main() -> None:
     with contextlib.ExitStack() as importing, plan_environment(version):
         for folder in playback.code_folders():
             importing.enter_context(importable(folder))
-        # Sandboxed work is replayed unconfined: its sandbox already confines the code, and has to start as a subprocess.
+        # Do not block this process's I/O while replaying sandboxed agents. Their sandbox has to start as a subprocess, and it
+        # already confines their code.
         for is_sandboxed in (True, False):
             if chosen := [log for log in logs if playback.is_sandboxed(log) is is_sandboxed]:
                 confined(functools.partial(play, chosen), allows_side_effects=is_sandboxed)

@@ -102,7 +102,8 @@ def url_of(source: str) -> str:
     url = urlsplit(source)
     if url.scheme not in ("https", "http", "file") or (url.scheme != "file" and not url.hostname):
         raise UsageError(
-            f"releases do not come from {url.scheme}://", hint="use https://, http:// or a folder"
+            f"the URL lacks a host, or releases cannot be fetched over {url.scheme}://",
+            hint="use https://, http:// or a folder",
         )
     if url.username or url.password or url.query or url.fragment:
         raise UsageError(
@@ -121,6 +122,6 @@ def require_tuf() -> None:
     """Raise `Unavailable` if the `tuf` library is not installed."""
     if find_spec("tuf") is None:
         raise Unavailable(
-            "signed releases need the library of The Update Framework",
+            "signed releases need the `tuf` library of The Update Framework, which is not installed",
             hint="pip install 'agent-infrastructure-platform[releases]'",
         )

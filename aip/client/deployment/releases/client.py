@@ -55,7 +55,7 @@ _REFUSALS: tuple[tuple[type[Exception], type[ReleaseRefused]], ...] = (
     (tuf.DownloadLengthMismatchError, ReleaseTooLarge),
     (tuf.RepositoryError, ReleaseAltered),
     (tuf.DownloadError, ReleaseUnreachable),
-    # The release cannot be stored locally, for example because the disk is full.
+    # An `OSError` means that the download could not be saved, for example because the disk is full.
     (OSError, ReleaseUnreachable),
 )
 
@@ -117,7 +117,9 @@ def download(updater: Updater, name: str) -> Path:
     """Return the path of a verified file from the repository, downloading the file only if it has changed."""
     target = updater.get_targetinfo(name)
     if target is None:
-        raise ReleaseAltered(f"this repository has no {name}", hint="`aip release make` writes one")
+        raise ReleaseAltered(
+            f"this repository has no {name} in its release", hint="create a release with `aip release make`"
+        )
     if target.length > ARCHIVE_BYTES_MAX:
         raise ReleaseTooLarge(f"{name} has {target.length} bytes, the limit is {ARCHIVE_BYTES_MAX}")
     return Path(updater.find_cached_target(target) or updater.download_target(target))
@@ -167,7 +169,9 @@ class Fetcher(FetcherInterface):
             if place.scheme != "https":
                 # Drop the query, which may contain a token.
                 target = str(place.copy_with(query=None, fragment=None))[:200]
-                raise tuf.DownloadError(f"{url} redirects to {target}, which is not https: give that address")
+                raise tuf.DownloadError(
+                    f"{url} redirects to {target}, which is not https: if you trust it, use the target URL directly"
+                )
         raise tuf.DownloadError(f"{url} redirects more than {REDIRECTS_MAX} times")
 
 

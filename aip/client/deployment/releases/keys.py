@@ -31,10 +31,10 @@ def public_key(path: Path) -> Key:
     except (ValueError, UnsupportedAlgorithm):
         raise UsageError(
             f"{path} has no public key",
-            hint=f"give {name_of(path)}.pub.pem, and keep the private key to yourself",
+            hint=f"pass the public key file {name_of(path)}.pub.pem, and never share the private key",
         ) from None
     if not isinstance(key, Ed25519PublicKey):
-        raise UsageError(f"{path} has no Ed25519 key", hint="aip release key FILE")
+        raise UsageError(f"{path} has no Ed25519 key", hint="create one with `aip release key FILE`")
     return _named(key, path)
 
 
@@ -47,10 +47,10 @@ def signer(path: Path, passphrase: Callable[[], str]) -> CryptoSigner:
         encrypted = b"ENCRYPTED PRIVATE KEY" in data
         key = load_pem_private_key(data, passphrase().encode() if encrypted else None)
     except (ValueError, TypeError, UnsupportedAlgorithm):
-        why = "has another passphrase" if encrypted else "has no private key"
-        raise UsageError(f"{path} {why}", hint="aip release key FILE creates a key") from None
+        why = "has another passphrase than the one given" if encrypted else "has no private key"
+        raise UsageError(f"{path} {why}", hint="`aip release key FILE` creates a key") from None
     if not isinstance(key, Ed25519PrivateKey):
-        raise UsageError(f"{path} has no Ed25519 key", hint="aip release key FILE")
+        raise UsageError(f"{path} has no Ed25519 key", hint="create one with `aip release key FILE`")
     return CryptoSigner(key, _named(key.public_key(), path))
 
 
@@ -66,5 +66,5 @@ def _read(path: Path) -> bytes:
             return file.read(FILE_BYTES_MAX)
     except OSError as error:
         raise NotFound(
-            f"cannot read {path}: {error.strerror}", hint="aip release key FILE creates a key"
+            f"cannot read {path}: {error.strerror}", hint="`aip release key FILE` creates a key"
         ) from None

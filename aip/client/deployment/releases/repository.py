@@ -83,7 +83,10 @@ def repository(folder: Path, now: datetime, *, new: bool = False) -> Iterator[Re
         if new:
             folder.mkdir(parents=True, exist_ok=True)
         elif not folder.is_dir():
-            raise NotFound(f"there is no folder {folder}", hint=f"aip release make CODE {folder} --key FILE")
+            raise NotFound(
+                f"there is no folder {folder}",
+                hint=f"create the repository: aip release make CODE {folder} --key FILE",
+            )
         with held(folder):
             yield Repository(folder, now.astimezone(UTC))
     except OSError as error:
@@ -110,9 +113,9 @@ class Repository:
         *,
         replace: bool = False,
     ) -> None:
-        """Draft and sign a root with the keys in `change`.
+        """Draft and sign new TUF root metadata, the list of trusted keys, with the keys in `change`.
 
-        Without a change, sign the existing draft, or else renew the current root.
+        If `change` is None, sign the existing draft. If there is no draft either, renew the current root.
         """
         if change is None and self._root_draft is not None:
             wanted = self._root_draft.signed
@@ -160,8 +163,8 @@ class Repository:
         own_id = signer.public_key.keyid if signer else ""
         if signer is not None and own_id not in keys:
             raise Denied(
-                f"{label(signer.public_key)} does not sign this; the authorized signers are: {_labels(keys.values())}",
-                hint=f"aip release root {self.folder} --signer … changes that",
+                f"{label(signer.public_key)} may not sign this draft; the authorized signers are: {_labels(keys.values())}",
+                hint=f"change the signers with `aip release root {self.folder} --signer …`",
             )
         others = [key for key in _signed_by(draft, keys) if key.keyid != own_id] if draft else []
         if draft is None or replace or not others:
@@ -184,10 +187,15 @@ class Repository:
         old = {role: _keys(self._root, role) for role in (Root.type, Targets.type, Timestamp.type)}
         signers = _unique(change.signers) or old[Targets.type]
         if not signers:
-            raise UsageError("a new repository needs a signer", hint="--signer ada.pub.pem")
+            raise UsageError(
+                "a new repository needs a signer", hint="name a signer's public key: --signer ada.pub.pem"
+            )
 
         def chosen(given: Sequence[Key], role: str) -> list[Key]:
-            """Return a role's keys. By default, a role that had the same keys as the signers gets the new signers' keys."""
+            """Return `given`, or else the role's current keys.
+
+            A role that had the old signers' keys gets the new signers' keys.
+            """
             follows = _ids(old[role]) == _ids(old[Targets.type])
             return _unique(given) or (signers if follows else old[role])
 
@@ -195,7 +203,10 @@ class Repository:
         publishers = chosen(change.publishers, Timestamp.type)
         threshold = change.threshold or self._threshold(signers, Targets.type)
         if threshold > len(signers):
-            raise UsageError(f"{threshold} of {len(signers)} signers cannot sign", hint="lower --threshold")
+            raise UsageError(
+                f"the threshold is too high: {threshold} of {len(signers)} signers cannot sign",
+                hint="lower --threshold",
+            )
         same = _ids(root_signers) == _ids(signers)
         needed = {
             Root.type: (root_signers, threshold if same else self._threshold(root_signers, Root.type)),
@@ -220,7 +231,7 @@ class Repository:
         if valid > SIGNED_FOR_MAX:
             raise UsageError(
                 f"a signature cannot be valid for more than {SIGNED_FOR_MAX.days} days",
-                hint="renew it in time",
+                hint="choose a shorter --expires, and sign again before it ends",
             )
         return self._now + valid
 
@@ -261,18 +272,18 @@ class Repository:
         ):
             if signed.is_expired(self._now):
                 raise ReleaseExpired(
-                    f"{part} {signed.version} has expired",
+                    f"the signed {part} {signed.version} has expired",
                     hint=f"sign it anew: aip release {command} --key FILE",
                 )
         if publisher.keyid not in content.roles[Timestamp.type].keyids:
             raise Denied(
-                f"{label(publisher)} does not publish here; the publishers are: {_labels(_keys(root, Timestamp.type))}",
-                hint=f"aip release root {self.folder} --publisher … changes that",
+                f"{label(publisher)} may not publish here; the publishers are: {_labels(_keys(root, Timestamp.type))}",
+                hint=f"change the publishers with `aip release root {self.folder} --publisher …`",
             )
         if self._archived(release.signed) is None:
             raise ReleaseAltered(
                 f"the code of release {release.signed.version} is missing, or does not match its hash",
-                hint=f"copy the folder targets too, or repeat: aip release make CODE {self.folder} --key FILE",
+                hint=f"copy the `targets` folder too, or pack again: aip release make CODE {self.folder} --key FILE",
             )
 
     def _unsigned(self, part: str, what: Metadata[Any], keys: Sequence[Key], command: str) -> ReleaseUnsigned:
@@ -307,8 +318,9 @@ class Repository:
     # Read -----------------------------------------------------------------------------------------------------------
 
     def parts(self) -> list[Json]:
-        """List the repository's parts, each with the signatures that it has and needs under the newest root, which may be a
-        draft.
+        """Return a row for the root, the release, their drafts and the timestamp, with the signatures present and required.
+
+        The published root is checked against its own keys, and everything else against the newest root, which may be a draft.
         """
         newest = self._newest_root
         rows: tuple[tuple[str, Metadata[Any] | None, Metadata[Root] | None, str], ...] = (
@@ -375,9 +387,9 @@ class Repository:
         return release
 
     def _draft(self, kind: type[T], published: Metadata[T] | None) -> Metadata[T] | None:
-        """Return the draft of the next version, if any.
+        """Return the draft of metadata type `kind` whose version follows `published`, or None.
 
-        A draft of an older version is a leftover from an interrupted publication.
+        A draft with an older version number was left by an interrupted publication, and is ignored.
         """
         draft = self._read(f"draft/{kind.type}.json", kind)
         following = published.signed.version + 1 if published else 1
@@ -393,7 +405,7 @@ class Repository:
         except (DeserializationError, OSError) as error:
             raise ReleaseAltered(f"{path} cannot be read: {error}", hint="restore the file") from None
         if not isinstance(metadata.signed, kind):
-            raise ReleaseAltered(f"{path} has no {kind.type}", hint="restore the file")
+            raise ReleaseAltered(f"{path} has no {kind.type} metadata", hint="restore the file")
         return metadata
 
     def _write(self, name: str, content: Metadata[Any] | bytes) -> None:
@@ -414,15 +426,16 @@ class Repository:
             raise UsageError(f"there is no folder {code}")
         if self.folder.resolve().is_relative_to(code.resolve()):
             raise UsageError(
-                f"{self.folder} is in {code}, and would be in each release",
-                hint="use another folder",
+                f"the repository {self.folder} is in {code}, and would be in each release",
+                hint="move the repository out of the code's folder",
             )
         files = files_of(code)
         if not any(file.suffix not in NO_CODE for file in files):
             raise UsageError(f"there is no code in {code}")
         if keys := private_keys(code, files):
             raise UsageError(
-                f"{keys[0]} is a private key or has one, and would be published", hint="move it elsewhere"
+                f"{keys[0]} is a private key or contains one, and would be published",
+                hint="move it elsewhere",
             )
         archive = packed(code)
         if len(archive) > ARCHIVE_BYTES_MAX:
