@@ -1,7 +1,8 @@
 """Fits a framework's requests into the model's context window (`model_input/window.py`). The framework keeps all its messages.
 
-A view is determined by the messages and the known window size (`Room`). A graph's recorded request is looked up by its digest,
-and a retry skips the nodes that discovered the window size. So each task or loop records the size that it starts with.
+A `View` is the shortened request. It depends only on the messages and on the known window size (`Room`). A retry must build the
+same request, since a graph's recorded answers are looked up by the request's digest. But a retry skips the graph nodes that
+discovered the window size. So each task or agent loop records the size that it starts with.
 
 The model's calls of `read_more` and of the tools for linked files (`model_input/reading_tools.py`) are answered here, and the
 framework never sees them.
@@ -23,9 +24,10 @@ from ..models.input.tool_list import ends_the_ask
 from ..models.input.window import FREED_PART, READ, READ_TOOL, Message, Window, room_bytes, size_bytes
 from ..runtime.durable.turn_keys import Scope
 
-# A smaller request is shortened only if the model refuses it, so no window size is recorded.
+# A request below this size is shortened only after the model refuses it. No step records the window size for it.
 SMALL_BYTES = 8_192
-READS_MAX = 50  # The maximum number of read calls per answer. It equals the page count of the longest result.
+# Limits a model's consecutive calls of `read_more` and similar tools. The longest tool result has this many pages.
+READS_MAX = 50
 
 
 @dataclass(slots=True)
@@ -44,12 +46,14 @@ class Views:
     library: Library
     prompt: str = ""
     room: Room = field(default_factory=Room)
-    first_prompt: str | None = None  # `has_gap` and `greeting` apply to requests that begin with this prompt.
+    # The chat's first prompt. Only requests that begin with it show the model `greeting` and a notice of missing turns.
+    first_prompt: str | None = None
     has_gap: bool = False
     greeting: str = ""
     is_cut: bool = False  # Whether the latest answer hit the output token limit.
-    _rooms: dict[str, Room] = field(default_factory=dict)  # The window size, by scope.
-    # The model's read calls in the agent's own loop.
+    # The context window size known to each part of the turn, by scope name.
+    _rooms: dict[str, Room] = field(default_factory=dict)
+    # The model's calls of reading tools such as `read_more`, with their results, by the id of the tool call that followed.
     _reads: dict[str, list[Message]] = field(default_factory=dict)
 
     async def of(self, arguments: Mapping[str, Any], scope: Scope) -> View:
@@ -64,13 +68,18 @@ class Views:
         view = View(self, arguments, self._rooms.get(name, Room()), self._reads if scope.single else {})
         first = next((msg.get("content") for msg in arguments["messages"] if msg["role"] == "user"), "")
         if first == self.first_prompt:
-            # Other requests are looked up by digest, and records of earlier releases have no greeting.
+            # Omit the greeting if the recorded answer is looked up by the request's digest: earlier releases recorded their
+            # requests without a greeting, so the digests would not match.
             view.begin_with(self.has_gap, self.greeting if scope.single else "")
         return view
 
 
 class View:
-    """One request, fitted to the context window. `reads` maps a tool call's id to the model's read calls that preceded it."""
+    """One request, fitted to the context window.
+
+    `reads` holds the model's earlier calls of reading tools such as `read_more`, which the framework never saw. Each list of
+    calls and results is inserted before the tool call whose id is its key.
+    """
 
     def __init__(
         self, views: Views, arguments: Mapping[str, Any], room: Room, reads: dict[str, list[Message]]
@@ -117,7 +126,7 @@ class View:
         return self._window.fit(self._room.size_bytes) or bool(self._window.shorten())
 
     async def reads_on(self, answer: Mapping[str, Any], sent: Sequence[Message]) -> bool:
-        """Serve any read calls in the model's answer, and return whether the model must be called again with their results."""
+        """Run the calls of reading tools such as `read_more` in `answer`. Return whether the model must be called again."""
         if not answer.get("instead_of") and not _has_files(sent):
             room = room_bytes(answer, self._window.size_bytes(), self._arguments.get("max_output_tokens"))
             self._room.size_bytes = room or self._room.size_bytes

@@ -4,18 +4,19 @@ Every call that leaves a framework passes through `TurnLimits`: requests to the 
 other agents (`call_tool`), and calls of the author's own tools (`own_tool`). Each is a message from this agent, so the guard,
 the budget, the deadline, the audit log and kill orders apply to it. Nodes and callbacks are recorded steps (`once`).
 
-The hooks in each framework (`runtime/turns/frameworks.py`) look up these limits through the current turn, at any depth.
-`agent_of` merely creates them in advance, with its agent's model, tools and budget.
+AIP's hooks in each framework (`runtime/turns/frameworks.py`) get the `TurnLimits` from the current turn, even in nested agents.
+`agent_of`, which wraps a framework's agent, merely creates the object in advance, with that agent's model, tools and budget.
 
-    outcome of a call to another agent                          what the model receives
+    if a call to another agent …                                what the model receives
     is answered                                                 the answer
     is refused (Denied, a breaker, a bulkhead)                  `refused: …`
     fails                                                       `error: …`
     exceeds a budget, is killed or cancelled, or is in doubt    nothing: the turn ends with that error
 
 Frameworks catch exceptions to retry, to fall back, or to let their model explain them away. So an error that ends the turn is
-remembered: every later call raises it again, and the caller gets it regardless of what the framework answers afterwards. In the
-author's own capability, the error ends only the outermost `Run`, and the surrounding code may catch it.
+remembered: every later call raises it again, and the caller gets it regardless of what the framework answers afterwards. If a
+hand-written capability calls the framework, without `agent_of`, the error ends only the outermost framework run (`Run`), and
+the capability may catch it.
 
 Frameworks keep only the fields of OpenAI's format. The extra fields that an endpoint expects back (`ExtraFields`) and the
 pictures returned by tools are stored here and added to the next request.
@@ -110,19 +111,19 @@ def current_turn_limits() -> TurnLimits:
     if limits is None:
         raise UsageError(
             "the plan's model was called outside an agent",
-            hint="give the graph to agent_of, and call that agent",
+            hint="wrap the graph with `agent_of`, and call the resulting agent",
         )
     return limits
 
 
 @dataclass(slots=True, eq=False)
 class Run:
-    """One run of a framework's agent or graph. `roots` holds its context and the contexts of the enclosing runs."""
+    """One run of a framework's agent or graph. `roots` holds the application's context objects of this and enclosing runs."""
 
     turn: TurnLimits
     outer: Run | None
     roots: Sequence[Any]
-    is_first: bool  # Whether this is the run of the agent passed to `agent_of`.
+    is_first: bool  # Whether this run executes the top-level agent that `agent_of` wraps.
     number: int
     transaction: Transaction
     ended: AIPError | None = None
@@ -167,11 +168,11 @@ def timeless_digest(value: Any) -> str:
     """Return a digest of an input that ignores message ids and today's timestamps, which differ in each attempt."""
     from pydantic_core import to_jsonable_python
 
-    def bare(one: Any) -> Any:
-        if isinstance(one, dict):
-            is_message = "content" in one and not one.keys().isdisjoint(("role", "type"))
-            return {name: bare(item) for name, item in one.items() if name != "id" or not is_message}
-        return [bare(item) for item in one] if isinstance(one, list) else one
+    def bare(node: Any) -> Any:
+        if isinstance(node, dict):
+            is_message = "content" in node and not node.keys().isdisjoint(("role", "type"))
+            return {name: bare(item) for name, item in node.items() if name != "id" or not is_message}
+        return [bare(item) for item in node] if isinstance(node, list) else node
 
     try:
         plain = to_jsonable_python(value, bytes_mode="base64", fallback=lambda obj: type(obj).__name__)
@@ -193,7 +194,8 @@ def _plain(arguments: Mapping[str, Any]) -> dict[str, Any]:
 class TurnLimits:
     """Governs a framework during one turn.
 
-    `model` is the model given to `agent_of`; it is "" in other turns, and if the agent has its own client.
+    `model` names the plan's model that an `agent_of` agent uses. It is "" if that agent has its own model client, and in the
+    turns of all other agents.
     """
 
     def __init__(
@@ -207,17 +209,19 @@ class TurnLimits:
         turn = turn_of(ctx)
         self._is_one_loop = is_one_loop
         self.ctx = ctx
-        self.context: Any = ctx  # In an `agent_of` turn, this becomes the application's own context.
+        self.context: Any = ctx  # `agent_of` replaces this with the application's context object.
         self.model = model
         self.tools = tools
         self.ended: AIPError | None = None
         self.extra_fields = ExtraFields()
         self.library = Library(ctx, tools)
-        self.left_out: dict[str, None] = {}  # Notices about content that was left out, such as linked files.
+        # An ordered set of notices about content that did not reach the model.
+        self.left_out: dict[str, None] = {}
         self.views = Views(ctx, tools, self.library)
         self.pictures = Pictures()
         self.used: Counter[str] = Counter(tokens=0, usd_micro=0, requests=0)  # Usage of the plan's models.
-        # The usage reported in a chat. Unlike `used`, it has more units, and includes answers reused from earlier attempts.
+        # The usage that is reported to a chat's client. It has more units than `self.used`, and also counts the model answers
+        # that were reused from earlier attempts.
         self.spent: Counter[str] = Counter()
         self.is_adapted = False  # Whether the turn belongs to an `agent_of` agent.
         self.is_chat = False
@@ -225,17 +229,18 @@ class TurnLimits:
         self.state: dict[str, Any] = {}  # The state that the agent saved after the earlier turns.
         self.has_tools = True  # False if the caller set `tool_choice: none`.
         self.approval = APPROVAL  # The approvers of the framework's approval requests.
-        # True if an earlier release of AIP began this work. The records then contain only the calls which that release
-        # governed.
+        # True if an earlier release of AIP began this work. That release recorded fewer kinds of calls, so a replay must not
+        # expect records of the others.
         self.is_older: bool = getattr(turn, "is_older", False)
         self.is_recorded = turn.is_durable and not self.is_older
         self.keeps_threads = (
-            False  # If true, a checkpointer resumes the `agent_of` graph, and its nodes are not steps.
+            # If true, the graph resumes from LangGraph's checkpointer, so its nodes are not recorded steps.
+            False
         )
         self.asks_caller = False  # Whether a graph's interrupts become questions to the caller.
         # The checkpointer threads that this attempt has written to.
         self.threads: set[tuple[Any, ...]] = set()
-        self.guarded: Counter[str] = Counter()  # The number of guarded calls of each of the author's tools.
+        self.guarded: Counter[str] = Counter()  # How often each user-defined tool was submitted to the guard.
         self.runs = 0  # The number of framework runs started so far.
         self.keys = turn.keys
         assert self.keys.task is not None
@@ -249,9 +254,11 @@ class TurnLimits:
             lambda: (call.raised for call in (self.running.lineage() if self.running else ())),
         )
         self._other_views: dict[str, Views] = {}
-        # The scopes of the tool calls that the guard has already allowed, by call digest.
+        # For each tool call that the guard allowed in advance, the scopes that hold its idempotency keys, by the digest of the
+        # tool's name and arguments.
         self._admitted: defaultdict[str, list[Scope]] = defaultdict(list)
-        self._handed: dict[str, tuple[str, str, RecordedCall | None]] = {}  # Admitted calls, by their ids.
+        # By call id: tool name, digest, enclosing call.
+        self._handed: dict[str, tuple[str, str, RecordedCall | None]] = {}
         self._is_first_due = False
         self._workspace_order = asyncio.Lock()
 
@@ -264,7 +271,10 @@ class TurnLimits:
         self.keys.adapter, self.is_adapted = self, True
 
     def run(self, context: Any, *others: Any) -> Run:
-        """Begin a framework run with the application's context. Only `aip/v1` tracks changes to the `others`."""
+        """Begin a framework run with the application's `context` object.
+
+        `others` are further objects that tools may change. Changes to them are recorded only under `aip/v1`.
+        """
         try:
             self.contexts.start(context)
         except UsageError as error:
@@ -275,7 +285,7 @@ class TurnLimits:
         return Run(self, outer, roots, is_first, self.runs, Transaction(context))
 
     def expect_first_run(self) -> None:
-        """Treat the next run as the run of the agent passed to `agent_of`."""
+        """Mark the next framework run as the one that executes the top-level agent, which `agent_of` wraps."""
         self._is_first_due = True
 
     def _run(self) -> Run | None:
@@ -283,13 +293,16 @@ class TurnLimits:
         return run if run is not None and run.turn is self else None
 
     def branch(self) -> tuple[object, ...]:
-        """Return an identifier for the author's running asyncio task. It is a path that is the same in every attempt."""
+        """Return the current asyncio task's position in the turn's tree of tasks, which is the same in every attempt."""
         branches = self.keys.branches
         return branches.position()[1] if branches is not None and asyncio._get_running_loop() else ()
 
     @contextmanager
     def unchanged_context(self) -> Iterator[None]:
-        """Stop the work if a node changes the context, since a checkpointer would skip that node on resume."""
+        """Fail the turn if the enclosed graph node changes the application's context object.
+
+        A graph that resumes from its checkpointer skips finished nodes, so the change would be lost.
+        """
         is_watched = self.keeps_threads and self.context is not self.ctx
         call = self.contexts.of_call("", "a node", [self.context], None) if is_watched else None
         if call is not None:
@@ -425,7 +438,7 @@ class TurnLimits:
         tool = self.tools[name]
         if text := self._raised.texts.get(digest(name, arguments)):
             return text
-        # The key is the same for the same call of the same task, so that a retry does not repeat effects.
+        # Every attempt computes the same idempotency key for this call, so a retry does not repeat its effects.
         key = f"{self.ctx.idempotency_key}:{self.keys.numbered(digest(name, arguments))}"
         self.keys.model_calls[key] = tool.read(arguments)
 
@@ -459,7 +472,7 @@ class TurnLimits:
             try:
                 yield
             finally:
-                with suppress(ValueError):  # The garbage collector closes a lost task in another context.
+                with suppress(ValueError):  # `reset` fails if the garbage collector closes this coroutine.
                     _HELD.reset(token)
 
     async def call_workspace(self, capability: str, arguments: Mapping[str, Any]) -> Any:
@@ -489,7 +502,10 @@ class TurnLimits:
         return True
 
     def correction(self, name: str, arguments: Mapping[str, Any]) -> tuple[Correction | None, str]:
-        """Return an approver's correction for the next `own_tool` call, if any, and the note to append to its result."""
+        """Return an approver's edit of the arguments of this upcoming tool call, or None, and a notice for the model.
+
+        The notice is to be appended to the tool's result.
+        """
         if not (corrections := in_force(self.ctx.labels)):
             return None, ""
         admitted = self._admitted.get(call := digest(name, _plain(arguments)))
@@ -507,10 +523,11 @@ class TurnLimits:
         roots: Sequence[Any] = (),
         is_of_model: bool = True,
     ) -> Any:
-        """Run one of the author's tools as a guarded call of this agent, and return its result or raise its exception.
+        """Execute the user-defined tool `name` through `run`, under the guard. Return its result or raise its exception.
 
-        A replay returns `as_read(result)`, which must look the same to the model (`recorded_call.py` has two exceptions), and
-        restores the changes to `roots` and to the context. Raises `NotRun` if the guard or an approver refuses the call.
+        `as_read` converts the result to the form that the model reads. A replay returns that form instead of running the tool,
+        unless `as_read` returned `TYPED` or `AGAIN` (`recorded_call.py`). A replay also restores the tool's changes to the
+        application's context and to the objects in `roots`. Raises `NotRun` if the guard or an approver refuses the call.
         """
         plain = _plain(arguments)
         if is_of_model and (around := self._run()) is not None:
@@ -550,7 +567,7 @@ class TurnLimits:
                     raise call.failure from call.failure.__cause__
                 if isinstance(error, StepsDiverged):
                     raise
-                # The tool raised this in an earlier attempt.
+                # The tool raised `error.__cause__` in an earlier attempt, so raise that exception again.
                 if not call.results and error.__cause__ is not None:
                     call.replayed(error.__cause__, self._skipped)
                     if may_have_acted(error):
@@ -566,9 +583,9 @@ class TurnLimits:
         needs_approval: bool = False,
         function: Function | None = None,
     ) -> None:
-        """Have the guard check a call that the author's code is about to make. Raise `NotRun` if the call is refused.
+        """Have the guard check a tool call before user code executes it. Raise `NotRun` if the call is refused.
 
-        If a framework's tool then makes the call, it uses the same key and therefore the same approval.
+        If the call later passes through `own_tool`, it reuses this idempotency key, so no second approval is requested.
         """
         plain = _plain(arguments)
         scope = Scope(self.keys.numbered(digest(name, plain)))
@@ -579,7 +596,10 @@ class TurnLimits:
             self._admitted[digest(name, plain)].append(scope)
 
     async def admit(self, answer: Mapping[str, Any], but: Sequence[str] = ()) -> None:
-        """Apply the rules to the tool calls in an answer that the author's code will execute itself."""
+        """Have the guard check the tool calls in a model's `answer`, before user code executes them.
+
+        Calls of the tools named in `but` are skipped, and so are calls to other agents.
+        """
         calls = [call for call in answer["tool_calls"] if call["name"] not in (*but, *self.tools)]
         if calls and not self.is_older:
             await self.apply_rules(calls)
@@ -594,8 +614,8 @@ class TurnLimits:
     async def apply_rules(self, calls: Sequence[Mapping[str, Any]]) -> None:
         """Have the guard check these tool calls.
 
-        A refusal ends the run, since no model can be told about it, and code that caught it would continue as if the call had
-        merely failed.
+        A refusal ends the framework's run. It cannot be returned to the model as a tool result, and user code that caught it
+        would continue as if the call had merely failed.
         """
         outcomes = await asyncio.gather(
             *(self.approve(call["name"], _arguments_of(call)) for call in calls), return_exceptions=True
@@ -606,12 +626,15 @@ class TurnLimits:
             raise outcome
 
     async def note_handed(self, calls: Sequence[Mapping[str, Any]], number: int = 0) -> None:
-        """Record that the author's code received these calls, so that a replay knows that they may have run."""
+        """Record a step that says that user code received these tool calls, so that a replay knows that they may have run."""
         if names := [call["name"] for call in calls if call["name"] not in self.tools]:
             await self.once(handed_name(number, names), "the calls of a model", _admitted, str)
 
     async def _note_by_hand(self, messages: History) -> None:
-        """Record that the code now calling the model executed a tool call itself. A replay of that code repeats the call."""
+        """Record a step if `messages` show that user code executed a model's tool call directly, bypassing `own_tool`.
+
+        Such a call has no recorded result, so a replay of that code executes it again.
+        """
         answered = [msg.get("tool_call_id") or "" for msg in messages] if self._handed else []
         handed = [self._handed.pop(id) for id in answered if id in self._handed]
         for name, call, within in handed:
@@ -629,7 +652,10 @@ class TurnLimits:
         scope: str = "",
         kind: str = CALLBACK,
     ) -> Any:
-        """Run a node or callback as a recorded step, identified by `name` and call order. `scope` is used to name its effects."""
+        """Execute `run`, a graph node or callback, as a recorded step that is identified by `name` and call order.
+
+        `what` describes it in errors. `scope`, if given, replaces the step's name in the idempotency keys of its effects.
+        """
         if not self.is_recorded:
             return await run()
         step = self.keys.numbered(kind + re.sub(r"[^\w.]", "_", name))
@@ -689,12 +715,15 @@ class TurnLimits:
         raise error
 
     def check_can_wait(self, tool: str) -> None:
-        """End the turn if it could not resume after waiting for a person. A graph can always resume from its thread."""
+        """Fail the turn if it could not resume after waiting for an approval of `tool`.
+
+        That is so for an agent loop with its own model client, whose answers are not recorded. A graph can always resume.
+        """
         if self._is_one_loop and not self.model:
             self._end(cannot_wait(tool))
 
     def check(self, run: Run | None = None) -> None:
-        """Raise the error that ended the turn, if there was one."""
+        """Raise the error that has ended the turn or the framework's `run`, if any."""
         holder = self._ending(run)
         if ended := (holder and holder.ended) or self.keys.refusal:
             raise ended
@@ -711,9 +740,9 @@ class TurnLimits:
         return self if self.is_adapted else run
 
     def _scope(self, arguments: Mapping[str, Any], run: Run | None) -> Scope:
-        """Return the scope under which a replay finds this request's answer.
+        """Return the `Scope` whose name identifies this model request, so that a replay finds the recorded answer.
 
-        A timestamp in the instructions does not change it.
+        The name ignores system messages, which may contain a timestamp.
         """
         here = self.keys.scope()
         if self._is_one_loop and not here.name and (self.is_older or (run is not None and run.is_first)):
@@ -728,15 +757,16 @@ class TurnLimits:
         messages = self.pictures.shown([*map(self._with_mark, arguments["messages"])])
         request = {**arguments, "messages": messages}
         if not self.has_tools and "tools" in request:
-            # A forced tool call may be the framework's structured output.
+            # Keep an existing `tool_choice`: the framework may force a tool call to get structured output.
             request.setdefault("tool_choice", "none")
         if self._budget:
             request["limit"] = {unit: max(0, most - self.used[unit]) for unit, most in self._budget.items()}
         return request
 
     def _with_mark(self, message: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Move a picture out of deepagents' `read_file` result, as for any tool, since most endpoints reject pictures in
-        results.
+        """Replace the picture in a result of deepagents' `read_file` tool with a placeholder text.
+
+        Most model endpoints reject pictures in tool results, so `self.pictures` sends the picture separately.
         """
         match message:
             case {"role": "tool", "name": "read_file", "content": [{"image_url": {"url": str(url)}}]}:
@@ -752,7 +782,7 @@ class TurnLimits:
         return answer
 
     def _skipped(self, record: Mapping[str, Any]) -> None:
-        """Restore the usage and the errors of the calls nested in a replayed call."""
+        """Restore from `record` the model usage and tool errors of a replayed call's nested calls, which do not run again."""
         if "used" in record:
             self._count(record["used"])
         self._raised.restore(record.get("raised_within", {}))
@@ -766,7 +796,8 @@ class TurnLimits:
     def _address(self, model: str) -> str:
         if not model and self.is_adapted:
             raise UsageError(
-                "this agent has no model of the plan", hint="name one of the plan's models: `model: writer`"
+                "this agent called a model of the plan, but is not configured with one",
+                hint="name one of the plan's models: `model: writer`",
             )
         return model if "/" in model or model.startswith("models.") else f"models.{model or 'writer'}"
 
@@ -777,7 +808,7 @@ def _in_group(call: RecordedCall) -> Iterator[None]:
     try:
         yield
     finally:
-        with suppress(ValueError):  # The garbage collector closes a lost task in another context.
+        with suppress(ValueError):  # `reset` fails if the garbage collector closes the enclosing coroutine.
             GROUP.reset(token)
 
 

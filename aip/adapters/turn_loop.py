@@ -35,7 +35,7 @@ class LoopBlocked(UsageError):
 
 
 class CutOff(asyncio.CancelledError):
-    """The work that a thread was waiting for was cancelled, for example because its turn began to wait for a person."""
+    """Raised in a thread when the coroutine that it waits for is cancelled, as when the turn pauses for an approval."""
 
 
 class TurnLoop:
@@ -72,7 +72,7 @@ class TurnLoop:
         return await asyncio.wrap_future(self._submit(work))
 
     def back_here(self, function: Later) -> Later:
-        """Wrap `function` so that it runs on the caller's loop while the turn's loop awaits it."""
+        """Wrap `function` so that it runs on the current event loop, even when the turn's event loop calls and awaits it."""
         if self.is_here:
             return function
         here = asyncio.get_running_loop()
@@ -101,7 +101,10 @@ class TurnLoop:
         return _result(self._submit(work))
 
     def around(self, function: Callable[[], Any], work: Callable[[Later], Coroutine[Any, Any, T]]) -> T:
-        """Like `from_thread`, but `work` may call back `function`, which then runs in this thread as it would without AIP."""
+        """Run the coroutine `work(callback)` on the turn's event loop, and block until it ends.
+
+        Awaiting `callback()` runs `function` in the blocked thread, where it would also run without AIP.
+        """
         calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
 
         def perform(outcome: concurrent.futures.Future[Any]) -> None:
@@ -132,7 +135,11 @@ class TurnLoop:
         return waiting
 
     def is_blocked(self) -> bool:
-        """Return whether waiting for the loop could deadlock: the caller is on the loop, or the loop may be waiting for it."""
+        """Return whether blocking on the turn's event loop could deadlock.
+
+        That is so if the calling thread runs the loop, or if a task of this turn blocks the loop, perhaps to wait for this
+        thread.
+        """
         if self.is_here:
             return True
         task = asyncio.current_task(self._loop)
@@ -153,7 +160,7 @@ def _result(waiting: concurrent.futures.Future[T]) -> T:
         return waiting.result()
     except (
         concurrent.futures.CancelledError
-    ):  # This one is an `Exception`, so it would trigger the author's error handlers.
+    ):  # Unlike asyncio's, this class is an `Exception`, which user code would catch.
         raise CutOff from None
 
 

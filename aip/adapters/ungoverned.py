@@ -15,7 +15,10 @@ _passed: WeakKeyDictionary[TurnLimits, frozenset[str]] = WeakKeyDictionary()
 
 
 def ungoverned(turn: TurnLimits, what: str, why: str, *, of_framework: bool = True) -> None:
-    """Report that `what` is about to bypass the guard, and raise if that is forbidden. Any thread may call this."""
+    """Report that a call is about to bypass the guard, and raise if that is forbidden. Any thread may call this function.
+
+    `what` names the call, such as `model gpt-4o`, and `why` gives the reason.
+    """
     of_turns.report(turn_of(turn.ctx), what, why)
     if (
         of_framework
@@ -30,5 +33,5 @@ def is_refusing(turn: TurnLimits) -> bool:
 
 
 def passed_models(turn: TurnLimits) -> frozenset[str]:
-    """Return the models that frameworks have already reported as ungoverned, so that the SDK hooks do not repeat them."""
+    """Return the models already reported as bypassing the guard, so that the hooks in vendors' SDKs do not report them again."""
     return _passed.get(turn, frozenset())

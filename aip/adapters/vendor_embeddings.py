@@ -77,7 +77,7 @@ class _Request:
     def __init__(self, turn: TurnLimits, resource: Any, options: Json) -> None:
         self.turn, self.resource, self.options = turn, resource, options
         self.name = str(options.get("model", "")).removeprefix("models/")
-        self.why = UNSERVED  # The reason why no model of the plan has answered.
+        self.why = UNSERVED  # The reason to report if no model of the plan serves this request.
         self.vectors: list[list[float]] = []
         self.tokens = 0
 
@@ -85,7 +85,7 @@ class _Request:
         return await embedding_model_for(self.turn, self.name)
 
     async def arguments(self, model: Served) -> Json:
-        """Return the arguments of `embed` for all texts. Raise `InvalidPayload` for an unsupported option."""
+        """Convert the request to arguments of the model's `embed` capability. An unsupported option raises `InvalidPayload`."""
         raise NotImplementedError
 
     def reply(self, send: Send) -> Any:
@@ -130,7 +130,8 @@ class _Request:
 
 async def _embed(turn: TurnLimits, model: str, arguments: Json) -> Any:
     turn.check()
-    # Identify the call without its `limit`, since the remaining budget depends on the order of parallel calls.
+    # Compute the digest before the budget `limit` is added. That limit depends on the order of parallel calls, so it could
+    # differ in a replay.
     scope = Scope(turn.keys.numbered(f"{EMBED}.{digest(model, arguments)}"), single=True)
     if limit := turn._request({"messages": []}).get("limit"):
         arguments = {**arguments, "limit": limit}
@@ -144,7 +145,7 @@ async def _embed(turn: TurnLimits, model: str, arguments: Json) -> Any:
 
 
 def _refuse(what: str, hint: str = "") -> NoReturn:
-    raise InvalidPayload(f"{what}: the plan's model does not take it", hint=hint)
+    raise InvalidPayload(f"{what}: this is not supported by the plan's model", hint=hint)
 
 
 # OpenAI -----------------------------------------------------------------------------------------------------------------
@@ -156,8 +157,8 @@ class _OpenAIRequest(_Request):
         return self.resource._client
 
     async def plan_model(self) -> Served | None:
-        # Under `aip/v1`, a matching model name alone does not reroute a request that the client can send itself, since the
-        # vectors might be too large to record.
+        # Under `aip/v1`, a request whose client has a real API key is not redirected to a plan's model merely because the model
+        # names match. Redirected answers are recorded, and the vectors might be too large for that.
         key = self.client.api_key
         is_shared = self.turn.keys.is_explicit and key == os.environ.get("OPENAI_API_KEY")
         is_named = is_shared or key == PLACEHOLDER or is_refusing(self.turn)
@@ -168,7 +169,7 @@ class _OpenAIRequest(_Request):
     async def arguments(self, model: Served) -> Json:
         import openai
 
-        if isinstance(self.options.get("input"), Iterator):  # Keep a copy for the code's own client.
+        if isinstance(self.options.get("input"), Iterator):  # The vendor's client may need to read it again.
             self.options["input"] = list(self.options["input"])
         body = {
             name: value
@@ -223,7 +224,7 @@ def _base64(vector: list[float]) -> str:
 
 
 def _decoded(token_lists: list[Any], model: str) -> list[str]:
-    """Decode the token lists that LangChain sends. Rules need text, and the plan's model may use another tokenizer."""
+    """Decode LangChain's token lists to text. Policies check text, and the plan's model may use another tokenizer."""
     try:
         encoding = importlib.import_module("tiktoken").encoding_for_model(model)
         return [encoding.decode(list(tokens)) for tokens in token_lists]
@@ -242,7 +243,7 @@ class _Body(Exception):
 
 
 class _BodyCatcher:
-    """A fake SDK client that captures the request body, since only the SDK knows how `contents` splits into vectors."""
+    """A fake client for Google's SDK that captures the request body, which shows how the SDK split the input into texts."""
 
     vertexai = False
 
@@ -275,7 +276,7 @@ class _GeminiRequest(_Request):
             for name in request.keys() - {"model", "content"}:  # The SDK gives all texts the same settings.
                 arguments[GEMINI_SETTINGS.get(name) or _refuse(name)] = request[name]
         if not embeddings.has_tasks(model["provider"], model["model"]):
-            arguments.pop("task", None)  # The plan's model produces the same vector for every task.
+            arguments.pop("task", None)  # This model does not support Gemini's embedding task types.
         return arguments
 
     def reply(self, send: Send) -> Any:

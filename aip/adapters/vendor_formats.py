@@ -1,7 +1,7 @@
-"""Translates the three request formats of the vendors' SDKs to calls of a plan model, and its answers back. Does no I/O.
+"""Translates requests of the OpenAI and Anthropic SDKs to calls of a plan's model, and translates the answers back.
 
-OpenAI's Responses and Anthropic's Messages are first converted to chat completions (`chat_completions.py`), and the same rule
-applies: any field that would change the answer and cannot be translated raises `InvalidPayload` with its name.
+OpenAI's Responses and Anthropic's Messages are first converted to chat completions (`chat_completions.py`). In all three
+formats, a field that would change the answer and cannot be translated raises `InvalidPayload` with its name. Does no I/O.
 """
 
 from __future__ import annotations
@@ -22,9 +22,13 @@ RESPONSE_ID = "resp_aip_"  # The prefix of response ids made by AIP, which no ve
 
 
 class Format:
-    """One request in chat completions format; subclasses handle the other formats. `arguments` are the arguments of `chat`."""
+    """Translates one request in chat completions format. Subclasses handle the other formats.
 
-    is_stored = False  # Whether the vendor would store the answer for later requests to refer to.
+    `self.arguments` holds the translated request, for the `chat` capability of the plan's model.
+    """
+
+    # Whether the request asks the vendor to store the answer, so that later requests can refer to it.
+    is_stored = False
 
     def __init__(self, body: Json, earlier: dict[str, list[Json]]) -> None:
         """`earlier` maps the id of each earlier response in this turn to the conversation up to that response."""
@@ -76,7 +80,7 @@ def _content(parts: list[Json]) -> Any:
 
 
 def _refuse(what: str) -> NoReturn:
-    raise InvalidPayload(f"{what}: the plan's model does not take it")
+    raise InvalidPayload(f"{what}: this is not supported by the plan's model")
 
 
 # OpenAI's Responses -----------------------------------------------------------------------------------------------------
@@ -120,7 +124,7 @@ class Responses(Format):
             for call in answer["tool_calls"]
         ]
         reply, usage, history = self._response(output), answer["usage"], list(self._said)
-        if not self._body.get("stream"):  # A stream announces its id before the answer is known.
+        if not self._body.get("stream"):  # A stream keeps the id that it sent before the answer was known.
             reply["id"] = RESPONSE_ID + self._id(answer)
         for item in output:
             _add_item(history, item)
@@ -207,12 +211,12 @@ def _add_item(messages: list[Json], item: Json) -> None:
 
 
 def _item_content(content: Any) -> Any:
-    def part(one: Json) -> Json:
-        if one["type"] in ("input_text", "output_text"):
-            return {"type": "text", "text": one["text"]}
-        if one["type"] != "input_image" or not one.get("image_url"):
-            _refuse(f"content {one['type']}")
-        image = {"url": one["image_url"], "detail": one.get("detail") or "auto"}
+    def part(block: Json) -> Json:
+        if block["type"] in ("input_text", "output_text"):
+            return {"type": "text", "text": block["text"]}
+        if block["type"] != "input_image" or not block.get("image_url"):
+            _refuse(f"content {block['type']}")
+        image = {"url": block["image_url"], "detail": block.get("detail") or "auto"}
         return {"type": "image_url", "image_url": image}
 
     return content if isinstance(content, str) else _content([part(item) for item in content])
@@ -336,7 +340,7 @@ def _block_part(block: Json) -> Json:
 
 
 def _input(call: Mapping[str, Any]) -> Json:
-    """Parse a tool call's arguments. A value that is not a JSON object is wrapped in one, as it was for the guard."""
+    """Parse the arguments of a tool call. Anything but a JSON object becomes `{"arguments": TEXT}`, as the guard saw it."""
     try:
         parsed = json.loads(call["arguments"] or "{}")
     except (ValueError, RecursionError):

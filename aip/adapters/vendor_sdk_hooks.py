@@ -1,17 +1,17 @@
 """Routes the requests of the vendors' own SDKs through the plan's models, or reports them as ungoverned.
 
     request of `openai` or `anthropic` within a turn          what happens to it
-    for a model that a pattern in `serves` matches            answered by that plan model
-    for a model whose name the plan has                       answered by that plan model, with the exceptions below
-    from a framework that has already reported its model      sent unchanged
-    of any other kind, or any request of `litellm`            refused, or reported and sent unchanged (`ungoverned.py`)
+    Its model matches the `serves:` of a plan's model.        The plan's model answers it.
+    Its model has the same name as a plan's model.            The plan's model answers it, with the exceptions below.
+    A framework's hook has already reported its model.        It is sent to the vendor unchanged.
+    Any other request, and every request of `litellm`.        It is refused, or reported and sent unchanged (`ungoverned.py`).
 
-A match by name alone does not reroute a request if the client has its own key, whose account should pay, or if the vendor
-should store the answer for later requests. It does reroute them when they could not be sent anyway: without a key, in a
-rehearsal, and under `ungoverned: refuse`.
+A request that matches only by model name still goes to the vendor in two cases: the client has its own API key, whose account
+should pay, or the request asks the vendor to store the answer. Neither exception applies if the request could not reach the
+vendor anyway: without an API key, in a rehearsal, or under `ungoverned: refuse`.
 
-The hook sits above the SDK's retries and timeouts, because the model agent has its own, and AIP's errors reach the code
-unchanged. The code executes an answer's tool calls itself, so the rules are applied before it receives them.
+The hook bypasses the SDK's retries and timeouts, because the plan's model has its own. AIP's errors reach the calling code
+unchanged. That code executes an answer's tool calls itself, so the guard checks those calls before the answer is returned.
 """
 
 from __future__ import annotations
@@ -40,13 +40,14 @@ from .turn_limits import TurnLimits, governed_turn
 from .ungoverned import is_refusing, passed_models, ungoverned
 from .vendor_formats import FORMATS, RESPONSE_ID, Format
 
-# LangChain's hook sees every request to a chat model. The hooks of the other frameworks see only their agents' requests.
+# Modules on the call stack that show that a request comes from a framework. AIP's LangChain hook sees every request to a chat
+# model, whereas its hooks in other frameworks see only the requests of their agents.
 LANGCHAIN_MODELS = "langchain_core.language_models.chat_models"
 LANGCHAIN_IN_THREAD = ("_generate", "_stream")  # A model without async methods runs these in a thread.
 OTHER_MODELS = ("agents.models.", "agents.extensions.models.", "pydantic_ai.models.", "litellm.")
 
 _REPLY: ContextVar[Any] = ContextVar("reply_of_plan")
-# For each turn, the earlier responses that `Format` takes as `earlier`.
+# For each turn, maps the id of each earlier response to the conversation up to that response.
 _responses: WeakKeyDictionary[TurnLimits, dict[str, Any]] = WeakKeyDictionary()
 
 
@@ -177,7 +178,7 @@ def _leaves_turn(client: Any) -> bool:
 
 
 def _turn_of(client: Any, options: Any) -> TurnLimits | None:
-    """Return the current turn if this request would bypass its guard without having been reported; otherwise None."""
+    """Return the current turn if this SDK request would go to a vendor, and no framework's hook has reported that yet."""
     turn = governed_turn() if _leaves_turn(client) else None
     return None if turn is None or _is_reported(turn, _model_of(options)) else turn
 
@@ -223,7 +224,7 @@ class _Request:
 
     @property
     def _endpoint(self) -> str:
-        """Return the request path without any ids."""
+        """The first segment of the request's URL path after `/v1`, such as `/files`."""
         return "/" + self._path.removeprefix("/v1").lstrip("/").partition("/")[0]
 
     def _translate(self, options: Any) -> None:
@@ -267,12 +268,15 @@ class _Request:
         return bool(self._plan_model)
 
     def report(self) -> None:
-        """Report that the request goes to the vendor. Raise if that is forbidden or impossible."""
+        """Report that the request bypasses the guard and goes to the vendor.
+
+        Raise if that is forbidden, if the client has no API key, or if the request refers to a response that AIP produced.
+        """
         if self._previous.startswith(RESPONSE_ID):
             raise UsageError(
-                "previous_response_id names an answer of the plan's model, which no vendor has, and this request cannot go on "
-                f"from it: {self.why}",
-                hint="send the conversation as `input`; an id is valid only in its own turn, until its step finishes",
+                "previous_response_id names an answer of the plan's model, which the vendor does not know, and the plan's model "
+                f"cannot serve this request: {self.why}",
+                hint="send the whole conversation as `input`; a response id is valid only in the turn and step that got it",
             )
         what = f"model {self._model}" if self._model else f"{self._sdk} {self._endpoint}"
         check_key(self._client, self._model, self.why)

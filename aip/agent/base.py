@@ -38,8 +38,8 @@ class AgentCard:
 class Agent:
     """Base of every agent. Do expensive setup in `on_start`, not in `__init__`, which takes no arguments.
 
-    `State = Books` declares the dataclass or pydantic model that `ctx.update` changes. A class has the rules of its plan's
-    `apiVersion`, unless it states its own: `class Shop(aip.Agent, api_version="aip/v2")`.
+    A class attribute such as `State = Books` names the dataclass or pydantic model that `ctx.update` changes. An agent class
+    follows the `apiVersion` of its plan, unless the class sets a version: `class Shop(aip.Agent, api_version="aip/v2")`.
     """
 
     reentrant: ClassVar[bool] = False  # Whether the next message may start while an earlier one awaits.
@@ -47,7 +47,7 @@ class Agent:
     # Whether the agent's state is a conversation. If so, and a gateway client names no specific agent, each person gets a
     # separate agent.
     keeps_conversation: ClassVar[bool] = False
-    # Whether the agent itself stores `ctx.data_labels()` with its data.
+    # Whether the agent stores sensitivity labels (`ctx.data_labels()`) with its data itself, so that AIP need not track them.
     tracks_labels: ClassVar[bool] = False
     # With "plain", steps and effects return dicts, lists and strings, as calls do, instead of their functions' own types.
     step_results: ClassVar[Literal["typed", "plain"]] = "typed"
@@ -67,7 +67,8 @@ class Agent:
         _state_version(cls, api_version)
         if isinstance(cls.step_results, str) and cls.step_results not in ("typed", "plain"):
             raise UsageError(
-                f"{cls.__name__}.step_results is {cls.step_results!r}", hint='write "typed" or "plain"'
+                f"{cls.__name__}.step_results is invalid: {cls.step_results!r}",
+                hint='write "typed" or "plain"',
             )
         specs = dict(cls.capabilities)
         for name, value in cls.__dict__.items():
@@ -133,7 +134,7 @@ def _state_version(kind: type[Agent], given: str | None) -> None:
     stated = {getattr(base, STATED_VERSION, None) for base in kind.__bases__} | {given}
     if len(stated - {None}) > 1:
         raise UsageError(
-            f"{kind.__name__} and its bases state different versions, but all its methods must run under the same one",
+            f"{kind.__name__} and its base classes declare different versions in `api_version`",
             hint="give them the same api_version",
         )
     if given is not None:
@@ -182,7 +183,7 @@ def _doc_of(kind: type[Agent]) -> str:
 
 
 def _capability_doc(kind: type[Agent], spec: Capability) -> str:
-    """Return a capability's description. If the capability is inherited from AIP, the agent class's docstring comes first."""
+    """Return a capability's description. One inherited from a built-in class begins with the docstring of the subclass `kind`."""
     authors = _doc_of(kind) if _is_ours(spec.owner) and not _is_ours(kind) else ""
     if not authors:
         return spec.doc
@@ -190,7 +191,10 @@ def _capability_doc(kind: type[Agent], spec: Capability) -> str:
 
 
 def _outputs(spec: Capability) -> dict[str, Any]:
-    """Return the result's schema. If it uses aliases, add a second schema by field name, which is the form that messages use."""
+    """Return the manifest fields that hold the schema of a capability's result.
+
+    `output` uses pydantic's aliases. If that differs, `output_by_field` uses the field names, as messages do.
+    """
     output, by_field = spec.output_schema(), spec.output_schema(by_alias=False)
     return {"output": output} if output == by_field else {"output": output, "output_by_field": by_field}
 

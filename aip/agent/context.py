@@ -95,11 +95,14 @@ class Context:
 
     @property
     def idempotency_key(self) -> str:
-        """The key that all attempts at this piece of work share. Pass it on to external systems."""
+        """The key that all attempts at this message or task share.
+
+        Pass it to external systems, so that they can detect a retry.
+        """
         return self._turn.idempotency_key
 
     def key(self, *parts: str | int | UUID | date | Enum) -> str:
-        """Build a key for an effect or a call. It is scoped to this piece of work, and is the same in every attempt.
+        """Build an idempotency key from `parts`. It belongs to the current message or task, and is the same in every attempt.
 
             await ctx.effect("charge", pay, 10, key=ctx.key(month))
 
@@ -117,7 +120,7 @@ class Context:
 
     @property
     def principal(self) -> Principal:
-        """The person on whose behalf this message was sent, even through other agents. Unlike a label, this is authenticated."""
+        """The authenticated person on whose behalf this message was sent, directly or through other agents."""
         return self._turn.principal
 
     @property
@@ -159,8 +162,8 @@ class Context:
         Args:
             target: An address (`type/key`) or a name in this run's plan. With None the registry picks a live agent.
             timeout_s: Seconds; by default `limits.call_timeout_s` (60). Never longer than this turn has left.
-            idempotency_key: The receiver's `ctx.idempotency_key`, under which its effects are recorded. Reuse it in a retry,
-                as with `ctx.key`. Under `aip/v2`, repeating an identical call without a key stops the work before an effect.
+            idempotency_key: Becomes the receiver's `ctx.idempotency_key`. Pass the same key in a retry; `ctx.key` builds one.
+                Under `aip/v2`, an identical call repeated without a key stops the work before the receiver performs an effect.
 
         Raises:
             AgentFailed: The receiver's code raised. An `AIPError` arrives as its own class.
@@ -251,7 +254,10 @@ class Context:
     async def cancel_timer(self, key: str) -> None:
         """Cancel this agent's timer with this key, if there is one. A message that is already due is still delivered."""
         if not isinstance(key, str) or not key:
-            raise UsageError(f"cancel_timer: {key!r} is not a valid key", hint="give the `key` of ctx.send")
+            raise UsageError(
+                f"cancel_timer: {key!r} is not a valid key",
+                hint="pass the `key` that you passed to `ctx.send`",
+            )
         await self._turn.send(self.agent, {}, "aip.cancel_timer", {"key": key, "cancels": True})
 
     def stream(
@@ -294,7 +300,8 @@ class Context:
 
         if not isinstance(name, str) or not STEP.match(name):
             raise UsageError(
-                f"step({name!r}): invalid name; a step needs a short one", hint="such as now or load-prices"
+                f"step({name!r}): invalid name",
+                hint="use 1 to 100 letters, digits and `_.:-`, such as `load-prices`",
             )
         if not callable(function):
             raise UsageError(
@@ -353,7 +360,10 @@ class Context:
             errors: Classes of `aip.errors`, such as `EffectInDoubt`, `ApprovalNeeded` or `AgentLost`.
         """
         if not errors or not all(isinstance(kind, type) and issubclass(kind, AIPError) for kind in errors):
-            raise UsageError("handling() takes classes of AIP's errors", hint="such as aip.EffectInDoubt")
+            raise UsageError(
+                "handling() takes classes of AIP's errors, and got none or something else",
+                hint="pass a class such as `aip.EffectInDoubt`",
+            )
         return self._turn.keys.handling([kind.code for kind in errors])
 
     async def now(self) -> datetime:
@@ -456,7 +466,7 @@ class Context:
         Args:
             text: The question as the person reads it. After an answer that does not fit, it is asked again with the reason.
             schema: The type of the answer, a pydantic model, or a JSON Schema.
-            name: The name under which callers can answer in advance. Any caller can, so use an `Approval` for authorisation.
+            name: Lets callers answer in advance under this name. Any caller may answer, so authorise actions with `Approval`.
 
         Raises:
             InputDeclined: The caller declined, or cannot answer.
@@ -493,7 +503,8 @@ class Context:
                     return answer if adapter is None else validated(adapter, answer, "the answer")
                 except InvalidPayload as wrong:
                     problems = wrong.message
-            prompt, name = f"{text} ({problems})", ""  # A changed question makes the caller answer again.
+            # Change text and name, so the invalid answer is not reused.
+            prompt, name = f"{text} ({problems})", ""
 
     async def sample(self, prompt: str, *, system: str = "", tokens_max: int = 1_000, name: str = "") -> str:
         """Ask the caller's model (MCP sampling), as `question` asks a person. Callers without a model decline.
@@ -643,7 +654,7 @@ class Context:
         timeout_s: float | None = None,
         **kwargs: Any,
     ) -> Any:
-        """Perform a side effect at most once: its intent is recorded before, its result after (semantics, E1-E6).
+        """Perform a side effect at most once, and record its start and its result (docs/reference/semantics.md, E1-E6).
 
             await ctx.effect("tickets", {"method": "POST", "url": "https://…", "json": {…}})   # the gateway does it
             await ctx.effect("pay", pay, invoice)                                               # this agent does it
@@ -657,8 +668,8 @@ class Context:
             name: The connector of a request. With a function, a name of your choice, under which people see the effect.
             action: The request for the connector, or the function that performs the effect.
             args: With `kwargs`, the arguments of the function. They are recorded, and a repeat stops if they differ.
-            key: Identifies the effect, which this agent will not repeat for 90 days; `ctx.key` builds a key for this work.
-                Without a key, name and arguments identify it, and an identical effect stops the work (docs/concepts/effects.md).
+            key: The idempotency key, as from `ctx.key`. This agent does not repeat an effect with the same key for 90 days.
+                Without a key, a second effect with the same name and arguments stops the work (docs/concepts/effects.md).
             idempotent: Whether the function may run again when its outcome is unknown.
             timeout_s: Seconds. By default a function has the rest of this turn, and a request `limits.call_timeout_s` (60).
             kwargs: The function's keyword arguments. A request takes none.
@@ -685,7 +696,7 @@ class Context:
             if not callable(action):
                 return await self._turn.ask_effect(name, action, key, timeout_s)
 
-            is_own = action is own  # Any other action queries the outcome of an earlier effect.
+            is_own = action is own  # If not, `action` only checks the outcome of an earlier effect.
 
             async def record(function: Callable[[], Any]) -> Any:
                 outer = ENCLOSING_EFFECT.get()
@@ -699,7 +710,8 @@ class Context:
 
             if self._turn.is_durable:
                 return await record(action)
-            from ..runtime.transcripts.typed_values import unpack  # Durable work may have used the same key.
+            # A durable turn may have stored a packed result.
+            from ..runtime.transcripts.typed_values import unpack
 
             return unpack(await keys.rules.unrecorded(name, action, key, record))
 
@@ -738,16 +750,16 @@ class Context:
             draft = await ctx.split("draft", tokens=20_000, usd_micro=50_000)
             await draft.call("writer", "draft", {...})        # and all that the writer causes
 
-        The parts may add up to more than the budget, but the budget itself is never overspent. Unspent amounts stay available.
-        A part lasts for one piece of work, so the next attempt gets what is left of it. Kill orders and cancellation apply to
-        the part too.
+        The shares may add up to more than the budget, but the budget itself is never overspent. Unspent amounts stay available.
+        A share belongs to the current message or task, so a retry gets only what earlier attempts left of that share. Kill
+        orders and cancellation also apply to the returned context.
 
         Args:
-            name: Names the part within this work: a lower-case letter, then up to 31 of these, digits, `_` and `-`.
-            amounts: The part's limits, in whole numbers by unit, such as `tokens` and `usd_micro`.
+            name: The share's name: up to 32 lower-case letters, digits, `_` and `-`, beginning with a letter.
+            amounts: The share's limits, in whole numbers by unit, such as `tokens` and `usd_micro`.
 
         Raises:
-            UsageError: The name or amounts are invalid, the turn has 256 parts, or the work has no budget and is not a task.
+            UsageError: The name or amounts are invalid, the turn has 256 shares, or it has neither a budget nor a task.
         """
         return Context(await self._turn.split(name, _whole(amounts, "split")))
 
@@ -794,10 +806,10 @@ class Context:
         await self._turn.add_tasks(tasks)
 
     async def data_labels(self, *more: str) -> Sequence[str]:
-        """Label the answer of this turn with `more`, and return the labels of all data that its conversation or run has seen.
+        """Add the labels `more`, such as `pii`, to this turn's answer. Return all labels that the run or conversation has seen.
 
-        Labels stay with the run, or with the conversation if there is no run, and policies can test them. So an agent that
-        stores data for others should store these labels with the data, and pass them on to its readers.
+        Policies can test labels. But labels stay with the run, or with the conversation if there is no run, and do not follow
+        stored data. So an agent that stores data for others should store the labels too, and pass them on to its readers.
         """
         return await self._turn.data_labels(more)
 
@@ -853,7 +865,10 @@ class Context:
 
 
 def _unbroken(turn: Turn) -> Turn:
-    """Return the turn, or raise the error of an `aip/v2` rule that it has violated. Durable work is checked by the recorder."""
+    """Return the turn, or raise the error of its earlier violation of an `aip/v2` rule, even if user code caught that error.
+
+    Durable turns are skipped, since the code that records their steps makes this check.
+    """
     if turn.is_explicit and not turn.is_durable and turn.keys.misuse is not None:
         raise turn.keys.misuse
     return turn

@@ -1,4 +1,4 @@
-"""`@capability`, and the contract that a method gets from its signature."""
+"""Defines `@capability`, and derives the schemas of a capability's arguments and result from its method's signature."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ class Capability:
     _gives_files: bool = False
     _is_for_model: bool = False
     _defaults: Mapping[str, Any] = field(default_factory=dict)  # Parameter defaults other than `Field`s.
-    _is_explicit: bool = False  # Whether a model calls the capability under `aip/v2`.
+    _is_explicit: bool = False  # True in a copy that `for_model` made for an `aip/v2` agent.
 
     @classmethod
     def of(cls, owner: type, method: str, function: Callable[..., Any], mark: Mark) -> Capability:
@@ -148,7 +148,8 @@ class Capability:
         for parameter in list(inspect.signature(function).parameters.values())[1:]:
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD, parameter.POSITIONAL_ONLY):
                 raise UsageError(
-                    f"{owner.__name__}.{method}: parameter {parameter.name!r} cannot be part of a contract",
+                    f"{owner.__name__}.{method}: parameter {parameter.name!r} is variadic or positional-only, "
+                    "so it cannot be part of a contract",
                     hint="use named parameters; take a dict for open-ended input",
                 )
             if _is_context(parameter.annotation):
@@ -180,7 +181,9 @@ class Capability:
         try:
             hints = typing.get_type_hints(function, include_extras=True)
         except NameError as error:
-            raise UsageError(f"{self.owner.__name__}.{self.method}: {error} in its annotations") from None
+            raise UsageError(
+                f"{self.owner.__name__}.{self.method}: cannot resolve its type annotations: {error}"
+            ) from None
         fields: dict[str, Any] = {}
         defaults: dict[str, Any] = {}
         for parameter in list(signature.parameters.values())[1:]:
@@ -220,16 +223,16 @@ class Capability:
         return replace(self, _gives=_any_value())
 
     def for_model(self, is_explicit: bool) -> Capability:
-        """Return a copy for calls by a model.
+        """Return a copy of this capability for tool calls by a model. `is_explicit` selects the rules of `aip/v2`.
 
-        Under `aip/v1` the copy shares mutable defaults between calls and ignores field aliases.
+        Otherwise `aip/v1` applies: calls share mutable default values, and pydantic's field aliases are ignored.
         """
         if self._takes is None:
             self._build()
         return replace(self, _is_for_model=True, _is_explicit=is_explicit)
 
     def gives_files(self, result: Any) -> bool:
-        """Return whether a result validated by `promised` may contain an `aip.File`."""
+        """Return whether the capability's validated `result` may contain an `aip.File`."""
         return self._gives_files or type(result).__module__ == "aip.file"
 
     def bind(self, arguments: Any) -> dict[str, Any]:
@@ -328,7 +331,7 @@ def _offered_as(
     for name, parameter in parameters.items():
         if name not in variables and parameter.default is parameter.empty:
             raise UsageError(
-                f"{where}: {mark.resource!r} does not have the argument {name!r}",
+                f"{where}: the URI template {mark.resource!r} does not have the argument {name!r}, which the method requires",
                 hint=f"write {{{name}}} into the URI, or give the argument a default",
             )
     return {"resource": mark.resource}

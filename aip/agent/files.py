@@ -16,10 +16,12 @@ from .context import Context, Turn
 from .folders import workspace_of
 
 BARE_BYTES_MIN = (
-    # Unnamed byte strings below this size are not files but keys or digests, which approvers can compare directly.
+    # A `bytes` argument of at least this size is shown to approvers as a file. Shorter ones, such as keys and digests, are
+    # shown as they are.
     256
 )
-LINE_CHARS_MAX = 480  # `ctx.progress` truncates its text after 500 characters.
+# The length of a progress line, with a margin: `ctx.progress` truncates at 500 characters.
+LINE_CHARS_MAX = 480
 
 
 def _linked(value: Any) -> tuple[bytes, list[File]]:
@@ -35,7 +37,7 @@ def _linked(value: Any) -> tuple[bytes, list[File]]:
     try:
         return msgspec.msgpack.encode(value, enc_hook=plain), files
     except TypeError as error:
-        raise InvalidPayload(f"cannot be sent beside a file: {error}") from None
+        raise InvalidPayload(f"a value that may contain files cannot be serialised: {error}") from None
 
 
 def files_in(value: Any) -> list[File]:
@@ -45,8 +47,8 @@ def files_in(value: Any) -> list[File]:
 def bytes_as_links(arguments: Any) -> tuple[Any, list[File]]:
     """Replace each file that was sent as bytes with a link. Return the new arguments and the files.
 
-    This is used for recipients whose parameter types are unknown here. All other values stay visible, including extra fields
-    next to a file's bytes.
+    This prepares a call for an approver when the receiver's parameter types are unknown. All other values are kept, including
+    extra fields in the object that holds a file's bytes.
     """
     files: list[File] = []
 
@@ -102,14 +104,14 @@ async def answer_with_files(turn: Turn, answer: Any, is_effect: bool = False) ->
     except AIPError:
         if not is_effect:
             raise
-        return answer  # The effect has already happened, so its record keeps the bytes instead.
+        return answer  # Storing the files failed, but the effect has happened. Keep the bytes in its result.
     return codec.decode(encoded)
 
 
 async def attached(turn: Turn, prompt: str, files: Sequence[File], agent: Any) -> str:
-    """Store a prompt's files, and append their links to it.
+    """Store `files`, and return `prompt` with their links appended.
 
-    An unreadable file raises `Unreadable`, unless the agent has a workspace.
+    A file whose content cannot be extracted for a model raises `Unreadable`, unless `agent` has a workspace to open it in.
     """
     for file in opened(files):
         has_workspace = workspace_of(
@@ -120,7 +122,7 @@ async def attached(turn: Turn, prompt: str, files: Sequence[File], agent: Any) -
 
 
 def report_left_out(ctx: Context, gaps: Iterable[str]) -> None:
-    """Report, as progress lines, which content was not passed to the model. The broker stores these lines with the message."""
+    """Report each notice in `gaps`, about content that did not reach the model, as progress lines that the broker stores."""
     for gap in gaps:
         ctx.log.warning("left out: %s", gap)
         for line in textwrap.wrap(gap, LINE_CHARS_MAX, subsequent_indent="… "):

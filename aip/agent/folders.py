@@ -1,8 +1,8 @@
 """The agent settings `knowledge` and `skills`, which name folders, and the setting `workspace`.
 
-Each folder is served by an agent that is added to the plan, such as `knowledge-handbook` for `knowledge: ./handbook`. Its
-capabilities are ordinary tools, so the guard, transcripts, sandboxes and other nodes need no special handling. The same holds
-for the one agent that serves the workspaces of a plan.
+For each folder, AIP adds an agent to the plan that gives access to the files, such as `knowledge-handbook` for `knowledge:
+./handbook`. That agent's capabilities are ordinary tools, so the guard, transcripts, sandboxes and remote nodes need no special
+handling for folders. Likewise, one added agent provides all workspaces of a plan.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ HAS_WORKSPACE: dict[str, Any] = {"x-aip-workspace": True}
 
 
 def agent_name(setting: str, folder: str) -> str:
-    """Return the name of the agent that serves a folder.
+    """Return the name of the built-in agent that gives access to `folder`. `setting` is `knowledge` or `skills`.
 
     Only the last part of an absolute path is used, since paths differ between nodes.
     """
@@ -32,9 +32,9 @@ def agent_name(setting: str, folder: str) -> str:
 
 
 def folders_of(kind: type, config: Mapping[str, Any]) -> dict[str, str]:
-    """Return an agent's folder for each setting: from its configuration, else from its class attribute, else "".
+    """Map the settings `knowledge` and `skills` to their folders: from `config`, else from the agent class `kind`, else "".
 
-    A class without these settings has no entries.
+    A setting that the class does not support is omitted.
     """
     fields, folders = getattr(getattr(kind, "Config", None), "model_fields", {}), {}
     for setting in SERVED_BY:
@@ -46,9 +46,9 @@ def folders_of(kind: type, config: Mapping[str, Any]) -> dict[str, str]:
 
 
 def workspace_of(kind: type, config: Mapping[str, Any]) -> bool | None:
-    """Return whether an agent's configuration, or else its class, enables a workspace. None means that it has no such setting.
+    """Return whether `config`, or else the agent class `kind`, enables a workspace. None if the class has no such setting.
 
-    Any other attribute or field named `workspace` is user-defined, and is ignored.
+    A user's own attribute or `Config` field that merely has the name `workspace` does not count as this setting.
     """
     field = getattr(getattr(kind, "Config", None), "model_fields", {}).get("workspace")
     by_class = getattr(kind, "workspace", None) is True

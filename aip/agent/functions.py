@@ -52,7 +52,7 @@ def add_functions(kind: type[Agent], tools: Any) -> None:
         if inspect.isclass(tool) or not callable(tool):
             raise UsageError(
                 f"{kind.__name__}.tools: {tool!r} is neither a function nor the name of a tool",
-                hint="name another agent as the plan does; wrap another framework's tool in a function",
+                hint="for an agent, write its name in the plan; for another framework's tool, wrap it in a function",
             )
         own_name = getattr(function, "__name__", type(function).__name__)
         name = _mark_of(tool).name or capability_name(own_name)
@@ -108,7 +108,7 @@ def _as_method(thing: Any, name: str) -> Any:
         async def method(self: Agent, /, **arguments: Any) -> Any:
             return await thing(**arguments)
 
-    elif inspect.iscoroutinefunction(inner):  # The decorator may either return the coroutine or run it.
+    elif inspect.iscoroutinefunction(inner):  # A sync decorator, which may return the coroutine or run it.
 
         async def method(self: Agent, /, **arguments: Any) -> Any:
             import asyncio
@@ -123,7 +123,8 @@ def _as_method(thing: Any, name: str) -> Any:
 
     if "self" in signature.parameters:
         raise UsageError(
-            f"{name} is a method without its object", hint="mark it with @aip.capability in its class"
+            f"{name} cannot be a tool or an agent: it is an unbound method, without its object",
+            hint="mark it with @aip.capability in its class",
         )
     me = inspect.Parameter("self", inspect.Parameter.POSITIONAL_ONLY)
     free = (parameter for parameter in signature.parameters.values() if parameter.name not in bound)

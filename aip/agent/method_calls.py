@@ -1,7 +1,7 @@
 """Enforces a capability's effect and approval when code calls it as a method, as in `await self.refund(900)` (semantics G6).
 
-A capability is *guarded* if it has `effect` or `approval`. `aip/v2` allows only the first kind of call below, and refuses the
-others.
+A capability is *guarded* if it has `effect` or `approval`. The table shows how a method call of such a capability is handled.
+Under `aip/v2` only the first row applies, and the other calls raise `UsageError`.
 
     kind of call                                       what happens
     A call outside of a turn, or within the            The function runs directly. This covers `super()`.
@@ -41,7 +41,7 @@ _KEY = re.compile(rf"{re.escape(METHOD_CALL)}[0-9a-f]{{16}}-\d+(~\d+)?\Z")
 
 
 class _Admitted(NamedTuple):
-    """A call of a guarded capability that the turn has already authorised, and the functions that it has entered so far."""
+    """An authorised call of a capability with an effect or approval. `entered` lists the functions that the call has entered."""
 
     turn: Any
     spec: Capability
@@ -74,7 +74,7 @@ def guarded(function: Any) -> Any:
         with _in_place(_Call.of(function, args, kwargs)):
             return function(*args, **kwargs)
 
-    if inspect.isgeneratorfunction(function):  # Defining the class will reject a synchronous generator.
+    if inspect.isgeneratorfunction(function):  # Leave it unwrapped: `Capability.of` rejects it later.
         return function
     if inspect.isasyncgenfunction(function):
         return functools.wraps(function)(call_stream)
@@ -83,7 +83,10 @@ def guarded(function: Any) -> Any:
 
 @contextmanager
 def admitted(turn: Any, spec: Capability, method: Any) -> Iterator[tuple[Capability, Any]]:
-    """Mark the guarded capability that this turn's message calls as authorised. Yield its contract and the method to run."""
+    """Mark the call of the capability `spec` as authorised for the enclosed block, so that its method runs directly.
+
+    Yield the `Capability` to validate the call against, and the method to run.
+    """
     token = _ADMITTED.set(_Admitted(turn, spec))
     try:
         if turn.sender == turn.agent and _KEY.search(turn.idempotency_key):
@@ -91,7 +94,8 @@ def admitted(turn: Any, spec: Capability, method: Any) -> Iterator[tuple[Capabil
         else:
             yield spec, method
     finally:
-        with suppress(ValueError):  # A coroutine that is closed from outside ends in another context.
+        # `reset` fails if the coroutine is closed from another `contextvars` context.
+        with suppress(ValueError):
             _ADMITTED.reset(token)
 
 
@@ -121,7 +125,7 @@ def _in_place(call: _Call | None) -> Iterator[None]:
         return
     if not call.is_admitted:
         call.check()
-    # Overridden methods that are reached through `super()` belong to the same call.
+    # Extend the list of entered functions, so that a `super()` call counts as part of this call but recursion does not.
     outer = _ADMITTED.get()
     entered = outer.entered if outer and call.is_admitted else ()
     token = _ADMITTED.set(call.spec and _Admitted(call.turn, call.spec, (*entered, call.function)))
@@ -148,7 +152,7 @@ class _Call:
     def of(
         cls, function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]
     ) -> _Call | None:
-        """Describe a call, or return None if nothing guards it."""
+        """Return a `_Call` for these arguments. None outside a turn, or if `function` has neither an effect nor an approval."""
         if (turn := current_turn()) is None:
             return None
         is_method = bool(args) and _is_agent(args[0])
@@ -182,7 +186,7 @@ class _Call:
             current is not None
             and current.turn is self.turn
             and self.spec is not None
-            and current.spec.name == self.spec.name  # Compare by name: a model's call uses a copy.
+            and current.spec.name == self.spec.name  # A model's tool call uses a copy of the `Capability`.
             and self.function not in current.entered
         )
 
@@ -204,20 +208,20 @@ class _Call:
         if spec is None or spec.kind != "async" or turn.is_lifecycle or self._has_older_steps:
             return None
         if turn.task is None or turn.task.get_loop() is not asyncio.get_running_loop():
-            return None  # The caller is in a thread, which runs the method in its own event loop.
+            return None  # The caller runs in another thread, with an event loop other than the turn's.
         resolved = getattr(type(turn.instance), spec.method)
         if not spec.is_function and inspect.unwrap(resolved) is not inspect.unwrap(self.function):
-            return None  # A message would run the method that overrides this one.
+            return None  # `ctx.call_own` would run a subclass's override instead of this function.
         arguments = self._arguments(with_defaults=False)
         with suppress(AIPError, ValueError):  # Comparing arrays raises `ValueError`.
-            bound = spec.bind(codec.decode(codec.encode(arguments)))  # This adds each `Field`'s default.
+            bound = spec.bind(codec.decode(codec.encode(arguments)))  # This may add default values.
             if arguments.items() <= bound.items() and not spec.gives_files(None):
                 return arguments
         return None
 
     @property
     def _has_older_steps(self) -> bool:
-        """Whether this work began on an older release, which ran the method directly and may have recorded the method's steps."""
+        """Whether an older release of AIP began this work, and may have recorded the method's steps as the caller's own."""
         takes_context = self.spec is not None and self.spec.context_parameter is not None
         return takes_context and getattr(turn_of(self.turn.context), "ran_methods_in_place", False)
 
@@ -227,8 +231,8 @@ class _Call:
 
         contexts = (value for value in (*self.args, *self.kwargs.values()) if isinstance(value, Context))
         ctx: Context = next(contexts, None) or self.turn.context
-        # A retry of unrecorded work skips finished effects and items, so a sequence number alone could refer to a different
-        # call.
+        # Put a digest of the call into its idempotency key. A sequence number is not enough: a retry of non-durable work skips
+        # finished effects and items, so the same number could belong to a different call.
         about = f"{self.name} {ENCLOSING_EFFECT.get()}".encode(errors="replace") + digest_of(
             [codec.decode(codec.encode(arguments))]
         )

@@ -75,7 +75,7 @@ def _simpler(value: Any, by_alias: bool) -> Any:
             raise ValueError(f"an iterator has more than {ITEMS_MAX} items")
         return items
     if isinstance(value, BaseModel) and type(value).model_dump is not BaseModel.model_dump:
-        return codec.plain(value)  # The model's custom `model_dump` may hide fields.
+        return codec.plain(value)  # Use the overridden `model_dump`, which may hide fields on purpose.
     if hasattr(value, "__pydantic_serializer__"):
         fields = _ANY.dump_python(value, by_alias=by_alias or None)
         if _has_binary(fields):

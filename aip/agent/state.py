@@ -1,12 +1,13 @@
-"""An agent's declared `State`, which `ctx.update` changes and `ctx.state` reads (rule 3).
+"""An agent's declared `State`, which `ctx.update` changes and `ctx.state` reads (docs/guides/durable.md).
 
 It is stored as the agent's checkpoint.
 
 An update applies a function to a copy of the state, and saves the copy. In durable work an update is a step, and the process
-may crash after saving the state but before recording the step. So the checkpoint also holds the update's result under its key,
-and a repeated step returns that result.
+may crash after saving the state but before recording the step. So the checkpoint also holds the function's result under the
+step's key, and a retry returns that result without applying the function again.
 
-There is no way to set the state: other messages run during a wait, and reading and then setting would lose their changes.
+There is deliberately no setter. Other messages may change the state while a turn waits, and a turn that read the state, waited
+and then set it would overwrite their changes.
 """
 
 from __future__ import annotations
@@ -66,7 +67,10 @@ async def update(
             state = _loaded(turn, memory.declared)
             result = function(state, *args, **kwargs)
             if result is not state and isinstance(result, type(state)):
-                raise UsageError(f"{what} has returned a new state", hint="change the state in place instead")
+                raise UsageError(
+                    f"{what}: the function has returned a new state, which is not allowed",
+                    hint="change the state in place instead",
+                )
             changed = _encoded(turn, state)
             await _save(turn, memory, changed, {mark: typed_values.pack(result)} if mark else {})
             return result
@@ -76,8 +80,8 @@ async def update(
     action = type(described)(apply)
     action.digest, action.shown, action.__module__ = described.digest, described.shown, __name__
     result = await turn.update(name, key, action)
-    # The step is recorded, so its result can leave the checkpoint. Save that at the end of the turn, since saving here would
-    # race with other branches.
+    # Now that the step is recorded, the checkpoint no longer needs its result. Save the checkpoint at the end of the turn,
+    # since saving here would race with the turn's other asyncio tasks.
     if mark in memory.updates:
         del memory.updates[mark]
         turn.keys.at_end = functools.partial(_save_again, turn)
@@ -101,10 +105,10 @@ async def _save(turn: Turn, memory: Memory, state: bytes | None, results: Mappin
 
 
 async def _save_again(turn: Turn) -> None:
-    """Drop the results of finished updates from the checkpoint."""
+    """Save the checkpoint again, without the results of the `ctx.update` calls whose steps are now recorded."""
     memory, lock = _memory(turn)
     async with lock:
-        with suppress(AIPError):  # On failure, the next update drops the results.
+        with suppress(AIPError):  # This is only cleanup, which the next `ctx.update` also does.
             await _save(turn, memory, memory.declared)
 
 

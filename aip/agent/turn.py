@@ -148,6 +148,6 @@ class Principal:
         if self.issuer != f"{APP}/{app}":
             raise Denied(
                 f"{self.id or 'an unknown caller'} is not a user of the application {app!r}",
-                hint=f'act as one, with `as_user(ID, app="{app}")`',
+                hint=f'call on behalf of one of its users, with `as_user(ID, app="{app}")`',
             )
         return self.name

@@ -32,11 +32,12 @@ TYPE = re.compile(r"[a-z][a-z0-9_.-]{0,62}(@([a-z][a-z0-9-]{0,23}\.)?[0-9a-f]{12
 KEY = re.compile(r"[A-Za-z0-9=][A-Za-z0-9_.:+=-]{0,127}\Z")
 CAPABILITY = re.compile(r"[a-z][a-z0-9_]{0,62}(\.[a-z][a-z0-9_]{0,62}){0,3}\Z")
 RUN = re.compile(r"r-[0-9a-hjkmnp-tv-z]{18}\Z")
-ANY = "any"  # The key of the agent that represents its type, for callers that only need a capability.
+ANY = "any"  # The key in `type/any`: the address that callers use if any agent of the type will do.
 LAST = "last"  # Selects the newest run on the command line.
 OWN_CODE = "aip."  # The prefix of built-in classes in the `use:` of a plan's agents.
 WELL_KNOWN = {"memory": "aip.memory:Memory"}  # Built-in agents with well-known addresses: type -> class.
-# The classes that serve folders, by setting name (`aip/agent/folders.py`). They run in the process of the memory agents.
+# The built-in agent class behind each of the settings `knowledge` and `skills` (`aip/agent/folders.py`). These agents share a
+# process with the memory agents.
 SERVED_BY = {"knowledge": "aip.memory.knowledge:Knowledge", "skills": "aip.memory.skills:Skills"}
 # The name and the class of the agent that `workspace: true` adds to a plan.
 WORKSPACE, WORKSPACE_CLASS = "aip-workspace", "aip.compute.workspace.agent:Workspace"
@@ -44,13 +45,14 @@ WORKSPACE, WORKSPACE_CLASS = "aip-workspace", "aip.compute.workspace.agent:Works
 QUEUE, TOPIC = "queue", "topic"
 EVENTS = f"{QUEUE}/aip.event."  # The address prefix of the queues for outside events.
 EVENT_CHARS_MAX = 200
-SERVERS = ("tools", "models")  # Sections of a plan whose agents have a dot in their names.
+SERVERS = ("tools", "models")  # The plan sections whose name prefixes their agents' names, as in `tools.git`.
 GUARDED = "guard."
 PROJECT_PAYS = "project:"
-CALLS = "calls"  # The sub-account of a project that all calls share.
-# The label that holds the plan's `untrusted` setting on a run and its envelopes.
+CALLS = "calls"  # The name of a project's sub-account that pays for its users' calls to agents.
+# The name of the label that carries a plan's `untrusted:` setting on its run and on the run's messages.
 PLAN_SETTING = "aip.untrusted"
-PLAN_RULES = "aip:rules"  # The label that names the plan's rules. A task's label cannot contain a colon.
+# The message label that identifies a plan's policy rules. The colon prevents a clash with the labels of tasks.
+PLAN_RULES = "aip:rules"
 _OF_RUN = re.compile(r"[^/]*/r-[0-9a-hjkmnp-tv-z]{18}\.")
 _IN_PLAN = re.compile(r"[^/]*/r-[0-9a-hjkmnp-tv-z]{18}\.([a-z][a-z0-9_.-]*)(?:\.[0-9]+|:([^.]+))\Z")
 _CHILD = re.compile(r":child-([0-9])-[0-9a-f]{16}\Z")
@@ -70,7 +72,7 @@ _DIGITS = _BASE32.encode() * 8  # Maps each byte value to a base 32 digit.
 
 def new_id(prefix: str, now_s: float, rng: random.Random) -> str:
     """Return a new id such as `r-01jd…`: sortable by time, random enough not to collide, and easy to read aloud."""
-    # Each digit uses five bits of a random byte.
+    # Map each of eight random bytes to one base 32 digit, which gives 40 random bits.
     suffix = rng.getrandbits(64).to_bytes(8).translate(_DIGITS).decode()
     return f"{prefix}-{_time_part(int(now_s * 1000))}{suffix}"
 
@@ -128,7 +130,7 @@ def key_of(name: str) -> str:
 
 @lru_cache(PERSONS_MAX)
 def sender_of(person: str) -> str:
-    """Return the sender address of a person's messages."""
+    """Return the address that appears as the sender of a person's messages: `client/` and the person's encoded id."""
     return f"client/{key_of(person)}"
 
 
@@ -145,27 +147,31 @@ def well_known(name: str, project: str = "") -> str:
 
 
 def served_key(run: str, name: str, key: str) -> str:
-    """Return the key of the service agent that is called as `PLAN.NAME/KEY`. Raises `UsageError` if the key is too long."""
+    """Return the key in the full address of a service's agent, which clients call by the short form `PLAN.NAME/KEY`.
+
+    Raises `UsageError` if `key` is too long.
+    """
     # Dots are escaped, because a dot begins the suffix that `spawn` adds.
     served = f"{run}.{name}:{key.replace('.', '=2E')}"
     if not KEY.match(served):
         raise UsageError(
-            f"{key[:80]!r} is too long for an agent of {name}",
+            f"the key {key[:80]!r} is too long for an address of the agent `{name}`",
             hint=f"write up to {127 - len(run) - len(name) - 1} characters; a dot counts as three",
         )
     return served
 
 
 def child_key(run: str, name: str, levels: int, mark: str) -> str:
-    """Return the key of a team's child agent.
+    """Return the address key of a sub-agent that another agent starts to delegate work (`aip/models/team.py`).
 
-    The child counts as the plan's agent `name`, and may spawn descendants `levels` deep.
+    The sub-agent is an instance of the plan's agent `name`, and may start descendants `levels` deep. `mark` is a hexadecimal
+    string that distinguishes it from the other instances.
     """
     return f"{run}.{name}:child-{levels}-{mark}"
 
 
 def levels_below(address: str) -> int | None:
-    """Return how many levels of descendants a team's child agent may spawn, or None for any other agent."""
+    """Return how many levels of descendants a delegated sub-agent may start. None if `address` is not a sub-agent's."""
     match = _CHILD.search(address)
     return int(match[1]) if match else None
 
@@ -203,11 +209,11 @@ def is_well_known(address: str) -> bool:
 
 
 def memory_address(agent: str, name: str | None = None) -> str:
-    """Return the address of a memory in an agent's project.
+    """Return the address of the memory `name` in the project of `agent`.
 
-    Without `name`, return the agent's own memory, which has the agent's key: `guestbook/ada` has `memory/ada`. The key of a
-    run's agent differs in each run, so its memory uses the agent's name in the plan, or the key by which others call the agent.
-    Children in a team share the memory of their plan name.
+    Without `name`, return the agent's own memory, which has the agent's key: `guestbook/ada` has `memory/ada`. An agent of a
+    run has a different key in each run, so its memory uses the agent's name in the plan instead. An agent that clients call as
+    `PLAN.NAME/KEY` uses KEY. Delegated sub-agents share the memory of the plan's agent that they are instances of.
     """
     if name is None:
         match = _IN_PLAN.match(agent)
@@ -217,7 +223,7 @@ def memory_address(agent: str, name: str | None = None) -> str:
             key = match[1] if _CHILD.search(agent) else (match[2] or match[1]).replace("=2E", ".")
     else:
         key = key_of(name)
-    # Outside of pools, as in tests, types have no digest.
+    # If `agent` has no `@DIGEST`, as in tests, the memory's address has none either.
     return f"{well_known('memory', project_of(agent)) if '@' in agent else 'memory'}/{key}"
 
 
@@ -227,10 +233,10 @@ def person_name(person: str) -> str:
 
 
 def owner_of_memory(address: str) -> str:
-    """Return the `person_name` of a memory's owner; "" for a shared memory and for other agents.
+    """Return the normalised name of the person who owns the memory agent at `address`, or "" if no person owns it.
 
-    A memory belongs to a person if its name is a person's id: `user:ada`, or an e-mail address. A conversation's memory is
-    excluded, because the guard restricts it to its person (`aip/runtime/guard/conversations.py`).
+    A memory belongs to a person if its name is a person's id: `user:ada`, or an e-mail address. A conversation's memory gives
+    "", because the guard already checks access to conversations separately (`aip/runtime/guard/conversations.py`).
     """
     if not is_well_known(address) or _OF_CONVERSATION.search(address):
         return ""
@@ -259,9 +265,9 @@ def plain_type(address: str) -> str:
 
 
 def is_guarded(address: str) -> bool:
-    """Return whether the address belongs to a program under `aip guard` or to a model proxy key.
+    """Return whether the address stands for an outside program: one run under `aip guard`, or a client of the model proxy.
 
-    Unlike deployed types, these have no digest.
+    Unlike the addresses of deployed agents, such an address has no `@DIGEST`.
     """
     return address.startswith(GUARDED) and "@" not in address
 
@@ -281,9 +287,9 @@ def name_of(key: str, run: str) -> str:
 
 
 def unversioned(address: str) -> str:
-    """Return the address with its project but without its code digest, so that it is stable across upgrades.
+    """Remove the code digest from an address, so that the address is stable across upgrades. The project is kept.
 
-    For a plan's agent, the configuration digest is removed too, because an update of a service may change it.
+    For a plan's agent, also remove the digest of its configuration, which may change when the plan is updated.
     """
     match = _VERSIONED.fullmatch(address)
     if match is None:
@@ -312,7 +318,7 @@ def run_named(typed: str, runs: Iterable[str]) -> str:
 
 
 def project_of(address: str) -> str:
-    """Return an agent's project from its pool name; "" for the default project and for agents outside a pool."""
+    """Return PROJECT from an address `type@PROJECT.DIGEST/key`, or "" if it names no project, as in the default project."""
     return address.partition("/")[0].partition("@")[2].rpartition(".")[0]
 
 
@@ -322,7 +328,7 @@ def project_account(tenant: str) -> str:
 
 
 def is_standing(address: str) -> bool:
-    """Return whether an agent belongs to no run. The key of a run's agent begins with the run id."""
+    """Return whether an agent exists outside of any run: the key in its `address` does not begin with a run id."""
     return not _OF_RUN.match(address)
 
 
@@ -332,13 +338,13 @@ def record_name(address: str) -> str:
 
 
 def lineage(address: str) -> str:
-    """Return the name of the agent's upgrade group: all agents of its type in the same run, or all those outside of runs."""
+    """Return the name of the group of agents that are upgraded together: `type/RUN` within a run, otherwise `type`."""
     kind, _, key = address.partition("/")
     return kind if is_standing(address) else f"{kind}/{key.partition('.')[0]}"
 
 
 def pool_of(cell: str) -> str:
-    """Return POOL from a cell name of the form `cell-POOL-WHICH`, or "" for any other process."""
+    """Return the pool's name from a cell's process name, `cell-POOL-SUFFIX`, or "" for any other process name."""
     return cell.removeprefix("cell-").rpartition("-")[0] if cell.startswith("cell-") else ""
 
 

@@ -1,15 +1,15 @@
 """Ids of principals, on whose behalf work is done. An id encodes the principal's kind and issuer.
 
     id                            kind      issuer     used for
-    user:ada                      person               keys, certificates, and the first token issuer (`projects/names.py`)
-    user:customers/7              person    customers  each additional token issuer
-    user:/q83v/Ej+R               person               a first issuer's subject that has a slash or is already taken
+    user:ada                      person               users of API keys, certificates, or the first token issuer
+    user:customers/7              person    customers  users of an additional token issuer, here `customers`
+    user:/q83v/Ej+R               person               a user of the first issuer whose name has a slash or is already taken
     user:app/shop/7               person    app/shop   a user named by an application
     user:did:wba:example.com      agent                an agent that has signed with the key of its DID
     user:webhook/desk.orders      trigger   webhook    a webhook; a cron trigger has the issuer `cron`
 
 Every id begins with `user:`, because stored keys, addresses and policies contain that prefix. E-mail addresses are compared
-without regard to case.
+without regard to case. `projects/names.py` assigns the names.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ Kind = Literal["person", "trigger", "agent", ""]
 TRIGGERS = ("webhook", "cron")
 APP = "app"
 RESERVED = (*TRIGGERS, APP)  # These names cannot be used for an issuer.
-# The attribute that holds the credential's id if its case differs from the stored id.
+# The principal attribute that holds the id as the caller's credential spells it, if the stored id differs in letter case.
 AS_SENT = "aip.id_as_sent"
 ISSUER_CHARS_MAX = 40
 ISSUER = rf"[a-z0-9.-]{{0,{ISSUER_CHARS_MAX}}}"
@@ -88,8 +88,9 @@ def spelled_in(ids: Collection[str], id: str) -> str:
 
 
 def unlisted_spelling(ids: Sequence[str]) -> str:
-    """Return the e-mail address in `ids` in a letter case that is not listed, to represent an address that a policy does not
-    know.
+    """Given spellings `ids` of one e-mail address, return another spelling that differs from them all in letter case.
+
+    Evaluating a policy for it shows how the policy treats a person whom it does not name.
     """
     before, _, address = ids[-1].rpartition("/" if "/" in ids[-1] else ":")
     swapped = address.translate(_SWAPPED)
@@ -106,7 +107,10 @@ def address_parts(texts: Iterable[str]) -> tuple[str, ...]:
 
 
 def spellings_by(parts: Iterable[str], id: str) -> list[str]:
-    """Return the spellings of an id that contain these `address_parts`. The last spelling contains as many as possible."""
+    """Return `id`, and its variants in the letter case of each of `parts`, the e-mail fragments that a policy contains.
+
+    Each variant builds on the previous one, so the last matches as many of the fragments as possible.
+    """
     spellings = [id]
     lower = id.translate(_LOWER)
     for part in parts if is_address(id) else ():

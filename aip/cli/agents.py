@@ -133,7 +133,10 @@ def announce(session: Session, card: Path, once: bool) -> None:
     from ..identity.proof import read_document
 
     if not card.is_file():
-        raise UsageError(f"there is no file {card}", hint="aip identity card ADDRESS -o json > FILE")
+        raise UsageError(
+            f"there is no file {card}",
+            hint="create it on the agent's platform: aip identity card ADDRESS -o json > FILE",
+        )
     document = read_document(card.read_bytes(), CARD_BYTES_MAX)
     with session.platform() as platform:
         announcement = platform.announce(document)
@@ -307,9 +310,9 @@ def manifest_of_class(session: Session, target: str) -> Mapping[str, Any]:
 
 
 def type_of(platform: PlatformAPI, address: str) -> Mapping[str, Any]:
-    """Return an agent's type, with `capabilities` in manifest format, or {} if the type is unknown.
+    """Return the platform's description of the agent's type, or {} if it is unknown. `capabilities` maps names to schemas.
 
-    The version is the one in the address, or else the newest.
+    If `address` names no code version, the newest version is described.
     """
     from aip.actors.records.name_resolution import resolve
 
@@ -318,7 +321,8 @@ def type_of(platform: PlatformAPI, address: str) -> Mapping[str, Any]:
         kind = resolve(address, types).partition("/")[0]
     except NotFound:
         return {}
-    # A memory agent is deployed only by its first message. An older gateway sends capability names without schemas.
+    # The type may be missing from the list, since a memory agent is deployed only at its first message. An entry from an older
+    # gateway has no `schemas`.
     for entry in types:
         if entry["type"] == kind:
             schemas = entry.get("schemas") or {name: {} for name in entry["capabilities"]}
@@ -439,18 +443,21 @@ def upgrade(
     """
     if back and (share or watch or source):
         raise UsageError(
-            "--back rolls back the upgrade of all agents", hint="leave out --share, --watch and --from"
+            "--back rolls back the upgrade of all agents, so it cannot be combined with --share, --watch or --from",
+            hint="leave out those options",
         )
     if state and not (back or watch):
         raise UsageError(
-            "--state needs --back or --watch", hint=f"aip upgrade {target} --back --state {state}"
+            "--state needs --back or --watch",
+            hint=f"to roll back: aip upgrade {target} --back --state {state}",
         )
     if watch and share == 100:
         raise UsageError(
-            "--watch compares two versions, so both need agents", hint="give a smaller share: --share 10%"
+            "--watch cannot be used with --share 100%: it compares the old and new versions, so both need agents",
+            hint="give a smaller share: --share 10%",
         )
     if detach and not watch:
-        raise UsageError("--detach needs --watch", hint="the command ends by itself")
+        raise UsageError("--detach needs --watch", hint="add --watch, or leave out --detach")
     flags = {"share": share, "watch_s": watch, "back": back, "state": state, "project": project}
     options: Any = {name: value for name, value in flags.items() if value}
     new_code, entry = _new_code(target, source)
@@ -475,7 +482,9 @@ def _new_code(target: str, source: str | None) -> tuple[Path | str, str]:
         from ..client.deployment.releases import url_of
 
         if target and not entry:
-            raise UsageError("--from and a folder exclude each other", hint="name one of them")
+            raise UsageError(
+                "--from and a folder exclude each other", hint="give either --from or a folder argument"
+            )
         return url_of(source), entry
     folder = Path.cwd() if entry else Path(target)
     if not folder.is_dir():
@@ -490,7 +499,7 @@ def _version(kind: str) -> str:
 def _upgrade_note(row: Mapping[str, Any], back: bool) -> str:
     name = row["agent"]
     if "trial" in row:
-        return ""  # The canary's outcome has already been printed.
+        return ""  # `--watch` has already printed the outcome of this canary upgrade.
     if row["kept"]:
         return f"{name}: {text.count(row['kept'], 'agent')} kept the state that the new version already had"
     if row["at_work"]:

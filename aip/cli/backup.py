@@ -52,8 +52,8 @@ def backup(session: Session, file: str, without_keys: bool, without_data: bool, 
     is_stream = file == "-"
     if is_stream and (session.machine or sys.stdout.isatty()):
         raise UsageError(
-            "the backup cannot go to standard output if that is a terminal or is used for JSON output",
-            hint="name a file; or use a pipe, without -o",
+            "the backup cannot go to standard output, which is a terminal or is used for JSON output",
+            hint="name a file, or redirect the output and leave out -o",
         )
     with _interrupted_by_sigterm():
         target = sys.stdout.buffer if is_stream else Path(file)
@@ -95,7 +95,10 @@ def restore(
     from ..operations.backup.restore import restore as restore_home
 
     if hold + resume + drill > 1 or (drill and dry_run):
-        raise UsageError("these options exclude each other", hint="give one of --hold, --resume and --drill")
+        raise UsageError(
+            "the given options exclude each other",
+            hint="give at most one of --hold, --resume and --drill; do not combine --drill with --dry-run",
+        )
     if drill:
         _drill(session, file)
         return
@@ -132,7 +135,8 @@ def _drill(session: Session, file: Path) -> None:
 
     if "AIP_LEASE" in os.environ:
         raise UsageError(
-            "a drill needs a platform of its own, which a pod cannot start", hint="run it on another machine"
+            "--drill cannot run in a Kubernetes pod, since it starts a separate platform from the backup",
+            hint="run it on another machine",
         )
     with _interrupted_by_sigterm(), _as_file(session, file) as path:
         result = drill(path, person(), session.say)
@@ -151,15 +155,16 @@ def _drill(session: Session, file: Path) -> None:
     _raise_audit_problems(result.report, "the copy has started, but its audit log does not verify")
     if unreadable := result.runs.get("unreadable"):
         raise Corrupt(
-            f"the copy has started, but {unreadable} of its runs are unreadable", hint="take a new backup"
+            f"the platform restored from the backup has started, but {unreadable} of its runs are unreadable",
+            hint="take a new backup",
         )
 
 
 @contextmanager
 def _as_file(session: Session, file: Path) -> Iterator[Path]:
-    """Yield the path of the backup file. Standard input is copied to a temporary file, since a restore reads it twice.
+    """Yield the path of the backup file. For `-`, copy standard input to a temporary file, since a restore reads it twice.
 
-    The copy is placed next to the data directory if possible, because in a Kubernetes pod the volume is mounted there.
+    The copy is placed next to the data directory if possible, so that in a Kubernetes pod it is on the persistent volume.
     """
     if str(file) != "-":
         yield file
@@ -170,7 +175,10 @@ def _as_file(session: Session, file: Path) -> Iterator[Path]:
     from ..operations.backup.report import disk_errors
 
     if sys.stdin.isatty():
-        raise UsageError("standard input is a terminal", hint="name a file, or use: aip restore - < FILE")
+        raise UsageError(
+            "cannot read the backup: standard input is a terminal",
+            hint="name a file, or use: aip restore - < FILE",
+        )
     beside = session.home.root.parent
     with ExitStack() as stack:
         with disk_errors("the restore"):

@@ -152,9 +152,12 @@ def statement(session: Session, project: str, since: float, until: float) -> Non
     help="Resolve a settlement in doubt, after checking the payer's address on the chain.",
 )
 def doubts(session: Session, settlement: str, is_paid: bool | None) -> None:
-    """List anonymous clients' payments whose settlement is unconfirmed, and query the x402 facilitator about them again."""
+    """List the payments of anonymous clients that are not confirmed yet, and ask the x402 payment service about them again."""
     if bool(settlement) != (is_paid is not None):
-        raise UsageError("a settlement needs --paid or --unpaid", hint="aip bank doubts SETTLEMENT --paid")
+        raise UsageError(
+            "SETTLEMENT needs --paid or --unpaid, and those options need a SETTLEMENT",
+            hint="to confirm a payment: aip bank doubts SETTLEMENT --paid",
+        )
     with session.local_platform() as platform:
         if is_paid is not None:
             platform.get(platform.bank.decide(settlement, is_paid, person()))
@@ -178,7 +181,7 @@ def _account(project: str) -> str:
     from ..governance.projects import ProjectStore
 
     if project.startswith(SLOTS):
-        # This name is not a project's. It names the account that receives runs' payments for slots on one kind of node.
+        # This name is not a project, but the account that collects what runs pay for capacity on one kind of node.
         return project
     return account_of(ProjectStore(current_session().home).page().project(project).name)
 

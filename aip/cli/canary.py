@@ -13,7 +13,7 @@ from .framework.session import Json, Session
 if TYPE_CHECKING:
     from ..client import Platform
 
-POLL_EVERY_S = 1.0  # The platform updates its counts of turns at the same interval.
+POLL_EVERY_S = 1.0  # The platform updates a canary's statistics at the same interval.
 LINES = 10  # The number of progress lines printed during one watch.
 CODES = {"all": ExitCode.OK, "back": ExitCode.FAILED, "stays": ExitCode.DENIED_OR_HELD}
 
@@ -45,7 +45,7 @@ def _follow(session: Session, platform: Platform, row: dict[str, Any]) -> None:
             session.say(f"{text.clock_time(now)} {row['agent']}: canary until {until}{_counted(trial)}")
         time.sleep(POLL_EVERY_S)
         last, trial = trial, platform.trial(row["to"])
-    # Merge with the last poll, since a restarted shard reports only the outcome and not the counts.
+    # Fill missing values from the previous poll: after a restart, the platform reports only the outcome and not the counts.
     row["trial"] = {
         **last,
         **{key: value for key, value in trial.items() if value is not None},

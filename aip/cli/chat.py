@@ -180,7 +180,7 @@ class Talk:
         for link in dict.fromkeys(links):
             try:
                 self._session.say(f"saved {_saved(self._api.download(link), Path(folder).expanduser())}")
-            except NotFound as error:  # Any tool result may contain a link, so the file need not exist.
+            except NotFound as error:  # A tool's result may contain a link to a file that does not exist.
                 self._session.say(text.line(error.message))
             except OSError as error:
                 raise UsageError(f"cannot save to {folder}: {error.strerror}") from None
@@ -188,12 +188,12 @@ class Talk:
             self._session.say("no tool has returned a file")
 
     def go_on(self, conversation: str, *, recalls: bool) -> None:
-        """Resume a conversation. With `recalls`, reprint its last turns on a terminal, and follow any unfinished turns."""
+        """Resume a conversation. If `recalls`, reprint its last turns on a terminal, and wait for unfinished turns."""
         history = self._api.conversation(conversation, last=READ_MAX)
         if self._agent not in ("", history["agent"]):
             raise UsageError(
                 f"this conversation is with {history['agent']}, not with {self._agent}",
-                hint=f"aip chat --conversation {conversation}",
+                hint=f"leave out the agent: aip chat --conversation {conversation}",
             )
         self._agent, self._conversation = history["agent"], conversation
         if recalls and self._is_attended:
@@ -267,7 +267,8 @@ class Talk:
         try:
             turn = send()
         except KeyboardInterrupt:
-            # The message may already have arrived. Resending it under the same key returns its turn, which can then be stopped.
+            # The message may already have arrived. Resending it with the same idempotency key returns the id of its turn, which
+            # is needed to stop that turn.
             self._stop(send(), TurnView(self._session))
             raise
         self._follow(turn)
@@ -312,7 +313,10 @@ class Talk:
             raise error
 
     def _show(self, turn: str, view: TurnView, after: str, told: Collection[str]) -> Json:
-        """Print a turn's events until `end`, or an `interrupt` that the user has not seen yet. Return that last event."""
+        """Print the turn's events that follow the event `after`, and return the last event printed.
+
+        Stop at the `end` event or, on a terminal, at an `interrupt` event with a request whose id is not in `told`.
+        """
         stream = self._api.events(self._conversation, turn, after=after, wait=self._is_attended)
         with closing(stream) as events:
             for event in events:
@@ -386,7 +390,8 @@ class Talk:
             InvalidPayload,
             Denied,
         ) as error:  # If the request is still pending, the user is prompted again.
-            # Do not report the error for a login request, since completing the login has already answered that request.
+            # If the request asked the user to log in somewhere, the login itself has already answered it, so the error is
+            # expected.
             if LOGIN_FIELD not in (interrupt["schema"] or {}):
                 report_error(self._session, error)
         return True

@@ -108,7 +108,7 @@ def _spec(session: Session, file: Path | None, options: dict[str, Any]) -> Clust
         else:
             changes[name] = value
     if file is None and "provider" not in changes:
-        raise UsageError("the cluster is not described", hint="name a cluster.yaml, or add --provider")
+        raise UsageError("no cluster specification was given", hint="name a cluster.yaml, or add --provider")
     spec = read(_text(file) if file else "", str(file or "the options"), changes)
     for warning in warnings_of(spec):
         session.say(f"warning: {warning}")
@@ -186,7 +186,9 @@ def _check(text: str, name: str, definitions: list[str]) -> None:
 
     problems = problems_of(text, definitions)
     if problems:
-        raise ManifestInvalid(f"{name} is invalid for its launcher", problems=problems)
+        raise ManifestInvalid(
+            f"the cluster file {name} is invalid for its launcher (`ray up` or KubeRay)", problems=problems
+        )
 
 
 @cluster.command(
@@ -210,7 +212,8 @@ def launch(session: Session, file: Path | None, yes: bool, **options: Any) -> No
     spec = _spec(session, file, options)
     if spec.provider is Provider.KUBERAY:
         raise UsageError(
-            "a KubeRay cluster is launched by kubectl", hint="aip cluster render … | kubectl apply -f -"
+            "this command cannot launch a KubeRay cluster",
+            hint="launch it with kubectl: aip cluster render … | kubectl apply -f -",
         )
     folder = Path(spec.secrets).expanduser()
     make_secrets(session, folder, spec)

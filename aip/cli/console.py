@@ -60,7 +60,7 @@ def console(
         _open(session, place.url, code, view, no_browser)
         return
     with session.started_platform():
-        pass  # Only start the platform. The console connects to it when the page is opened.
+        pass  # Entering the block starts the platform if none is running. Nothing else is needed here.
     from ..storage.settings.dev_records import offered
 
     developing = next(offered(session.home, "gateway"), "") if port is None else ""
@@ -113,7 +113,10 @@ def local_code(session: Session) -> str:
 def _open(
     session: Session, url: str, code: str, view: RunAddress | str | None, no_browser: bool, more: str = ""
 ) -> None:
-    """Open a run's page or an agent's chat. Without a browser, print a sign-in link that is valid for a minute."""
+    """Open the web console at `view`: a run, or the name of an agent to chat with. `code` is the one-time sign-in code.
+
+    Without a browser, print the sign-in link instead, which is valid for a minute.
+    """
     if isinstance(view, str):
         query = f"?{urlencode({'chat': view})}"
     elif view is not None:

@@ -67,7 +67,9 @@ def login(
 
     parts = urlsplit(url)
     if parts.scheme not in ("http", "https") or not parts.hostname:
-        raise UsageError(f"not the URL of a gateway: {url!r}", hint="such as https://agents.example.com")
+        raise UsageError(
+            f"not the URL of a gateway: {url!r}", hint="give a URL such as https://agents.example.com"
+        )
     if parts.scheme == "http" and parts.hostname not in ("localhost", "127.0.0.1", "::1"):
         session.say("warning: this is http, so others on the network can read the key")
     name = name or parts.hostname
@@ -121,12 +123,12 @@ def _read_key() -> str:
         return key
     key = sys.stdin.readline(10_000).strip()
     if not key:
-        raise UsageError("the key is missing", hint="add --key KEY, or write it to stdin")
+        raise UsageError("the gateway's API key is missing", hint="add --key KEY, or write it to stdin")
     return key
 
 
 def _key_for(session: Session, place: Place, credential: str) -> str:
-    """Exchange the credential of an agent of the local platform for a gateway key."""
+    """Get an API key from the remote gateway `place`, by presenting a local agent's credential from the file `credential`."""
     from aip.actors.serving.issuer import issuer_of
 
     from ..client import RemotePlatform

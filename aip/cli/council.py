@@ -138,7 +138,10 @@ def show(session: Session, name: str, number: int | None) -> None:
 def vote(session: Session, name: str, number: int, deny: bool, comment: str, member: str) -> None:
     """Approve or deny a question for one member. A vote is final."""
     if any("\ud800" <= letter <= "\udfff" for letter in name + member + comment):
-        raise UsageError("the vote has bytes that are not UTF-8", hint="check the encoding of your terminal")
+        raise UsageError(
+            "the council name, member or comment has bytes that are not UTF-8",
+            hint="check the encoding of your terminal",
+        )
     if not member and not isinstance(session.client, GatewayClient):
         raise UsageError("a vote on this machine must name the voting project", hint="name it with --member")
     with session.started_platform(lambda: _council(session, name)) as platform:
@@ -173,7 +176,10 @@ def export(session: Session, name: str, number: int | None) -> None:
     help="The council's public keys (default: those that the platform has).",
 )
 def verify(session: Session, file: str, keys: str | None) -> None:
-    """Verify the signatures of a decision, or of evidence of an equivocation. With --council this needs no platform."""
+    """Verify a council's signed decision, or a proof that a member signed contradictory messages.
+
+    With --council this needs no platform.
+    """
     from ..consensus.council.proofs import Decision, read_council, read_proof
 
     proof = read_proof(_read(file))

@@ -65,9 +65,11 @@ from .doctor_backups import check_backups
 
 PYTHONS = ((3, 11), (3, 14))  # The oldest and newest supported versions, as in pyproject.toml.
 RAY_VERSION = "2.61"  # Pinned, because ray_head.py depends on this version's session folder and start hook.
-RAY_IMPORT_WARN_S = 1.2  # Every actor imports Ray once, which takes about 0.4 s on a machine from 2020.
+# Warn if importing Ray takes longer. It takes about 0.4 s on a machine from 2020, and each actor does it.
+RAY_IMPORT_WARN_S = 1.2
 RAY_IMPORT_TIMEOUT_S = 60.0
-# The module listed here compiles a grammar (1 s of CPU) in each process that imports jsonschema, which Ray imports.
+# Modules that slow down importing Ray if they are installed. Ray imports jsonschema, which imports this module, which spends 1
+# s of CPU compiling a grammar.
 SLOW_IMPORTS = ("rfc3987_syntax",)
 # An idle Ray takes 0.3 GiB, and each cell 50 MB. With less memory than this, Ray's memory monitor kills workers early.
 MEMORY_BYTES_MIN = 2 * 2**30
@@ -125,7 +127,7 @@ class Facts:
     platform_mode: int | None
     token_mode: int | None
     settings_problem: str
-    signers_lacking: str  # Why kill orders cannot be lowered; empty if they can.
+    signers_lacking: str  # A warning if there are too few operator keys to lift a kill order, or else "".
     record_state: str  # absent | running | guest | stale | corrupt
     other_rays: int
     difference: str  # How the running platform's versions differ from this installation's.
@@ -252,7 +254,7 @@ def _sockets(facts: Facts) -> Finding:
 
 
 def _permissions(facts: Facts) -> Finding:
-    """Check that no other account can read the token, since anyone who has it can run code as this user."""
+    """Check that no other account can read the platform's token file, which lets its reader run code as this user."""
     for name, mode, path in (
         ("platform folder", facts.platform_mode, f"{facts.home}/platform"),
         ("token", facts.token_mode, f"{facts.home}/platform/token"),
@@ -425,9 +427,9 @@ def _at_rest(facts: Facts) -> Finding:
 
 
 def _clock(facts: Facts) -> Finding:
-    """Check the system clock, on which ids, deadlines and other nodes rely (N8).
+    """Check the clocks of this machine and of the other nodes (docs/reference/semantics.md, N8).
 
-    A clock that shows a time before AIP was installed is wrong.
+    This machine's clock counts as wrong if it shows a time before AIP was installed.
     """
     if facts.now_s < facts.installed_at_s:
         days = (facts.installed_at_s - facts.now_s) / 86_400
@@ -496,7 +498,7 @@ def _opa(facts: Facts) -> Finding:
 
 
 def _headquarters(facts: Facts) -> Finding:
-    """Check that an edge site is in contact with its headquarters. Without contact, its effects eventually stop."""
+    """If this platform is an edge site, check that it can reach its central platform. Otherwise its effects eventually stop."""
     site = facts.headquarters
     if site is None:
         return Finding("headquarters", Status.OK, "this platform is not an edge site")
@@ -632,14 +634,14 @@ def _ledger_of(home: Home) -> dict[str, Any]:
 
 
 def _sealing(home: Home) -> tuple[str, str]:
-    """Return the name of the key that encrypts the data directory, and any problem with the encryption."""
+    """Return `(key name, problem)` for the encryption of the data directory. Each is "" if there is none."""
     try:
         sealing = sealing_of(home)
         if sealing is None:
             wanted = key_name(home)
             problem = f"aip.yaml has a key, {wanted}, but this data directory is not encrypted yet"
             return "", problem if wanted else ""
-        # A key of the kind `NODES` is held by the nodes, so it is expected to be absent while no platform runs.
+        # With `key: nodes` in aip.yaml, only the running nodes hold the encryption key. So check it only while a platform runs.
         if sealing.key != NODES or launcher.find(home) is not None:
             seal_of(home, sealing)
         plaintext = lying_open(home) + open_journals(home)
@@ -689,7 +691,7 @@ def _temp_root() -> tuple[str | None, str]:
 
 
 def _settings_of(home: Home) -> tuple[str, str]:
-    """Return the error in aip.yaml and the reason why kill orders cannot be lowered. Each is empty if there is none."""
+    """Return the error in aip.yaml, and a warning if too few operator keys exist to lift a kill order. Each may be ""."""
     try:
         check(home)
         return "", kill_settings.signers_lacking(home)

@@ -52,11 +52,13 @@ from .framework.session import Json, Session
 
 LOOK_EVERY_S = 0.25
 PING_EVERY_S = 2.0
-SILENT_S = 60.0  # Ray restarts an orchestrator in seconds, or in tens of seconds on an overloaded machine.
+# An orchestrator that is silent for this long counts as dead. Even on an overloaded machine, Ray restarts one in tens of
+# seconds.
+SILENT_S = 60.0
 DEAD_GRACE_S = 1.0  # The delay between SIGTERM and SIGKILL for the leftover processes of a dead platform.
 LOG_TAIL_LINES = 30
 VITAL = {"gcs_server": "Ray's control store", "raylet": "Ray's raylet"}
-# Matches audit entries about the platform's own health, which contain no messages or user data.
+# Matches the audit entries about the platform's own health. These entries contain no messages or user data.
 _LOGGED = re.compile(
     rb'"kind": ?"(kill(\.lifted)?"|(process|supervisor|disk|node|platform|consensus|retention)\.'
     rb"|policy\.(activated|rolled_back|rejected|not_taken)|run\.rolled_back|audit\.(gap|not_signed|unwritable))"
@@ -241,7 +243,7 @@ class _HealthMonitor:
         if not (fault := self._fault()):
             return False
         home = self._platform.home
-        with locked(home):  # `aip down` holds the lock until it has removed the record.
+        with locked(home):  # Wait for a running `aip down`, which removes the platform's record file.
             if read_record(home) is None:
                 return True
         raise PlatformUnavailable(

@@ -79,11 +79,11 @@ Reserve = Callable[..., AbstractAsyncContextManager[HeldBudget]]
 
 
 async def money_limit(reserve: Reserve) -> str:
-    """Return the error message of the money limit that applies, or "".
+    """Return a message that describes the money limit on the current turn, or "" if there is no such limit.
 
-    Such a limit refuses unpriced work before it costs anything.
+    Callers use this to refuse work without a known price before it costs anything.
 
-    Detects the limit by reserving more money than any budget has, and releasing it at once.
+    The limit is detected by calling `reserve` for more money than any budget has, and releasing the money at once.
     """
     try:
         async with reserve(usd_micro=UNPRICED_USD_MICRO) as held:

@@ -3,21 +3,21 @@
     violations(value, schema)               checks against a plan's or an agent's schema, and yields paths and messages
     UntrustedSchema(schema).problems(value) does the same, within limits, for schemas of outside servers and callers
 
-Source: json-schema.org. Drafts 4, 6, 7, 2019-09 and 2020-12, as the schema's `$schema` says; 2020-12 without one. `format` and
-the `unevaluated…` keywords are never evaluated, and references lead only to places in the same document.
+Source: json-schema.org. Drafts 4, 6, 7, 2019-09 and 2020-12 are supported. `$schema` selects the draft, by default 2020-12.
+`format` and the `unevaluated…` keywords are never evaluated, and references must point into the same document.
 
 Plans are checked before they run, so `violations` accepts partly known values: `UNKNOWN` stands for the result of an
 expression, and fits every schema. It therefore reports only violations that hold for any value of the unknown parts: `not`,
 `if`, `contains` and a `oneOf` that matches twice are not evaluated, and an unresolvable reference constrains nothing.
 
-An untrusted schema is in effect a small program, which runs on values that its author may also control while other work waits.
-It is therefore limited both when it is read and when it is used:
+An untrusted schema is in effect a small program. Its author may also control the values that it checks, and a slow check blocks
+other work. So limits apply both when the schema is read and when it is used:
 
 - References out of the document are refused: following one would fetch whatever address it names.
-- Steps are counted, each about a microsecond, because references can make a few hundred bytes of schema exponential. A check that
-  exceeds `STEPS_MAX` fails.
-- Regular expressions are evaluated only if `patterns` is set, by an engine whose time is linear in the text (`pattern.py`). If
-  they are not, neither is what depends on them (`additionalProperties` beside `patternProperties`).
+- A check fails after `STEPS_MAX` steps of about a microsecond each. With references, a schema of a few hundred bytes could
+  otherwise take exponential time.
+- Regular expressions are evaluated only if `patterns` is set, by an engine whose time is linear in the text (`pattern.py`).
+  Without `patterns`, `additionalProperties` is also skipped in a schema that has `patternProperties`.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ PROBLEM_CHARS_MAX = 300
 SHOWN_CHARS_MAX = 60  # The maximum number of characters of a value or pattern that a message shows.
 SHOWN_VALUES_MAX = 20
 REFERENCES_MAX = 64  # The longest chain of one `$ref` pointing to another.
-# This exceeds the payload depth limit (64), but is still safe for every recursive reader.
+# The deepest nesting of a value that is checked. It exceeds a message's limit (64), but cannot overflow the stack.
 VALUE_DEPTH_MAX = 100
 # The depth at which comparing two schemas stops, because schemas of recursive types refer to themselves.
 COMPARED_DEPTH_MAX = 12
@@ -564,7 +564,7 @@ def _check_size(schema: Any) -> None:
 
 
 def _nodes(schema: Any, id_keyword: str = "") -> Iterator[tuple[Any, int]]:
-    """Yield each node of the document with its depth. With `id_keyword`, skip embedded documents."""
+    """Yield each JSON node with its depth. If `id_keyword` is given, such as `$id`, skip subschemas with their own URI."""
     pending = [(schema, 1)]
     while pending:
         node, depth = pending.pop()

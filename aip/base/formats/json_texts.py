@@ -43,7 +43,8 @@ def _read(value: Any, schema: Any, root: Schema, levels: int, scalars: bool) -> 
         if not scalars and not isinstance(meant, list | dict):
             return value
         value = meant
-    # Use every branch that accepts the value, so that a nested string stays a string if any branch allows it.
+    # Keep all alternatives of the schema that accept this type. A string inside the value then stays unparsed if any of them
+    # allows a string there.
     taking = [option for option in options if takes_type(option, value)]
     if isinstance(value, list):
         return [

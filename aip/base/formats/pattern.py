@@ -16,8 +16,9 @@ from functools import lru_cache
 from pydantic_core import SchemaError, SchemaValidator, ValidationError, core_schema
 
 CHARS_MAX = 4_000
-STATES_MAX = 20_000  # Typical patterns have dozens of states, and patterns for addresses have hundreds.
-STATES_A_STEP = 32  # The states that a match visits in about a microsecond, in the worst case.
+STATES_MAX = 20_000  # Limits a pattern's automaton. Typical patterns have dozens or hundreds of states.
+# The number of automaton states that the matcher visits per microsecond, in the worst case.
+STATES_A_STEP = 32
 KEPT_MAX = 256
 
 _PARTS = re.compile(

@@ -1,17 +1,17 @@
 """Normalises the different spellings of a tool's name.
 
 Servers, plans and chat clients spell the same tool in different ways. A message keeps its sender's spelling, which the receiver
-needs. Kill orders, policies, `may` and the audit log compare the normalised forms:
+needs. Kill orders, policies, a plan's `may:` lists and the audit log compare the normalised forms:
 
     function          get-sum    createIssue     GitHub.listRepos      used for
-    normal_name       get_sum    create_issue    git_hub.list_repos    targets of kill orders, domains, the audit log
-    identity          get_sum    create_issue    git_hub_list_repos    whether two names mean the same tool
+    normal_name       get_sum    create_issue    git_hub.list_repos    kill order targets, dotted prefixes, the audit log
+    identity          get_sum    create_issue    git_hub_list_repos    testing whether two names mean the same tool
 
 Models and MCP clients allow no dots in a name, so they see `web.search` as `web_search`. `identity` therefore replaces dots
 too.
 
-If two tools of a server have the same identity, a kill order or a grant covers both, because the guard decides in the sender's
-cell, which does not have the server's tool list. Each tool is still called by its own name.
+If two tools of a server have the same identity, a kill order or a permission for one also covers the other. The guard cannot
+tell them apart, since it runs in the sender's cell, without the server's tool list. Each tool is still called by its own name.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from functools import lru_cache
 
 # MCP clients prefix a tool's name with the server's, and allow 60 or 64 characters in total.
 PUBLISHED_CHARS_MAX = 48
-# The number of names cached per process. Each message that a kill order or `may` applies to needs a lookup.
+# The size of the caches of normalised names. Checking a message against kill orders or permissions needs such a name.
 CACHED_MAX = 8_192
 _RESERVED = "aip."
 _DIGEST_CHARS = 6
@@ -34,7 +34,7 @@ _SEPARATORS = re.compile(r"[^\w.]+")
 def normal_name(name: str) -> str:
     """Return the name in snake case. Dots are kept, since they separate domains."""
     words = _SEPARATORS.sub("_", _HUMP.sub("_", name).lower()).strip("_.")
-    # Policies and `may` allow all `aip.` capabilities, so a name such as `AIP.start` must not normalise to that prefix.
+    # Capabilities that begin with `aip.` are always allowed, so a name such as `AIP.start` must not normalise to that prefix.
     return name if not words or words.startswith(_RESERVED) else words
 
 

@@ -394,7 +394,8 @@ class FormerNames:
         if current(name) == name:
             return None
         parent = name.rpartition(".")[0]
-        if name.startswith("aip."):  # A file under a former name exists only for type checkers.
+        # Always use the alias. Any file with this name is a stub for type checkers.
+        if name.startswith("aip."):
             ours = True
         elif parent in MODULES:
             ours = sys.modules.get(parent) is sys.modules.get(MODULES[parent])

@@ -1,13 +1,13 @@
 """Hides the differences between Linux and macOS. Other modules use these functions instead of system-specific calls.
 
-                        Linux                               macOS
+    operation           Linux                               macOS
     sync one file       fsync, fdatasync                    F_FULLFSYNC: fsync leaves the data in the drive's cache
     sync many files     syncfs (`shared_sync.py`)           one sync per file
     allocate space      fallocate                           writes zeros; cannot reserve space for later appends
     inspect processes   /proc, which needs no import        psutil
     usable processors   those of the affinity mask          all
     socket path limit   107 bytes                           103 bytes
-    fork without exec   starts workers and inspections      is avoided: Apple's frameworks may crash in the child
+    fork without exec   used for workers and code imports   not used: Apple's frameworks may crash in the child
 
 Features that need Linux's kernel call `require_linux`: sandboxes, replicas, attestation, and keys in shared memory.
 `tests/base/test_system.py` lists their modules. No Mac has run this code; `tests/ray/as_macos` imitates one on Linux.
@@ -355,7 +355,7 @@ def tcp_listeners(port: int) -> Iterator[tuple[str, int | None]]:
 
     if is_linux():
         sockets = [(conn.status, conn.laddr, conn.pid) for conn in psutil.net_connections("tcp")]
-    else:  # Only root may list the connections of the whole machine.
+    else:  # On macOS only root may list all connections, so ask each process.
         sockets = []
         for process in all_processes():
             with contextlib.suppress(*process_errors()):
@@ -373,4 +373,4 @@ def from_keyring(name: str) -> str:
     try:
         return keyring.get_password(KEYRING_SERVICE, name) or ""
     except keyring.errors.KeyringError:
-        return ""  # The keyring is missing or locked. The caller's error lists every place that was searched.
+        return ""  # The keyring is missing or locked. The caller reports the secret as not found.

@@ -32,7 +32,10 @@ def keep_enabled(name: str, level: int) -> None:
 
 
 def tap(handler: logging.Handler) -> None:
-    """Add a tap. The root logger's current handlers also become taps, which frees that logger for the application."""
+    """Send log records to `handler` as a tap: a handler that the application's `logging` configuration cannot remove.
+
+    The root logger's current handlers also become taps, so that the application finds that logger unconfigured.
+    """
     _taps.extend([*logging.root.handlers, handler])
     logging.root.handlers.clear()
     logging.Logger.callHandlers = _call_with_taps  # type: ignore[method-assign, assignment]
@@ -54,7 +57,7 @@ def _call_with_taps(logger: logging.Logger, record: logging.LogRecord) -> None:
         return
     outer, _thread.record = printed_record(), record
     try:
-        if handlers:  # Without handlers, `logging.lastResort` would print the record.
+        if handlers:  # Skip the call if there are none, or `logging.lastResort` would print the record.
             _call_handlers(logger, record)
     finally:
         _thread.record = outer
@@ -72,7 +75,8 @@ def without_log_files() -> Iterator[None]:
         if self.baseFilename.startswith(tempfile.gettempdir() + os.sep):
             with suppress(OSError):
                 return open_file(self)
-        self.baseFilename = os.devnull  # A rotating handler does not rotate a device file.
+        # Rotating handlers leave device files alone, so this is safe for them too.
+        self.baseFilename = os.devnull
         return open_file(self)
 
     logging.FileHandler._open = open_allowed  # type: ignore[method-assign]

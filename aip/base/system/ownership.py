@@ -29,7 +29,7 @@ class Owner:
     def add(self, resource: T, release: Callable[[T], None]) -> None:
         with self._changing:
             self._releases[resource] = release
-        if self.has_ended:  # A thread of the actor was still opening the resource.
+        if self.has_ended:  # The actor ended while one of its threads opened the resource, so release it now.
             self.end()
 
     def end(self) -> None:
@@ -60,7 +60,7 @@ def owned_client(client: T, close: Callable[[T], Awaitable[None]]) -> T:
 
 
 async def kill_group(process: Process) -> None:
-    """Kill a child's process group and wait for the child. This replaces the kernel's cleanup when a parent process exits."""
+    """Kill a child process together with its process group, and wait for the child to exit."""
     if process.returncode is None:
         os.killpg(process.pid, signal.SIGKILL)
         await process.wait()

@@ -19,7 +19,7 @@ from typing import IO, BinaryIO
 
 from . import sync_file
 
-# The age of a draft is measured from its last change. No live writer pauses this long, even in a long export.
+# A temporary file that is unchanged for this long is considered abandoned. No live writer pauses this long, even in an export.
 DRAFT_AGE_MAX_S = 3_600
 FOLDERS_MAX = 1_000  # The maximum number of folders that a process remembers having cleared of old drafts.
 _DRAFT = re.compile(r"\..+\.[0-9a-f]{16}\.part\Z", re.DOTALL)
@@ -111,7 +111,7 @@ def append_whole(descriptor: int, data: bytes) -> None:
 
 
 def cut_file(descriptor: int, size_bytes: int) -> None:
-    """Truncate an append-only file and update its timestamps, since inotify(7) otherwise reports a truncation like an append."""
+    """Truncate an append-only file, and update its timestamps so that inotify(7) watchers can tell this from an append."""
     os.ftruncate(descriptor, size_bytes)
     os.utime(descriptor)
 

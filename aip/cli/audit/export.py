@@ -246,7 +246,8 @@ def prove(
         proof = make(log, index, message)
     elif witnessed:
         raise UsageError(
-            "--witnessed and --root exclude each other", hint="a root has its own checkpoint of the log"
+            "--witnessed and --root exclude each other",
+            hint="leave out --witnessed: with --root, the proof uses the checkpoint stored in that folder",
         )
     else:
         checkpoint, shard, root_note = _root_of(root, log.origin)
@@ -328,8 +329,11 @@ def _root_of(folder: Path, origin: str) -> tuple[str, ShardProof, str]:
     from ...governance.audit.merkle_tree import Unverified
     from ...governance.audit.root_log import LEAVES, RootFolder
 
-    if not (folder / LEAVES).is_file():  # Check first, because `RootFolder` would create a missing root.
-        raise NotFound(f"--root: {folder} has no root", hint="`aip audit root LOG --memory DIR` makes one")
+    if not (folder / LEAVES).is_file():  # Check first: `RootFolder` would create the missing files.
+        raise NotFound(
+            f"--root: {folder} has no root checkpoint that combines audit logs",
+            hint="create one with `aip audit root LOG --memory DIR`",
+        )
     with RootFolder(folder, os.urandom) as root:
         try:
             return root.prove(origin)
@@ -386,7 +390,7 @@ def report(
 
 
 def _verified_state(log: Path, trusted: list[Verifier]) -> LogState:
-    """Verify the log from its first entry to its last, and return its state for a compliance report."""
+    """Verify the whole log, and return the outcome with the log's size and root hash, for a compliance report."""
     from ...governance.audit import signed_note
     from ...governance.audit.segments import checkpoint_path
     from ...governance.audit.signed_log import verifiers

@@ -108,7 +108,7 @@ def _read_key_file(path: Path) -> str:
     except OSError:
         raise NotFound(
             f"--trust: there is no key file {path}",
-            hint="give the key itself, name+id+key, or a file that contains it",
+            hint="give a public key in the form `name+id+key`, or a file that contains one",
         ) from None
 
 
@@ -134,7 +134,7 @@ class LogReader:
 
     def __init__(self, path: Path, first: int = 0) -> None:
         self._path = path
-        # The index of the first entry to read. Once reading has begun, the index of the current segment's first entry.
+        # An entry index: at first where reading starts, and later where the segment being read begins.
         self._first = first
         self._first_line = b""
         self._inode = 0  # The inode of the current segment while it is the active file.

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from ...governance.audit.entry_fields import Selection
     from ...runtime.envelope import Envelope, Salt
 
-POLL_EVERY_S = 0.3  # The polling interval of `tail -f`. Each poll reads one line of a file.
+POLL_EVERY_S = 0.3  # The polling interval of `aip audit tail -f`, whose polls are cheap.
 TAIL_ENTRIES = 2_000  # `tail` scans this many recent entries first, and older entries only if too few match.
 ROWS_MAX = 100_000  # The maximum number of rows in a result, since all are held in memory.
 FLUSHES_MAX = 10_000  # The maximum number of `flush` entries read to find messages, newest first.
@@ -141,12 +141,12 @@ def query(session: Session, path: Path | None, limit: int, messages: bool, **opt
 )
 @click.argument("address", metavar="RUN", type=RUN)
 def trace(session: Session, address: RunAddress) -> None:
-    """Print all audit entries about a run, including kill orders. For causes and effects, use `aip run trace`."""
+    """Print all audit entries about a run, including kill orders. To see which call caused which, use `aip run trace`."""
     from ...governance.audit.entry_fields import Selection
     from ...governance.audit.lookup import about_run
 
     with session.runs() as runs:
-        # A full id is not looked up, because the log still has entries about removed runs.
+        # Use a full run id without checking that the run exists: the log still has entries about removed runs.
         run = address.run if WHOLE_ID.match(address.run) else address.find(runs)
     log = log_of(session, None)
     matches = deque(Selection(run=run).of(about_run(log, run)), ROWS_MAX)
@@ -185,7 +185,7 @@ def _find_in_index(log: Path, selection: Selection, limit: int) -> list[dict[str
         raise _NotIndexed(f"the index returns at most {LIMIT_MAX:,} entries")
     # Never build a missing index: that takes longer than reading the log once, and a copy of a log must not be changed.
     if log != log_path(log.parent) or not index_path(log).is_file():
-        raise _NotIndexed("it has no index, which a running platform maintains")
+        raise _NotIndexed("it has no index; only a running platform builds one")
     question = Query(
         since=selection.since,
         until=selection.until,
@@ -211,9 +211,10 @@ def _find_in_index(log: Path, selection: Selection, limit: int) -> list[dict[str
 
 
 def find_messages(session: Session, log: Path, selection: Selection, limit: int) -> Sequence[Json]:
-    """Return the last matching messages, oldest first, shaped as entries with the `index` and `at` of their `flush` entry.
+    """Return the last `limit` matching messages, oldest first, in the form of audit entries.
 
-    Each message is verified against the root hash in its `flush` entry.
+    The log records each batch of messages in one `flush` entry. A message gets the `index` and `at` of that entry, and is
+    verified against the entry's Merkle root.
     """
     from aip.actors.ipc.platform_keys import KEY_FILE, credentials_of
 
@@ -228,7 +229,7 @@ def find_messages(session: Session, log: Path, selection: Selection, limit: int)
     results: list[Json] = []
     records, gone, salt = MessageRecords(log), 0, None
     if log.parent == session.home.audit and (session.home.platform / KEY_FILE).exists():
-        # Ignore a missing encryption key for the data directory, since the log must stay readable without it.
+        # Go on without the salt if the data directory cannot be decrypted, since the log must stay readable even then.
         with suppress(AIPError):
             salt = credentials_of(session.home).salt
     for entry in reversed(flushes):
@@ -255,7 +256,7 @@ def find_messages(session: Session, log: Path, selection: Selection, limit: int)
 
 
 def message_fields(message: Envelope, salt: Salt | None = None) -> Json:
-    """Return the recorded fields of a message, leaving out empty values."""
+    """Return a dict of the non-empty fields of a message from the audit log. `salt` derives the salt of its payload hash."""
     from ...base.formats.spelling import spelled
 
     fields = {

@@ -67,8 +67,8 @@ def erase(session: Session, name: str, reason: str, namesakes: bool, dry_run: bo
     )
     if not keys and not has_transcripts:
         raise NotFound(
-            "the log has no values of that person, who has no transcripts either",
-            hint="use the name that agents gave with the values",
+            "nothing to erase: the log has no values of that person, and there are no transcripts either",
+            hint="use the name that agents passed as `person` to `ctx.note`",
         )
     entries = sum(count_sealed_with(lines(log), key) for key in keys.values())
     with session.platform_if_any() as platform:
@@ -77,7 +77,8 @@ def erase(session: Session, name: str, reason: str, namesakes: bool, dry_run: bo
         except Corrupt as error:
             if not namesakes:
                 raise Corrupt(
-                    f"nothing was erased, since the search for namesakes failed: {error.message}",
+                    f"nothing was erased, since the search for namesakes (people whose names differ only in letter case) "
+                    f"failed: {error.message}",
                     hint="see `aip doctor`, or add --namesakes to erase the name in every letter case",
                 ) from error
             alike = []
@@ -124,7 +125,10 @@ def erase(session: Session, name: str, reason: str, namesakes: bool, dry_run: bo
 
 
 def _erase_transcripts(session: Session, log: OfflineLog, name: str, unindexed: list[str]) -> int:
-    """Erase a person's transcripts while no platform runs."""
+    """Erase the transcripts of the person `name` while no platform runs, and return their number.
+
+    `unindexed` lists the ids of that person's transcripts that the index lacks.
+    """
     from aip.actors.shard.step_store import erase_offline
 
     from ...governance.audit.entry import batch_by
@@ -195,6 +199,12 @@ def confirm(session: Session, yes: bool, question: str) -> None:
     if yes:
         return
     if session.machine or not sys.stdin.isatty():
-        raise UsageError("this cannot be undone", hint="check it with --dry-run, then add --yes")
+        raise UsageError(
+            "confirmation is required, since this cannot be undone",
+            hint="preview it with --dry-run, then add --yes",
+        )
     if not click.confirm(question, err=True):
-        raise UsageError("nothing was changed", hint="answer y to confirm, or add --yes")
+        raise UsageError(
+            "the operation was not confirmed, so nothing was changed",
+            hint="answer y to confirm, or add --yes",
+        )

@@ -183,7 +183,8 @@ def witness(session: Session, path: Path | None, memory: Path, keys: tuple[str, 
     log_key = next((key for key in trusted or verifiers(log_file) if key.name == log.origin), None)
     if log_key is not None and not trusted and folder.trusted(log_key) != log_key:
         raise Corrupt(
-            f"{log.origin} has a different key than before", hint="if it is the same log, add --trust KEY"
+            f"the audit log {log.origin} has a different key than when this witness first saw it",
+            hint="if you trust the new key, add --trust KEY",
         )
     previous = folder.kept(log.origin)
     before = signed_note.parse(previous).size if previous is not None else 0
@@ -239,7 +240,10 @@ def root(session: Session, paths: tuple[Path, ...], memory: Path, keys: tuple[st
             log = SignedLog(log_of(session, path))
             key = next((key for key in trusted or verifiers(log.path) if key.name == log.origin), None)
             if key is None or (not trusted and pinned.trusted(key) != key):
-                raise Corrupt(f"{path}: {log.origin} has no trusted key", hint="add --trust KEY")
+                raise Corrupt(
+                    f"{path}: the audit log {log.origin} has no trusted key",
+                    hint="give the log's public key with --trust KEY",
+                )
             try:
                 folder.accept(log, key)
             except Unverified as error:

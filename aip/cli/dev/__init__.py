@@ -29,7 +29,7 @@ from ..framework.session import Format, Session, current_session
 if TYPE_CHECKING:
     from ...client import Platform
 
-# Every `aip dev` process holds a shared lock on this file, so that it never stops a platform that another one uses.
+# Every `aip dev` process holds a shared lock on this file, so that none of them stops a platform that another still uses.
 LOCK_FILE = "dev.lock"
 PLAN_HEAD_BYTES = 65_536
 _KIND_PLAN = re.compile(rb"""^["']?kind["']?\s*:\s*["']?Plan\b""", re.MULTILINE)
@@ -68,8 +68,8 @@ def dev(path: Path, inputs: tuple[tuple[str, str], ...], port: int | None, no_op
     collect_inputs(inputs)  # Reject invalid inputs before anything starts.
     with contextlib.suppress(KeyboardInterrupt), _ended_by_signals(), contextlib.ExitStack() as stack:
         stack.enter_context(serving())
-        # Register the folder before the platform starts, because its services resume immediately. This also creates the data
-        # directory.
+        # Publish the plan's folder before the platform starts, since services resume at once and may need secrets from the
+        # folder's `.env`. This also creates the data directory.
         stack.enter_context(offer(session.home, "folder", str(file.parent.resolve())))
         managed = stack.enter_context(_OwnPlatform(session))
         from .gateway import access_key, gateway
@@ -81,7 +81,8 @@ def dev(path: Path, inputs: tuple[tuple[str, str], ...], port: int | None, no_op
         try:
             loop.run()
         except KeyboardInterrupt:
-            # A service stops with the platform, and resumes at the platform's next start.
+            # Pause the service only if the platform stays up. Otherwise the service stops with the platform, and resumes at its
+            # next start.
             loop.end("Ctrl-C", services=not managed.decide_end(loop.run_id))
 
 
@@ -91,13 +92,17 @@ def plan_file(path: Path) -> Path:
         return path.absolute()
     if not path.is_dir():
         raise NotFound(
-            f"there is no folder or plan {path}", hint=f"write one: aip init {path} --template assistant"
+            f"there is no folder or plan {path}",
+            hint=f"create a folder with a plan: aip init {path} --template assistant",
         )
     if (path / "plan.yaml").is_file():
         return (path / "plan.yaml").absolute()
     plans = [file for file in sorted(path.iterdir()) if file.suffix in (".yaml", ".yml") and _is_plan(file)]
     if not plans:
-        raise NotFound(f"there is no plan in {path}", hint="write one: aip init desk --template assistant")
+        raise NotFound(
+            f"there is no plan in {path}",
+            hint="create a folder with a plan: aip init desk --template assistant",
+        )
     if len(plans) > 1:
         raise UsageError(
             f"{path} has several plans: {', '.join(plan.name for plan in plans)}",
@@ -128,7 +133,7 @@ def _ended_by_signals() -> Iterator[None]:
 
 
 class _OwnPlatform:
-    """Connects to the local platform or starts one. On exit it stops a platform that it started, unless that is still in use."""
+    """Connects to the local platform, or starts one. A platform started here is stopped on exit, unless other work uses it."""
 
     platform: Platform
 
@@ -161,7 +166,7 @@ class _OwnPlatform:
         self._stack.close()
 
     def decide_end(self, run: str) -> bool:
-        """Decide whether the platform stops when this command exits, and return that. `run` is this command's own run."""
+        """Decide and return whether to stop the platform on exit. Active runs keep it up, except this command's own `run`."""
         from aip.actors.records.run_spec import read_spec
         from aip.actors.serving import deployment as serving
 

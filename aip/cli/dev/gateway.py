@@ -15,7 +15,7 @@ from ..console import PORT, SHUTDOWN_S, gateway_url
 from ..framework.server import LOOPBACK, http_server, listen, url_of
 from ..framework.session import Session, person
 
-KEY_LIFE_S = 7 * 86_400.0  # The key expires even if the command is killed before it can revoke the key.
+KEY_LIFE_S = 7 * 86_400.0  # The access key's lifetime, in case `aip dev` is killed before it revokes the key.
 START_POLL_S = 0.02
 END_S = 10.0
 

@@ -73,7 +73,7 @@ class Loop:
         while True:
             is_working = self._is_working
             edited = edits.poll()
-            if was_working or is_working:  # The run may write its results into the folder.
+            if was_working or is_working:  # Ignore other files, which may be the run's own output.
                 edited = [
                     name for name in edited if name.endswith((".py", *NAMES)) or name == self._file.name
                 ]
@@ -167,7 +167,7 @@ class Loop:
             if folder != str(self._file.parent.resolve()) and not has_moved:
                 raise UsageError(
                     f"the service {plan.name} is already running, from {folder}",
-                    hint=f"give this plan another name: metadata.name; or end that service: aip cancel {running}",
+                    hint=f"change this plan's `metadata.name`, or end that service with `aip cancel {running}`",
                 )
         place = self._end_of_log(running) if running and running != self.run_id else None
         self._platform.watches_updates = False
@@ -193,7 +193,7 @@ class Loop:
 
         platform, file = self._platform, self._file
         density = platform.record.in_force.density
-        # Validate the new run before cancelling the old one, but submit it afterwards, so that two runs never do the same work.
+        # Validate the new run first, then cancel the old run, and only then submit the new one, so that the two never overlap.
         spec = prepare(
             platform.home,
             read_plan(file),
@@ -212,7 +212,10 @@ class Loop:
         self._view, self._place, self._viewed_at_s = None, None, 0.0
 
     def end(self, reason: str, *, services: bool = True) -> None:
-        """Cancel a run with tasks, or pause a service, which keeps its state. A service that was already up is left running."""
+        """End the current run if this command started or resumed it: cancel a run with tasks, or pause a service.
+
+        A paused service keeps its state. If `services` is false, a service is left running.
+        """
         is_own, self._is_own = self._is_own, False
         if not is_own or (self._is_service and not services):
             return

@@ -166,7 +166,7 @@ def side_effects_option(command: F) -> F:
 
 
 def threshold_options(command: F) -> F:
-    """Add the options for a rehearsal's thresholds and scorers, named after the parameters of `rehearse.Gate`."""
+    """Add the options `--scorer`, `--min` and `--max`, which decide whether a rehearsal of new code passes."""
     maximum = (
         "The most turns of a rehearsal beyond the noise, as 3 or 5%: blocked, actions, approvals, refusals, failures, "
         "unrecorded, skipped (each 0 by default), wording, answers. The most growth: cost=20%, tokens=20%."
@@ -390,7 +390,8 @@ def budget_of(given: tuple[tuple[str, int], ...], units: tuple[str, ...]) -> dic
     for unit, amount in given:
         if unit not in units:
             raise UsageError(
-                f"{unit!r} is not counted here", hint=f"choose from {', '.join(map(unit_name, units))}"
+                f"the budget unit {unit!r} is not counted by this command",
+                hint=f"choose from {', '.join(map(unit_name, units))}",
             )
         if amount > AMOUNT_MAX:
             raise UsageError(

@@ -1,5 +1,6 @@
-"""Refuses commands that are unsafe in a pod of `aip cluster pod`: they would use the wrong data directory or bypass its
-supervisor.
+"""Refuses the commands that are unsafe inside a Kubernetes pod that runs `aip cluster pod`.
+
+Such commands would use the wrong data directory, or bypass the process that starts and stops the platform in the pod.
 """
 
 from __future__ import annotations
@@ -33,11 +34,12 @@ def refuse_in_pod(words: Sequence[str], home: Home, lease: str) -> None:
         )
     if words[0] in OF_SUPERVISOR:
         raise UsageError(
-            f"`aip {command}` is not for this pod, which starts and ends the platform and its gateway itself",
+            f"`aip {command}` is not allowed in this pod, which starts and stops the platform and its gateway automatically",
             hint="restart the pods instead: kubectl rollout restart statefulset -l app=aip",
         )
     if find(home) is None:
         head = f"$(kubectl get lease {lease} -o jsonpath={{.spec.holderIdentity}})"
         raise PlatformUnavailable(
-            "this pod is not the head of its platform", hint=f"kubectl exec {head} -- aip {command}"
+            "this pod is not the head of its platform, so it cannot run this command",
+            hint=f"run it in the head pod: kubectl exec {head} -- aip {command}",
         )

@@ -123,11 +123,15 @@ def load() -> Contexts:
     except FileNotFoundError:
         return Contexts()
     if mode & 0o077:
-        raise Denied(f"other users can read {file}, which contains keys", hint=f"chmod 600 {file}")
+        raise Denied(
+            f"other users can read {file}, which contains keys", hint=f"make it private: chmod 600 {file}"
+        )
     try:
         return msgspec.json.decode(data, type=Contexts)
     except msgspec.DecodeError as error:
-        raise Corrupt(f"{file} cannot be read: {error}", hint="remove it and log in again") from None
+        raise Corrupt(
+            f"{file} cannot be read: {error}", hint="remove the file, and run `aip login` again"
+        ) from None
 
 
 def save(contexts: Contexts) -> None:
@@ -173,16 +177,17 @@ class LocalClient:
         )
 
     def _manifests_of(self, folder: Path, entries: Sequence[str]) -> Path | None:
-        """Return the manifest cache file for this code. `aip submit` uses the same file, so code is inspected only once."""
+        """Return the file that caches the manifests of the agents in `folder`, or None. `aip submit` shares this cache."""
         from ...compute.bundle import digest_of, files_of
 
         if not self._home.code.is_dir() or any(entry.startswith(OWN_CODE) for entry in entries):
-            # There is no cache file: no plan was submitted here yet, or the agents are built in and not part of this folder.
+            # Use no cache if no plan was ever submitted to this data directory, or if an entry names a built-in agent, whose
+            # code is not in `folder`.
             return None
         try:
             return self._home.code / f"{digest_of(folder, files_of(folder))}.manifests.json"
         except (OSError, UsageError):
-            return None  # The folder is too large to be submitted, or is changing. Its code can still be inspected.
+            return None  # The folder is too large or is changing, so inspect its code without a cache.
 
     def inspect_contained(self, folder: Path, entries: Sequence[str], image: str = "") -> Mapping[str, Json]:
         from ...client.deployment.build import inspect_contained
@@ -211,8 +216,8 @@ def refuse_if_local_only(words: Sequence[str], context: str) -> None:
     if not _matches(words, THROUGH_GATEWAY | WITHOUT_PLATFORM):
         command = " ".join(words)
         raise UsageError(
-            f"`aip {command}` works only on the platform's own machine, and the context is {context}",
-            hint=f"for the platform of this machine: aip --context local {command}",
+            f"`aip {command}` works only on the platform's own machine, and the context is `{context}`, which is remote",
+            hint=f"to run it on this machine's platform: aip --context local {command}",
         )
 
 

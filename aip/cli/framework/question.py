@@ -37,8 +37,8 @@ def answer(session: Session, question: Question, given: Mapping[str, str]) -> An
             return fill_in(question.schema)
         case "question":
             raise InputNeeded(
-                f"the agent asks: {question.text}",
-                hint=f"call it on a terminal, or add --answer {key}=…",
+                f"an answer is needed, because the agent asks: {question.text}",
+                hint=f"run the command in a terminal, or add --answer {key}=…",
                 questions=[msgspec.to_builtins(question)],
             )
         case "roots":
@@ -114,6 +114,7 @@ def typed_answer(typed: str, schema: Mapping[str, Any]) -> Any:
     if "properties" in schema and not isinstance(value, dict):
         names = ", ".join(schema["properties"])
         raise UsageError(
-            f"the answer has the fields {names}, so it must be an object", hint="write it as a JSON object"
+            f"the answer is not an object, but the question asks for the fields {names}",
+            hint="write it as a JSON object",
         )
     return value

@@ -167,7 +167,7 @@ class Session:
         try:
             return self.place[1] is not None
         except AIPError:
-            return False  # An invalid context is reported with its own error and hint.
+            return False  # The context is invalid. That error is raised when the context is used.
 
     @cached_property
     def client(self) -> Client:

@@ -2,13 +2,14 @@
 
 Text from agents is untrusted. Printed as it is, it could move the cursor, set the window's title, write to the clipboard (OSC
 52), forge output of `aip`, or reverse the reading direction of what follows (CVE-2021-42574). `block` and `line` therefore
-replace:
+make these replacements:
 
-    escape sequences (ECMA-48: CSI, OSC, DCS, SOS, PM, APC; 7-bit and 8-bit forms)     by nothing
-    other control characters                                                         by their pictures (U+2400 …)
-    marks that change the reading direction, lone surrogates                         by U+FFFD
-    tabs, and line ends if one line is wanted                                        by a space
-    text beyond the limit                                                            by an ellipsis
+    input                                                                            replacement
+    escape sequences (ECMA-48: CSI, OSC, DCS, SOS, PM, APC; 7-bit and 8-bit forms)   nothing
+    other control characters                                                         their visible symbols (U+2400 …)
+    marks that change the reading direction, lone surrogates                         U+FFFD
+    tabs; in `line` also line ends                                                   a space
+    text beyond the length limit                                                     an ellipsis
 
 The result is printed as `rich.text.Text`, which interprets no markup.
 """

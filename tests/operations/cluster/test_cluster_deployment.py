@@ -61,7 +61,7 @@ def test_a_pod_has_all_that_its_command_needs_and_no_further_rights() -> None:
             "project create acme",
             "kubectl exec $(kubectl get lease one -o jsonpath={.spec.holderIdentity}) -- aip",
         ),
-        ("up", "is not for this pod"),
+        ("up", "is not allowed in this pod"),
         ("cluster pod --name a --ip 10.0.0.1", "not a Kubernetes pod"),
         ("cluster pod --name a --ip fd00::1", "not an IPv4 address"),
         ("version", VERSION),
