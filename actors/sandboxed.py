@@ -1,19 +1,19 @@
 """`Sandboxed`: the proxy for an untrusted agent in its cell. The agent's own code runs in a sandbox.
 
-    types    {"worker.…@…": "aip.actors.sandboxed:Sandboxed"}      whatever `use:` in the plan says
+    types    {"worker.…@…": "aip.actors.sandboxed:Sandboxed"}      regardless of the plan's `use:`
     configs  {"worker.…@…": {entry, code_root, config, manifest, limits, demand, image}}
 
-`sandboxed_entry` makes these from a plan. `PoolSpec.is_sandboxed` checks that a pool has no other agents.
+`sandboxed_entry` builds these two pool entries from a plan. `PoolSpec.is_sandboxed` checks that a pool has no other agents.
 
-The cell never imports the agent's module, and its folder is not on the cell's path. The cell provides guard, mailbox, deadline,
-budget and audit, as for any agent. A turn that has passed them continues in the sandbox, and the agent's requests there come
-back as host calls of that turn.
+The cell never imports the agent's module, and the agent's folder is not on the cell's import path. The cell provides guard,
+mailbox, deadline, budget and audit, as for any agent. After these checks the turn continues in the sandbox. The cell carries
+out the agent's requests from the sandbox as part of that turn.
 
-    the sandbox                             this agent
-    cannot be isolated on this machine      does not start: the caller gets `HostFeatureMissing`
-    dies, or is ended                       its calls raise `SandboxLost`; the next message starts it from its last checkpoint
-    dies more than 5 times a minute         `SandboxDown` until the minute has passed
-    is not needed for a while               passivation stops it, the next message starts it
+    if the sandbox                       then
+    cannot be isolated on this machine   The agent does not start, and the caller gets `HostFeatureMissing`.
+    dies, or is ended                    Open calls raise `SandboxLost`. The next message restarts it from the last checkpoint.
+    dies more than 5 times a minute      Calls raise `SandboxDown` until the minute has passed.
+    is not needed for a while            Passivation stops it, and the next message starts it again.
 
 A capability's cost and time limit come from the manifest, and are enforced here. The untrusted code itself produces the
 manifest, so deployment reads it in a sandbox too (`inspect_sandboxed`).
@@ -65,7 +65,7 @@ class SandboxDown(Unavailable):
 
 
 class KnownCapability(BaseModel):
-    """The fields of a capability that the cell needs."""
+    """The fields of a capability's manifest entry that the cell needs in order to call it in a sandbox."""
 
     model_config = ConfigDict(extra="ignore", frozen=True)
 
@@ -120,7 +120,7 @@ def host_features() -> HostFeatures:
 def inspect_confined(
     folder: Path, entries: Sequence[str], variables: Mapping[str, str] | None = None
 ) -> dict[str, dict[str, Any]]:
-    """Read the manifests of trusted code inside a sandbox, for a rehearsal."""
+    """Return the manifests of the agent classes `entries`, which are imported in a sandbox for a rehearsal of trusted code."""
     with working_copy(folder) as whole:
         return inspect_for_playback(whole, entries, host_features(), random.Random(os.urandom(16)), variables)
 
@@ -263,7 +263,7 @@ class Sandboxed(Agent):
         except BaseException:
             await sandbox.close()
             raise
-        # A fenced activation is dropped without `on_stop`, so this finalizer ensures that its sandbox process ends too.
+        # If another cell takes the agent over, this instance is dropped without `on_stop`. The finalizer then ends its sandbox.
         self._last_will = weakref.finalize(self, sandbox.abandon)
         return sandbox
 

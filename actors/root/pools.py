@@ -126,7 +126,7 @@ class Pools:
         if merged != pool.spec:
             self.write(Kind.POOL, _encode(merged))
             pool.spec = merged
-            # A service's process reads its types from its specification instead.
+            # Send nothing for a service's pool: the service's process reads the types from the run's specification.
             await asyncio.gather(*(self._send_types(cell, pool) for cell in pool.members if not merged.run))
         for successor in declared.types.keys() & predecessors.keys():
             known = self.declarations.predecessors.get(successor, ())
@@ -172,7 +172,7 @@ class Pools:
     # Services
 
     def run_of(self, service: PoolSpec) -> str:
-        """Return the id of the run that currently serves this service's names, or "" if there is none."""
+        """Return the id of the run that is currently running this service, or "" if there is none."""
         same = self.by_name.get(service.pool)
         return "" if same is None else same.spec.run
 
@@ -194,13 +194,13 @@ class Pools:
         if (run := self.run_of(service)) != own:
             if run and (order := self.order_on(self.by_name[service.pool].spec)) is not None:
                 raise UsageError(
-                    f"this service is paused by a kill order: {run}",
-                    hint=f"resume it with its state: aip kill --lift {order.target}; or end it: aip cancel {run}",
+                    f"cannot start a second run, since this service is paused by a kill order: {run}",
+                    hint=f"resume it with `aip kill --lift {order.target}`, or end it with `aip cancel {run}`",
                 )
             raise UsageError(
-                f"this service runs already: {run}",
+                f"cannot start a second run, since this service runs already: {run}",
                 hint=f"update it and keep its state: aip submit --update; or end it first: aip cancel {run}; "
-                "or give the plan another name: metadata.name",
+                "or rename the plan in `metadata.name`",
             )
         for pool in self.by_name.values():
             if pool.spec.run not in ("", own):
@@ -218,7 +218,7 @@ class Pools:
         self.process.task(self.membership.publish())
 
     async def end_service(self, pool: Pool) -> None:
-        """Release the names of a service whose run has ended."""
+        """Remove the agent types of a service whose run has ended, so that their names can be used again."""
         ended, empty = pool.spec, msgspec.structs.replace(pool.spec, types={}, configs={})
         self.write(Kind.POOL, _encode(empty))
         pool.spec = empty
@@ -270,7 +270,7 @@ class Pools:
         if home_node := node_of_cell(cell):
             await self.cluster.now()
             if home_node not in self.cluster.living:
-                raise PlatformUnavailable(f"{home_node} was lost")
+                raise PlatformUnavailable(f"the cell cannot start, since its node {home_node} was lost")
             return on_node(self.cluster.living[home_node]["NodeID"])
         nodes = self._staying()
         # Leave a pool's only cell to Ray, which packs cells tightly so that nodes can become empty.
@@ -284,7 +284,7 @@ class Pools:
         return on_node(nodes[node]["NodeID"], soft=True, _spill_on_unavailable=True)
 
     def _follow_callers(self) -> bool:
-        """Start and stop node cells to follow their callers. Return True if the membership has changed."""
+        """Start and stop per-node cells, so that each node with callers has one. Return whether the routing has changed."""
         pools, cluster, has_changed = self.by_name.values(), self.cluster, False
         for pool in pools if cluster.living else ():
             if pool.node_cells or (pool.spec.at_control and pool.runs and len(cluster.living) > 1):
@@ -297,7 +297,10 @@ class Pools:
         return has_changed
 
     async def adopted(self) -> None:
-        """Publish the first membership. It must include the node cells, or calls in progress would be cut off."""
+        """Publish the first list of running cells.
+
+        The list must include the surviving per-node cells, or calls in progress to them would be cut off.
+        """
         if any(pool.node_cells for pool in self.by_name.values()):
             await self.cluster.now()
         self.membership.is_complete.set()
@@ -335,7 +338,8 @@ class Pools:
                     0, reach - int(sum(node["Resources"].get(slots_of(kind), 0) for node in nodes.values()))
                 )
                 fit = max(0, self.spreading.free_slots(kind, nodes) + to_come) // pool.density
-                # The autoscaler ignores a hint beyond its maximum, but it does react to cells that wait for a node.
+                # The autoscaler ignores a request for more slots than its maximum. If no request applies, start the cells
+                # early, since cells that wait for a node also make it add nodes.
                 is_hinted = coming <= fit and not kind
                 # Cells spread best if each one starts after the earlier ones are placed. But do not wait if nodes are being
                 # added, since a new node is removed if it stays empty.
@@ -360,8 +364,8 @@ class Pools:
                     pool.joined(name, living.info["node"], living.info["generation"])
                 self._follow_callers()
                 if living is not None and not serves:
-                    # Types may have been declared while the cell started. If the cell has already exited, its successor gets
-                    # them.
+                    # Types may have been declared while the cell started. If the cell has already exited, the restarted cell
+                    # receives the types.
                     with contextlib.suppress(AIPError):
                         await self._send_types(name, pool)
                 await self.membership.publish()
@@ -436,7 +440,8 @@ class Pools:
         nodes = self._staying()
         if self.cluster.has_room_here and len(nodes) < 2:
             return
-        # Skip pools whose slots are limited by a quota or paid for: those slots were granted for the number of agents.
+        # Skip pools whose slots are limited by a quota or paid for. They were granted only enough slots for their number of
+        # agents, and none for extra cells.
         pools = [
             pool
             for name, pool in self.by_name.items()

@@ -79,7 +79,8 @@ class _TrialTurn:
     @property
     def agent(self) -> str:
         reader = sys._getframe(2).f_globals["__name__"]
-        # `ctx.log` and `LLMAgent` accept any address. User code may look up its key, and would fail on this placeholder.
+        # The returned address is a placeholder. That suits `ctx.log` and `LLMAgent`, but user code may look up data by the
+        # address and fail, so stop the test for user code.
         if sys._getframe(1).f_code.co_name == "agent" and not reader.startswith("aip."):
             raise _NeedsPlatform
         return "preflight/any"

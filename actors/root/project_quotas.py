@@ -2,18 +2,18 @@
 
 `ProjectQuotas` is part of the orchestrator, which knows all runs, cells and calls.
 
-    - A run that is submitted or continued through the gateway is counted with all that its plan may use.
-    - A project's agent needs permission before it starts (`AgentQuota`, in its cell). The agents of a run's plan already have it.
+    - A run that is submitted or continued through the gateway is counted at the maximum that its plan may use.
+    - A project's agent needs permission before it starts (`AgentQuota`, in its cell). Agents in a run's plan are already counted.
     - A cell for waiting messages starts only if the project has slots for it.
-    - A call spends from the part of the day's quota that the project's runs do not use (`ledger.py`).
+    - A direct call spends from the part of the day's quota that the project's runs do not use (`ledger.py`).
 
 Idle cells that are kept warm do not count: they are stopped when their project needs the slots. Each check updates the usage in
 the same step, so if only one of two concurrent requests fits, the second is refused.
 
-The usage of runs is read from the catalog when a project is first checked, and kept up to date from then on. A run counts from
-its submission to its end. Child runs are part of their parent: their agents are counted once, in the plan that names them, and
-the task that started them pays for them. Cells report their running agents once a second, so a restarted orchestrator learns of
-them and stops none.
+The usage of runs is read from the run catalog when a project is first checked, and kept up to date from then on. A run counts
+from its submission to its end. A child run is part of its parent: the child's agents are counted once, in the parent's plan,
+and the parent's task pays for the child. Cells report their running agents once a second, so a restarted orchestrator can count
+those agents without stopping any.
 
 The default project has quotas only for work that comes through its gateway. Its owner may start as many agents as fit.
 """
@@ -106,9 +106,9 @@ class ProjectQuotas:
     # Runs
 
     async def accept(self, run: RunSpec, is_bound: bool) -> None:
-        """Write the specification of a submitted run.
+        """Store the specification of a submitted run, and count the run in its project's usage.
 
-        With `is_bound` the run must fit its project's quota. Raises `QuotaExceeded`.
+        If `is_bound`, raise `QuotaExceeded` unless the run fits its project's quota.
         """
         if is_bound:
             await self._admit(run.run, run.project, run.demand, is_bound)
@@ -118,7 +118,10 @@ class ProjectQuotas:
             await self.count(run.run, run.project)
 
     async def goes_on(self, run: str, is_bound: bool, usd_micro: int | None) -> None:
-        """Count an ended run that resumes, or a run's raised budget, against the quota. Raises `QuotaExceeded`."""
+        """Count a resumed run against its project's quota, with its budget raised to `usd_micro` if that is given.
+
+        If `is_bound`, raise `QuotaExceeded` unless the run fits the quota.
+        """
         owner = await asyncio.to_thread(ownership, self._home, run)
         demand = owner.demand
         if owner.submitted_by.startswith("run/"):
@@ -154,7 +157,7 @@ class ProjectQuotas:
             await asyncio.sleep(LOOK_AGAIN_S)
 
     def _is_leaving(self, tenant: str, usage: ProjectUsage) -> bool:
-        """Return whether an ended run still counts against the quota, itself or through its agents or not yet emptied cells."""
+        """Return whether an ended run still uses quota: it is still listed as unfinished, or its agents or cells remain."""
         living = self._living(tenant)
         return (
             any(run and usage.demand_of(run) is None for run in +living.agents)
@@ -194,7 +197,10 @@ class ProjectQuotas:
         return record is not None and f"{record.generation}" == generation
 
     def _living(self, tenant: str, *, warm: bool = False) -> LiveAgents:
-        """Return a project's running agents and slots. Idle cells count only with `warm`. The owner's agents never count."""
+        """Return a project's running agents by run and its slots by pool. Idle cells count only with `warm`.
+
+        The result is empty for the default project, whose `tenant` is "".
+        """
         living, now = LiveAgents(), time.monotonic()
         for name, pool in self._pools.items() if tenant else ():
             if project_of_pool(name) != tenant:
@@ -225,7 +231,7 @@ class ProjectQuotas:
                 if slots <= limit:
                     break
                 del living.slots[pool.spec.pool]
-                # If the count does not fall, the slots are reserved for one of the project's waiting runs.
+                # Stop the pool only if that lowers the slot count. It does not if a waiting run has reserved these slots.
                 if usage.agents_and_slots(living)[1] < slots:
                     pool.end_if_idle()
 
@@ -235,7 +241,7 @@ class ProjectQuotas:
     ) -> list[ErrorRecord | None]:
         peer = PEER.get()
         if peer is not None and peer.name != cell:
-            raise SenderNotAllowed(f"{peer} may not ask for agents of {cell}")
+            raise SenderNotAllowed(f"{peer} may not request agent quota on behalf of another cell, {cell}")
         pool = self._pools[pool_of(cell)]
         tenant = project_of_pool(pool.spec.pool)
         counts = self._agents_by_run[cell] = Counter(inside)
@@ -258,7 +264,7 @@ class ProjectQuotas:
         return [None if answer is None else to_record(answer) for answer in answers]
 
     def _set_load(self, pool: Pool, cell: str) -> None:
-        """Update a cell's load at once, so that it counts as busy from its first request."""
+        """Update a cell's agent count at once, so that the cell counts as busy as soon as it asks to start an agent."""
         if cell in pool.members:
             pool.load[cell] = self._agents_by_run[cell].total()
 
@@ -284,7 +290,7 @@ class ProjectQuotas:
         if then > max(used, quota.slots):
             raise exceeded(tenant, "slots", quota.slots, used, then - used)
 
-    # Money of calls
+    # The daily money quota
 
     def money(self, tenant: str, now: float) -> tuple[int, int]:
         """Return a project's daily money quota, and how much of it the project's runs use today. Await `usage` first."""

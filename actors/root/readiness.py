@@ -8,12 +8,12 @@
     a core process is restarting, or is silent for 5 s       continues, or waits   no
     a core process has been starting for 5 s                 continues, or waits   no
 
-The core processes are the children of `control`, the shard and the control node's agent. A cell or a run delays only its own
-work.
+The core processes are the checkpoint shard, the control node's node agent, and the processes under the `control` supervisor. A
+failing cell or run delays only its own work.
 
-The result is published with the membership (`is_closed`), so it adds no cost to a message. Clients, the broker and runs check
-it at their `ReadyGate`, and ask the orchestrator only while it is closed. Messages between agents are work in progress, and
-continue.
+The result (`is_closed`) is published with the list of running cells, so the check adds no cost to a message. Clients, the
+broker and runs read it through their `ReadyGate`, and ask the orchestrator only while the platform is closed to new work.
+Messages between agents are work in progress, and continue.
 """
 
 from __future__ import annotations
@@ -99,7 +99,8 @@ class Readiness:
     @handles(OrchestratorClient.audited)
     async def audited(self) -> None:
         if self._is_full and AuditClient.process not in self._control.living:
-            # Free reserved disk space first, since every remedy for a full disk writes to the audit log.
+            # Free the reserved disk space, so that the audit log can start. Every command that cleans up a full disk needs that
+            # log.
             await asyncio.to_thread(self._reserve.make_room)
         until = time.monotonic() + START_S
         while (problem := self._audit_problem()) is not None:

@@ -1,7 +1,7 @@
 """Keeps the state that policy rules remember (`aip/governance/policy/rule_memory.py`), in the orchestrator's process.
 
-One process orders all reservations, so a sum is consistent across cells and nodes. A change is durable before it is
-acknowledged.
+Rules can limit a total, such as the amount refunded. All additions to such totals go through this one process, so the totals
+are consistent across cells and nodes. A change is durable before it is acknowledged.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from ..ipc.request import handles
 
 
 class RuleMemoryKeeper:
-    """Serves requests to the rule memory. The journal is opened on first use."""
+    """Serves requests to read and change the state that policy rules remember. The journal is opened on first use."""
 
     def __init__(self, home: Home, clock: Callable[[], float]) -> None:
         self._folder, self._clock = stores.RULE_MEMORY.at(home), clock
@@ -66,7 +66,7 @@ class RuleMemoryKeeper:
         project, rules = await asyncio.to_thread(stored_rules, self._home, run)
         if (peer := PEER.get()) and project_of_pool(
             pool_of(peer.name)
-        ):  # The default project's agents serve all projects.
+        ):  # Cells of the default project skip this check, since their agents serve all projects.
             _check_peer(project)
         return rules
 
@@ -90,7 +90,7 @@ class RuleMemoryKeeper:
             return not owners.isdisjoint(over) if owners else at_s < idle_since_s
 
         if not _is_client() and (peer := PEER.get()) and peer.name != RuleMemoryClient.process:
-            raise SenderNotAllowed(f"{peer} may not remove data from the rule memory")
+            raise SenderNotAllowed(f"{peer} may not remove data from the state that policy rules remember")
         over = {*runs, *chats}
         await self._remove(lambda: self._state.forget(is_over))
 
@@ -112,4 +112,4 @@ def _is_client() -> bool:
 def _check_peer(tenant: str) -> None:
     """Raise `SenderNotAllowed` if the calling cell belongs to a project other than `tenant`."""
     if not _is_client() and (peer := PEER.get()) and tenant != project_of_pool(pool_of(peer.name)):
-        raise SenderNotAllowed(f"{peer} may not use another project's rule memory")
+        raise SenderNotAllowed(f"{peer} may not use the state that another project's policy rules remember")

@@ -85,14 +85,18 @@ class RunQueue:
 
     @property
     def short(self) -> dict[str, int]:
-        """The total slots that the cluster would need for the next run, and for all queued runs (at most twice its capacity)."""
+        """The cluster sizes, in slots, to request from the autoscaler.
+
+        The next run's id maps to the size at which that run can start. A `LINE` key maps to the size that the whole queue
+        needs, which is at most twice the current capacity.
+        """
         capacity = self._scheduler.capacity
         more = self._scheduler.short_within(GROWTH * capacity)
         return {**self._scheduler.short, **({f"{LINE}{capacity}": more} if more > capacity else {})}
 
     @property
     def has_claims(self) -> bool:
-        """Whether there are claimed places that may expire."""
+        """Whether any run is queued through `claim`. Such a run loses its place unless `claim` is called again in time."""
         return bool(self._claimed_until)
 
     async def start_fitting(self) -> None:
@@ -113,6 +117,6 @@ class RunQueue:
                 await self._start(run)
 
     def _scheduling_of(self, known: Ownership) -> tuple[str, int, int, PoolAgents | None]:
-        """Return the scheduler's view of a run: its project, slots, weight and agents per pool."""
+        """Return a run's project, the slots that it needs, its project's scheduling weight, and its agents per pool."""
         project, demand = known.project or DEFAULT, known.demand.ordinary()
         return project, demand.slots, self._projects.weight(project), demand.rooms or None

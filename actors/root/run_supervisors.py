@@ -47,7 +47,7 @@ LOOK_AGAIN_S = 0.05
 
 
 def journaled_bytes(home: Home, run: str) -> int:
-    with contextlib.suppress(FileNotFoundError):  # Only a service removes journal segments.
+    with contextlib.suppress(FileNotFoundError):  # A file vanishes only if a service compacts its journal.
         return sum(path.stat().st_size for path in journal_files(folder(home, run) / "journal"))
     return SHARED_JOURNAL_BYTES_MAX
 
@@ -95,14 +95,15 @@ class RunSupervisors:
         name = run_process(spec.run)
         is_alone = name in self._survivors or needs_own_process(spec, journal_bytes)
         self._survivors.discard(name)
-        # Generations need to increase only per run name, so a new run starts at the first.
+        # A restarted run needs a higher generation number than it had before. A new run has had none, so it starts at the
+        # first.
         generation = self._first_generation + (self.generations_used if journal_bytes else 0)
         self._runs[spec.run] = _Supervised(self, spec, generation, is_alone)
         added, self._added = self._added, asyncio.Event()
         added.set()
 
     async def started(self, run: str, timeout_s: float = 60.0) -> None:
-        """Wait until a run answers requests, even if it is still queued. Raises `TimeoutError`."""
+        """Wait until a run answers requests, including any time that it spends in the queue. Raises `TimeoutError`."""
         async with asyncio.timeout(timeout_s):
             while run not in self._runs:
                 await self._added.wait()

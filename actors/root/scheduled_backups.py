@@ -5,12 +5,12 @@
     3  hand over   the owner's `command` gets the file
 
 Guarantees
-    Never missed    A backup is due if a scheduled time has passed since the last one, or its file is missing.
-    Never fewer     Files are pruned only after a new one is complete, and only if its audit log verifies.
+    Never missed    A backup is due if a scheduled time has passed since the last backup, or if that backup's file is missing.
+    Never fewer     Files are pruned only after a new backup is complete, and only if the audit log in it verifies.
     Repeated        A step that fails is tried again after `RETRY_S`, and when the settings change. A failing command gets the
                     same file until the next backup is due, so its retries cause no older backup to be pruned.
 
-The progress is stored in a replicated file, so the next head on Kubernetes continues the series.
+The progress is stored in a replicated file, so a replacement control node on Kubernetes continues the schedule.
 """
 
 from __future__ import annotations

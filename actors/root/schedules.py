@@ -207,7 +207,8 @@ class Schedules:
         """Sync a service's schedules with its stored spec. A schedule that still exists keeps its paused state and its runs."""
         async with self._lock:
             last = await asyncio.to_thread(last_view, self._home, run)
-            has_ended |= last is not None and last["state"] in ENDED  # A cancellation may overtake an update.
+            # The run may have been cancelled during an update.
+            has_ended |= last is not None and last["state"] in ENDED
             wanted = {} if has_ended else _declared(await asyncio.to_thread(read_spec, self._home, run))
             current = {name: entry for name, entry in self._entries.items() if entry.schedule.service == run}
             for name in current.keys() - wanted.keys():
@@ -242,7 +243,8 @@ class Schedules:
             if entry is None:
                 if len(self._entries) >= core.SCHEDULES_MAX:
                     raise UsageError(
-                        f"limit of {core.SCHEDULES_MAX} schedules reached", hint="aip schedule rm NAME"
+                        f"limit of {core.SCHEDULES_MAX} schedules reached",
+                        hint="remove one with `aip schedule rm NAME`",
                     )
                 await asyncio.to_thread(write_spec, self._templates, template)
                 self._write(Kind.SCHEDULE, _encode(checked))
@@ -286,7 +288,10 @@ class Schedules:
         async with self._lock:
             entry = self._entry(name)
             if entry.schedule.service:
-                raise UsageError(f"{name} is part of a service", hint="pause it, or remove it from that plan")
+                raise UsageError(
+                    f"cannot remove the schedule {name}, which is part of a service",
+                    hint="pause the schedule, or remove it from the service's plan",
+                )
             self._write(Kind.SCHEDULE_REMOVED, name.encode())
             await self._settled()
             self._note("schedule.removed", name, {})
@@ -303,7 +308,7 @@ class Schedules:
             if not run:
                 raise UsageError(
                     f"no run of {name!r} can be started: {entry.progress.trouble}",
-                    hint=f"create it again: aip schedule rm {name}",
+                    hint=f"remove the schedule with `aip schedule rm {name}`, and create it again",
                 )
         return run
 

@@ -95,7 +95,7 @@ class ServiceUpdates:
             known = await asyncio.to_thread(read_spec, self.process.site.home, run)
             if not of_others and known.submitted_by != spec.submitted_by:
                 raise Denied(
-                    f"the service {spec.plan} belongs to {known.submitted_by}",
+                    f"update denied: the service {spec.plan} belongs to {known.submitted_by}",
                     hint="ask that person or an admin of the project to update it",
                 )
             if is_watched:
@@ -152,8 +152,8 @@ class ServiceUpdates:
                 self.watch.follow(known)
                 return
             before = known.on_trial.before
-            # Mark the old bundle as used, so that retention keeps it. It can be gone only if `update_watch_s` was raised after
-            # the watch had expired.
+            # Mark the previous version's code bundle as used, so that clean-up does not delete it. The bundle can already be
+            # gone only if the update's watch period expired and `update_watch_s` was raised afterwards.
             if before.bundle and not await asyncio.to_thread(
                 renewed, self.process.site.home.code / before.bundle
             ):
@@ -205,11 +205,14 @@ class ServiceUpdates:
         await self.pools.membership.publish()
 
     async def _switch(self, known: RunSpec, fresh: RunSpec, is_bound: bool) -> None:
-        """Activate an update. If this raises, the old version is still active."""
+        """Switch a service from the specification `known` to `fresh`. If this raises, `known` is still active.
+
+        If `is_bound`, the new version must fit the project's quota.
+        """
         run, service, shard = fresh.run, service_pool(fresh), ShardClient(self.process.peers)
         assert service is not None
         keyed = keyed_successions(known, fresh)
-        for kind, older in keyed.items():  # This call fails while a canary is running.
+        for kind, older in keyed.items():  # Fail before any change if a canary of these types is running.
             await shard.versions(successor=kind, older=older, share=100)
         async with self.pools.naming:
             if self.pools.run_of(service.spec) != run:

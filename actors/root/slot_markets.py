@@ -1,11 +1,12 @@
 """Queues runs for slots on special node kinds, and charges for them. The rules are in `aip/governance/projects/slot_market.py`.
 
-A run arrives here once it has its ordinary slots (`run_queue.py`). It starts at once unless runs are bidding for slots on its
-kind of node. Once a second, the waiting runs that fit are started. A bidding run's money is held before it starts; if that
-fails, the run keeps waiting. A run that has begun does not queue again: after passivation or a restart, it resumes at the price
-that applies then.
+A run arrives here once it has its slots on ordinary nodes (`run_queue.py`). It starts at once unless runs are bidding for slots
+on its kind of node. Once a second, the waiting runs that fit are started. Before a bidding run starts, the bank reserves its
+payment. If that fails, the run keeps waiting. A run that has begun does not queue again: after passivation or a restart, it
+resumes at the current price.
 
-The markets are in memory only. After a restart of the orchestrator the bank still holds the money, and runs keep their price.
+The queues and bids are in memory only. After a restart of the orchestrator the bank still has the reserved payments, and runs
+keep their price.
 """
 
 from __future__ import annotations
@@ -96,7 +97,7 @@ class SlotMarkets:
 
     def ended(self, run: str) -> None:
         """Release the slots of a run that has ended or is passivated."""
-        # A resumed run may have used paid slots earlier.
+        # A resumed run has no price yet, but may owe payment for the slots that it used before.
         self._is_unpaid |= self._going_on.pop(run, None) is not None
         for market in self._markets.values():
             self._is_unpaid |= market.prices.get(run, 0) > 0
@@ -145,7 +146,7 @@ class SlotMarkets:
                     if market.holds(run):
                         market.ended(run)
                         market.enqueue(run, bidders[run].project, bidders[run].demand)
-            if market.holds(run):  # Otherwise the run keeps waiting, or was cancelled meanwhile.
+            if market.holds(run):  # The run has no slots if its payment failed or it was cancelled meanwhile.
                 await self._go(run, await asyncio.to_thread(ownership, self._home, run))
 
     async def _hold(self, market: SlotMarket, bidder: Bidder, price: int) -> None:

@@ -3,8 +3,9 @@
 A cell is busy while its event loop is using or waiting for a CPU. Calls that wait for a vendor need no CPU, so they add no cell
 or node. A turn that has begun stays in its cell, so an added cell helps only later work.
 
-On a single machine, agents at the default density get another cell only if a core is idle (`IdleCores`), and their cells are
-at least `LOADED`. Otherwise the new cell would gain nothing, and the first turns in it would wait for its imports.
+On a single machine, a pool with the default number of agents per cell gets another cell only if a core is idle (`IdleCores`),
+and one of its cells is busy for at least the fraction `LOADED` of the time. Otherwise the new cell would gain nothing, and the
+first turns in it would wait for its imports.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ from ..records.pool import Pool
 BUSY = 0.8  # A pool counts as busy if its cells are busy for at least this fraction of the time, on average.
 LOADED = 0.7  # A cell that is busy for a smaller fraction has time for further agents.
 BUSY_FOR_S = 10.0  # How long a pool must stay busy before it grows. This is longer than a cell's startup.
-# The time that new agents' calls need to reach the vendor's queue, which shows whether they must wait there.
+# How long a pool waits before it requests nodes for new agents. By then their calls show whether the model vendor is the
+# bottleneck.
 GATE_WITHIN_S = 20.0
 # How long calls must wait before the vendor counts as the bottleneck. Any burst of calls waits briefly.
 WAITING_FOR_S = 5.0
@@ -50,7 +52,10 @@ class IdleCores:
         self._last, self._left = (now, idle_s), max(0, int(idle_cores + 1 - CORE_IDLE))
 
     def cells_max(self, pool: Pool, most: int) -> int:
-        """Return how many cells a pool may have, claiming an idle core for each new one. An explicit density overrides this."""
+        """Return how many cells a pool may have, up to `most`, and claim an idle core for each new cell.
+
+        A pool with a configured number of agents per cell (`density`) always gets `most`.
+        """
         if self._left is None or pool.spec.density or pool.density != DEFAULT_LIMITS.density:
             return most
         cells = len(pool.serving())
@@ -74,9 +79,9 @@ class Spreading:
         return _room(kind, nodes) - sum(sum(map(pool.slots, pool.wanted)) for pool in same)
 
     def cells_max(self, pool: Pool, most: int, nodes: Nodes, now: float) -> int:
-        """Return how many cells a pool may request.
+        """Return how many cells a pool may request, up to `most`.
 
-        While a vendor is the pool's bottleneck, the pool gets only cells that fit on existing nodes.
+        While the pool's calls are waiting for a model vendor's capacity, the pool gets only cells that fit on existing nodes.
         """
         cells, since = len(pool.serving()), now if pool.waiting_since is None else pool.waiting_since
         pool.waiting_since = since if pool.waiting else None
@@ -84,7 +89,7 @@ class Spreading:
             pool.vendor_bound_until = None
             return most
         if pool.waiting and now - since >= WAITING_FOR_S:
-            # This is long enough to also cover the time in which an ended run's agents stop.
+            # Keep the restriction after the calls stop waiting, long enough for the agents of an ended run to stop.
             pool.vendor_bound_until = now + 3 * GATE_WITHIN_S
         elif pool.vendor_bound_until is None:
             has_vendor = any(

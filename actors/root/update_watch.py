@@ -1,9 +1,9 @@
 """Watches each update of a service for `limits.update_watch_s`, and rolls back one whose work fails (semantics R14).
 
-    1  the update's single write also stores the previous version, with its failure counts as a baseline
-    2  the cells of the new version and the broker are polled once a second; `aip/runtime/state/update_trial.py` has the rule
-    3  the rollback is an update to the stored version, whose single write also stores the reason
-    4  the broker retries the service's messages that have failed since the update: at once, and again when its last turns end
+    1  the update stores the previous version with the new one, and its failure counts as a baseline
+    2  the broker and the new cells are polled for failures once a second, which `aip/runtime/state/update_trial.py` judges
+    3  a rollback updates the service to the stored previous version, and stores the reason in the same write
+    4  the broker retries the messages that failed since the update: at once, and again after the bad version's last turns
 
 The results of steps 1 and 3 are stored in the run's specification, so a new orchestrator continues from them. It loses only the
 counts of cells that have exited.
@@ -64,7 +64,11 @@ class UpdateWatch:
         self._problems: dict[str, str] = {}  # Each run's last problem that was written to the audit log.
 
     async def trial_of(self, known: RunSpec, fresh: RunSpec) -> OnTrial | None:
-        """Start counting outcomes for an update, and return its baseline. An update that changes no agent keeps the old watch."""
+        """Start counting turn outcomes for an update from `known` to `fresh`. Return the old version with its failure counts.
+
+        If the update changes no agent, return the record of the previous update instead. Return None if updates are not
+        watched.
+        """
         if fresh.types == known.types:
             return known.on_trial
         if not self._process.site.limits.update_watch_s:
@@ -118,7 +122,10 @@ class UpdateWatch:
                 self._process.feed.note("run.rollback_waits", run, {"error": problem})
 
     async def _retry(self, spec: RunSpec) -> None:
-        """Retry messages that failed since the update. Each period has a fixed end, so no message is retried forever."""
+        """After a rollback, retry the messages that failed since the bad update.
+
+        Only failures before a fixed time are retried (`RETRY_AFTER_S`), so no message is retried forever.
+        """
         rollback, process = spec.rollback, self._process
         assert rollback is not None
         ends_s = (rollback.at_s + after_s for after_s in RETRY_AFTER_S)
@@ -132,7 +139,8 @@ class UpdateWatch:
 
     @handles(OrchestratorClient.rollbacks)
     async def _rollbacks(self) -> list[dict[str, Any]]:
-        await self._has_read.wait()  # A rollback missing from the list would later be announced twice.
+        # An incomplete list would make a known rollback look new when it reappears.
+        await self._has_read.wait()
         return [
             {
                 "run": spec.run,
@@ -179,7 +187,7 @@ class UpdateWatch:
     async def _count(
         self, spec: RunSpec, kinds: Collection[str], *, restart: bool = False
     ) -> dict[str, dict[str, Outcomes]]:
-        """Collect the outcome counts from each cell process that answers."""
+        """Return the turn outcomes of the agent types `kinds`, by `cell#generation` and type. Skip cells that do not answer."""
         found = {}
 
         async def ask(name: str, generation: int) -> None:

@@ -1,4 +1,4 @@
-"""Request handlers and metrics for the orchestrator's vendor gates (`aip/models/routing/vendor_gate.py`)."""
+"""Request handlers and metrics for sharing each model vendor's capacity among cells (`aip/models/routing/vendor_gate.py`)."""
 
 from __future__ import annotations
 

@@ -1,10 +1,11 @@
 """Executes plans: the process that performs a run, and the files that it leaves on disk.
 
-run        the process of a run
-attempts   its calls of agents and of other plans
-values     its inputs and results, in the journal or as artifacts
-sub_run    runs that a run starts for its tasks
-people     on whose behalf a run's messages are sent, and who may approve or deny its gates
-budget     what agents of a run may spend, across processes
-history    how long earlier runs took
+module     subject
+run        the execution of one run
+attempts   a run's calls of agents and of other plans
+values     a run's inputs and results, stored in the journal or as artifacts
+sub_run    the child runs that a run starts for its tasks
+people     the person for whom a run works, and the people who may decide its approval gates
+budget     the limits on what a run's agents may spend, across processes
+history    task durations from earlier runs
 """

@@ -1,7 +1,8 @@
 """Handles cells' requests to a run's ledger (`budget.py`), and journals the spending (semantics R4).
 
-A repeated attempt replays the recorded answers of finished calls, and does not pay for them again. So spending is journaled as
-soon as it is settled, not at the end of the attempt. Only the count of plain messages waits until then.
+A repeated attempt replays the recorded answers of finished calls, and does not pay for them again. If spending were journaled
+only at the end of an attempt, a crash would lose it. So it is journaled as soon as it is settled. Only the number of messages
+sent is journaled at the end.
 """
 
 from __future__ import annotations
@@ -50,7 +51,11 @@ class RunAccounts:
         return self._driver.machine.run
 
     def open(self, life: int) -> RunLedger:
-        """Open the ledger from the journal, with the holds of calls that were in flight when the last process ended."""
+        """Open the ledger from the journal, with the budget reserved for calls that were in flight when the last process ended.
+
+        `life` is the generation of the run's process. It distinguishes this ledger's reservations from those of earlier
+        ledgers.
+        """
         run = self._run
         self._ledger = RunLedger(self._id, life, run.ledger.statement(self._id).limits, run.spent)
         for agent in self._plan.serves:
@@ -76,7 +81,10 @@ class RunAccounts:
         return plan_account(self._tenant, self._plan.name, self._id, chosen)
 
     async def report(self, ledger: PlatformLedgerClient) -> None:
-        """Keep reporting the run's limits, and which are running low, to the platform's ledger. Most task runs report nothing."""
+        """Keep reporting the run's budget limits, and which are nearly used up, to the platform's ledger.
+
+        A run that is not a service usually reports nothing until a limit is nearly used up.
+        """
         reported, account = None, self._plan_account(by_period=False)
         is_watched = self._plan.serves or self._run.spent or any("." in name for name in account.limits)
         while True:
@@ -107,10 +115,10 @@ class RunAccounts:
         self.changed.set()
 
     def spent_by(self, dispatch: msg.Dispatch) -> dict[str, int]:
-        """Return what the task's account has spent since the last report. Parallel attempts of a task share the account.
+        """Return what the attempt's task has spent since this was last asked. Parallel attempts of a task share one account.
 
-        Messages can outlive the task that sent them. Their cost is reported with the next attempt that the plan's budget pays
-        for.
+        Messages can outlive the task that sent them. Their cost is added to the result for the next attempt whose task has no
+        budget of its own.
         """
         spent = Counter(self._ledger.newly_spent(dispatch.budget_account))
         for account in () if dispatch.budget else self._ledger.drawn_on():
@@ -126,7 +134,8 @@ class RunAccounts:
         self._admit(account, holder)
         granted = self._ledger.draw(account, holder, spent, wanted, at_least)
         self._answered(at_least, granted.refusal)
-        if self._has_periods:  # The ledger omits period limits for a task with its own budget.
+        # Add the plan's per-period limits, which the ledger omits if a task has its own budget.
+        if self._has_periods:
             granted.left.update(self._plan_account(by_period=True).limits)
         return granted
 
@@ -138,7 +147,8 @@ class RunAccounts:
             and not spent.keys() <= MESSAGE_COST.keys()
         ):
             self._driver.flush()
-            # A long lease has already reported part of its spending with its draws, and attempts may have ended since.
+            # Journal only the part that is not yet journaled. A long-lived budget lease reports spending whenever it draws
+            # more, and attempts that have ended since then have journaled that spending.
             self._journal(account, self._ledger.unreported(self._account(account), spent))
             await self._driver.written()
 
@@ -197,7 +207,7 @@ class RunAccounts:
     def _admit(self, account: str, holder: str) -> None:
         _check_holder(holder)
         task = self._run.tasks.get(task_of(account))
-        # The task may have ended, but its messages are still paid for.
+        # Reopen the account if the task has ended, since the messages that it sent must still be paid for.
         if task is not None and not task.spec.budget:
             self._ledger.begin(self._account(account), task.generation, {})
 
@@ -222,4 +232,4 @@ def _check_holder(holder: str) -> None:
     """Raise `SenderNotAllowed` if the calling process tries to spend under another holder's name."""
     peer = PEER.get()
     if peer is not None and holder != str(peer):
-        raise SenderNotAllowed(f"{peer} may not spend as {holder}")
+        raise SenderNotAllowed(f"{peer} may not spend budget under the name of another process, {holder}")

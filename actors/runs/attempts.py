@@ -194,8 +194,8 @@ class RunAttempts:
                 spent = active.ledger.newly_spent(account)
             value = await active.values.stored(codec.encode(outputs_of(view, child)))
         except asyncio.CancelledError:
-            # Do not cancel the child if this process is exiting, since its successor reattaches, or under a kill order, which
-            # covers the child anyway.
+            # Do not cancel the child if this process is exiting, since the next process reattaches to the child. A kill order
+            # on this run needs no cancellation either, since it also stops the child.
             if not active.driver.closed and active.kill_order() is None:
                 act = RunClient(active.peers, child, timeout_s=1.0).act
                 with contextlib.suppress(AIPError):  # The child has already ended.
@@ -261,7 +261,8 @@ class RunAttempts:
                 raise  # The error belongs to a call that the agent made.
             again = dispatch  # The message never started, so resending it is the same attempt.
         except InputNeeded as needed:
-            # A run can ask people, but has no caller's model or open folders to offer, so it declines those requests.
+            # A run can pass questions on to people. It declines the other requests, to use the caller's model or to list the
+            # caller's folders, since it has neither.
             declined = {question.id: None for question in questions_in(needed) if question.kind != "question"}
             if not declined or declined.keys() <= dispatch.answers.keys():
                 raise
@@ -324,7 +325,8 @@ def _check_added_tasks(run: Run, spec: RunSpec, attempt: str, source: bytes) -> 
     adder = next((flight.task for flight in run.in_flight.values() if flight.id == attempt), None)
     fresh = None if adder is None else not_yet_added(run, adder, source)
     if adder is None or fresh is None:
-        return  # The attempt has ended, or the request is a repeat. The state machine decides which.
+        # The attempt has ended, or the tasks were already added. The state machine handles both cases.
+        return
     added = added_specs(run, adder, fresh)
     siblings = {task.name: task.spec for task in adder.added}
     tasks = {**run.plan.tasks, **siblings, adder.name: adder.spec, **added}

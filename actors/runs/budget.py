@@ -77,7 +77,7 @@ class RunLedger:
         self._own[account] = (own, generation, earmark.id if not isinstance(earmark, Exception) else "")
 
     def end(self, account: str) -> None:
-        """Close a task's account, and return the unspent part of its earmark to the plan."""
+        """Close the account of a task that has its own budget, and return the unspent part of that budget to the plan."""
         entry = self._own.pop(account, None)
         if entry is not None:
             self._parts.pop(account, None)
@@ -148,7 +148,10 @@ class RunLedger:
         return None
 
     def adopt(self, name: str, account: str, amounts: Amounts) -> None:
-        """Adopt the hold of a call in progress, even if it exceeds the limits. The plan pays if the account is not open."""
+        """Reserve `amounts` under `name` for a call that is already in progress, even if that exceeds the limits.
+
+        If `account` is not open, the plan's account pays.
+        """
         ledger, account = (
             (self.payer_of(account), account) if account in self._reported else (self._plan, self._run)
         )
@@ -156,7 +159,7 @@ class RunLedger:
         self.holds[name] = Hold(account, amounts, ledger, opened.reservation.id)
 
     def limits(self, name: str, unit: str) -> bool:
-        """Return whether the plan, or an account that pays for this hold, limits `unit`."""
+        """Return whether `unit` is limited by the plan, or by an account that pays for the reservation `name`."""
         hold = self.holds.get(name)
         payers = [
             (self._plan, self._run),
@@ -172,7 +175,7 @@ class RunLedger:
         self.queue.ended(name)
 
     def charge(self, account: str, holder: str, spent: Amounts) -> None:
-        """Charge the spending of another run after that run has ended."""
+        """Charge `account` with the total that the ended child run `holder` has spent."""
         ledger = self.payer_of(account)
         ledger.settle(ledger.grant(LeaseRequest(account, holder, spent, {}, {})).reservation.id, spent)
 
@@ -187,7 +190,7 @@ class RunLedger:
         return dict(Counter(spent) - Counter(reported))
 
     def mark_reported(self, account: str, spent: Amounts) -> None:
-        """Exclude these amounts from the next `newly_spent`, without making its result negative."""
+        """Exclude `spent` from the next result of `newly_spent`, without making that result negative."""
         if part := self.unreported(account, spent):
             self._reported[account] = dict(Counter(self._reported[account]) + Counter(part))
 
@@ -201,7 +204,7 @@ class RunLedger:
         return dict((Counter(total) - Counter(reported)) & Counter(spent))
 
     def drawn_on(self) -> list[str]:
-        """Return the accounts without their own budget that may have spent something since `newly_spent`."""
+        """Return the accounts that have no budget of their own, and may have spent since the last `newly_spent` call."""
         return [account for account in self._drawn_on if account not in self._own]
 
     def spent(self) -> dict[str, int]:
@@ -255,12 +258,12 @@ class RunLedger:
         self._parts.setdefault(f"{run}/{task}", {})[part] = None
 
     def close_parts(self, account: str, most: int) -> None:
-        """Close an account's oldest parts beyond `most`, except those in use. Their spending still counts for the account."""
+        """Close an account's oldest sub-accounts until `most` remain, except those in use. Their spending still counts."""
         parts = self._parts.get(account, {})
         if len(parts) <= most:
             return
         for part in list(islice(parts, len(parts) - most)):
-            with contextlib.suppress(UsageError):  # The part has reservations or sub-parts.
+            with contextlib.suppress(UsageError):  # The sub-account has reservations or open sub-accounts.
                 self.payer_of(account).close(part)
                 del parts[part]
 
@@ -270,7 +273,9 @@ class RunLedger:
         while above not in self._reported:
             above = parent_of(above)
             if not above:
-                raise NotFound(f"no work of {self._run} is using the account {account}")
+                raise NotFound(
+                    f"budget account not open: no work of {self._run} is using the account {account}"
+                )
         self._drawn_on.add(above)
         entry = self._own.get(above)
         return self._plan if entry is None else entry[0]

@@ -1,6 +1,7 @@
-"""Handles a run's approval gates that a council decides.
+"""Handles the approval gates of a run that are decided by a council, which is a group of voting members.
 
-The run asks the council's clerk, and accepts only decisions with f + 1 signatures.
+The run sends the question to the council's clerk process. It accepts a decision only with f + 1 signatures, where f is the
+number of faulty members that the council tolerates.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class CouncilGates:
         self.asking: set[asyncio.Task[None]] = set()
 
     def open(self, gate: msg.OpenGate) -> None:
-        """Send a gate's question to its council, if it has one. Sending it again after a restart is harmless."""
+        """If a gate's approver is a council, send it the gate's question. Sending it again after a restart is harmless."""
         if (council := council_of(gate.approvers)) and (question := self._question(council, gate.task)):
             task = self._run.task(self._ask(council, question))
             self.asking.add(task)
@@ -92,7 +93,9 @@ class CouncilGates:
                 "council.decided", f"run/{question.run}", msgspec.to_builtins(decision)
             )
             if self._driver.over or self._driver.closed:
-                raise PlatformUnavailable(f"the process of {question.run} is ending")
+                raise PlatformUnavailable(
+                    f"cannot apply the council's decision, since the process of {question.run} is ending"
+                )
             votes = (
                 f"{member} {'approves' if vote.approve else 'denies'}"
                 for member, vote in outcome.votes.items()

@@ -25,7 +25,7 @@ FILE_BYTES_MAX = 64 * 2**20
 
 
 def evidence_of(home: Home, run: str, owner: str) -> Evidence | None:
-    """Return a run's evidence, or None if the run has not ended, rates no agent, or has too large a journal.
+    """Return a run's ratings of its agents, or None if the run has not ended, rates no agent, or has too large a journal.
 
     `owner` is the platform's owner. Raises `AIPError` if the run's files cannot be read.
     """
@@ -49,7 +49,7 @@ def evidence_of(home: Home, run: str, owner: str) -> Evidence | None:
 
 
 def outside_marks(plan: Plan, marks: Mapping[str, Marks], address: Address, project: str) -> dict[str, Marks]:
-    """Return the ratings of outside agents, keyed by the A2A addresses that the agent search uses."""
+    """Return the ratings in `marks` that belong to remote A2A agents, keyed by a name derived from each agent's URL."""
     by_record: dict[str, Marks] = {}
     for name, agent in plan.agents.items():
         if agent.use == REMOTE_AGENT:

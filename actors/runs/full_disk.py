@@ -14,9 +14,9 @@ T = TypeVar("T")
 
 
 async def across_full_disk(gate: ReadyGate, work: Callable[[], Awaitable[T]]) -> T:
-    """Run `work`. If a full disk makes it fail, wait for free space and run it again, as after a crash.
+    """Run `work`. If a full disk makes it fail, wait on `gate` until there is free space, and run `work` again.
 
-    If the disk is not full and the write is merely too large, its error is raised: a retry would cost money and not help.
+    If the disk is not full and the write is merely too large, raise the error, since a retry would cost money and fail again.
     """
     while True:
         try:

@@ -43,7 +43,7 @@ class History:
     def weights(
         self, run: str, plan: Plan, inputs: Mapping[str, Any]
     ) -> tuple[dict[str, float] | None, dict[str, str]]:
-        """Return each task's expected seconds (None without history), and the unreadable runs with their errors."""
+        """Return the expected seconds by task (None without earlier runs), and the error text by id of each unreadable run."""
         now, began_s = time.monotonic(), time.thread_time()
         recent = {name: entry for name, entry in self._recent.items() if now < entry[0]}
         if plan.name in recent:
@@ -97,7 +97,7 @@ def _read(folder: Path, plan: Plan) -> Earlier:
     events = [event for _, event in ev.recorded(journal.open_copy(place, ev.FORM))]
     accepted = events[0] if events else None
     if not isinstance(accepted, ev.RunAccepted):
-        raise ValueError("it was never accepted")
+        raise ValueError("its journal does not begin with a `RunAccepted` event")
     is_same = accepted.plan_digest == plan.digest
     of_run = plan if is_same else parse(accepted.plan_source.encode(), folder.name, DEFAULT_LIMITS)
     return of_run, [ev.to_json(event) for event in events]

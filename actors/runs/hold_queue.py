@@ -1,16 +1,19 @@
-"""Queues budget holds that fit only once other holds are released (semantics R4″).
+"""Queues holds that fit in the budget only once other holds are released (semantics R4″).
 
-    if a hold does not fit, and                                 then
-    it would not fit even if nothing were reserved              it is refused
-    another hold of that account can end independently of it    it waits
-    every other hold belongs to a caller of a waiting hold      it is refused, since they would wait for each other
+A hold is a reservation of one call's maximum cost.
 
-There is one queue per limit. A new hold joins the queue even if it fits, so that small holds do not starve a large one. A hold
-whose caller also has a hold goes first, since the caller's hold cannot be released until the inner call ends. Other deadlocks,
-such as through a mailbox, end after `STALLED_S`.
+    why a hold does not fit                                      outcome
+    It would not fit even if nothing were reserved.              It is refused.
+    Other holds use the budget, and one of them can still end.   It waits.
+    All other holds belong to callers that are themselves        It is refused, since waiting would deadlock.
+    blocked by a waiting hold.
 
-Nothing here is durable. A cell learns which of its holds are decided (`news`) and requests them again; only then is a hold
-journaled.
+There is one queue per budget limit. If a queue is not empty, a new hold joins it even if it fits, so that small holds do not
+starve a large one. A nested call goes first if its caller has a hold, since the caller's hold cannot be released until the
+nested call ends. Other deadlocks, such as through a mailbox, end after `STALLED_S`.
+
+Nothing here is durable. A cell calls `news` to learn which of its holds were granted or refused, and then requests them again.
+Only then is a hold journaled.
 """
 
 from __future__ import annotations
@@ -45,7 +48,7 @@ class Room(Protocol):
         """Yield the accounts whose limits apply to a hold."""
 
     def fillers(self, hold: Reserve, account: str, unit: str) -> Iterator[str]:
-        """Yield the names of the holds that count against this account's limit in `unit`, newest first."""
+        """Yield the names of the holds that compete with `hold` for the limit of `account` in `unit`, newest first."""
 
 
 class HoldQueue:
@@ -56,8 +59,8 @@ class HoldQueue:
         self._lines: dict[Limit, OrderedDict[str, Reserve]] = {}
         self._waiting: dict[str, Limit] = {}
         self._granted: dict[str, Reserve] = {}
-        self._holders: Counter[str] = Counter()  # The turns and agents whose holds have been granted.
-        self._blocked: Counter[str] = Counter()  # The turns and callers of the holds that wait.
+        self._holders: Counter[str] = Counter()  # The number of granted holds, by turn and by agent.
+        self._blocked: Counter[str] = Counter()  # The number of waiting holds, by turn and by calling agent.
         # Decisions by cell, kept until the cell requests the hold again.
         self._decided: dict[str, dict[str, ErrorRecord | None]] = {}
         self._listeners: dict[str, asyncio.Event] = {}

@@ -81,8 +81,9 @@ class _WithRuns(Process):
                 self.report_failure(run.name, error)
 
     async def _refresh_membership(self) -> None:
-        """Request memberships that this process missed. The orchestrator pushes each only once."""
-        # List the holds first, so that any membership requested afterwards includes their cells if they are alive.
+        """Fetch the list of running cells if this process missed an update. The orchestrator pushes each update only once."""
+        # List the budget reservations before fetching the cells. Then a reservation whose cell is not listed has really lost
+        # that cell.
         holds = {run: run.holds() for run in self.runs.values()}
         is_newest = False
         with contextlib.suppress(AIPError):
@@ -173,7 +174,7 @@ class RunHost(_WithRuns):
         if name == self.name:
             return self.endpoint
         if name not in self._endpoints:
-            raise NotOpen(f"{name} is not open in {self.name}")
+            raise NotOpen(f"the run {name} is not hosted in the process {self.name}")
         return self._endpoints[name]
 
     @handles(RunHostClient.start)
@@ -183,10 +184,10 @@ class RunHost(_WithRuns):
         while (hosted := self._hosted.get(run)) is not None and hosted.leaving.is_set():
             await hosted.left.wait()  # The exiting run still holds the journal.
         if hosted is None:
-            # Always admit a child run: its parent occupies a place, and would otherwise wait forever.
+            # Admit a child run even beyond the limit. Otherwise waiting parents could fill the host, and never end.
             if len(self._hosted) >= self._runs_max and not is_nested:
                 raise PlatformUnavailable(
-                    f"{self.name} has {self._runs_max} runs, its limit: this run is waiting for a place",
+                    f"{self.name} has reached its limit of {self._runs_max} runs, so this run must wait",
                     hint="raise limits.run_hosts in aip.yaml, or the limit of open files (`aip doctor`)",
                 )
             hosted = self._hosted[run] = _Hosted(generation, asyncio.get_running_loop().create_future())

@@ -73,9 +73,10 @@ class RunPeople:
         return self._credentials.issue(claims, conditions)
 
     def for_caller(self, credential: str, deadline: float) -> str:
-        """Return the credential for an outside call that the run forwards: the caller's, with the run's own limits added.
+        """Return the credential for an outside call that the run forwards: `credential`, with the run's own restrictions added.
 
-        The limits of the caller's key were already checked when the call arrived, against the agent's external name.
+        The list of capabilities that the caller's access key may call is dropped. It refers to the agent's public name, and was
+        already checked when the call arrived.
         """
         limits = [condition(CALL, self._submitter.may)] if self._submitter and self._submitter.may else []
         if not credential and not limits:
@@ -103,7 +104,7 @@ class RunPeople:
 
     @property
     def owner_stands_in(self) -> bool:
-        """Whether the owner approves a call in place of a role that no person has."""
+        """Whether the platform's owner may approve a call that requires a role which no person has."""
         return not self._project
 
 
@@ -116,11 +117,12 @@ def roles_of(
     role: str = "",
     of_call: Sequence[str] = (),
 ) -> frozenset[str]:
-    """Return a person's roles, from the project and the policy's `members`. `role` is the role of their access key.
+    """Return the roles that `person` has from the project and from the policy's `members`.
 
-    `of_call` lists the approver roles in a capability's own `approval=`, which needs no policy. In the default project, the
-    owner gets each of these roles that no person has. This applies when the owner acts at the command line or with an admin
-    key, as the console does.
+    `role` is the role of the person's access key, or "" if they use none.
+
+    `of_call` lists the approvers that a capability declares in `approval=`. In the default project, the owner also gets any
+    role in that list that no person has. This applies only at the command line or with an admin key, which the console uses.
     """
     is_owner = not project and person == owner and role not in (str(Role.USER), str(Role.APPROVER))
     roles = {

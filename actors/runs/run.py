@@ -90,7 +90,8 @@ START_AGAIN_S = 0.5
 # run.
 VIEW_PAUSE_TIMES = 20
 VIEW_PAUSE_S_MIN = 0.1  # The shortest pause between views. The end of a run is shown at once.
-LOOK_AGAIN_FACTOR = 4  # A passivated run rechecks an effect in doubt after this multiple of the doubt's age.
+# A passivated run rechecks an effect in doubt after this multiple of the time already waited.
+LOOK_AGAIN_FACTOR = 4
 RESTING = frozenset({RunState.HELD, RunState.PAUSED, RunState.SERVING})
 
 
@@ -255,8 +256,8 @@ class ActiveRun:
         if step is None:
             source = self.spec.plan_source.decode()
             inputs = self.values.store_if_large(self.spec.inputs)
-            # A run that was still queued when the backup was made is held after a restore too.
-            # Older specifications of child runs have no time of submission.
+            # If the run was still queued when a restored backup was made, accept it at its submission time, so that it waits
+            # for a person's release like the other restored runs. Older specifications of child runs have no submission time.
             submitted_at_s = self.spec.submitted_at or restore.taken_at_s
             at_s = submitted_at_s if restore.holds(submitted_at_s) else time.time()
             step = self.machine.accept(self.run, source, inputs, self.spec.submitted_by, at_s)
@@ -264,7 +265,7 @@ class ActiveRun:
         self.ledger = self.accounts.open(self.generation)
         self.driver.apply(step)
         if self.spec.updated_by:
-            with contextlib.suppress(UsageError):  # The run is already ending under its journaled plan.
+            with contextlib.suppress(UsageError):  # A run that is already ending refuses the update.
                 self._journal_update(self.spec, self.plan)
 
     def _is_durable(self, agent: str | None, capability: str) -> bool:
@@ -279,7 +280,10 @@ class ActiveRun:
 
     @property
     def needs_cells(self) -> bool:
-        """Whether the run needs several cells that have not started yet. Turns begun now would all stay in the first cell."""
+        """Whether the run needs several cells that have not started yet.
+
+        Turns should wait for those cells, since they would otherwise all run in the first cell.
+        """
         density = self.site.limits.density
         return not self._has_cells.is_set() and any(
             len(use.warm) > (use.spec.density or density) for use in self.spec.pools
@@ -292,9 +296,8 @@ class ActiveRun:
                 await self._orchestrator.start_cells(self.run)
         self._has_cells.set()
         warm = [address for pool in self.spec.pools for address in pool.warm]
-        if (
-            len(warm) > self.site.limits.density
-        ):  # Let the attempts go first. Otherwise thousands of starts would queue behind them and time out.
+        # Wait until the due attempts are sent. Otherwise thousands of start requests would queue behind them and time out.
+        if len(warm) > self.site.limits.density:
             while self.driver.due_s <= time.time() and not self.driver.over:  # noqa: ASYNC110 - a long step is in progress
                 await asyncio.sleep(START_AGAIN_S)
             busy = {
@@ -310,7 +313,7 @@ class ActiveRun:
         while self.machine.run.state in (RunState.RUNNING, RunState.HELD):
             start = self.cell.request(
                 f"run/{self.run}",
-                # Send it unordered, because with a sequence number it could overtake a task or a call.
+                # Send no sequence number. With one, this request could arrive first and make an earlier call look out of order.
                 PASSED_ON,
                 address,
                 "aip.start",
@@ -371,14 +374,14 @@ class ActiveRun:
             self.task(self._rest())
 
     async def refresh(self, holds: list[str]) -> None:
-        """Charge the `holds` whose cells have left the membership, and check for a service update and resolved effects."""
+        """Charge the budget reservations `holds` whose cells are gone. Also check for a service update and resolved effects."""
         with contextlib.suppress(AIPError, NotSent, CellLost):
             if holds:
                 self.accounts.charge_lost(holds, self.placement.membership.cells())
             if self.spec.serves and not self.driver.over:
                 await self._update()  # The orchestrator may have died before it announced an update.
             await self._take_resolved()
-        # Rotate the log here, because if all its lines come from other nodes, no local cell does so.
+        # Rotate the run's log here. Local cells rotate it when they write, but all its lines may come from other nodes.
         begin_new_log(log_path(self.site.home.runs, self.run))
 
     async def _take_resolved(self) -> None:
@@ -457,7 +460,8 @@ class ActiveRun:
         """Return the active kill order that ends the whole run, if there is one."""
         if not self.kill_check.standing:
             return None
-        # Name the plan explicitly: the lineage forgets a run's plan after about 100,000 later runs.
+        # Name the plan explicitly, since the kill switch's own record of a run's plan is dropped after about 100,000 later
+        # runs.
         order = self.kill_check.order_on(
             f"run/{self.run}", *(PLAN + name for name in plans_of(self.spec, self.plan.name))
         )
@@ -502,7 +506,7 @@ class ActiveRun:
             self.feed.note("run.evidence_lost", self.run, {"error": str(error)[:1_000]})
 
     async def _read_reputation(self) -> None:
-        """Look up the weights of the plan's agents. The machine sees the new ones when it counts votes or bids."""
+        """Refresh the reputation of the plan's agents, which the run's state machine uses to weigh votes and bids."""
         agents = {name: record_name(self.agents.of(name)) for name in self.spec.types}
         self._reputation.update(await self._registry.lower_bounds(agents, self.people.person))
 
@@ -515,7 +519,7 @@ class ActiveRun:
     def _has_waited(self) -> bool:
         """Return whether the run has done nothing but wait (for a person, a time or a call) for `limits.idle_run_s`."""
         driver, run, idle_s = self.driver, self.machine.run, self.site.limits.idle_run_s
-        # Passivate soon, to free the run's slots.
+        # A run that is stopped by a kill order or a restore is passivated sooner, to free its slots.
         if self.kill_order() is not None or self.machine.is_restored:
             idle_s = min(idle_s, LINGER_S)
         at_work = driver.attempts or driver.inbox or self.cell.host.turns or self.ledger.holds
@@ -546,7 +550,8 @@ class ActiveRun:
             remove_file(self._view_path())
             return
         run, due_s, now_s = self.machine.run, self.driver.due_s, time.time()
-        # An outcome may arrive late without notice, so recheck with growing intervals.
+        # The run is not always notified when an effect in doubt is resolved or an awaited event arrives. So wake it up to
+        # check, at growing intervals.
         for gate in awaited(run):
             due_s = min(due_s, now_s + LOOK_AGAIN_FACTOR * (now_s - (run.tasks[gate].started_at_s or now_s)))
         if self.machine.is_restored:
@@ -609,7 +614,8 @@ class ActiveRun:
             conversation=served_session(envelope, run),
             causation=envelope.id,
             credential=self.people.for_caller(envelope.credential, max(deadline, envelope.deadline_max)),
-            # A person's call keeps its empty chain, because the ids of its questions depend on that.
+            # `chain` lists the calling agents, and must stay empty for a person's call: question ids depend on whether it is
+            # empty.
             chain=(*envelope.chain, envelope.recipient) if envelope.chain else (),
             labels=passed_labels(envelope, self.plan.labels, agent),
             incarnation=0,
@@ -650,7 +656,7 @@ class ActiveRun:
             self.machine.check_update()
             spec = await asyncio.to_thread(read_spec, home, self.run)
             plan = within_budget(parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS), spec)
-            # This must come first, or an agent of a new type would start without its state.
+            # Register the new agent types as successors of the old ones first, or their agents would start without their state.
             await self._succeed(spec)
             self._journal_update(spec, plan)
             self.spec, self.plan, self._spec_version = spec, plan, version
@@ -710,13 +716,14 @@ class ActiveRun:
         if wait_s > 0 and after >= 0:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(min(wait_s, 30.0)):
-                    # If `after` is higher than the current version, it dates from before a restart, so do not wait for a change.
+                    # Wait only if the caller has the current view. An `after` above the current version dates from before a
+                    # restart.
                     if self._version == after:
                         await self._changed.wait()
                     async with asyncio.timeout(self._next_view_s - time.monotonic()):
                         await self._stopped.wait()
         if self._shared.process.replicas is not None and self.machine.run.state is RunState.SUCCEEDED:
-            # This answer acknowledges the outputs, so replicate them first.
+            # This view tells the caller that the run has succeeded, so replicate the outputs first.
             await self.driver.journal.durable()
         began_s = time.thread_time()
         with self._at_work:
@@ -757,7 +764,9 @@ class ActiveRun:
             and await has_open_messages(self.peers, self.site.home, self.spec)
         )
         if self._is_leaving:  # The orchestrator considers the run ended, and would not resume it.
-            raise NotOpen(f"run {self.run} is leaving its process", hint="try again")
+            raise NotOpen(
+                f"run {self.run} cannot take commands while it is leaving its process", hint="try again"
+            )
         if self.driver.is_ahead:
             raise DiskFull(f"the disk has no room for the journal of run {self.run}")
         input: msg.Input
@@ -781,7 +790,7 @@ class ActiveRun:
                 credential = self.people.credential(time.time())
                 rules = self.plan.labels.get(PLAN_RULES, "")
                 self.policy.rules.check_correction(asked, arguments, credential, self.spec.project, rules)
-        # If the effect is not really resolved, the resumed work finds it in doubt again.
+        # This needs no verification: if the effect's outcome is still unknown, the resumed work waits again.
         elif verb == "resolved":
             asked = awaited(self.machine.run).get(task)
             input = msg.Resolved(asked.digest if asked and asked.is_doubt else "")
@@ -793,16 +802,20 @@ class ActiveRun:
             input = msg.Cancel(by, reason, has_messages)
         elif verb == "release":
             input = msg.Release(by)
-        elif verb == "resolve":  # The original platform already did the work and its compensations.
+        # The run finished after the backup was made, so end it without more work or compensations.
+        elif verb == "resolve":
             if not self.machine.is_restored:
-                raise UsageError(f"run {self.run} is not held after a restore")
+                raise UsageError(
+                    f"nothing to resolve: run {self.run} is not held after a restore from a backup"
+                )
             input = msg.Kill(by, "it ended after the backup, so it is not run again")
         elif verb == "pause":
             input = msg.Pause(by, reason)
         else:
-            raise UsageError(f"a run has no action {verb[:80]!r}")
+            raise UsageError(f"unknown action for a run: {verb[:80]!r}")
         inputs: list[msg.Input] = [input]
-        if self._is_suspended and verb == "pause":  # A person's pause must outlast the kill order.
+        # Replace the kill order's pause with the person's, which outlasts the order.
+        if self._is_suspended and verb == "pause":
             inputs.insert(0, msg.Resume(by, {}))
         elif self._is_suspended and verb == "resume" and (order := self.kill_order()) is not None:
             raise refusal(order)
@@ -828,10 +841,11 @@ class ActiveRun:
             raise from_record(error)
         await self.driver.durable()
         self.feed.note(f"run.{verb}", self.run, detail)
+        # Sync the audit entry now, since receipts and restores from a backup rely on it even if this process dies.
         if verb in (
             "decide",
             "cancel",
-        ):  # A receipt or a restore needs this entry, even if the process dies right now.
+        ):
             await asyncio.wait([self.task(self.feed.flush(durable=True))], timeout=1.0)
         return self._current_view()
 

@@ -4,11 +4,12 @@
                the run's process    a cell
 
 `PLAN.AGENT` is an agent type like a deployed class, so every client, message and agent can call it, under any key. The run's
-process hosts it and forwards each call in the run's name, so the plan's names, grants, budget and kill orders apply as for a
-task. The call keeps its person, deadline, idempotency key, answers and approvals. Stream parts, progress, log lines, questions
-and errors come back the same way, and if the caller goes away, the forwarded call is cancelled.
+process hosts this type, and forwards each call to the real agent with the run as the sender. So the plan's agent names,
+permissions, budget and kill orders apply as for a task. The call keeps its person, deadline, idempotency key, answers and
+approvals. Stream parts, progress, log lines, questions and errors come back the same way. If the caller goes away, the
+forwarded call is cancelled.
 
-An idle service is passivated like a run that waits for a person. Its pool stays in the membership without a cell, and its next
+An idle service is passivated like a run that waits for a person. Its agent types stay registered without a process. The next
 message makes the orchestrator start the run's process and its agents' cells in parallel.
 """
 
@@ -57,9 +58,9 @@ MOVES_MAX = 100
 
 
 def service_pool(spec: RunSpec) -> PoolUse | None:
-    """Return the pool of types through which others call a service's agents, or None for a run with tasks.
+    """Return the pool of forwarding agent types through which others call a service, or None for a run with tasks.
 
-    The pool has the same name in each run of the plan, so that an address lasts longer than a run.
+    The pool has the same name in each run of the plan, so that agent addresses stay valid from one run to the next.
     """
     if not spec.serves:
         return None
@@ -68,9 +69,11 @@ def service_pool(spec: RunSpec) -> PoolUse | None:
     manifests = spec.manifests()
     for name, manifest in manifests.items():
         triggers = [trigger for trigger in spec.triggers if trigger["agent"] == name]
-        if triggers or "triggers" in manifest:  # Overwrite any triggers that user code has claimed.
+        # Only the plan may declare triggers, so overwrite the manifest's.
+        if triggers or "triggers" in manifest:
             manifests[name] = {**manifest, "triggers": triggers}
-    # All agents of a chat share its workspace. An approved command must find the files that it was approved for.
+    # With a workspace, a chat must block during an approval. Later turns could otherwise change the files that the approved
+    # command will use.
     if spec.chat_approvals == "background" and WORKSPACE not in spec.types:
         manifests = {
             name: {**manifest, "chat_approvals": "background"} for name, manifest in manifests.items()
@@ -95,7 +98,7 @@ def served_names(types: Iterable[str]) -> set[tuple[str, str]]:
 
 
 def refuse_taken(types: Iterable[str], taken: Iterable[str], service: str = "") -> None:
-    """Raise `UsageError` if any of `types` shares a name with one of `taken`. `service` is the run that owns `taken`."""
+    """Raise `UsageError` if an agent type in `types` has the same name as one in `taken`, the types of the run `service`."""
     both = served_names(types) & served_names(taken)
     if both:
         name = min(both)[1]
@@ -110,7 +113,7 @@ def refuse_taken(types: Iterable[str], taken: Iterable[str], service: str = "") 
 
 
 def passed_labels(envelope: Envelope, of_plan: Mapping[str, str], agent: str) -> tuple[tuple[str, str], ...]:
-    """Return the labels for a forwarded call. Approvals are kept only if they belong to a durable message."""
+    """Return the labels for a forwarded call. Labels that carry approvals are kept only if the call is for a durable message."""
     incoming = dict(envelope.labels)
     incoming.pop(PLAN_RULES, None)  # The rules of the caller's plan do not apply here.
     labels = {**incoming, **of_plan, "task": agent}
@@ -133,10 +136,12 @@ def is_clean_up(envelope: Envelope) -> bool:
 
 
 def refuse_begun_before(envelope: Envelope, spec: RunSpec) -> None:
-    """Raise `ServiceEnded` for a message that was tried in an earlier run of the service."""
+    """Raise `ServiceEnded` for a durable message that was first due before the service's current run was submitted."""
     first_due = dict(envelope.labels).get(FIRST_DUE) if envelope.origin.startswith(BROKER) else None
     if first_due and float(first_due) < spec.submitted_at:
-        raise ServiceEnded(f"this message began in a run of the service {spec.plan} that has ended")
+        raise ServiceEnded(
+            f"cannot continue: this message began in a run of the service {spec.plan} that has ended"
+        )
 
 
 class ServedRun(Protocol):
@@ -145,7 +150,7 @@ class ServedRun(Protocol):
     cell: Cell
 
     def passed_on(self, envelope: Envelope, agent: str) -> Envelope:
-        """Return the envelope rewritten for forwarding in the run's name, or raise the reason for refusing it."""
+        """Return the envelope readdressed to the real agent, with the run as sender. Raise if the call is refused."""
 
     def charge_calls(self, agent: str) -> None:
         """Journal what the calls to an agent have spent."""
@@ -208,14 +213,14 @@ class ServiceAgent(Agent):
             run.charge_calls(agent)
 
     def _followed(self, envelope: Envelope, moved: Upgraded, moves: int) -> Envelope:
-        """Return the envelope readdressed to the version to which an update has moved its agent.
+        """Return the envelope readdressed to the agent's new version, after an update has moved the agent.
 
-        The caller never gets `Upgraded`: it would call that address itself, outside of the run.
+        The `Upgraded` error must not reach the caller, who would then call the new address directly and bypass the run.
         """
         address = moved.details["address"]
         if moves >= MOVES_MAX or address.partition("/")[2] != envelope.recipient.partition("/")[2]:
             raise AgentLost(
-                "the service was updated again and again during this call", hint="call again"
+                "the service was updated too many times during this call", hint="call again"
             ) from None
         return msgspec.structs.replace(
             envelope, id=self.run.cell.new_id(), recipient=address, sequence=PASSED_ON

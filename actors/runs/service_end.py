@@ -39,7 +39,10 @@ async def has_open_messages(peers: Peers, home: Home, spec: RunSpec) -> bool:
 
 
 async def end_messages(peers: Peers, run: str, since_s: float, tell: Callable[[str], None]) -> None:
-    """Wait until all clean-ups have ended. Raises `CleanUpFailed` if some of them did not succeed."""
+    """Wait until the clean-up calls for a cancelled service's unfinished messages have ended. `tell` receives progress text.
+
+    Raises `CleanUpFailed` if some of the calls did not succeed.
+    """
     broker, pause_s = BrokerClient(peers), LOOK_S
     while states := await broker.end_work_of(run, since_s):
         waiting = [id for id, state in states.items() if state in _OPEN]

@@ -1,13 +1,14 @@
 """Updates a service: its run continues with a new plan and new code (semantics R14).
 
-    1  the cells of the new version start                      the old version serves; a failure up to here changes nothing
-    2  the run's specification is replaced, in one write       from here on every process of the run has the new version
-    3  the checkpoint shard journals the successors            agents move with their states, each after its current turn
-    4  the run journals the new plan, and passes calls to it   its process stays, and so do the calls in flight
-    5  the names of the service are declared anew              the cells of the old version end when they are empty
+    step                                                          effect
+    1  The cells of the new version start.                        The old version still serves, so a failure changes nothing.
+    2  The run's specification is replaced in one write.          Any later process of the run loads the new version.
+    3  The checkpoint shard journals which types replace which.   Each agent moves with its state after its current turn.
+    4  The run journals the new plan, and uses it for new calls.  The run's process and the calls in flight continue.
+    5  The service's public agent names are declared again.       The cells of the old version end when they are empty.
 
-The orchestrator takes these steps. After a crash that follows step 2, the run's process completes steps 3 and 4, and its next
-start completes step 5.
+The orchestrator takes these steps. After a crash that follows step 2, the run's process completes steps 3 and 4, and the next
+start of the run completes step 5.
 
 An agent's identity across updates is its name in the plan, even if its class or configuration changes.
 """
@@ -30,7 +31,7 @@ VERSIONS_KEPT = 3
 
 
 def updated(known: RunSpec, new: RunSpec) -> RunSpec:
-    """Return the specification that a service continues with when `known` is updated to the submitted `new`."""
+    """Return a service's next specification, from its current one (`known`) and the submitted update (`new`)."""
     earlier = dict(known.earlier)
     # Skip models: a model has no state, and its successor would have to wait for the old one's longest answer.
     stateful = {name: kind for name, kind in known.types.items() if not name.startswith("models.")}
@@ -63,7 +64,10 @@ def updated(known: RunSpec, new: RunSpec) -> RunSpec:
 
 
 def successions(spec: RunSpec) -> Iterator[tuple[str, list[str]]]:
-    """Yield each agent lineage of the run with the older lineages that it continues (`aip/runtime/state/version_routing.py`)."""
+    """Yield the address prefix of each of the run's agents, with the prefixes of the older versions whose state it inherits.
+
+    See `aip/runtime/state/version_routing.py`.
+    """
     for name, older in spec.earlier.items():
         if name in spec.types:
             yield f"{spec.types[name]}/{spec.run}.{name}", [f"{kind}/{spec.run}.{name}" for kind in older]
@@ -81,7 +85,10 @@ def older_types(spec: RunSpec) -> dict[str, list[str]]:
 
 
 def keyed_successions(known: RunSpec, fresh: RunSpec) -> dict[str, list[str]]:
-    """Map each new type of an agent with a `key` (which belongs to no run) to the old type that it continues."""
+    """Map each new agent type in `fresh` to the type in `known` that it replaces, for agents that have a `key` in the plan.
+
+    Such an agent has a fixed address that belongs to no run.
+    """
     by_type = {}
     for name in _keyed(fresh):
         old = known.types.get(name)
@@ -96,7 +103,10 @@ def _keyed(spec: RunSpec) -> list[str]:
 
 
 def edited_tool_servers(home: Home, known: RunSpec, fresh: RunSpec) -> Iterator[str]:
-    """Yield the addresses of tool servers whose command names an edited file. Such an edit does not change their type."""
+    """Yield the addresses of tool servers whose command refers to a file that differs between `known` and `fresh`.
+
+    Such an edit does not change a server's agent type, so the update would not otherwise restart the server.
+    """
     before, now = (
         {k: c for use in spec.pools for k, c in use.spec.configs.items()} for spec in (known, fresh)
     )

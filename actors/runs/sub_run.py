@@ -52,7 +52,10 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def child_spec(parent: RunSpec, path: str, key: str, arguments: Any, budget: Mapping[str, int]) -> RunSpec:
-    """Return a child run's specification. Raises `UsageError` if the arguments do not match the plan's inputs."""
+    """Return the specification for a child run of the plan at `path`. The child's id is derived from `key`.
+
+    Raises `UsageError` if `arguments` do not match the plan's inputs.
+    """
     template = parent.plans.get(path)
     if template is None:
         raise NotFound(f"this run was submitted without the plan {path}", hint="submit it again")
@@ -70,15 +73,17 @@ def child_spec(parent: RunSpec, path: str, key: str, arguments: Any, budget: Map
         causes=(parent.run, *parent.causes),
         project=parent.project,
         submitter=parent.submitter,
-        demand=Demand(),  # The parent's demand includes the child's.
+        demand=Demand(),  # The child's agents and slots are already counted for its parent.
     )
 
 
 def within_budget(plan: Plan, spec: RunSpec) -> Plan:
-    """Return the plan with its budget reduced by the maximum cost of its slots, or capped at what its parent lent it.
+    """Return the plan with the budget that the run may really spend.
 
-    A run on a lent budget cannot be resumed with more. It fails when the budget is spent, and the parent decides what follows.
-    The plan also gets its parent's `untrusted` setting, and the label of its own rules.
+    A run that pays for its slots has their maximum cost subtracted. A child run is capped at the budget that its parent lent
+    it. The child cannot be resumed with more: it fails when the budget is spent, and the parent decides what follows.
+
+    The returned plan also has the parent's `untrusted` setting, and a label that identifies the run's own policy rules.
     """
     if spec.rules or PLAN_RULES in plan.labels:
         label = rules_label(spec.run, spec.rules) if spec.rules else ""
@@ -106,15 +111,18 @@ class LentBudgets:
     def lend(
         self, account: str, child: str, left: Mapping[str, int], asked: Mapping[str, int]
     ) -> dict[str, int]:
-        """Lend a child the budget that its plan asks for, or else all that the task has left. Raises `BudgetExceeded`."""
+        """Lend `child` a part of the task's remaining budget `left`, and return that part. Raises `BudgetExceeded`.
+
+        In each unit, the child gets all that is not lent to other children, but no more than `asked`.
+        """
         others = [amounts for name, amounts in self._held.get(account, {}).items() if name != child]
         share: dict[str, int] = {}
         for unit, amount in left.items():
             free = amount - sum(amounts.get(unit, 0) for amounts in others)
             if free <= 0:
                 raise BudgetExceeded(
-                    f"{account} has no {unit_name(unit)} left that is not already lent to its other child runs",
-                    hint="give the other plan a budget of its own, so that each run takes a part",
+                    f"{account} has no {unit_name(unit)} left: the rest is already lent to its other child runs",
+                    hint="set a budget in the child plan, so that each child run takes only a part",
                     account=account,
                 )
             share[unit] = min(free, asked.get(unit, free))
@@ -175,4 +183,6 @@ def outputs_of(view: RunView, child: str) -> Any:
         error.details["run"] = child
         raise error
     kinds: dict[str, type[AIPError]] = {"cancelled": Cancelled, "killed": Killed}
-    raise kinds.get(view["state"], AgentFailed)(f"run {child} ended {view['state']}", run=child)
+    raise kinds.get(view["state"], AgentFailed)(
+        f"the child run {child} ended in the state {view['state']}", run=child
+    )

@@ -48,7 +48,8 @@ POLL_S = 0.1  # How often to check whether the replicas are running. Serve's def
 SERVE_PERIODS = {
     "RAY_SERVE_CONTROL_LOOP_INTERVAL_S": "0.5",
     "RAY_SERVE_METRICS_EXPORT_INTERVAL_MS": "2000",
-    "RAY_SERVE_EVENT_LOOP_MONITORING_INTERVAL_S": "60",  # Each check lists all tasks, three per stream.
+    # Each check lists all asyncio tasks, which is slow with many streams.
+    "RAY_SERVE_EVENT_LOOP_MONITORING_INTERVAL_S": "60",
 }
 # Starting a gateway takes three control loops, so a new controller loops every `START_ROUND_S` for its first `START_S`.
 START_S, START_ROUND_S = 10.0, 0.05
@@ -59,7 +60,7 @@ DEPLOYMENT = worker.SERVE  # The environment variable that passes the deployment
 class Deployment:
     """The configuration of the gateway. `places` are `aip.gateway.listen.Endpoint`s as plain values."""
 
-    app: str  # A "module:function" that takes the `Home` and `places`, and returns an ASGI app.
+    app: str  # A "module:function" that builds the ASGI app from the data directory and `places`.
     places: tuple[dict[str, Any], ...]
     replicas: int = 1
     serve_port: int = 0
@@ -103,7 +104,7 @@ def up(home: Home, wanted: Deployment) -> None:
     try:
         _in_ray(home, "up", json.dumps(asdict(wanted)))
     except PlatformUnavailable:
-        # Serve keeps a failed deployment, and does not report a port that was taken after the check.
+        # Serve keeps a failed deployment, so undo it. Then check the ports again, since Serve does not report a port conflict.
         if former is None:
             _in_ray(home, "down")
         else:
@@ -180,7 +181,10 @@ _watching: list[asyncio.Task[None]] = []
 
 
 def watch_controller() -> None:
-    """Give Serve's controller a health page, since a frozen controller replaces no replicas. Serve calls this inside it."""
+    """Publish a heartbeat from Serve's controller, since a frozen controller replaces no replicas.
+
+    Serve calls this in the controller's process.
+    """
 
     async def beat() -> None:
         async with watched(Home.find().platform / "health", CONTROLLER):

@@ -194,7 +194,7 @@ class GuardCell:
         )
         envelope = self._cell.request(
             f"client/{self.name}",
-            PASSED_ON,  # A client's calls are unordered.
+            PASSED_ON,  # Send no sequence number, since a client's calls are unordered.
             self.address(kind),
             capability,
             msgspec.Raw(arguments),
@@ -238,8 +238,8 @@ class GuardCell:
     async def _open_cell(self, limits: Limits) -> None:
         fence = Fence(stores.KILL.at(self._home), self.name)
         self._kill_check = KillCheck.at(fence, (f"node:{CONTROL}",))
-        # This cell reaches only its own agents. Their servers are separate processes, so they are pinned like process-isolated
-        # agents.
+        # This cell routes messages only to its own agents. Each stands for a server in another process, so it is registered
+        # like an agent that has a process of its own.
         pool = self._kinds[0]
         membership = Membership(
             epoch=1,
@@ -357,7 +357,7 @@ class GuardCell:
             self._peers, self._endpoint = self._peers or _PlatformPeers(sockets), endpoint
             self._peers.move(sockets)
             self._gate = ReadyGate(self._peers, lambda: self._membership)
-            await OrchestratorClient(self._peers).ping(b"")  # `joined` looks for this connection.
+            await OrchestratorClient(self._peers).ping(b"")  # Open the connection that `joined` checks for.
 
     @handles(CellClient.membership)
     async def _take_membership(self, membership: bytes) -> None:

@@ -112,7 +112,7 @@ class GuardedServer:
 
 
 def _client_program() -> str:
-    """Return a conversation id that identifies the parent process for as long as it runs."""
+    """Return a conversation id derived from the parent process, the MCP client. All servers that it starts get the same id."""
     parent = os.getppid()
     try:
         return f"mcp-{parent}-{psutil.Process(parent).create_time():.0f}"

@@ -55,7 +55,8 @@ from ..records.deployed_types import TypeRecord, deployed_types
 from ..records.name_resolution import resolve, unknown
 
 LIST_S = 3_600.0  # The longest time for which a verifier may trust a status list.
-# When nodes sign, timestamps are rounded down to a multiple of this, which shortens a status list's validity.
+# If the signing key is split among nodes, timestamps are rounded down to a multiple of this. A status list then expires up to
+# this much earlier.
 VERSION_S = 300.0
 LIST_PATH = "/v1/credentials/status"
 # How long, and how often, to retry a journal that another command has locked.
@@ -112,7 +113,8 @@ class Issuer:
     def public_time(self) -> float:
         """Return the timestamp for documents that are signed on each read.
 
-        If nodes hold the key, the timestamp is rounded down, so that they sign and log each version only once.
+        If the signing key is split among nodes, the timestamp is rounded down. Repeated reads then give the same document,
+        which the nodes sign and log only once.
         """
         now = self._clock()
         return now - now % VERSION_S if is_spread(self._home) else now
@@ -174,7 +176,10 @@ class Issuer:
     def issue(
         self, address: str, kind: Kind, claims: Mapping[str, Any], life_s: float, record: Record
     ) -> Json:
-        """Issue a credential about an agent. Raises `Killed` while its credentials are void."""
+        """Issue a credential about an agent. `record` writes the audit entry.
+
+        Raises `Killed` while a kill order revokes the agent's credentials.
+        """
         full, deployed = self._agent(address)
         now, orders = self._clock(), self._fence.orders()
         if (order := orders.against(_about(full))) and LEVEL_RULES[order.level].credentials is Treatment.VOID:
@@ -209,13 +214,14 @@ class Issuer:
         return document
 
     def _reputation(self, address: str, now: float) -> Json:
-        """Return an agent's reputation as seen by someone who has no runs here. Raises `NotFound`."""
+        """Return an agent's reputation scores as an outsider sees them. Raises `NotFound` if the agent has no ratings."""
         records = Reputations()
         replay(open_copy(stores.REPUTATION.at(self._home), REPUTATION_FORM), records)
         marks = records.marks(record_name(address), now)
         if not marks:
             raise NotFound(
-                f"nothing is known yet of the work of {agent_name(address)}", hint="see `aip reputation`"
+                f"no reputation to report: nothing is known yet of the work of {agent_name(address)}",
+                hint="see `aip reputation`",
             )
         scores: Json = msgspec.to_builtins(summary(marks))
         return scores

@@ -106,8 +106,8 @@ class TrialWatch:
             record, version = WatchRecord(successor, None), upgrade.before
         else:
             record, version = self._table.decide_whole(successor), successor
-        # From here on, addresses without a digest resolve to this version. Until the switch, the other version forwards
-        # messages.
+        # From here on, addresses that name no version resolve to `version`. Until the decision is journaled, such messages may
+        # still be forwarded between the two versions.
         await RegistryClient(self._process.peers).make_newest(version)
         if await self._record(successor, upgrade, record):
             trial.verdict = verdict
@@ -142,7 +142,7 @@ class TrialWatch:
             try:
                 tally = await CellClient(self._process.peers, cell).count.once(version, trial.since_s)
             except (NotSent, CellLost):
-                continue  # The next membership shows whether the cell has exited.
+                continue  # If the cell has exited, the next check counts that.
             if tally is not None and name not in self._left:
                 by_cell[name] = tally
 
@@ -161,7 +161,8 @@ class TrialWatch:
                     by_cell.pop(name, None)
                     by_cell[ENDED] = total([by_cell.get(ENDED, Tally()), tallies[version][1]])
             if any(name in by_cell for by_cell in upgrade.watch.counts.values()):
-                # The journal lists the cell as running, so the next platform would otherwise count it as crashed.
+                # Journal the cell's exit. Otherwise the journal would list it as running, and after a restart it would count as
+                # crashed.
                 counts = {kind: dict(by_cell) for kind, by_cell in trial.counts.items()}
                 going_on = msgspec.structs.replace(upgrade.watch, counts=counts)
                 await self._record(successor, upgrade, WatchRecord(successor, going_on))

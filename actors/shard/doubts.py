@@ -36,12 +36,13 @@ from ..clients.effects import EffectsClient
 from ..clients.shard import ShardClient
 from ..ipc.request import handles
 
-LISTED_MAX = 1_000  # The maximum number of doubts listed, so that they fit in one answer.
+# The maximum number of effects in doubt that are listed, so that they fit in one response.
+LISTED_MAX = 1_000
 SETTLE_S = 0.3  # The wait before a review, for entries still in flight to the audit log.
 # The maximum fraction of time spent on reviews. Each review reads the audit log's newest segment.
 REVIEW_SHARE_MAX = 0.05
 AGAIN_S = 2.0
-# The result that closes a queued effect's record. The broker sends the effect again.
+# The recorded result of an effect that was queued for later delivery. The broker delivers it, so it is not in doubt.
 _KEPT = codec.encode({"kept": True})
 
 
@@ -69,7 +70,7 @@ class ShardDoubts:
             self._wanted.set()
 
     def recorded(self, key: str) -> None:
-        """Record that the calling process has begun or ended an effect."""
+        """Note that the calling process has begun or ended the effect `key`, for the next review of effects in doubt."""
         if (peer := PEER.get()) is not None:
             self._acting.add(peer.name)
         if self._touched is not None:
@@ -83,7 +84,9 @@ class ShardDoubts:
             and peer.name not in self._acting
             and peer.name not in (self._table.holder(doubt.agent), EffectsClient.process)
         ):
-            raise SenderNotAllowed(f"{peer} does not hold {doubt.agent}")
+            raise SenderNotAllowed(
+                f"{peer} may not report an effect in doubt, since it does not hold {doubt.agent}"
+            )
         id = self._list(doubt, is_audited)
         await self._durable()
         return id
@@ -100,7 +103,8 @@ class ShardDoubts:
 
     @handles(ShardClient.doubts)
     async def _doubts(self, project: str | None = None, id: str = "") -> list[Doubt]:
-        only_clients("list effects in doubt", besides="kill")  # The kill switch notifies people.
+        # The kill switch needs the list to notify people.
+        only_clients("list effects in doubt", besides="kill")
         doubts = (
             doubt
             for doubt in self._table.doubts.values()
@@ -156,7 +160,7 @@ class ShardDoubts:
             began_s, pause_s = time.process_time(), 0.0
             try:
                 await self._review(self._touched)
-            except (AIPError, NotSent, CellLost, OSError):  # The orchestrator restarts, or the disk is full.
+            except (AIPError, NotSent, CellLost, OSError):  # The orchestrator is down, or the disk is full.
                 self._wanted.set()
                 pause_s = AGAIN_S
             self._touched = None
@@ -193,7 +197,8 @@ class ShardDoubts:
         status, result = self._table.effect(agent, about["key"])
         if is_of_connector and result and result.endswith(_KEPT):
             return
-        if status == MADE:  # The effect happened. A person is asked only if work needs its lost result.
+        # The effect is known to have happened, and only its result is lost, so it is not listed.
+        if status == MADE:
             return
         if status in ("done", "failed"):
             self._process.feed.note(f"effect.{status}", agent, about | {"recovered": True})

@@ -1,12 +1,14 @@
-"""A checkpoint shard: the last states of agents, their fencing incarnations and their effects, in one journal. Its process
-also keeps the recorded steps of durable work (`step_store.py`).
+"""A checkpoint shard stores each agent's latest state, incarnation number and effects in one journal.
 
-Every answer is journaled before it is sent (semantics A2, A5, E1-E3). Activations come in batches, because ten thousand agents
-may start in one second. Effects wait for the fsync, and states only for the write; with replicas both wait for a majority.
-Intents and outcomes of effects come in batches too, each with its own answer.
+Its process also stores the recorded steps of durable work (`step_store.py`).
 
-A cell activates an agent for itself, and only the cell that holds an agent saves and releases it (B6). Effects are begun by
-that cell, or by the effect gateway, which has verified the cell's stamp.
+Every change is journaled before it is acknowledged (semantics A2, A5, E1-E3). Agent starts come in batches, because ten
+thousand agents may start in one second. The acknowledgement of an effect waits for the fsync, and that of a state only for the
+write. With replicas, both wait for a majority. Requests to begin and end effects come in batches too, and each gets its own
+answer.
+
+A cell may start an agent only in itself, and only the cell that hosts an agent may save and release it (B6). Effects are begun
+by that cell, or by the effect gateway after it has authenticated the cell's request.
 
 After an upgrade the shard tells cells to release the agents of older versions until none is left. The remaining agents are
 derived from the journal, so a crash loses no progress.
@@ -109,8 +111,8 @@ class CheckpointShard(Process):
             # Journal each at once, since a batch may name an agent twice. A write takes microseconds.
             self._keep(record)
             answers.append(answer)
-        # Replicate before answering, so that an incarnation is never issued twice. Cells can outlive a lost disk, though not a
-        # power cut.
+        # Replicate before answering, so that an incarnation number is never issued twice. Without replicas no sync is needed,
+        # since a power cut also ends the cells that got the numbers.
         if self.replicas is not None:
             await self._journal.durable()
         return answers
@@ -216,7 +218,8 @@ class CheckpointShard(Process):
         _only(person, VISITOR.name)
         erased = self._table.erase(
             lambda agent: mark in agent and is_of(agent, person) and project_of(agent) == tenant,
-            mark or owner_name(person).partition(".")[0],  # A service escapes the dots of a key.
+            # Search up to the first dot, since services escape dots.
+            mark or owner_name(person).partition(".")[0],
         )
         self._outdated.set()
         await self._journal.compact()
@@ -333,7 +336,8 @@ class CheckpointShard(Process):
                     await asyncio.sleep(RETIRE_AGAIN_S)
                 await asyncio.sleep(RETIRE_EVERY_S)
                 if self._outdated.is_set():
-                    # A new upgrade or rollback must not wait for this upgrade's turns to end.
+                    # A new upgrade or rollback has begun. List all outdated agents again, without waiting for the earlier ones
+                    # to stop.
                     self._outdated.clear()
                     outdated = self._table.outdated()
                 else:
@@ -375,7 +379,10 @@ class CheckpointShard(Process):
 
 
 def _only(agent: str, *names: str) -> None:
-    """Raise `SenderNotAllowed` unless the caller is one of `names`. Check the fence first, since its error is more specific."""
+    """Raise `SenderNotAllowed` unless the calling process is one of `names`.
+
+    Check the agent's incarnation before calling this, since that check gives a more specific error.
+    """
     peer = PEER.get()
     if peer is not None and peer.name not in names:
-        raise SenderNotAllowed(f"{peer} does not hold {agent}")
+        raise SenderNotAllowed(f"request refused: {peer} does not hold {agent}")

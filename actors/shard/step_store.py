@@ -92,7 +92,10 @@ _DONE = Answer()
 
 
 class StepStore:
-    """Stores the steps of durable work. `check` raises if the caller does not hold an agent. The journal is created lazily."""
+    """Stores the steps of durable work. The journal is created on first use.
+
+    `check(agent)` raises unless the calling process hosts that agent.
+    """
 
     def __init__(
         self,
@@ -129,7 +132,7 @@ class StepStore:
         self._started_s = clock()
         # The runs that were unfinished at the last check, each with the change time of its stored view.
         self._lasting: dict[str, int] = {}
-        self._services: deque[str] = deque(maxlen=PLANS_MAX)  # Service runs that have had durable work.
+        self._services: deque[str] = deque(maxlen=PLANS_MAX)  # Service runs already seen by `_refuse_ended`.
         self._plan_labels: dict[tuple[str, tuple[int, int]], Mapping[str, str]] = {}
         self._is_closed = False
         if self._folder.is_dir():
@@ -240,7 +243,7 @@ class StepStore:
             self._keep(self.table.decide_start(request.work, first, filed, self._clock()), can_wait=is_new)
         log = self.table.whole(id, filed)
         if log is None or (isinstance(request, Read) and log.attempt != request.attempt):
-            raise Superseded(f"another attempt at {id} has begun")
+            raise Superseded(f"this attempt is superseded, since another attempt at {id} has begun")
         self._check(log.work.agent)
         page: list[bytes] = []
         for stored in log.entries[request.number if isinstance(request, Read) else 0 :]:
@@ -258,14 +261,19 @@ class StepStore:
         """
         if not (tombstone := lifetime.tombstone_id(work)) or self._journal is None:
             return
-        if work.run not in self._services:  # The last run may have ended since the last sweep.
+        if work.run not in self._services:  # The service's previous run may have ended since the last sweep.
             await self._end_runs()
             self._services.append(work.run)
         if self.files.has(tombstone) and not self.files.has(work.id):
-            raise lifetime.ServiceEnded(f"this call of {work.capability} began in a service that has ended")
+            raise lifetime.ServiceEnded(
+                f"cannot continue: this call of {work.capability} began in a service that has ended"
+            )
 
     async def _of_message(self, work: Work) -> Work:
-        """Set the labels and `is_private` of work from the broker, whose envelope lacks the plan's labels and sender's chain."""
+        """Return work from the broker with its plan's `transcripts` label and `is_private` filled in.
+
+        The broker's envelope carries neither the plan's labels nor the calling agents, from which these are usually derived.
+        """
         labels = work.labels
         if lifetime.LABEL not in labels and RUN.match(work.run):
             labels = {**labels, **await self._kept_by_plan(work.run)}
@@ -273,7 +281,7 @@ class StepStore:
         return msgspec.structs.replace(work, labels=labels, is_private=is_private)
 
     async def _kept_by_plan(self, run: str) -> Mapping[str, str]:
-        """Return the `transcripts` label of a run's plan, if it has one. A service update may change it."""
+        """Return the `transcripts` label of a run's plan as a mapping, which is empty if the plan has no such label."""
         from ..records.run_spec import spec_version
 
         key = run, spec_version(self._home, run)
@@ -435,9 +443,8 @@ class StepStore:
         await asyncio.to_thread(self.files.index.drop, due_s)
 
     async def _end_runs(self) -> None:
-        if (
-            len(self._runs) > len(self.table.logs) // WORKS_OF_RUN
-        ):  # Rebuild the set only when scanning memory is cheaper than checking each run's files.
+        # With this many runs, one scan of the transcripts in memory is cheaper than checking each run's files.
+        if len(self._runs) > len(self.table.logs) // WORKS_OF_RUN:
             self._runs = {log.work.run for log in self.table.logs.values() if lifetime.is_in_run(log.work)}
         in_memory = set(self._runs)
 
@@ -549,7 +556,8 @@ class StepStore:
 
         def after(log: Log) -> Log | None:
             work = log.work
-            # Keep unfinished work that the run sent to other agents, since they may resume it.
+            # Keep the transcripts of unfinished work that the run sent to agents outside it, since those agents may resume the
+            # work.
             is_over = lifetime.is_in_run(work) or lifetime.is_of_task(work) or log.state == "succeeded"
             is_over |= work.capability == REHEARSAL
             is_wanted = lifetime.outlasts_its_run(work) and not whatever_plans_say
@@ -604,7 +612,7 @@ class StepStore:
             if log is None:
                 gone.append(id)  # A crash may have left its temporary file.
             elif log.is_erased and id in self.table.logs:
-                # A crash came after the erasure's file was written, but before its journal record.
+                # The process crashed after it erased the file, but before it journaled the erasure.
                 changed.append(log)
             elif (new := after(log)) is not log:
                 if new is None or new.is_erased:

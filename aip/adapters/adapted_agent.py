@@ -148,7 +148,7 @@ class AdaptedAgent(Agent):
         self._model = config.model or kind.model or ""
         if self._model and kind.model is None:
             raise UsageError(
-                f"model: {self._model}: this agent brings its own model",
+                f"cannot use the plan's model {self._model}: this agent brings its own model",
                 hint="to use a model of the plan, pass `model` to agent_of",
             )
         self._tool_list = ToolList(references(kind.tools if config.tools is None else config.tools), self)
@@ -204,14 +204,14 @@ class AdaptedAgent(Agent):
                     yield {"keeps_order": True}  # A late turn would overwrite state that newer turns saved.
             elif history and declared(type(turn.context), KEPT) and turn.keys.is_explicit:
                 raise UsageError(
-                    f"{type(turn.context).__name__} has fields that are `aip.Kept`, but the caller keeps this history",
-                    hint="talk to the agent in a conversation that AIP keeps, or load those fields from a database",
+                    f"{type(turn.context).__name__} has fields that are `aip.Kept`, but AIP does not store this chat",
+                    hint="talk to the agent in a conversation that AIP stores, or load those fields from a database",
                 )
             reported = 0  # The number of model requests already reported to the caller.
             async with aclosing(_completed(self.parts(prompt, turn, report), turn)) as parts:
                 async for raw_part in parts:
                     part = raw_part
-                    # Save the `Kept` fields before the turn ends, in case it is stopped later.
+                    # Save the context's `aip.Kept` fields as the turn proceeds, in case it is stopped before its end.
                     if keep is not None and "delta" not in part:
                         await keep()
                     if "answer" in part and turn.state and not has_log:
@@ -259,7 +259,7 @@ class AdaptedAgent(Agent):
     async def save(self, ctx: Context, state: dict[str, Any]) -> None:
         checkpoint = {**state, KEPT_KEY: self._kept} if self._kept else state
         turn = turn_of(ctx)
-        # Under `aip/v2` an author's subclass may not call `ctx.checkpoint` in durable code.
+        # Under `aip/v2`, durable code may not call `ctx.checkpoint`, so save through the turn instead.
         await (
             turn.checkpoint(marked(self, checkpoint)) if turn.keys.is_explicit else ctx.checkpoint(checkpoint)
         )
@@ -348,8 +348,8 @@ async def _charged(ctx: Context, own: OwnModel) -> AsyncIterator[Report]:
     """Reserve budget for one run of a framework's own model, then charge the usage that it reports."""
     if not own.priced and (why := await money_limit(ctx.reserve)):
         raise Unpriced(
-            f"this agent's own model has no price, and money is limited: {why}",
-            hint="give agent_of its own_model with input_price and output_price; zeros if it is free",
+            f"this agent's own model has no price, so a spending limit cannot be enforced: {why}",
+            hint="set `input_price` and `output_price` in the `own_model` of agent_of; use 0 if the model is free",
         )
     report = Report()
     async with ctx.reserve(**own.amounts()) as held:
@@ -391,7 +391,8 @@ def adapted_class(base: type[Kind], framework_agent: Any, name: str, doc: str, *
     )
     add_functions(kind, kind.tools)
     references(kind.tools)
-    # The answers of an agent's own model cannot be recorded, so recorded tool results would not match a later attempt.
+    # An agent with its own model client is not durable. Its model's answers cannot be recorded, so a later attempt might
+    # request other tool calls than the recorded ones.
     if options["model"] is None:
         kind.capabilities = {
             name: replace(spec, terms=replace(spec.terms, durable=False))
@@ -403,8 +404,8 @@ def adapted_class(base: type[Kind], framework_agent: Any, name: str, doc: str, *
 def _check(options: dict[str, Any]) -> None:
     if options["model"] is None and options["own_model"] is None:
         raise UsageError(
-            "agent_of(model=None): an agent with a model client of its own must declare what one run may use",
-            hint="own_model=OwnModel(tokens=50_000, input_price=…, output_price=…)",
+            "agent_of(model=None): an agent with a model client of its own must declare what one run may use in `own_model`",
+            hint="pass a limit, such as own_model=OwnModel(tokens=50_000, input_price=…, output_price=…)",
         )
     if options["context"] is not None and not callable(options["context"]):
         raise UsageError(

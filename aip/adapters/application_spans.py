@@ -154,7 +154,7 @@ class _Spans:
             _WORK_IDS.reset(token)
 
     def context_for(self, tracer: trace.Tracer, context: Context | None) -> Context | None:
-        """Return a context with the work's root span as parent, unless the work's code has already set a parent."""
+        """Return a trace context with the durable work's root span as parent, unless the application has set a parent."""
         if not self._root.get_span_context().is_valid:  # The application's provider is not the global one.
             self._root = self._start_root(tracer)
         parent = trace.get_current_span(context).get_span_context()
@@ -163,7 +163,10 @@ class _Spans:
         return trace.set_span_in_context(self._root, context)
 
     def ids_for(self, turn: Any, name: str, context: Context | None, serial: int) -> _FixedIds | None:
-        """Return span ids that are the same in every attempt, so that child spans exported before a wait keep a valid parent."""
+        """Return span ids that are the same in every attempt, so that child spans exported before a wait keep a valid parent.
+
+        `serial` is the number of the running step. Returns None once too many spans are tracked.
+        """
         if len(self._counts) >= PLACES_MAX:
             return None
         attempt, parent = self._attempt, trace.get_current_span(context).get_span_context()
@@ -188,7 +191,7 @@ class _Spans:
             return
         if (
             is_checkpointed and span.context.span_id in self._parents
-        ):  # Its exported children need this span, even if a wait cut it off.
+        ):  # Export this span even if a wait interrupted it, since its children were already exported.
             self._parents.remove(span.context.span_id)
             if _is_wait(error):
                 span.set_status(trace.StatusCode.OK)
@@ -216,7 +219,10 @@ class _Spans:
 
 
 def _below(tracer: Any, trace_id: int, parent_id: int, context: Context | None) -> Context:
-    """Return a context with a remote parent span. Sampling depends on the trace id, so it matches the other process."""
+    """Return a trace context whose parent is a span in another process.
+
+    The sampling decision is derived from `trace_id`, so both processes make the same decision.
+    """
     is_sampled = tracer.sampler.should_sample(Context(), trace_id, "").decision.is_sampled()
     parent = trace.SpanContext(trace_id, parent_id, True, trace.TraceFlags(is_sampled))
     return trace.set_span_in_context(trace.NonRecordingSpan(parent), context)

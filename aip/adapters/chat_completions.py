@@ -92,8 +92,8 @@ def _transport(turn: TurnLimits | RunModel) -> Any:
         async def handle_async_request(self, request: Any) -> Any:
             if not request.url.path.endswith("/chat/completions"):
                 raise UsageError(
-                    f"{request.url.path}: the plan's model answers chat completions and nothing else",
-                    hint="take what needs another endpoint out of the agent, or give it a client of its own",
+                    f"unsupported endpoint {request.url.path}: the plan's model answers chat completions and nothing else",
+                    hint="remove the feature that needs this endpoint from the agent, or give that feature its own client",
                 )
             body = json.loads(await request.aread())
             arguments, model = arguments_of(body), str(body.get("model"))
@@ -136,7 +136,7 @@ def arguments_of(body: Mapping[str, Any]) -> dict[str, Any]:
         if name not in PASSED_AS:
             raise InvalidPayload(
                 f"{name}: the plan's model does not take it",
-                hint="take it out of the settings that the framework gives its model",
+                hint="remove this unsupported setting from the framework's model settings",
             )
         arguments[PASSED_AS[name]] = value
     tools, choice = _tools(body.get("tools") or []), body.get("tool_choice")
@@ -166,7 +166,8 @@ def _reasoning(given: Any) -> dict[str, Any]:
     for name, value in given.items():
         if value is not None and name not in ("effort", "summary", "generate_summary"):
             raise InvalidPayload(
-                f"reasoning.{name}: the plan's model does not take it", hint="give only an effort"
+                f"reasoning.{name}: the plan's model does not support this option",
+                hint="set only `reasoning.effort`",
             )
     return {"reasoning_effort": given["effort"]} if given.get("effort") else {}
 
@@ -189,7 +190,7 @@ def _schema(response_format: Any) -> dict[str, Any] | None:
     if kind == "json_schema":
         schema: dict[str, Any] = response_format["json_schema"]["schema"]
         return schema
-    raise InvalidPayload(f"response_format: {kind!r}; use text, json_object or json_schema")
+    raise InvalidPayload(f"response_format: unsupported type {kind!r}; use text, json_object or json_schema")
 
 
 # Answers ----------------------------------------------------------------------------------------------------------------

@@ -1,15 +1,18 @@
-"""`ContextRules` of `aip/v2`: each field of a framework's context is recorded data or a declared service (rule 3).
+"""Implements rule 3 of `aip/v2`: each field of a framework's context object is either recorded or declared as a service.
+
+A service field, such as a database client, is never recorded.
 
 A replay builds a new context, and skips the tools, nodes and callbacks that are already recorded. So the record of such a call
-lists each location that the call changed (`turns/context_data.py`), and the replay applies those changes to the new context.
-The record's `fields` entry has one map per context, whose values are the changes:
+lists each location in the context that the call changed (`turns/context_data.py`), and the replay applies those changes to the
+new context. The record's `fields` entry has one map of changes per context. A change has these entries:
 
     key         the path of the location; for a removed key, the path of its container
-    value       the new value, without the data that the changed locations held before (`turns/given_data.py`), and `in_place`
+    value       the new value; data that the changed locations already held is not copied into it (`turns/given_data.py`)
+    in_place    the objects that were changed in place and not replaced
     gone        the digest of a removed key
     lost        the reason why the change could not be recorded; this stops the work
 
-A recorded field belongs to one turn. Changing an object that outlives the turn, or that another turn uses, stops the work.
+A recorded field belongs to one turn. Changing an object that outlives the turn, or that another turn uses, is an error.
 
 Calls that share a mutable context run one at a time, so that each record holds the changes of a single call.
 """
@@ -62,8 +65,8 @@ class DeclaredContexts:
             return
         if declared(type(context), KEPT) and context is not getattr(self.keys.adapter, "context", None):
             raise UsageError(
-                f"{type(context).__name__} has fields that are `aip.Kept`, and this run has no chat to keep them for",
-                hint="make this context in `agent_of(context=…)`, or keep its data with `ctx.update`",
+                f"{type(context).__name__} has `aip.Kept` fields, but this run has no chat to keep them for",
+                hint="create this context in `agent_of(context=…)`, or store its data with `ctx.update`",
             )
         try:
             pictures = data.pictures(context)
@@ -75,10 +78,13 @@ class DeclaredContexts:
         self._started[id(context)] = context, can_change or isinstance(context, dict)
 
     def check_own(self, context: Any, name: Any, objects: Iterable[Any], use: str = "") -> None:
-        """Raise `InvalidPayload` if any of the objects outlives the turn. The search is slow, so passed checks are cached."""
+        """Raise `InvalidPayload` if any of `objects`, which belong to the context's field `name`, outlives the turn.
+
+        The search is slow, so passed checks are cached.
+        """
         agent = turn_of(self._ctx).instance
         passed, objects = _PASSED.setdefault(type(agent), set()), list(objects)
-        # The depth is part of the cache key, since a deeper change may reach other objects.
+        # Cache the check per nesting depth, since a change deeper in the field may involve objects that were not checked.
         depth = min(len(objects), data.DEPTH_MAX)
         checked = type(context).__qualname__, name, use, depth
         if objects and checked not in passed:
@@ -99,13 +105,14 @@ class DeclaredContexts:
     def resume(self, context: Any, state: dict[str, Any], turn: str) -> Callable[[], None]:
         names = sorted(declared(type(context), KEPT))
         try:
-            for name in names:  # If such a field were shared, the chat would get a copy of all its data.
+            # Refuse `Kept` fields that other chats share, since this chat would store their data too.
+            for name in names:
                 picture = data.picture(context, name, getattr(context, name, None))
                 self.check_own(context, name, [context, *data.changeable_objects(picture)], KEPT)
         except InvalidPayload as error:
             raise UsageError(error.message, hint=DECLARE_SERVICE) from None
         before = state.get("before" if state.get("turn") == turn else "after") or {}
-        if "changes" in before and names:  # The earlier turns ran under `aip/v1` rules.
+        if "changes" in before and names:  # Only turns that ran under `aip/v1` store `changes`.
             changes = [change for change in before["changes"] if change["shown"].partition(".")[0] in names]
             inference().contexts(self._ctx).resume(
                 context, {"turn": turn, "before": {**before, "changes": changes}}, turn
@@ -211,10 +218,16 @@ class FieldChanges:
                 f"{self.what} cannot be replayed: {error.message}", hint=DECLARE_SERVICE
             ) from None
         if any(record.get("fields", ())[len(self.contexts) :]):
-            raise StepsDiverged(f"{self.what} has changed a context that this run lacks", hint=_FRESH)
+            raise StepsDiverged(
+                f"cannot replay {self.what}: it changed a context object that this attempt does not have",
+                hint=_FRESH,
+            )
 
     def _target(self, context: Any, change: dict[str, Any], removed: RemovedKeys) -> _Target | None:
-        """Find the location of a recorded change. Return None if the location is now a service field, or is already removed."""
+        """Find the location of a recorded change in `context`.
+
+        Return None if the field has since been declared a service, which is not replayed, or if a removed key is already gone.
+        """
         if "lost" in change:
             raise StepsDiverged(change["lost"], hint=DECLARE_SERVICE)
         path, owners, parts = value_of(change["key"]), [context], data.fields(context)
@@ -232,7 +245,7 @@ class FieldChanges:
             path[-1] in parts or change["is_new"] or isinstance(owners[-1], dict)
         ):
             raise StepsDiverged(
-                f"{self.what} has changed {data.shown(owners[-1], path[-1])}, which the class no longer has",
+                f"cannot replay: {self.what} has changed {data.shown(owners[-1], path[-1])}, which the class no longer has",
                 hint=_FRESH,
             )
         return _Target(change, path, owners, parts.get(path[-1]), path[-1] in parts)
@@ -260,7 +273,7 @@ class FieldChanges:
         )
 
     def _claim(self, context: Any, name: Any, changed: Iterable[Any]) -> None:
-        """Refuse changes to objects that other work also uses, since a record would capture and overwrite that work's data."""
+        """Refuse changes to objects that another turn also uses, since a replay would overwrite that turn's data."""
         others = [call for call in _RUNNING if call.attempt is not self.attempt]
         self.attempt.check_own(context, name, objects := [context, *changed])
         for value in objects:

@@ -163,9 +163,9 @@ def _is_root(path: str | None) -> bool:
 async def _repeatable(operation: str, path: str, *more: Any) -> Any:
     """Run one of `_OPERATIONS` in a way that is safe to replay, and return its result.
 
-    For history files, deepagents passes different arguments in each attempt, which a replay would report as divergence. So the
-    arguments are recorded, and the operations of earlier attempts are replayed first. A recorded operation of the same kind on
-    the same file replaces the current one.
+    For its conversation history files, deepagents passes different arguments in each attempt, which a replay would reject. So
+    the arguments are recorded. A replay runs the recorded operations in order, until it reaches one with the same `operation`
+    and `path`. That operation's result is returned, and `more` is ignored.
     """
     if HISTORY not in path:
         return await _OPERATIONS[operation](path, *more)

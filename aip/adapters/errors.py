@@ -70,7 +70,10 @@ Table = Mapping[type[BaseException], type[AdapterFailed]]
 def translated(
     error: Exception, framework: str, packages: tuple[str, ...], table: Table, made_at: str
 ) -> Exception:
-    """Return the error that the caller of an adapted agent should see for `error`."""
+    """Return the error that the caller of an adapted agent should see for `error`.
+
+    `table` maps the exceptions of the framework's `packages` to AIP's errors. `made_at` is the location of the `agent_of` call.
+    """
     if (aip_error := aip_error_in(error)) is not None:
         return aip_error
     if not _is_of(error, packages):
@@ -119,7 +122,7 @@ def missing(extra: str) -> Unavailable:
 
 
 def cannot_wait(tool: str) -> UsageError:
-    """Return the error for a tool that must wait for a person, in an agent that cannot resume as its answers are unrecorded."""
+    """Return the error for a tool that must wait for a person, in an agent whose model answers cannot be replayed."""
     return UsageError(
         f"{tool} needs a person, and an agent with its own model client cannot wait: it would repeat its work",
         hint="give agent_of a model of the plan",

@@ -182,8 +182,8 @@ def install_tools(module: ModuleType) -> None:
         return await call.guarded(lambda: arun(self, call.input, *given, **options))
 
     async def ordered_arun(self: Any, *given: Any, **options: Any) -> Any:
-        # Fix this call's position among the workspace calls now, since the tool's callbacks run in threads and finish in any
-        # order.
+        # Queue a workspace tool now, so that workspace calls run in the order in which they were made. Later would be too late,
+        # since the tool's callbacks run in threads and finish in any order.
         if not is_of_workspace(self) or (turn := governed_turn()) is None:
             return await governed_arun(self, *given, **options)
         async with turn.in_order(True):
@@ -193,7 +193,7 @@ def install_tools(module: ModuleType) -> None:
 
 
 def is_of_workspace(tool: Any) -> bool:
-    """Return whether a tool only calls the workspace."""
+    """Return whether a tool does nothing but call AIP's workspace, which runs commands and stores files for the agent."""
     return bool((tool.metadata or {}).get(OF_WORKSPACE)) or is_on_backend(tool)
 
 
@@ -205,7 +205,7 @@ def is_on_backend(tool: Any) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class _Bubbling:
-    """Wraps an interrupt or command that propagates through a tool. The tool has neither failed nor finished."""
+    """Wraps a LangGraph interrupt or `Command` that was raised through a tool. The tool has neither failed nor finished."""
 
     error: Exception
 
@@ -309,8 +309,8 @@ class ToolCall:
             result.content = merge_content(result.content, self._note)
         return result
 
-    # The methods below replay records written by earlier releases. Those store a tool's steps beside the tool call, in the step
-    # sequence of the graph task.
+    # The methods below replay records from earlier AIP releases, in which a tool's inner steps are numbered as steps of the
+    # graph task and not of the tool call.
 
     async def admit(self) -> None:
         loop = asyncio.get_running_loop()
@@ -335,7 +335,7 @@ class ToolCall:
         await asyncio.wait([self._call, admitted], return_when=asyncio.FIRST_COMPLETED)
         if not admitted.done():
             await self._end(None)
-            raise NotReplayed(f"{self._tool.name} has no recorded result")
+            raise NotReplayed(f"cannot replay the call: {self._tool.name} has no recorded result")
 
     @contextlib.contextmanager
     def ending(self, wait: Callable[[Any], Any]) -> Iterator[None]:

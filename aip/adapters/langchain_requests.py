@@ -65,7 +65,10 @@ def name_of(model: Any) -> str:
 
 
 def address_of(model: Any) -> str:
-    """Return the URL that a model's client calls. For a non-vendor class, which may run locally, return a placeholder address."""
+    """Return the URL that a model's client calls, or "" if it sets none.
+
+    For a class that is not from a known vendor's package, and so may run locally, return `model:CLASS`.
+    """
     packages = {cls.__module__.partition(".")[0] for cls in type(model).__mro__}
     if packages.isdisjoint(f"langchain_{vendor}" for vendor in VENDORS):
         return f"model:{type(model).__name__}"
@@ -104,14 +107,14 @@ def _effort(thinking: Any, budget: int | None, effort: str | None) -> str | int 
         return effort or "high"  # Anthropic's default.
     elif thinking:
         raise InvalidPayload(
-            f"thinking: the plan's model does not support type {kind!r}",
-            hint="use enabled, adaptive or disabled",
+            f"invalid `thinking` setting: the plan's model does not support type {kind!r}",
+            hint="use 'enabled', 'adaptive' or 'disabled'",
         )
     return budget if budget and budget > 0 else effort
 
 
 def _blocks(model: Any, options: dict[str, Any], has_search: bool) -> str:
-    """Return the API whose block format the model uses for `content`, or "" if `content` is a plain string."""
+    """Return the format of the model's `content`: "responses" (OpenAI's blocks), "messages" (Anthropic's), or "" for a string."""
     if hasattr(model, "_use_responses_api"):
         return "responses" if model._use_responses_api({**_settings(model), **options}) else ""
     return "messages" if has_search else ""

@@ -109,9 +109,8 @@ class LangGraphAgent(AdaptedAgent):
         from .langgraph_tools import CALLS_APART, set_calls_apart
 
         ctx, name = turn.ctx, turn.ctx.idempotency_key
-        asks = turn.is_chat or not {"message", "attempt"}.isdisjoint(
-            ctx.labels
-        )  # In these cases no caller is there to call `resume`.
+        # A chat, a durable message or a task has no caller to call `resume`, so the agent asks the person itself.
+        asks = turn.is_chat or not {"message", "attempt"}.isdisjoint(ctx.labels)
         built = await self._built(turn)
         state, stream = ChatState(built, turn, self.made_at), AnswerStream(built, prompt, turn.is_chat)
         if turn.is_chat and conversation_owner(ctx.agent) and state.has_lasting_values:
@@ -119,8 +118,8 @@ class LangGraphAgent(AdaptedAgent):
             yield {"keeps_order": True}
         graph = built
         is_volatile = not _has_checkpointer(built) or _is_volatile(built)
-        # This choice must not depend on `asks`, which changes when a call that waits for approval is converted to a durable
-        # message.
+        # `has_no_thread` must be the same in every attempt, so it cannot depend on `asks`. That flag changes when a call that
+        # waits for approval is converted to a durable message.
         has_no_thread = (
             turn.is_chat or _is_volatile(built) or _needs_all_checkpoints(built) or turn.context is not ctx
         )
@@ -424,7 +423,7 @@ def _expect_workspace_use(graph: Any) -> None:
         ):
             return
     raise UsageError(
-        "workspace: a compiled graph cannot be given the tools of a workspace",
+        "`workspace=True` has no effect: a compiled graph cannot be given the tools of a workspace",
         hint="give agent_of a function of `model` and `tools` that returns the graph, "
         "or give a deep agent `backend=aip.adapters.deepagents.WorkspaceBackend()`",
     )

@@ -1,10 +1,13 @@
 """Governs the author's own graph nodes that receive a model's tool calls as input and may execute them directly.
 
-Normally the rules are applied to such a call as soon as the model answers (`TurnLimits.admit`). If a `ToolNode` of the graph
-has the tool, they are applied later, so that the model can read a denial. In that case they are also applied in two other
-places. One is before a node that cannot pass the call on to the `ToolNode`. The other is in or before any node or middleware
-that reads calls and could execute one, by using the tool's bare function, a library with external effects, or data from which
-it writes results. If any other node answers a call that the guard has not checked, the call is reported as ungoverned.
+Normally the policy rules check a tool call as soon as the model answers (`TurnLimits.admit`). If a `ToolNode` of the graph has
+the tool, the check waits until that node runs, so that the model can read a denial.
+
+Another node could execute the call before then. So the rules also check the call before a node that cannot pass it on to the
+`ToolNode`, and in or before any node or middleware whose code reads tool calls and could execute one. Code could do that if it
+uses the tool's plain function or a library with external effects, or builds tool results from stored data.
+
+If any other node answers a call that the guard has not checked, the call is reported as ungoverned.
 """
 
 from __future__ import annotations
@@ -93,7 +96,8 @@ def watched(graph: GraphRun, task: Any, calls: list[dict[str, Any]]) -> Iterator
         _answered(_values(task.input)) if graph.tools else set()
     )  # A node may change its input in place.
     yield
-    # After an interrupt, a tool result written by the node is a person's answer. A nested agent has its own tools.
+    # Report nothing after an interrupt, where the result is a person's answer. Also report nothing if the node ran a nested
+    # agent, whose tools may have the same names.
     if turn.is_older or scratchpad.resume or turn.runs != runs or not _is_authors(graph, task):
         return
     written = [msg for _, value in task.writes for msg in _listed(value)]

@@ -176,7 +176,7 @@ def _sending(turn: TurnLimits, task: Any) -> Iterator[None]:
         yield
     finally:
         where["__pregel_send"] = original
-        with suppress(ValueError):  # The garbage collector closes a lost task in another context.
+        with suppress(ValueError):  # `reset` fails if garbage collection runs this in another context.
             SEND.reset(token)
 
 

@@ -128,10 +128,10 @@ async def _question(interrupt: Any, turn: TurnLimits, name: str) -> Any:
 
 
 async def approve_breakpoints(graph: Any, now: StateSnapshot, turn: TurnLimits) -> None:
-    """Request approval for each node at which the thread has stopped. Raise `ApprovalDenied` if one is refused.
+    """Request approval for each node at whose breakpoint the LangGraph thread has stopped. Raise `ApprovalDenied` on refusal.
 
-    A thread does not record why it stopped, and a run always passes the breakpoint at which it starts. So the breakpoints are
-    derived from the graph's definition.
+    A thread does not record why it stopped, and resuming it would skip the breakpoint that it is at. So this function works out
+    from the graph's definition whether the next nodes have breakpoints.
     """
 
     async def nothing() -> None:

@@ -133,7 +133,7 @@ class PlanModel(BaseChatModel):
     async def _admit(self, answer: Mapping[str, Any]) -> None:
         """Apply the policy rules to an answer's tool calls, since any node might execute them.
 
-        Skip tools only a `ToolNode` runs.
+        Skip the tools that only a `ToolNode` can run, since the guard checks those when they run.
         """
         if answer["tool_calls"] and not self.gives_output:
             left = set[str]()
@@ -188,7 +188,7 @@ class PlanModel(BaseChatModel):
         """Request output that matches a schema. The model agent validates the output and allows one repair attempt."""
         if include_raw or kwargs:
             raise UsageError(
-                f"with_structured_output: the plan's model takes the schema alone, not {['include_raw', *kwargs]}"
+                f"with_structured_output: the plan's model takes only a schema, not the options {['include_raw', *kwargs]}"
             )
         json_schema = convert_to_json_schema(schema)
         parser: Any = JsonOutputParser()
@@ -319,7 +319,9 @@ def final_answer(outcome: dict[str, Any]) -> Any:
     """Return a message graph's answer: its structured response if it has one, otherwise its last message."""
     if outcome["interrupts"]:
         raise Interrupted(
-            "the graph waits for a person", thread=outcome["thread"], interrupts=outcome["interrupts"]
+            "there is no answer yet: the graph waits for a person",
+            thread=outcome["thread"],
+            interrupts=outcome["interrupts"],
         )
     output = outcome["output"]
     if isinstance(output, dict) and output.get("structured_response") is not None:

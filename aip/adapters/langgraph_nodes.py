@@ -81,8 +81,8 @@ class Execution:
         raised: Any = self._raised.args[0] if isinstance(self._raised, GraphInterrupt) else ()
         if len(raised) != 1 or raised[0].id in self._graph.bubbling:
             return False
-        # The results of any subtasks that the node started are in the checkpointer, so a replay must run the node to reach
-        # them.
+        # Do not record the interrupt of a node that started subtasks, unless AIP answers it. Their results are in the
+        # checkpointer, and a replay gets them only by running the node.
         return is_answered_here(raised[0], self._graph.run.turn) or not self._scratchpad.call_counter()
 
     def _listen(self) -> list[Any]:
@@ -129,7 +129,8 @@ class Execution:
                 self._stream_messages(record.get("converted", ()))
             if "parent" in record:
                 raise ParentCommand(dataclasses.replace(record["parent"], graph=_parent_of(task)))
-            # Raise the interrupt again, since its id derives from the task id, which differs in each attempt.
+            # Call `interrupt` anew instead of restoring the old exception. Its id derives from the task id, which differs in
+            # each attempt.
             if "interrupt" in record:
                 kept, schema = record["interrupt"]
                 for _ in scratchpad.resume:
@@ -211,7 +212,11 @@ def _restored(*kept: Any) -> Any:
 
 
 def _with_ids(channel: Any, name: str, value: Any) -> Any:
-    """Assign message ids now, since the reducer would generate different ones in a replay. Later records refer to these ids."""
+    """Return a write to a message channel with ids assigned to its messages.
+
+    The ids are then recorded. The channel's reducer would generate different ids in a replay, which later records would not
+    match.
+    """
     reducer = getattr(channel, "operator", None) or getattr(channel, "reducer", None)
     reducer_name = getattr(getattr(reducer, "func", reducer), "__name__", type(channel).__name__)
     if "messages" not in reducer_name and reducer_name != "TranscriptChannel":

@@ -27,7 +27,8 @@ def _on_rewound(original: Any, name: str) -> Any:
             return graph
         if saver in (None, True, False) or hasattr(saver, FRESH):
             return graph
-        # This call cannot be recorded on a blocked loop. The next graph run's input check detects any difference.
+        # A synchronous call that blocks the event loop cannot be recorded. If its replay differs, the input check of the next
+        # graph run detects that.
         if not name.startswith("a") and turn.loop.is_blocked():
             return graph
         graph = copy.copy(graph)
@@ -44,9 +45,10 @@ def _on_rewound(original: Any, name: str) -> Any:
 
 
 def rewound(turn: TurnLimits, saver: Any, writes: bool = True) -> Any:
-    """Wrap a checkpointer so that its first read returns what the first attempt saw.
+    """Wrap the checkpointer `saver` so that, in a replay, its first read returns what the first attempt read.
 
-    Once this attempt `writes` to a thread, later reads get the latest checkpoint.
+    `writes` means that the caller will write to the thread. Later reads of that thread in this attempt then get the latest
+    checkpoint.
     """
     is_first = [True]
 

@@ -13,7 +13,11 @@ GRAPH = "__aip_graph"
 
 @dataclass(slots=True)
 class GraphRun:
-    """One run of a graph. `key` is derived from its input, and `place` from the order in which the turn started its graphs."""
+    """One run of a graph.
+
+    `key` and `place` identify the run in a replay: `key` by a hash of its input, and `place` by its position among the graphs
+    that the turn started.
+    """
 
     run: Run
     key: str

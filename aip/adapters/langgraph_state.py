@@ -48,7 +48,8 @@ class ChatState:
         self._values = self._loaded("values", dict)
         history, kept = turn.history(), []
         marks = [_mark(past.prompt, past.answer) for past in turn.earlier] if "after" in turn.state else []
-        # If `after` is not among the marks, the conversation branched before the turn that `after` identifies.
+        # `after` is the digest of the turn that last removed messages. Use the messages stored then only if that turn is in
+        # this history, which may have branched off before it.
         if turn.state.get("after") in marks:
             later = turn.earlier[len(marks) - marks[::-1].index(turn.state["after"]) :]
             history = history[len(history) - sum(len(past.details.work) + 2 for past in later) :]
@@ -92,7 +93,7 @@ class ChatState:
         return {"messages": [*self._given, {"role": "user", "content": prompt}]}
 
     def during(self, values: Any) -> dict[str, Any]:
-        """Return the state after a step, which is saved in case the turn fails or is stopped."""
+        """Return the chat state to save after a graph step that produced `values`, in case the turn later fails or is stopped."""
         lasting = {
             name: value for name, value in _state_in(self._graph, values).items() if name not in OF_ONE_TURN
         }

@@ -4,9 +4,9 @@ A graph also uses its model to classify, plan and draft, and only the end of the
 text cannot be taken back, so a model's text is streamed only if all conditions below hold. Any other answer is sent in one
 piece at the end.
 
-    the node      is the last one, or offers tools and may be the last; a subgraph must be the last node of its parent
-    the request   has the user's prompt as a message, and demands neither a schema nor a tool
-    the text      is prose rather than a short label or JSON, unless the request offers tools
+  - The node is the graph's last, or it offers the model tools and may be the last. A subgraph must be its parent's last node.
+  - The request includes the user's prompt as a message, and forces neither an output schema nor a tool call.
+  - The text is prose rather than a short label or JSON, unless the request offers tools.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class AnswerStream(BaseCallbackHandler):
         self._requests[str(run_id)] = is_free and has_prompt, bool(params.get("tools"))
 
     def retold(self, now: StateSnapshot) -> Iterator[Part]:
-        """Yield the tool calls and results of earlier attempts."""
+        """Yield the tool calls and results that earlier attempts left in the thread's snapshot `now`."""
         yield from self._work(now.values)
         for task in now.tasks:
             yield from (
@@ -116,7 +116,7 @@ class AnswerStream(BaseCallbackHandler):
                     yield from ({"delta": text, "node": node} for text in self._held.pop(id))
 
     def _request(self, message: str) -> tuple[bool, bool]:
-        # A message id ends with its run id, unless the author's own client assigned the id.
+        # Requests are stored by LangChain's run id, which ends the message id unless the author's own client assigned that id.
         return self._requests.get(message[-UUID_CHARS:], (True, False))
 
     def _has_tools(self, message: str, graph: Any, node: str) -> bool:

@@ -51,9 +51,10 @@ def install(module: ModuleType) -> None:
 
 
 def _guarding(node: Any, call: Any, runtime: Any) -> TurnLimits | None:
-    """Return the turn that must guard the middleware, or None if the tool's own hook is enough.
+    """Return the current turn if its guard must check `call` before the node's middleware runs, or else None.
 
-    Calls of tools that the node lacks were already checked when the model answered.
+    None means that the check at the tool itself is enough. A call of a tool that `node` lacks was checked when the model
+    answered.
     """
     wrappers, tool = [node._wrap_tool_call, node._awrap_tool_call], node.tools_by_name.get(call["name"])
     turn = governed_turn() if any(wrappers) and tool is not None else None

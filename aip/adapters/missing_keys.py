@@ -4,8 +4,8 @@ A constructor that fails for lack of a key is run again with `PLACEHOLDER`. The 
 would hide the real key in a `.env` file or in `aip secret`, and would reach child processes. No request is ever sent with the
 placeholder (`check_key`, and `runtime/turns/backstop.py`), so a vendor never gets a prompt meant for the plan's model.
 
-Code that catches the constructor's error handles a missing key itself, so it still gets that error. The exception is a turn
-under `ungoverned: refuse`, where the code could not use a key of its own anyway.
+If the author's code catches the constructor's error, it handles a missing key itself, so the error is still raised to it. This
+does not apply under the plan setting `ungoverned: refuse`, where the code could not use a key of its own anyway.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def check_key(client: Any, model: str, why: str = "") -> None:
         return
     what = f"model {model}" if model else "this request"
     raise UsageError(
-        f"the client for {what} has no API key, and {why or 'no model of the plan has taken the request'}",
+        f"the client for {what} has no API key, and {why or 'no model of the plan could serve the request'}",
         hint=f"{cure(what, why or UNSERVED)}; or set the vendor's key, such as OPENAI_API_KEY, before the client is made",
     )
 
@@ -82,7 +82,10 @@ def _for_subclasses(base: Any, change: Callable[[Any], None]) -> None:
 
 
 def _check_provider(kind: Any) -> None:
-    """Add a key check to the requests of models whose SDK has no hook. `openai` and `anthropic` have hooks that may reroute."""
+    """Make the pydantic-ai model class `kind` refuse to send the placeholder key.
+
+    Skip clients of `openai` and `anthropic`, whose requests AIP intercepts later and may still send to a plan model.
+    """
 
     def checked(send: Any) -> Any:
         @functools.wraps(send)

@@ -1,12 +1,12 @@
 """Chooses the plan model that replaces a model named in the author's code (`aip/models/profiles/serving.py`).
 
 In durable work, reading the plan's models is a recorded step, so a replay makes the same choice as the first attempt, even
-after the service is updated. Each scope records the models once, because a replay skips finished tools and nodes together with
-their steps.
+after the service is updated. Each tool or node records the models for itself, because a replay skips finished tools and nodes
+together with their steps.
 
-A program that works with its own client must not fail because of an implicit choice. So if a plan model that does not
-explicitly `serve` the name cannot handle a request, the program's own client is used instead, unless the plan refuses
-ungoverned calls.
+A program that works with its own client must not fail because AIP chose another model for it. So if a plan model cannot handle
+a request, the program's own client is used instead. This does not apply if the plan model lists the requested name in `serves`,
+or if the plan refuses ungoverned calls.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ STEP = "aip.models"
 # The statuses of a `model.rejected` error that indicate an unsupported request. Status 0 means that nothing was sent.
 UNFIT = (0, 400, 422)
 
-# The plan's models, by turn and scope.
+# Caches the plan's models, by turn and by the part of the turn, such as a tool or node, that read them.
 _known: WeakKeyDictionary[TurnLimits, dict[str, list[Served]]] = WeakKeyDictionary()
 
 
@@ -73,7 +73,10 @@ async def embedding_model_for(turn: TurnLimits, name: str, base_url: str | None 
 
 
 async def gives_way(turn: TurnLimits, name: str, error: Exception) -> str:
-    """Return the reason to retry a failed request with the code's own model `name`, or "" if `error` should be raised."""
+    """Decide whether a request that the plan's model failed with `error` falls back to the model `name` in the author's code.
+
+    Return the reason for falling back, or "" if `error` should be raised.
+    """
     cause = aip_error_in(error)
     if cause is None or not _is_unfit(cause) or is_refusing(turn) or turn.is_older:
         return ""

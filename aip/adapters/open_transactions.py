@@ -21,7 +21,7 @@ class Transaction:
 
     def __init__(self, context: Any = None) -> None:
         self._context = context
-        self._left_by = ""  # The call that left the transaction open in an earlier attempt.
+        self._left_by = ""  # The name of the replayed call whose uncommitted writes may be lost, or "".
         self._has_writes = False  # Whether a call of this run has written in the open transaction.
 
     def changes(self) -> int:
@@ -31,16 +31,19 @@ class Transaction:
         return sum(map(_changes, (context, *islice(fields.values(), FIELDS_MAX))))
 
     def left_open(self, before: int) -> int:
-        """Return `changes()` if a call of this run has uncommitted writes, or else 0.
+        """Return the connections' total of changed rows if a call of this run has uncommitted writes, or else 0.
 
-        The value goes into a finished call's record.
+        `before` is that total at the start of the call. The result is stored in the finished call's record.
         """
         now = self.changes()
         self._has_writes = now > 0 and (self._has_writes or now != before)
         return now if self._has_writes else 0
 
     def skipped(self, what: str, recorded: int) -> None:
-        """Register a replayed call. Its writes are not lost if the connection outlived the earlier attempt."""
+        """Note that a replay skipped the call `what`, for which `left_open` had returned `recorded`.
+
+        The call's uncommitted writes count as lost, unless the connection still has them from the earlier attempt.
+        """
         self._has_writes = recorded > 0
         self._left_by = (self._left_by or what) if recorded and self.changes() < recorded else ""
 

@@ -120,7 +120,7 @@ def _recorded_hook(hooks: Any, name: str, method: Any) -> Any:
 
 
 def recorded_session(turn: TurnLimits, session: Any) -> Any:
-    """Wrap a session, which may be new, so that a replay gets the recorded reads and adds only missing items."""
+    """Wrap an SDK session so that a replay gets the recorded reads, and adds only the items that the session lacks."""
     wrapped, name = copy.copy(session), f"session.{digest(type(session).__name__, {})[:8]}"
 
     async def get_items(*given: Any, **options: Any) -> Any:

@@ -49,7 +49,7 @@ ON_SERVER = ("previous_response_id", "auto_previous_response_id", "conversation_
 class _AgentsRun:
     run: Run
     config: Any
-    first: tuple[Any, ...]  # The agents that get the tools of `agent_of`.
+    first: tuple[Any, ...]  # The starting agent and its copy, which get the tools passed to `agent_of`.
     is_on_server: bool  # Whether OpenAI's server stores the conversation.
     models: dict[int, str] = dataclasses.field(
         default_factory=dict
@@ -212,10 +212,10 @@ def _settings(original: Any) -> Any:
     def get_model_settings(agent: Any, run_config: Any, *given: Any, **options: Any) -> Any:
         if (here := _current()) is None:
             return original(agent, run_config, *given, **options)
-        # Newer SDK versions pass the model as an argument. They also pass the author's agent rather than its copy, so the model
-        # cannot be looked up by agent.
+        # Newer SDK versions pass the model as an argument, so test that. A lookup by agent would fail there, since they pass
+        # the author's agent and not AIP's copy of it.
         is_plans = isinstance(given[0], _plan_model_class()) if given else bool(here.models[id(agent)])
-        if is_plans:  # Given a model name, the SDK would send its defaults for that model.
+        if is_plans:  # Hide the model's name, or the SDK would add that model's default settings.
             run_config = copy.copy(run_config)
             run_config.model = _plan_model_class().__new__(_plan_model_class())
         settings = original(agent, run_config, *given, **options)
@@ -382,7 +382,8 @@ def _guarded_tool(tool: Any, run: Run, waits: bool) -> Any:
     """Return a guarded copy of a tool. If `waits`, its approvals go through AIP; otherwise the SDK interrupts the run."""
     turn, guarded = run.turn, copy.copy(tool)
     setattr(guarded, GUARDED, True)
-    # Wrap inside the SDK's error handler, which would otherwise report a needed approval or an effect in doubt to the model.
+    # Put the guard inside the SDK's error handler if there is one. That handler would otherwise catch the tool's errors for a
+    # needed approval or an effect in doubt before the guard, and report them to the model.
     is_handled = hasattr(guarded.on_invoke_tool, "_invoke_tool_impl")
     holder, name = (
         (guarded.on_invoke_tool, "_invoke_tool_impl") if is_handled else (guarded, "on_invoke_tool")
@@ -390,7 +391,7 @@ def _guarded_tool(tool: Any, run: Run, waits: bool) -> Any:
     invoke = getattr(holder, name)
     shared = [CodeOf(getattr(tool, "__wrapped__", invoke))]
     if waits:
-        # Otherwise the SDK would end its run. `use` waits for the approval instead.
+        # Turn off the SDK's approval, which would end its run. The wrapper below waits for the approval instead.
         guarded.needs_approval = False
 
     @functools.wraps(invoke)
@@ -436,7 +437,11 @@ async def _needs_approval(tool: Any, context: Any, arguments: str, turn: TurnLim
 
 
 def _as_read(result: Any) -> Any:
-    """Return how to record a tool's result. Plain JSON is stored as is. Other values keep their types, as they may be output."""
+    """Return the value to record for a tool's result, or `TYPED` to record the result with its types.
+
+    Plain JSON is recorded as is. Other values keep their types if possible, since a tool's result may be the run's final
+    output.
+    """
     parts = result if isinstance(result, list | tuple) else [result]
     if any(type(part).__module__.partition(".")[0] == "agents" for part in parts):
         return TYPED
@@ -509,7 +514,7 @@ async def _handed_over(turn: TurnLimits, handoff: Any, call: Any, context: Any) 
     known = handoff._agent_ref and handoff._agent_ref()
 
     def as_read(agent: Any) -> Any:
-        return agent.name if agent is known else AGAIN  # Any other agent must be chosen again by the handoff.
+        return agent.name if agent is known else AGAIN  # A replay can restore only the declared target.
 
     parsed = _object(call.arguments)
     target = await turn.own_tool(

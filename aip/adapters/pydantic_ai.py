@@ -127,7 +127,7 @@ def agent_of(
     """Return an AIP agent class that answers with a `pydantic_ai.Agent`. A plan refers to it as `use: "module:name"`.
 
     Args:
-        agent: The framework's agent, with its own tools and output type. Its `name` names the type.
+        agent: The framework's agent, with its own tools and output type. Its `name` becomes the AIP agent type's name.
         model: The name of one of the plan's `models`. None lets the code use models of its own, which needs `own_model`.
         tools: More tools: functions, capabilities such as `library.book.find`, or MCP servers such as `tools.git`.
         deps: A function that makes the dependencies of a run from the turn's `aip.Context`.
@@ -181,8 +181,8 @@ def _output(result: Any) -> Any:
 
     if isinstance(left := result.output, DeferredToolRequests):
         raise UsageError(
-            f"{[*left.approvals, *left.calls][0].tool_name} was deferred again after its approval",
-            hint="check ctx.tool_call_approved, and ask for anything else with current_context().question",
+            f"{[*left.approvals, *left.calls][0].tool_name} was deferred again after its approval, which AIP does not support",
+            hint="do not defer if `ctx.tool_call_approved` is set; ask for other input with `current_context().question`",
         )
     return result.output
 

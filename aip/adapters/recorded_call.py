@@ -1,12 +1,21 @@
-"""The record of a tool, a node or a callback of a framework: its result, its changes to the context, and its use of models.
+"""Records a call of a framework's tool, node or callback: its result, its changes to the context, and its model usage.
 
-    [READ]                a result in the form that its model reads
-    [READ, MORE]          the same with any of: `value` (the result with its types), `raised` (an exception), `lost` (why the
-                          result has no record), `used` (tokens and money), `sent` (what a tool has written to the state of its
-                          graph, beside its result), `json` (a small `value` of the author's classes as plain values, for
-                          rules), `uncommitted` (`open_transactions.py`), `raised_within` (`raised_tools.py`), and its
-                          changes: `fields` under `aip/v2` (`declared_context.py`), `context` and `globals` under `aip/v1`
-    None                  the call runs again in a replay, and the calls within it are replayed
+    record          meaning
+    [READ]          READ is the result, in the form in which the model reads it.
+    [READ, MORE]    MORE is a dict with any of the keys below.
+    None            A replay runs the call again, and replays the calls within it.
+
+    key of MORE           value
+    value                 the result with its types
+    json                  a small result of the author's own classes as JSON, for policy rules
+    raised                the exception that the call raised
+    lost                  the reason why the result could not be recorded
+    used                  the tokens and money spent
+    sent                  the writes that a tool made directly to its graph's state
+    uncommitted           a row count, if database writes were left uncommitted (`open_transactions.py`)
+    raised_within         the errors of nested tool calls (`raised_tools.py`)
+    fields                the changes to the context under `aip/v2` (`declared_context.py`)
+    context, globals      the changes to the context and to global variables under `aip/v1`
 
 An exception is recorded as the step's error, and carries MORE as an attribute.
 """
@@ -125,7 +134,7 @@ class RecordedCall:
             raise error
         if "lost" in more:
             raise StepsDiverged(
-                f"{self.what} has run in an earlier attempt, and its result {more['lost']}",
+                f"cannot replay: {self.what} has run in an earlier attempt, and its result {more['lost']}",
                 hint=_RECORDABLE,
             )
         return value_of(more["value"])[0] if "value" in more else record[0]
@@ -141,7 +150,7 @@ class RecordedCall:
         if "sent" in more:
             if "lost" in more["sent"]:
                 raise StepsDiverged(
-                    f"{self.what} has written to the state of its graph, and the value {more['sent']['lost']}",
+                    f"cannot replay: {self.what} has written to the state of its graph, and the value {more['sent']['lost']}",
                     hint=_RECORDABLE,
                 )
             SEND.get()(value_of(more["sent"]["value"]))
@@ -180,7 +189,7 @@ class RecordedCall:
             return [None, {"lost": error.message}]
 
     def _can_carry(self, error: Exception, more: dict[str, Any]) -> bool:
-        """Return whether the recorded exception can carry `more` as an attribute. In a sandbox it cannot."""
+        """Return whether the call's metadata `more` can be recorded as an attribute of `error`. In a sandbox it cannot."""
         if CURRENT.get() is None or (isinstance(error, AIPError) and not self.is_tool):
             return False
         try:
@@ -190,7 +199,10 @@ class RecordedCall:
 
 
 def _for_rules(result: Any) -> dict[str, Any]:
-    """Return a record's `json` entry for policy rules. It is omitted for framework objects, which may represent errors."""
+    """Return `{"json": …}` with a small result as JSON, for policy rules to read, or else `{}`.
+
+    Framework objects are left out, since they may represent errors.
+    """
     from pydantic_core import to_json
 
     parts = result if isinstance(result, list | tuple) else [result]
