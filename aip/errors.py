@@ -30,8 +30,8 @@ import msgspec
 
 # Error texts are capped, because a payload quoted in an error would leak data and flood the logs.
 TEXT_CHARS_MAX = 8_000
-# This key in `details` marks an error that an effect or tool raised under `aip/v2`. It may have acted, so it must not be
-# retried.
+# This key in `details` marks an error from an effect or tool of a plan in the format `aip/v2`. The effect may already have
+# happened, so the call must not be retried.
 MAY_HAVE_ACTED = "may_have_acted"
 
 
@@ -141,7 +141,7 @@ class Denied(Refused):
 class ApprovalNeeded(Refused):
     """The capability or the policy requires a person to approve the call.
 
-    A client's call continues as the message `details["message_id"]`.
+    If a client made the call, the call continues as a durable message whose id is `details["message_id"]`.
 
     A run or the broker holds the work until the decision (`runtime/guard/approval.py`).
     """
@@ -178,7 +178,7 @@ class BudgetExceeded(Refused):
 
 
 class BudgetNotDrawn(BudgetExceeded):
-    """The cell's budget lease is used up. The cell draws more from the account, then repeats the guard's check."""
+    """The cell has used up its local share of a budget. It fetches another share from the budget's account, and retries."""
 
     code = "refused.budget_not_drawn"
     retryable = True
@@ -286,10 +286,10 @@ class EventTimeout(AIPError):
 
 
 class Sleeping(AIPError):
-    """Durable work waits in `ctx.sleep` or `ctx.wait_for_event` until `details["until_s"]`. A client's call continues as the
-    message `details["message_id"]`.
+    """Durable work is suspended in `ctx.sleep` or `ctx.wait_for_event` until the time `details["until_s"]`.
 
-    A run or the broker sends the message again at that time.
+    The run or the broker resumes the work at that time. If a client made the call, the call continues as a durable message
+    whose id is `details["message_id"]`.
     """
 
     code = "work.sleeping"
@@ -304,10 +304,11 @@ class WorkRestored(AIPError):
 
 
 class EffectFailed(AIPError):
-    """An effect has failed and changed nothing, so it may be tried again under the same key.
+    """An effect has failed and changed nothing, so it may be tried again under the same idempotency key.
 
-    Raise it in an effect that has not acted. After any other exception, the effect still counts towards the limits of rules and
-    uses up its approval, and under `aip/v2` it runs again only if a person confirms that it did not happen.
+    Raise this error in an effect that has not acted. After any other exception, the effect still counts towards policy limits
+    and uses up its approval. In a plan of the format `aip/v2`, it then runs again only if a person confirms that it did not
+    happen.
     """
 
     code = "effect.failed"
@@ -315,7 +316,10 @@ class EffectFailed(AIPError):
 
 
 class EffectInDoubt(AIPError):
-    """An effect began, and its outcome is unknown. Its work waits until a person resolves `details["doubt"]`."""
+    """An effect began, and its outcome is unknown. The message or task waits until a person states whether it happened.
+
+    `details["doubt"]` is the id to pass to `aip effects resolve`.
+    """
 
     code = "effect.in_doubt"
     default_hint = "find it with `aip effects in-doubt`, check the outside system, then `aip effects resolve`"

@@ -1,8 +1,9 @@
 """`File`: a user's file, which agents accept and return (docs/guides/files.md).
 
-A file has two forms. Between a caller and its agent it may be a `blob` part that contains the bytes. In prompts, histories and
-records it is a link, `[invoice.pdf](aip-file:SHA256/invoice.pdf)`, and the broker stores the bytes. A link grants no access: it
-is resolved only among the files of the reader's person and conversation (`actors/broker/files.py`).
+A file has two forms. Between a caller and an agent it may travel as a message part of the type `blob`, which contains the
+bytes. In prompts, histories and records it is a link, `[invoice.pdf](aip-file:SHA256/invoice.pdf)`, and the broker stores the
+bytes. A link grants no access: it is looked up only among the files of the current user and conversation
+(`actors/broker/files.py`).
 """
 
 from __future__ import annotations
@@ -157,7 +158,7 @@ def _given(value: Any) -> File:
         case {"type": "blob" | "image", "data": str() | bytes() as data}:
             name = str(value.get("name") or value.get("uri") or value["type"])
             return from_base64(name, data) if isinstance(data, str) else File(name, data)
-    raise ValueError(f"give an aip.File, or the link of one ({SCHEME}…)")
+    raise ValueError(f"the value is not a file: give an aip.File, or a link to a file ({SCHEME}…)")
 
 
 def from_base64(name: str, data: str) -> File:
@@ -188,7 +189,7 @@ def is_link(file: File) -> bool:
 
 
 def load(file: File, data: bytes, text: str) -> File:
-    """Attach content to a file that was parsed from a link."""
+    """Set the bytes and the extracted text of a `File` that was created from a link, and return the file."""
     file.data, file._text = data, text
     return file
 

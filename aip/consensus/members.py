@@ -105,7 +105,10 @@ class Members(msgspec.Struct, frozen=True):
     # Quorum decisions
 
     def agreed(self, reached: Mapping[int, int]) -> int:
-        """Return the highest number that a majority has reached. During joint consensus, both voter sets need a majority."""
+        """Return the highest number that a majority has reached. `reached` maps member ids to a number such as a log index.
+
+        During joint consensus, both voter sets need a majority.
+        """
         groups = [group for group in (self.voters, self.outgoing) if group]
         return min((_agreed(group, reached) for group in groups), default=0)
 
@@ -127,7 +130,7 @@ class Members(msgspec.Struct, frozen=True):
 
     def at_once(self, steps: Sequence[tuple[Step, int]]) -> Members:
         if self.outgoing:
-            raise UsageError("a change of members is under way", hint="end it first")
+            raise UsageError("another change of members is under way", hint="finish that change first")
         changed = self._with(steps)
         if len(self.voters ^ changed.voters) > 1:
             raise UsageError("several voters cannot change at once", hint="make the change in two steps")
@@ -135,14 +138,16 @@ class Members(msgspec.Struct, frozen=True):
 
     def begin(self, steps: Sequence[tuple[Step, int]], *, by_itself: bool) -> Members:
         if self.outgoing:
-            raise UsageError("a change of members is under way", hint="end it first")
+            raise UsageError("another change of members is under way", hint="finish that change first")
         if not self.voters:
-            raise UsageError("a group without voters must be changed in one step")
+            raise UsageError(
+                "cannot begin joint consensus: a group without voters must be changed in one step"
+            )
         return msgspec.structs.replace(self, outgoing=self.voters, ends_by_itself=by_itself)._with(steps)
 
     def end(self) -> Members:
         if not self.outgoing:
-            raise UsageError("no change of members is under way")
+            raise UsageError("cannot end joint consensus: no change of members is under way")
         return Members(voters=self.voters, learners=self.learners | self.learners_next)
 
     def _with(self, steps: Sequence[tuple[Step, int]]) -> Members:
@@ -157,7 +162,7 @@ class Members(msgspec.Struct, frozen=True):
             elif step is Step.ADD_LEARNER:
                 (later if member in self.outgoing else learners).add(member)
         if not voters:
-            raise UsageError("no voter would be left")
+            raise UsageError("invalid membership change: no voter would be left")
         return Members(
             frozenset(voters), self.outgoing, frozenset(learners), frozenset(later), self.ends_by_itself
         )

@@ -85,7 +85,7 @@ class Progress:
             self._sent_bytes -= self._sent.popleft()[1]
 
     def learns_by(self, commit: int) -> bool:
-        """Return whether sending this commit index could advance the follower's commit index."""
+        """Return whether sending the leader's commit index `commit` could advance the follower's commit index."""
         return commit > self.sent_commit and self.sent_commit < self.next - 1
 
     def advance(self, index: int) -> bool:
@@ -98,7 +98,10 @@ class Progress:
         return True
 
     def retreat(self, refused: int, hint: int) -> bool:
-        """Record that the follower rejected the append after index `refused`. Returns False if the rejection is stale."""
+        """Record that the follower rejected the entries after index `refused`. Returns False if the rejection is stale.
+
+        `hint` is the follower's guess of the last index at which the two logs match.
+        """
         if self.flow is Flow.REPLICATE:
             if refused <= self.match:
                 return False

@@ -298,10 +298,10 @@ class Raft:
             self._step(message)
 
     def _written_answer(self, snapshot: Snapshot | None) -> Message:
-        """Build the acknowledgement of a write. It names the log's last entry, and is valid only in the current term.
+        """Build the message with which the disk acknowledges a write. It names the log's last entry and the current term.
 
-        While older writes are in flight, entries of an earlier term may be replaced and later restored unchanged. So each write
-        in a new term acknowledges again everything written so far.
+        An acknowledgement from an earlier term is ignored, because its entries may have been replaced, and even restored, while
+        the write was in flight. So each write in a new term acknowledges the whole log again.
         """
         index, term = (self.log.last, self.log.last_term) if self.log.new else (0, 0)
         return Message(
@@ -376,7 +376,8 @@ class Raft:
             try:
                 self.propose_change(MembersChange())
             except NotProposed:
-                # Leadership is being transferred. The new leader retries, or this member does at its next entry.
+                # A leadership transfer is in progress. The next leader proposes the change again, or this member does when it
+                # applies its next entry.
                 return
 
     # Elections ------------------------------------------------------------------------------------------------------

@@ -49,7 +49,8 @@ class Absences:
     """
 
     def __init__(self) -> None:
-        self._since: dict[int, tuple[float, int]] = {}  # Each absence's start time and commit index.
+        # For each absent member's id: the time and the group's commit index when its absence began.
+        self._since: dict[int, tuple[float, int]] = {}
 
     def update(self, reports: Mapping[int, MemberReport], newest: MemberReport, now_s: float) -> None:
         def is_back(id: int, committed: int) -> bool:
@@ -70,7 +71,10 @@ def next_repair(
     unwanted: Collection[int],
     spare_nodes: Sequence[str],
 ) -> Change | Transfer | None:
-    """Return the next repair request for the leader, or None. `lost_s` comes from `Absences`; `unwanted` voters are replaced."""
+    """Return the next membership change or leadership transfer that repairs the group, or None.
+
+    `lost_s` maps member ids to the seconds for which they have been unavailable. The voters in `unwanted` are replaced.
+    """
     leader = leader_of(reports)
     if leader is None or leader.members.outgoing:
         return None
@@ -98,7 +102,10 @@ def next_repair(
 
 
 def is_removed(id: int, reports: Mapping[int, MemberReport]) -> bool:
-    """Return whether a member's folder may be deleted. Its vote may be needed until all others know of its removal."""
+    """Return whether all responding members know that member `id` was removed.
+
+    Only then may its folder be deleted, because until then its vote may be needed.
+    """
     leader = leader_of(reports)
     if leader is None or id > leader.last_member:
         return False

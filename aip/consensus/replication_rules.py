@@ -11,7 +11,8 @@ from ..storage.stores.store import Copy
 
 class Treatment(Enum):
     LOCAL = "local"  # Not replicated: locks, temporary files, shared memory pages and derived data.
-    PRIVATE = "private"  # Only the file's name is replicated, so that a restore can list it.
+    # A secret key file. Only its name is replicated, so that a restore can report it as missing.
+    PRIVATE = "private"
     WHOLE = "whole"
     GROWS = "grows"  # An append-only file; later records may depend on each of its lines.
     LOG = "log"  # An append-only file whose writer calls `flush` when something depends on it.

@@ -3,13 +3,14 @@
 Guarantees
   - When `flush` returns, a majority has synced all that was written to the files before the call. Callers that wait together
     share one entry of the log.
-  - The replicas always hold a state that a power cut could have left. A round reads changed files until nothing but appends to
-    journals and logs has happened meanwhile, and becomes visible as a whole. So an artifact is there before the record that
-    names it, and a segment is complete before its successor exists.
+  - The replicas always hold a state that a power cut could have left. Changes are sent in rounds, each of which becomes visible
+    atomically. A round rereads changed files until the only new changes are appends to journals and logs. So a file is
+    replicated no later than the journal record that refers to it, and a journal segment is complete before the next one exists.
   - Changes that no caller waits for are sent after `SEND_EVERY_S`.
   - The cost of a round depends only on the changes: when a file grows, only its new bytes are read and sent.
 
-A new replicator compares all files with the group's table, so it needs no state but the token of the last claim.
+A new replicator compares all files with the group's file table. So the only state that it stores is the token of its last
+`Claim`, the request that makes it the group's only writer.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ from .file_table import EMPTY, REMOVED, Batch, Claim, File, Write, checksum_of
 from .requests import PART_BYTES_MAX, PART_FILES_MAX
 
 SEND_EVERY_S = 0.05
-# Claims are renewed this often, so an older copy of a running data directory cannot overwrite the replicas.
+# How often the writer replaces its write token. An older copy of the data directory then holds a stale token, and cannot
+# overwrite the replicas.
 CLAIM_EVERY_S = 300.0
 # The maximum number of files, since each member keeps the file table in memory and writes it every minute.
 FILES_MAX = 1_000_000
@@ -40,7 +42,7 @@ TAIL_BYTES = 4_096
 class Changed(Enum):
     """The kind of change detected in a file."""
 
-    PERHAPS = 1  # Found by a scan; the file is unchanged if its stamp is unchanged.
+    PERHAPS = 1  # Found by a scan. The file counts as changed only if its size, inode or ctime differs.
     GROWN = 2
     ANYHOW = 3
 
@@ -61,7 +63,7 @@ class Source(Protocol):
     def changes(self, *, settling: bool = False) -> Mapping[str, Changed]:
         """Return the changes since the last call.
 
-        If `settling` is set and all changes are appends to logs, keep them for later.
+        If `settling` is set and all changes are appends to logs, return none of them and keep them for a later call.
         """
 
     def open(self, path: str) -> AbstractContextManager[OpenFile | None]:
@@ -69,10 +71,13 @@ class Source(Protocol):
 
 
 class Tokens(Protocol):
-    """Stores the writer's claim tokens in the data directory."""
+    """Stores, in the data directory, the tokens that prove that this process is the Raft group's only writer."""
 
     def next_claim(self) -> Claim:
-        """Return a new claim that supersedes every earlier claim that may have succeeded. Its token is durable on return."""
+        """Return a request to become the group's only writer, under a new token that is on disk when this returns.
+
+        The request supersedes every earlier `Claim` that may have succeeded.
+        """
 
     def claimed(self, claim: Claim) -> None: ...
 
@@ -100,7 +105,10 @@ class Replicator:
             self._waiting.pop(done, None)
 
     async def run(self) -> None:
-        """Replicate until cancelled. Raises `Superseded` or an error of the source; after a source error it may be run again."""
+        """Replicate until cancelled. Raises `Superseded` if another writer has taken over the group.
+
+        An error from reading the files is raised too, and `run` may then be called again.
+        """
         loop = asyncio.get_running_loop()
         await self._claim()
         _, table = await self._group.read()
@@ -141,7 +149,7 @@ class Replicator:
             changes = self._source.changes(settling=True)
         if len(self._sent) > FILES_MAX:
             raise Unavailable(
-                f"the data directory has more than {FILES_MAX:,} files to replicate, the limit",
+                f"the data directory exceeds the limit of {FILES_MAX:,} files to replicate",
                 hint="move the folders of ended runs out of runs/; durable work waits until then",
             )
         if writes:
@@ -175,7 +183,7 @@ class Replicator:
                 checksum, tail = checksum_of(data, checksum), (tail + data[-TAIL_BYTES:])[-TAIL_BYTES:]
                 yield Write(path, offset, data, checksum, file.stamp)
                 offset += len(data)
-                # An empty read means a truncation, which is reported as a new change.
+                # An empty read means that the file was truncated meanwhile. The watcher reports that as a new change.
                 if offset == file.size_bytes or not data:
                     break
             self._sent[path], self._tails[path] = File(0, offset, checksum, file.stamp), checksum_of(tail)

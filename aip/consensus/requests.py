@@ -45,7 +45,10 @@ class Install(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
 
 class Fetch(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Requests (blob, offset, size) ranges from a member that has applied the log up to `index`."""
+    """Requests parts of stored files from a member that has applied the log up to `index`.
+
+    Each item of `ranges` is (blob id, offset, size).
+    """
 
     index: int
     ranges: list[tuple[int, int, int]]

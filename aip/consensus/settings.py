@@ -30,7 +30,7 @@ def _size(replicas: int) -> int:
 
 def _absolute(folder: str) -> str:
     if folder and not folder.startswith(("/", "~/")):
-        raise ValueError("must begin with / or ~/, since it is a folder on every node")
+        raise ValueError("must begin with / or ~/, since the same path is used on every node")
     return folder
 
 
@@ -62,7 +62,8 @@ class GroupRecord(msgspec.Struct, frozen=True):
     group: str
     replicas: int
     folder: str = ""
-    tokens: tuple[str, ...] = ("",)  # The tokens of the last successful claim and of later attempts.
+    # The write tokens that the Raft group may hold: the last confirmed token, and those of later unconfirmed claims.
+    tokens: tuple[str, ...] = ("",)
     unfinished: str = ""  # The operation in progress, "found" or "restore"; empty once done.
 
 
@@ -73,7 +74,9 @@ def group_of(home: Home) -> GroupRecord | None:
     except FileNotFoundError:
         return None
     except msgspec.DecodeError:
-        raise Corrupt(f"{path} is damaged", hint="remove it, then `aip up --restore`") from None
+        raise Corrupt(
+            f"{path} is damaged", hint="remove it, then restore from the replicas with `aip up --restore`"
+        ) from None
 
 
 def folder_of(home: Home) -> str:

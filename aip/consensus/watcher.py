@@ -4,11 +4,12 @@ The kernel queues an event before the writer's system call returns. So reading t
 by any process, and writers need not report theirs. If the queue overflows, all folders are scanned.
 
 The number of watches per user is limited (`fs.inotify.max_user_watches`). So the folder of a run, a memory or a code bundle is
-unwatched after `REST_AFTER_S` without a change. Before a journal writes there again, it touches the folder
-(`aip/runtime/journal/replicated.py`), which the parent's watch reports. Idle folders are also scanned round-robin.
+no longer watched after `REST_AFTER_S` without a change. Before a journal writes to such a folder again, it updates the folder's
+timestamp (`aip/runtime/journal/replicated.py`), and the watch on the parent folder reports that. Idle folders are also scanned
+round-robin.
 
-An append-only file is compared from its beginning only after it was touched. Its writer touches it after truncating it
-(`cut_file`).
+For an append-only file, normally only the new bytes are read. A writer that truncates such a file also updates its timestamp
+(`cut_file`), which makes the replicator compare the whole file.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from ..storage.settings import GROUP_RECORD
 from .replication_rules import Treatment, resting_folder, treatment_of
 from .replicator import Changed, OpenFile
 
-# A folder is unwatched after this idle time, far longer than a journal's `TOUCH_EVERY_S`.
+# A folder is no longer watched after this idle time. An active journal touches its folder far more often (`TOUCH_EVERY_S`).
 REST_AFTER_S = 120.0
 SCANS_PER_S = 20  # The number of idle, unwatched folders scanned per second.
 _EVENTS = flags.MODIFY | flags.ATTRIB | flags.CREATE | flags.DELETE | flags.MOVED_FROM | flags.MOVED_TO
@@ -84,10 +85,11 @@ class HomeWatcher:
         try:
             descriptor = os.open(self._root + path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
         except _GONE:
-            # Do not delete the replicas if the whole directory is gone.
+            # If the whole data directory is gone, raise. Reporting its files as deleted would delete their replicas too.
             if not os.path.exists(self._root + GROUP_RECORD):
                 raise Unavailable(
-                    f"the data directory {self._root} was moved or removed", hint="see `aip up --restore`"
+                    f"the data directory {self._root} was moved or removed",
+                    hint="restore it from the replicas with `aip up --restore`",
                 ) from None
             descriptor = -1
         try:
@@ -186,7 +188,7 @@ class HomeWatcher:
             if error.errno != errno.ENOSPC:
                 raise
             raise Unavailable(
-                f"the kernel watches no more folders for this user; this data directory uses {self.watches} watches",
+                f"this user has reached the kernel's limit of inotify watches; this data directory uses {self.watches} watches",
                 hint="raise the limit: sysctl fs.inotify.max_user_watches=524288",
             ) from None
         if self._watches.get(folder) != watch:
@@ -209,7 +211,7 @@ def _inotify() -> INotify:
         if error.errno != errno.EMFILE:
             raise
         raise Unavailable(
-            "this user has no more instances of inotify, or this process has too many open files",
+            "this user has reached the limit of inotify instances, or this process has too many open files",
             hint="raise the limit: sysctl fs.inotify.max_user_instances=1024, or `ulimit -n`",
         ) from None
 

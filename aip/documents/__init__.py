@@ -3,9 +3,10 @@
     document = read(data, "invoice.pdf")    # or raises `Unreadable`, which names the cause
     document.pages[0], document.left_out, document.text
 
-The content decides a file's type. Plain text is decoded here. Every other type goes to a parser (`formats`, with the extra
-`documents`) in a process with limits on time and memory and an empty environment, so a file that hangs or crashes its parser
-fails alone. That process is not a sandbox. No file leaves the machine, and there is no OCR.
+A file's type is detected from its content. Plain text is decoded in the calling process. Every other type needs the `documents`
+install extra, and is parsed (`formats`) in a subprocess with limits on time and memory and an empty environment. So a file that
+hangs or crashes its parser affects no other file. The subprocess is not a sandbox. No file leaves the machine, and there is no
+OCR.
 """
 
 from aip.documents.document import Document, LeftOut

@@ -101,7 +101,10 @@ _ODD_LOWER = re.compile(
 
 
 class Decoded(NamedTuple):
-    """A decoded text, which must not be used unless `is_known` is true. `doubt` is a warning for `left_out`, or empty."""
+    """A decoded text, which must not be used unless its encoding was identified (`is_known`).
+
+    `doubt` is a warning for the user that some characters may be wrong, or empty.
+    """
 
     text: str
     is_known: bool = True
@@ -147,7 +150,8 @@ def _decode(data: bytes, named: str) -> Decoded:
             return Decoded(data.decode(_WIDER.get(name, name)))
     if not invalid:
         return Decoded(text)
-    # Text in Asian code pages is often valid UTF-8 by chance, but seldom decodes to Latin letters.
+    # Accept UTF-8 with a few invalid bytes. Allow more of them in Latin text: parts of a text in an Asian code page are often
+    # valid UTF-8 by chance, but seldom decode to Latin letters.
     if 3 * invalid <= valid or (invalid <= valid and not _BEYOND_LATIN.search(text)):
         return Decoded(text, doubt=BROKEN)
     text = data.decode("cp1252", "replace")

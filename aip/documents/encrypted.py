@@ -1,12 +1,15 @@
-"""Stores a bundle's documents in an encrypted data directory: one encrypted file beside the bundle holds their names and bytes.
+"""Encrypts the documents that are deployed with a code bundle, if the data directory is encrypted.
 
+One encrypted file beside the bundle holds their names and bytes:
+
+    path                       content
     code/DIGEST/               the code, without the documents
     code/DIGEST.documents      MessagePack of {path within the bundle: bytes}
 
-The bundle keeps its digest and each folder keeps its path, so no specification changes when a data directory is encrypted or
-decrypted. The encrypted file is written before the plain copies are removed, and removed only after they are restored, so a
-reader always finds each document in one of the two places. `aip/compute/knowledge.py` chooses the documents. Running code reads
-them from an in-memory copy (`aip/compute/working_copy.py`).
+The bundle keeps its digest and each folder keeps its path, so stored references to them stay valid when a data directory is
+encrypted or decrypted. The encrypted file is written before the plain copies are removed, and is removed only after the plain
+copies are restored. So a reader always finds each document in one of the two places. `aip/compute/knowledge.py` decides which
+files count as documents. Running code reads them from an in-memory copy (`aip/compute/working_copy.py`).
 """
 
 from __future__ import annotations

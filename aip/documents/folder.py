@@ -14,7 +14,7 @@ from aip.documents.reader import FILE_BYTES_MAX, Unreadable
 from aip.errors import UsageError
 
 FILES_MAX = 100_000
-SKIPPED_MAX = 200  # The maximum number of skipped names to list in an agent's configuration.
+SKIPPED_MAX = 200  # The maximum number of skipped files to report by name. The rest are only counted.
 _SKIPPED = (".", "~$", "__pycache__")
 # Files with these names are skipped without being reported.
 _LITTER = (".git", ".aipignore", ".DS_Store", "._", ".~lock.", "~$", "__pycache__")
@@ -24,7 +24,8 @@ _HIDDEN = "it is hidden"
 _NOT_COPIED = (
     "it is not copied with the code, as what .aipignore lists, keys and virtual environments are not"
 )
-OF_OWNER = _HIDDEN, _NOT_COPIED  # Models are not told of names that were skipped for these reasons.
+# The names of files that were skipped for these reasons are never shown to a model.
+OF_OWNER = _HIDDEN, _NOT_COPIED
 
 
 def files_in(folder: Path) -> dict[str, Path]:
@@ -40,7 +41,10 @@ def _name(path: Path, folder: Path) -> str:
 
 
 def skipped_in(folder: Path, served: Collection[str], names: Collection[str] = ()) -> dict[str, str]:
-    """Return why each file or subfolder is missing from `served`. `names` are the folder names that a bundle excludes."""
+    """Map the name of each skipped file or subfolder of `folder` to the reason why it was skipped.
+
+    `served` holds the names of the files that were included. `names` are the folder names that code bundles always exclude.
+    """
     entered = {name.rsplit("/", depth)[0] for name in served for depth in range(1, name.count("/") + 1)}
 
     def skipped(inside: Path) -> Iterator[tuple[str, str]]:

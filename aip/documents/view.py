@@ -83,7 +83,7 @@ def _with_text(reader: Reader, data: bytes, name: str, mime: str) -> View | None
     except Unreadable as error:
         if error.details["cause"] != "scan":
             raise
-        # This is not an error, since a user's own tool may read an Office file that has only pictures.
+        # Accept an Office file that has only pictures, since one of the agent's own tools may be able to read it.
         return (
             None
             if mime == PDF

@@ -49,7 +49,7 @@ REMEMBERED_MAX = 250_000  # The maximum finished operations kept to detect repea
 LINES_MAX = 100_000
 DAYS_KEPT = 400  # Statements are kept for a year, plus time to read them.
 DAY_S = 86_400
-COLLECT_S = DAY_S  # How long a payer can fetch a response that came late.
+COLLECT_S = DAY_S  # How long a client can still fetch the response to a paid call that it has not received.
 
 FORM = FIRST  # The version of the journal's format.
 
@@ -145,7 +145,7 @@ class Balance(msgspec.Struct, frozen=True):
 
 
 class Ahead:
-    """Pending transfers that share one journal write. Each new transfer is checked against balances that include the others."""
+    """A batch of transfers that are not yet in the journal. The funds check of each new transfer takes them into account."""
 
     __slots__ = ("entries", "moved")
 
@@ -261,7 +261,7 @@ class Books:
     def hold(self, entry: Entry) -> list[Written]:
         """Return the records that reserve money until `entry.until` (none for a repeat). Raises like `transfer`."""
         if not entry.until > entry.at:
-            raise UsageError(f"the hold {entry.id!r} ends before it begins")
+            raise UsageError(f"the hold {entry.id!r} is invalid: its expiry time is not after its start time")
         if len(self.held) >= HOLDS_MAX and entry.id not in self.held:
             raise BankFull(f"limit of {HOLDS_MAX} reservations reached", hint="try again in a moment")
         return self._begin(entry, _HELD, _NOTHING_AHEAD)
@@ -271,7 +271,9 @@ class Books:
         _check_amount(usd_micro, least=0)
         if (ended := self._ended.get(id)) is not None and ended.entry.until:
             if ended.paid != usd_micro:
-                raise UsageError(f"the hold {id!r} has ended: {ended.paid} micro-dollars were paid")
+                raise UsageError(
+                    f"the hold {id!r} has ended with a different amount: {ended.paid} micro-dollars were paid"
+                )
             return []
         held = self.held.get(id)
         if held is None:
@@ -289,11 +291,11 @@ class Books:
     def settle(self, settlement: Settlement) -> list[Written]:
         """Record that an outside party was asked to pay a hold. The hold then never expires; only `post` or `void` ends it."""
         if settlement.id not in self.held:
-            raise NotFound(f"there is no reservation {settlement.id!r}")
+            raise NotFound(f"cannot settle the payment: there is no reservation {settlement.id!r}")
         if len(self.settlements) >= SETTLEMENTS_MAX:
             raise BankFull(
-                f"{SETTLEMENTS_MAX} settlements are in progress or in doubt, the limit",
-                hint="see `aip bank doubts`",
+                f"limit reached: {SETTLEMENTS_MAX} settlements are in progress or in doubt",
+                hint="list those with an unknown outcome: `aip bank doubts`",
             )
         return [(_ASKED, _encode(settlement))]
 
@@ -329,7 +331,9 @@ class Books:
         earlier = ended.entry if ended else self.held.get(entry.id) or ahead.entries.get(entry.id)
         if earlier is not None:
             if not entry.repeats(earlier):
-                raise UsageError(f"the id {entry.id!r} belongs to another payment", hint="use a new one")
+                raise UsageError(
+                    f"the id {entry.id!r} already belongs to another payment", hint="use a new id"
+                )
             return []
         has_new_account = entry.source not in self._balances or entry.target not in self._balances
         if has_new_account:
@@ -337,7 +341,7 @@ class Books:
             _check_account(entry.target)
         _check_amount(entry.usd_micro, least=1)
         if entry.source == entry.target:
-            raise UsageError(f"{entry.source} would pay itself")
+            raise UsageError(f"the source and target accounts are the same: {entry.source} would pay itself")
         if has_new_account:
             self._check_room(*{entry.source, entry.target, *ahead.moved})
         if not entry.source.startswith(OUTSIDE):
@@ -345,7 +349,7 @@ class Books:
             free = max(0, now.usd_micro + ahead.moved.get(entry.source, 0) + now.credit - now.held)
             if entry.usd_micro > free:
                 raise NoFunds(
-                    f"{entry.source} has {dollars(free)} of the {dollars(entry.usd_micro)} that are needed",
+                    f"insufficient funds: {entry.source} has {dollars(free)} of the {dollars(entry.usd_micro)} that are needed",
                     account=entry.source,
                     free=free,
                 )
@@ -356,7 +360,7 @@ class Books:
             account for account in accounts if account not in self._balances and account not in self._credit
         ]
         if unknown and len(self._balances.keys() | self._credit.keys()) + len(unknown) > ACCOUNTS_MAX:
-            raise BankFull(f"the bank has {ACCOUNTS_MAX} accounts, the limit")
+            raise BankFull(f"the bank has reached its limit of {ACCOUNTS_MAX} accounts")
 
     # The journal ----------------------------------------------------------------------------------------------------
 
@@ -432,7 +436,7 @@ class CheckedBooks(Books):
 
     def __init__(self) -> None:
         super().__init__()
-        self.unbalanced: list[str] = []  # The ids of the payments that changed the sum.
+        self.unbalanced: list[str] = []  # The ids of the payments that changed the sum of all balances.
 
     def _pay(self, entry: Entry, usd_micro: int, at: float) -> None:
         before = self._both(entry)
@@ -467,5 +471,5 @@ def _check_account(account: str) -> None:
 def _check_amount(usd_micro: int, *, least: int) -> None:
     if type(usd_micro) is not int or not least <= usd_micro <= USD_MICRO_MAX:
         raise UsageError(
-            f"not an amount in micro-dollars: {str(usd_micro)[:80]}", hint="it is a whole number"
+            f"not an amount in micro-dollars: {str(usd_micro)[:80]}", hint="give the amount as a whole number"
         )

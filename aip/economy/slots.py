@@ -1,8 +1,8 @@
-"""Payments for slots on nodes of a given kind. `aip.governance.projects.slot_market` sets the prices.
+"""Charges runs for execution slots on nodes of a priced kind. `aip.governance.projects.slot_market` sets the prices.
 
-Money is reserved for the time until the run's deadline. When the run ends or goes idle, it pays for the time used. If it is
-still running at its deadline, it pays the full hold and nothing more. A run has one hold at a time, so retries after a crash
-never pay twice for the same time. A hold that expired while the bank was down is released.
+A hold reserves the price of the time until the run's deadline. When the run ends or goes idle, it pays for the time used. If it
+is still running at its deadline, it pays the whole reserved amount and nothing more. A run has one hold at a time, so retries
+after a crash never pay twice for the same time. A hold that expired while the bank was down is released.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ from collections.abc import Collection
 
 from .bank import Books, Entry, Written, account_of
 
-SLOTS = "slots:"  # The prefix of the accounts that receive slot payments, and of the ids of their holds.
+# The prefix of the accounts that receive slot payments. The ids of slot reservations have it too.
+SLOTS = "slots:"
 
 
 def held_by(books: Books, run: str) -> Entry | None:
@@ -33,7 +34,7 @@ def hold(
 
 
 def pay_others(books: Books, running: Collection[str], now: float) -> list[Written]:
-    """Charge each run that is not in `running` for the slot time that it used, and release the rest of its hold."""
+    """Charge each run that is not in `running` for the time that it occupied slots, and release its other reserved money."""
     return [
         written
         for id, held in books.held.items()
@@ -43,7 +44,7 @@ def pay_others(books: Books, running: Collection[str], now: float) -> list[Writt
 
 
 def pay_ended(books: Books, now: float) -> list[Written]:
-    """Pay for the slots of runs whose deadline has passed."""
+    """Return the journal records that charge each run whose deadline has passed the full amount reserved for its slots."""
     return [
         written
         for id, held in books.held.items()

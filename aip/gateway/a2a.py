@@ -1,9 +1,10 @@
 """A2A over HTTP: `/a2a/TYPE` offers the agents of one type of the caller's project, by JSON-RPC and by HTTP+JSON.
 
-    POST /a2a/greeter                                     JSON-RPC
-    /a2a/greeter/message:send, …/tasks/ID, …              HTTP+JSON
-    /a2a/greeter/.well-known/agent-card.json              the agent card; without a key for public types
-    /.well-known/agent-card.json                          the card of the first public type
+    path                                        serves
+    POST /a2a/greeter                           JSON-RPC
+    /a2a/greeter/message:send, …/tasks/ID, …    HTTP+JSON
+    /a2a/greeter/.well-known/agent-card.json    the agent card, which needs no key if the type is public
+    /.well-known/agent-card.json                the card of the first public type in gateway.yaml
 
 A trailing slash is ignored. `aip.protocols.a2a` implements the protocol. This module connects it to HTTP, through the SDK's
 dispatchers, and to the caller's messages.
@@ -12,9 +13,9 @@ dispatchers, and to the caller's messages.
 for its own address, because a request can name any host.
 
 **Versions.** A request without a version means 0.3 (A2A 1.0, 3.6.2). Clients of 1.0 often fetch the card without a version, so
-a type's card then has the fields of both versions, and two signatures: one over the full card and one over the 1.0 fields. The
-card at the host's root has the 0.3 fields only on request, because the schema of the protocol's test kit allows no extra
-fields.
+the card under `/a2a/TYPE` then has the fields of both versions, and two signatures: one over the full card and one over the 1.0
+fields. The card at the host's root has the 0.3 fields only if the request names that version, because A2A's conformance tests
+reject extra fields there.
 
 **Content types.** HTTP+JSON responses are `application/a2a+json` for clients that send or accept that type. Other clients, such
 as those of A2A 1.0.0, get `application/json`.
@@ -154,7 +155,7 @@ async def card_of(
     version = found.name.rpartition("@")[2].rpartition(".")[2]
     card = agent_card(name, manifest, place.url, version=version)
     sent, readings = (card_for_both(card), [card]) if spoken == LEGACY else (card, [])
-    # Sign in a thread, because the key may be held by other nodes.
+    # Sign in a thread, because signing blocks on the network if other nodes hold the signing key.
     return await asyncio.to_thread(sign_card, sent, service.issuer.key, *readings) if place.is_known else sent
 
 
@@ -309,7 +310,8 @@ class AgentApp:
         name = kind or next(iter(types), "")
         if not name:
             raise NotFound(
-                "no type of agents is public here", hint="name one in gateway.yaml: `public: [greeter]`"
+                "this gateway has no public agent type",
+                hint="list a type in gateway.yaml: `public: [greeter]`",
             )
         if name not in types:
             raise unknown(name)

@@ -93,7 +93,8 @@ class CallersRuns(CallersMessages):
             return await self.exchange(Draft(recipient, message), wait=True, id=id)
         except AIPError as error:
             if isinstance(error, ApprovalNeeded | Sleeping | EffectInDoubt) and "message_id" in error.details:
-                waits = await self.show(error.details["message_id"])  # The broker has taken over the call.
+                # The call now waits as a durable message, so return that message's state.
+                waits = await self.show(error.details["message_id"])
                 return {**waits, "conversation": message["conversation"]}
             if isinstance(error, Refused | UserError):
                 raise

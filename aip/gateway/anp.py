@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from .service import Service
 
 SCOPE = "anp"
-# The rate limit per client address. A crawler reads a page, and then each description once.
+# The rate limit per client address. It lets a crawler read the list of agents and then each agent's description.
 DOCUMENTS_PER_S = 5.0
 DOCUMENT_S = 60  # How long a client may cache a document.
 REGISTRY_NAME = "registry"
@@ -161,7 +161,7 @@ class AgentNetwork:
             key = issuer.key
         did, url = did_of(key.public_key()), place.url
         description = agent_description(name or REGISTRY_NAME, manifest, url, place_of(url, name), did)
-        # The client controls the Host header, so sign only for the gateway's known address.
+        # Do not sign a description whose URL came from an unrecognized Host header, since the client controls that header.
         if not place.is_known:
             return description
         created = proof.time_text(issuer.public_time())
@@ -215,8 +215,8 @@ class AgentNetwork:
         did = caller.person.removeprefix("user:")
         if not did.startswith("did:"):
             raise Denied(
-                "only an agent with a DID announces itself",
-                hint="announce its signed card: aip agents announce",
+                "the caller has no DID (decentralized identifier), which this registry method requires",
+                hint="register the agent by its signed card instead: `aip agents announce`",
             )
         if isinstance(params, Announce):
             card = msgspec.json.encode(card_of(params.description, did))

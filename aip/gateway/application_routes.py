@@ -22,7 +22,8 @@ PATHS = ("/hooks/", "/v1/chat/", "/v1/approvals/", "/v1/inbox/", "/openai/", "/a
 def routes(home: Home | Path | str | None = None) -> ASGIApp:
     """Return the gateway's routes for chat, approvals and webhooks: `app.mount("/aip", aip.routes())`.
 
-    They check keys and signatures as a gateway does, and reach the platform of this machine on either host.
+    The routes check keys and signatures as a gateway does. They use the platform on this machine, whether or not it runs on
+    Ray.
 
     Args:
         home: The data directory; by default the one that this process embeds, or else `AIP_HOME`.

@@ -48,9 +48,10 @@ class Step(TypedDict):
 
 
 class Context(TypedDict):
-    """The request and steps shown to an approver.
+    """What an approver sees of an approval's background: the original request, and the agent's steps so far.
 
-    `is_shown` is false if the plan hides them. `has_transcript` is false if the agent's own steps were not found.
+    `is_shown` is false if the plan hides both from approvers. `has_transcript` is false if the agent's transcript was not
+    found.
     """
 
     is_shown: bool
@@ -79,7 +80,7 @@ def of_task(home: Home, tenant: str, row: Mapping[str, Any]) -> Context:
     run = row["run"]
     if not _shows_steps(home, run):
         return HIDDEN
-    # An approval is named after the task that requests it.
+    # An approval's name is the requesting task's name plus a suffix after a dot.
     task = row["task"].rpartition(".")[0] or row["task"]
     needs = stored_task(home, run, task)["needs"][-TASKS_MAX:]
     earlier = [_of_earlier_task(stored_task(home, run, need)) for need in needs]
@@ -99,7 +100,7 @@ def _shows_steps(home: Home, run: str) -> bool:
 
 
 def _works(reader: TranscriptReader, **named: Any) -> Iterator[tuple[str, TranscriptView]]:
-    """Yield the transcripts of waiting work that match the filters, each with the name of its task item."""
+    """Yield (task item name, transcript) for each waiting transcript that matches the filters in `named`."""
     for row in reader.transcripts(state="waiting", limit=LISTED_MAX, **named)["transcripts"]:
         if log := reader.log(row["id"]):
             yield log.work.labels.get("attempt", "").rpartition(".")[0], view(log)

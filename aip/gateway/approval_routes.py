@@ -35,7 +35,8 @@ class Decision(RequestBody):
     comment: Annotated[str, Field(max_length=10_000)] = ""
     answer: Any = None  # The answer to an agent's question.
     arguments: dict[str, Any] | None = None  # The call's arguments, as corrected by the approver.
-    totals: list[dict[str, Any]] | None = None  # The totals that were shown to the approver.
+    # The running totals of policy rules, as the approver saw them.
+    totals: list[dict[str, Any]] | None = None
 
 
 class Resolution(RequestBody):

@@ -1,11 +1,13 @@
 """Authentication: every request to every mount passes `AuthMiddleware`, which puts its `Caller` in `scope["state"]["caller"]`.
 
-    Authorization: Bearer aip_…     a key of the platform: it has a project, a role, a person and scopes
-    Authorization: Bearer eyJ…      a JSON Web Token of a trusted issuer: it names a person, who is a member of one project or of
-                                    several; then `AIP-Project: NAME` chooses
-    neither of them, and a client certificate (`--client-ca`): the name in it is the person, as in a token
-    AIP-User: NAME                  with the key of an application: the request is one of this user. `AIP-Role` chooses among
-                                    the key's roles, and `AIP-App` demands that the key is that application's
+    credential                    who the caller is
+    Authorization: Bearer aip_…   The holder of this access key, with the key's project, role and scopes.
+    Authorization: Bearer eyJ…    The person named in this JSON Web Token from a trusted issuer.
+    a client certificate only     The person named in the certificate (`--client-ca`).
+
+A person who is a member of several projects selects one with the header `AIP-Project: NAME`. An application acts for one of its
+users by sending its key with `AIP-User: NAME`. It may add `AIP-Role` to choose the user's role among those that the key allows,
+and `AIP-App` to assert which application the key belongs to.
 
 A request without credentials may instead be paid for, if the capability is sold to anonymous clients (`paid_calls.py`). Such a
 request has a `Stranger` in `scope["state"]["stranger"]`, and no caller.
@@ -16,7 +18,7 @@ the documentation and of mounts (`mount.py`). The public paths are rate-limited 
 **Tokens** (RFC 7519) are verified by PyJWT, with the key that their issuer and key id select. Only asymmetric signatures are
 accepted, so that a verifier cannot sign. A token needs a subject, an audience and an expiry; `claims.py` extracts the person.
 An unknown key id triggers a new fetch of the keys, at most every `AGAIN_S`, so that made-up ids cannot flood the issuer. While
-the keys cannot be fetched, a token gets 503. On a 401, the client would discard the token and log in again.
+the keys cannot be fetched, a token gets 503 rather than 401, which would make the client discard the token and log in again.
 
 **Certificates** are verified by the TLS handshake, before the request is read. The person is the first name present among the
 subject's common name and the email address, URI and DNS name of its alternative names (RFC 5280, 4.1.2.6 and 4.2.1.6).
@@ -89,7 +91,7 @@ REFUSED = "gateway.refused"
 TELL_EVERY_S = 10.0
 NAMED_MAX = 9
 OTHERS = "others"
-# The maximum number of persons listed in the `OTHERS` entry, which must fit the size limit of an audit entry.
+# The maximum number of persons named in the audit entry that sums up further refusals. Audit entries have a size limit.
 PERSONS_MAX = 100
 
 Note = Callable[[str, str, Mapping[str, Any]], None]
@@ -111,7 +113,7 @@ class Caller:
     attributes: Mapping[str, Any] = field(default_factory=dict)  # The person's attributes, for policies.
     capabilities: tuple[str, ...] = ()  # The capabilities that the key is limited to; empty for no limit.
     deploys: bool = False  # Whether the caller has a deploy key.
-    names_users: bool = False  # Whether the caller has an application's key and has not named a user yet.
+    names_users: bool = False  # Whether the caller is an application that may act for its users (`as_user`).
     names_approvers: bool = False
 
     @property
@@ -121,12 +123,15 @@ class Caller:
 
     @property
     def submitter(self) -> Submitter:
-        """The caller as the submitter of a run. A key's role is fixed, while a member's role is looked up during the run."""
+        """The caller as a run's `Submitter`. It has a role only for a key; otherwise the run looks up the current role."""
         role = str(self.role) if self.key else ""
         return Submitter(self.person, role, dict(self.attributes), self.capabilities)
 
     def as_user(self, name: object, role: str = "", app: str = "") -> Caller:
-        """Return a `Caller` for an application's user, by default with the key's role. Raises `NotAllowed` or `UsageError`."""
+        """Return a `Caller` for the user `name` of the calling application. Raises `NotAllowed` or `UsageError`.
+
+        `role` defaults to the role of the application's key. If `app` is given, the key must belong to that application.
+        """
         if not self.names_users:
             raise NotAllowed(
                 "this key or token may not name users",
@@ -135,14 +140,14 @@ class Caller:
             )
         if app and not is_same(f"user:{app}", self.person):
             raise NotAllowed(
-                f"this key names the users of {self.person}, and not those of the application {app[:80]!r}",
+                f"this key acts for the users of {self.person}, and not for those of the application {app[:80]!r}",
                 hint=f'write app="{self.person.removeprefix("user:")}", or use the key of that application',
             )
         wanted = Role.named(role[:80]) if role else self.role
         if wanted is not self.role and not (wanted is Role.APPROVER and self.names_approvers):
             raise NotAllowed(
                 f"this key may not give a user the role {wanted}",
-                hint="a key of `aip project key --role user --names-users --names-approvers` gives user and approver",
+                hint="for users and approvers, create a key with `aip project key --role user --names-users --names-approvers`",
             )
         person = user_of(self.person, name)
         return replace(self, person=person, role=wanted, names_users=False, names_approvers=False)
@@ -164,7 +169,8 @@ class Stranger:
     """A client without a credential, who may pay for this request."""
 
     address: str
-    paid: Callable[[], None]  # Until this is called, the request counts as a failed authentication.
+    # The callback for a successful payment. Without it, the request is rate-limited as a failed login.
+    paid: Callable[[], None]
 
 
 def _named_user(caller: Caller, headers: Headers) -> Caller:
@@ -172,10 +178,12 @@ def _named_user(caller: Caller, headers: Headers) -> Caller:
     if "aip-user" in headers:
         values = (headers.get(name, "") for name in ("aip-user", "aip-role", "aip-app"))
         return caller.as_user(*(value.encode("latin-1").decode(errors="surrogateescape") for value in values))
-    # If an application could decide in its own name, its users could bypass `exclude_requester` and approve their own requests.
+    # An application must name the user who approves. Otherwise a user could approve their own request under the application's
+    # name, and so bypass `exclude_requester`.
     if caller.names_users and (caller.role is Role.APPROVER or "aip-role" in headers):
         raise NotAllowed(
-            "this request must name the user who acts", hint="send AIP-User, or use the client's `as_user`"
+            "the request does not name the user for whom the application acts",
+            hint="send the header AIP-User, or use the client's `as_user`",
         )
     return caller
 
@@ -349,8 +357,8 @@ class AuthMiddleware:
             )
         if len(projects) > 1:
             raise UsageError(
-                f"{person} is a member of {len(projects)} projects",
-                hint=f"send AIP-Project: {projects[0].name}",
+                f"{person} is a member of {len(projects)} projects, and the request selects none",
+                hint=f"send a header such as `AIP-Project: {projects[0].name}`",
                 person=person,
             )
         role = projects[0].role_of(person)
@@ -401,7 +409,7 @@ class Tokens:
     def __init__(self, issuers: Sequence[Issuer], people: People | None = None) -> None:
         """Trust the given issuers. More than one issuer requires `people`, which records each person's name."""
         if people is None and len(issuers) > 1:
-            raise UsageError("the people of several issuers need recorded names")
+            raise UsageError("`people` is required when there is more than one token issuer")
         self._people = people
         self._issuers = {issuer.issuer: KeySet(issuer) for issuer in issuers}
         self.of_console = {name: keys for name, keys in self._issuers.items() if keys.issuer.console}
@@ -440,14 +448,14 @@ class Tokens:
         if person := await self._people.of_issuer(issuer.issuer, subject):
             return person
         raise NotAllowed(
-            f"an earlier version did not record from which issuer {plain} comes; the roles and chats of that name are kept",
-            hint="ask the platform's owner to list the subject under `earlier_people` of its issuer in gateway.yaml, "
+            f"cannot log in: an earlier AIP version did not record from which issuer {plain} comes; no roles or chats are lost",
+            hint="ask the platform's owner to list your subject under `earlier_people` of your issuer in gateway.yaml, "
             "and to restart the gateway",
             person=plain,
         )
 
     async def spelled(self, person: str) -> str:
-        """Return the recorded spelling of an admitted person's name, however their email address is capitalized this time."""
+        """Return `person` as it was first recorded, so that differently capitalized email addresses map to one name."""
         return person if self._people is None else await self._people.spelled(person)
 
     def attributes(self, text: str) -> dict[str, Any]:
@@ -506,7 +514,10 @@ class KeySet:
             except msgspec.ValidationError as error:
                 raise PlatformUnavailable(f"{url} is unusable: {error}", hint=hint) from None
             if provider.issuer != self.issuer.issuer:
-                raise PlatformUnavailable(f"{url} names another issuer: {provider.issuer[:200]}", hint=hint)
+                raise PlatformUnavailable(
+                    f"the metadata at {url} does not match gateway.yaml; it names another issuer: {provider.issuer[:200]}",
+                    hint=hint,
+                )
             self._provider = time.monotonic(), provider
         return self._provider[1]
 
@@ -545,7 +556,7 @@ class KeySet:
                     await self._read()
         if self._has(name):
             if algorithm not in self._keys[name]:
-                raise KeyRefused(f"the token's key is not for the algorithm {algorithm[:20]!r}")
+                raise KeyRefused(f"the token's signing key is not for the algorithm {algorithm[:20]!r}")
             return self._keys[name][algorithm]
         if self._failure:
             raise PlatformUnavailable(
@@ -553,7 +564,7 @@ class KeySet:
                 hint="try again with the same token; the platform's owner can check jwks_file or jwks_url in gateway.yaml",
                 retry_after_s=RETRY_S,
             )
-        raise KeyRefused("the token names a key that its issuer does not have")
+        raise KeyRefused("the token names a signing key that its issuer does not publish")
 
     def _has(self, name: str) -> bool:
         return name in self._keys and time.monotonic() - self._read_at <= FRESH_S
@@ -577,14 +588,14 @@ async def _fetch(method: str, url: str, **request: Any) -> bytes:
         httpx2.AsyncClient(timeout=FETCH_S, follow_redirects=False) as client,
         client.stream(method, url, **request) as answer,
     ):
-        # A token endpoint explains the error in the body.
+        # Do not raise for a 400 or 401 from a token endpoint, since the body explains the error.
         if method != "POST" or answer.status_code not in (400, 401):
             answer.raise_for_status()
         data = b""
         async for part in answer.aiter_bytes():
             data += part
             if len(data) > JWKS_BYTES_MAX:
-                raise ValueError("the answer is larger than a megabyte")
+                raise ValueError("the issuer's response exceeds the limit of 1 MiB")
         return data
 
 
@@ -616,7 +627,7 @@ def _keys_in(data: bytes) -> dict[str, dict[str, jwt.PyJWK]]:
                     {key.algorithm_name: key for key in keys}
                 )
     if not by_id:
-        raise ValueError("the key set has no signing key")
+        raise ValueError("the issuer's key set has no usable signing key")
     return by_id
 
 

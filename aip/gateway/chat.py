@@ -106,7 +106,10 @@ class CallersChat:
         return shown(self._caller, await self._client().stop(conversation, turn))
 
     async def leave(self, conversation: str, turn: str, *, stops: bool) -> None:
-        """Notify the broker that the client has disconnected (`actors/broker/live_turns.py`)."""
+        """Notify the broker that the client reading `turn` has disconnected (`actors/broker/live_turns.py`).
+
+        With `stops`, the turn is stopped unless a client reconnects in time.
+        """
         with suppress(NotFound):
             await self._client().leave(conversation, turn, stops)
 

@@ -13,8 +13,11 @@ from .auth import Caller
 from .settings import Limits
 
 RETRY_AFTER_S = 1.0
-STREAMS_OF_END_USER, STREAMS_OF_OTHERS = 1_000, 10_000  # A front end may share one key among all its users.
-# The broker replies in order, so this limit keeps approvals from queueing behind new turns.
+# The default limits on open streams per person. Roles other than `user` get more, since a front end may share one key among all
+# its users.
+STREAMS_OF_END_USER, STREAMS_OF_OTHERS = 1_000, 10_000
+# The maximum number of chat messages being sent to the broker at once. The broker replies in order, so a longer queue would
+# delay approvals.
 SENT_AT_ONCE = 128
 
 
@@ -39,8 +42,8 @@ class ChatLoad:
         ):
             if count >= most:
                 raise BulkheadFull(
-                    f"{subject} {most} open streams of conversations, the limit",
-                    hint="the turn goes on: ask for its events again later",
+                    f"{subject} reached the limit of {most} open chat streams",
+                    hint="the turn keeps running: request its events again later",
                     retry_after_s=RETRY_AFTER_S,
                 )
         self._streams[owner] += 1

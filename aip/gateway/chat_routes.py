@@ -92,7 +92,10 @@ async def send(request: Request) -> Response:
 async def upload(request: Request) -> Response:
     chat, data = _chat(request), await read_bytes(request, FILE_BYTES_MAX, UPLOAD_S_MAX)
     if request.headers.get("content-type", "").startswith("multipart/"):
-        raise UsageError("the body is a form", hint="send the file itself: curl --data-binary @FILE")
+        raise UsageError(
+            "the body is a multipart form, which is not supported",
+            hint="send the raw file: curl --data-binary @FILE",
+        )
     return json_response({"link": await chat.upload(File(request.query_params.get("name", ""), data))}, 201)
 
 

@@ -25,7 +25,10 @@ CHANGEABLE = (*ADDRESS_CLAIMS, "phone_number", "username", "cognito:username")
 
 
 def claim_in(claims: Mapping[str, Any], name: str) -> Any:
-    """Look up a claim by its name, or else as a dotted path: Keycloak has `realm_access.roles`, and Auth0's names are URLs."""
+    """Return the claim `name`, or else the nested claim at that dotted path, such as Keycloak's `realm_access.roles`.
+
+    The exact name is tried first, because Auth0's claim names are URLs and so contain dots.
+    """
     if name in claims:
         return claims[name]
     values = (
@@ -60,7 +63,10 @@ def account_in(claims: Mapping[str, Any], issuer: Issuer) -> Account:
         )
     if is_verified(claims, issuer.person) is False:
         label = "email address" if issuer.person == "email" else f"claim `{issuer.person}`"
-        raise KeyRefused(f"the token's issuer has not verified its {label}", hint="verify it there")
+        raise KeyRefused(
+            f"the token's issuer has not verified its {label}",
+            hint="verify it in your account with the issuer",
+        )
     if _lacks_trust(claims, issuer.person, issuer):
         raise KeyRefused(
             "the token does not say that its email address is verified",
@@ -70,7 +76,10 @@ def account_in(claims: Mapping[str, Any], issuer: Issuer) -> Account:
 
 
 def _account_id(claims: Mapping[str, Any], issuer: Issuer, name: str) -> str:
-    """Return the id to which the name is bound, or "" if it needs no binding."""
+    """Return the token's permanent account id, which protects a reassignable `name` such as an email address.
+
+    Return "" if `name` is itself permanent.
+    """
     key = issuer.subject
     if key is None:
         if issuer.person == "sub" or not (issuer.person in CHANGEABLE or is_address(name)):

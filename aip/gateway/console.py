@@ -1,11 +1,12 @@
 """The console at `/console`: static pages that act as a client of `/v1`, and the routes for signing in.
 
-    GET  /console             one page for every view; the view is in the query (`?run=…&task=…`)
-    GET  /console/FILE        its modules and styles, served unchanged from `static/`
-    POST /v1/console/codes    a one-time code for the caller: `aip --context NAME console`
-    POST /v1/console/keys     exchanges the code for a key that expires in 12 hours (`aip.governance.projects.sign_in`)
-    DELETE /v1/console/session    revokes that key
-    GET  /console/callback    the same page, as the redirect target of `sign_on.py` and `login_routes.py`
+    route                        purpose
+    GET /console                 serves the single page, whose query selects the view (`?run=…&task=…`)
+    GET /console/FILE            serves the page's scripts and styles, unchanged, from `static/`
+    POST /v1/console/codes       issues a one-time sign-in code, which the command `aip console` requests
+    POST /v1/console/keys        exchanges the code for a key that expires in 12 hours (`aip.governance.projects.sign_in`)
+    DELETE /v1/console/session   revokes that key
+    GET /console/callback        serves the page after an OAuth redirect (`sign_on.py`, `login_routes.py`)
 
 The static files need no key. A browser sends the key in `Authorization`, never as a cookie, because other ports of the same
 host would receive a cookie too. `POLICY` restricts the pages to the gateway's own scripts, styles and endpoints.

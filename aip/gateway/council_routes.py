@@ -1,4 +1,7 @@
-"""Council routes: a member project reads questions and casts votes. They need the same scope and roles as gates."""
+"""HTTP routes for councils, the groups of projects that vote on approvals: members read questions and cast votes.
+
+The routes need the same key scope and roles as those that decide a run's approvals.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,10 @@ async def vote(request: Request) -> Response:
     service, caller = service_of(request), caller_of(request, "runs", Role.OPERATOR)
     body, member = await read_body(request, VoteBody), caller.project.name
     if body.member not in ("", member):
-        raise Denied(f"a key of {member} cannot vote for {body.member}", hint="use a key of that project")
+        raise Denied(
+            f"a key of the project {member} cannot vote for {body.member}",
+            hint="use a key of the project that votes",
+        )
     ballot = Vote(approve=body.approve, by=caller.person, comment=body.comment)
     clerk = service.cell.orchestrator
     return json_response(await clerk.council_vote(*_question(request), member, ballot, caller.project.tenant))

@@ -1,12 +1,12 @@
-"""Keys for agents of other platforms: `POST /v1/keys` takes a credential instead of a secret.
+"""Issues access keys to agents of other platforms, in exchange for a verifiable credential (`POST /v1/keys`).
 
-    the agent          presents a credential of its platform to this gateway, signed with its own key (`aip.identity.credential`)
-    gateway.yaml       names the issuer, and the project, role and capabilities of its agents
-    the answer         an ordinary key, which expires after `KEY_S`
+The agent sends a presentation: a credential from its own platform, which the agent signs with its own key
+(`aip.identity.credential`). gateway.yaml lists the accepted issuers, each with the project, role and capabilities that its agents
+get. The response is an ordinary access key, which expires after `KEY_S`.
 
 A presentation can be used only once across all replicas: each key stores the digest of its presentation, and only one process
-at a time changes the key file. The issuer's status list is fetched for each request, from the address in gateway.yaml, but only
-after the issuer and the signature are verified. A key issued before a revocation stays valid until it expires.
+at a time changes the key file. The issuer's revocation list is fetched for each request, from the address in gateway.yaml, but
+only after the issuer and the signature are verified. A key issued before a revocation stays valid until it expires.
 """
 
 from __future__ import annotations
@@ -31,8 +31,9 @@ from .settings import CredentialIssuer
 
 # The lifetime of a key. An agent can keep working for at most this long after its credential is revoked.
 KEY_S = 900.0
-REMEMBERED_S = 600.0  # Used presentations are remembered for longer than any presentation is valid.
-# The maximum number of exchanged keys at a time. The other half is left for people's keys.
+# To prevent replay, a used credential presentation is remembered for longer than it is valid.
+REMEMBERED_S = 600.0
+# The maximum number of keys issued in exchange for credentials. The rest of `KEYS_MAX` is left for people's keys.
 GIVEN_MAX = KEYS_MAX // 2
 
 
@@ -54,13 +55,16 @@ class CredentialExchange:
         self._clock = clock
 
     def exchange(self, data: bytes, record: Record) -> Json:
-        """Issue a key for a presentation. Blocks while it fetches the issuer's status list. Raises `ProofRefused`."""
+        """Issue an access key in exchange for `data`, an agent's signed presentation of a verifiable credential.
+
+        `record` writes the audit entries. Blocks while it fetches the issuer's revocation list. Raises `ProofRefused`.
+        """
         now = self._clock()
         presented = verify_presentation(
             read_document(data), self._audience, self._issuers, now, is_revoked=self._is_revoked
         )
         if len(presented.credentials) != 1:
-            raise ProofRefused("present one credential", reason="size")
+            raise ProofRefused("the presentation must contain exactly one credential", reason="size")
         (verified,) = presented.credentials
         rules = self._accepted[verified.issuer]
         lasts_s = KEY_S if verified.valid_until is None else min(KEY_S, verified.valid_until - now)
@@ -91,7 +95,8 @@ class CredentialExchange:
         def read(url: str) -> Json:
             if not url.startswith(place):
                 raise ProofRefused(
-                    f"the status list is at {url[:200]}, not at {place} as gateway.yaml says", reason="status"
+                    f"the credential's revocation list is at {url[:200]}, but gateway.yaml requires {place}",
+                    reason="status",
                 )
             return self._fetch(url)
 
@@ -106,7 +111,10 @@ def give_once(projects: ProjectStore, key: AccessKey, record: Record, now: float
         if any(other.presentation == key.presentation for other in issued):
             raise ProofRefused("this presentation was used before", reason="replay", hint="make a new one")
         if len(issued) >= GIVEN_MAX:
-            raise TooOften(f"limit of {GIVEN_MAX} valid keys for credentials reached", retry_after_s=KEY_S)
+            raise TooOften(
+                f"too many keys were issued in exchange for credentials: the limit is {GIVEN_MAX}",
+                retry_after_s=KEY_S,
+            )
         page.add_key(key)
 
 
@@ -123,7 +131,7 @@ def _allowed(by_issuer: object, here: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _forget_old(keys: dict[str, AccessKey], now: float) -> None:
-    """Remove expired keys that were issued for presentations, so that they do not fill the key file."""
+    """Remove the expired keys that were issued in exchange for credentials, so that they do not fill the key file."""
     for key in [key for key in keys.values() if key.presentation]:
         if now > max(key.expires_at, key.created_at + REMEMBERED_S):
             del keys[key.id]

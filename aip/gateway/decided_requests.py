@@ -1,9 +1,9 @@
-"""Finds the request behind a past decision in the records of its work. The audit log has only the request's digest.
+"""Finds what a person was asked in a past approval or question. The audit log has only the digest of that request.
 
-    work             record                                              retention
-    a task, a gate   the run's journal                                   as long as the run
-    a message        its progress (`aip.messaging.states.Decided`)       up to seven days after its end
-                     after that, its transcripts (approvals only)        as set in its plan
+    asked by           the request is stored in                              for how long
+    a task of a run    the run's journal                                     as long as the run is kept
+    a message          the message's state (`aip.messaging.states.Decided`)  up to seven days after the message ends
+    an older message   the message's transcripts (approvals only)            as long as the plan keeps transcripts
 
 A request is matched by its digest, so that another call's arguments are never shown in its place. These functions block.
 """
@@ -51,7 +51,10 @@ def of_run(home: Home, run: str, gate: str, digest: str, until_s: float) -> Deci
 
 
 def in_transcripts(home: Home, tenant: str, message: str, digest: str) -> tuple[Decided | None, bool]:
-    """Find an approval request in a message's transcripts. Return it, and whether the work belongs to a conversation."""
+    """Find the approval request with this `digest` in the transcripts of `message`.
+
+    Returns the request or None, and whether the message must be treated as part of a private conversation.
+    """
     reader = transcript_reader(home, None)
     rows = reader.transcripts(message=message, limit=LISTED_MAX)["transcripts"]
     for log in filter(None, (reader.log(row["id"]) for row in rows)):

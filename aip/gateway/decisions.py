@@ -1,8 +1,8 @@
 """Past decisions and their receipts, read from the audit log.
 
 A person can read their own decisions, and an admin all decisions of the project. The log holds no arguments, questions or
-answers; those are read for one decision at a time from the records of its work (`decided_requests.py`). For another person's
-decision, an admin sees them and the correction only outside conversations, as in the inbox, and never sees the comment.
+answers; `decided_requests.py` reads those from the task or message, for one decision at a time. If another person decided, an
+admin sees these details and any corrected arguments only if they belong to no conversation, and never sees the comment.
 """
 
 from __future__ import annotations
@@ -37,10 +37,11 @@ from .auth import Caller
 
 LISTED = 50
 LISTED_MAX = 500
-EXAMINED = 1_000  # The number of audit entries read per search.
+EXAMINED = 1_000  # The number of audit entries fetched per query of the audit index.
 # A page ends after this many audit entries were examined, even if it is not full. The next page continues from there.
 EXAMINED_MAX = 20_000
-ANSWERED = "run.decide"  # Approvals write this audit entry too, but they also have a more detailed one.
+# The audit kind for an answer to a run's question. Approvals log it too, beside `DECIDED`.
+ANSWERED = "run.decide"
 OF_MESSAGE = "question.answered"
 RESOLVED, RESOLUTION_VOID = "effect.resolved", "effect.resolution_void"
 ASKED = DECIDED, ANSWERED, OF_MESSAGE
@@ -120,13 +121,13 @@ class Decisions:
         return [*rows.values()], _cursor(place)
 
     def receipt(self, id: str) -> tuple[bytes, dict[str, Any]]:
-        """Return the receipt file of a decision, and the facts that it proves. Raises `NotFound`."""
+        """Return the signed receipt of the decision `id` as bytes, and a dict of its verified contents. Raises `NotFound`."""
         with AuditIndex(self._home.audit) as index:
             index.catch_up()
             entries = index.search(Query(subject=id.partition("/")[0], kind=DECIDED, limit=LIMIT_MAX)).entries
         path = log_path(self._home.audit)
         log = SignedLog(path)
-        # A retried gate has several decisions.
+        # A retried task can be decided more than once. Take the newest decision, which comes first.
         last = next((entry for entry in entries if self._row(entry)["id"] == id), None)
         if last is None or not self._reads(last, of_all=True):
             raise NotFound(f"you have no receipt for {id[:120]!r}", hint="the history lists your decisions")
@@ -152,7 +153,7 @@ class Decisions:
         """Combine a decision's audit entry with its request, if that is still stored and the caller may read it."""
         row, content = self._row(entry), detail_of(entry).get(CONTENT)
         hidden: DecisionView = {**row, "record": "expired", "question": "", "arguments": None, "answer": None}
-        if content is not None:  # The content could not be decrypted.
+        if content is not None:  # The `CONTENT` field remains only if the entry could not be decrypted.
             return {**hidden, "record": "erased" if content == "erased" else "sealed"}
         if found is None:
             return hidden
@@ -182,7 +183,7 @@ class Decisions:
     def _project_of(self, run: str) -> str | None:
         try:
             return ownership(self._home, run).project
-        except NotFound:  # The run was removed, and its audit entries name no project.
+        except NotFound:  # The run was removed, so its project is unknown: audit entries do not name it.
             return None
 
     def _row(self, entry: Entry) -> DecisionRow:
@@ -222,7 +223,10 @@ def _correction(entry: Entry) -> str:
 
 
 def _is_void(decision: Entry, voids: Iterable[Entry]) -> bool:
-    """Return whether a decision was voided because its work ended while the decision was being recorded."""
+    """Return whether a later audit entry in `voids` cancels `decision`.
+
+    That happens if the task or message ended while the decision was being recorded.
+    """
 
     def about(entry: Entry) -> tuple[Any, ...]:
         return entry["subject"], *map(detail_of(entry).get, ("approvals", "doubt", "by"))
@@ -239,6 +243,7 @@ def _place(cursor: str) -> tuple[float, int]:
         return math.inf, 0
     if not (match := _CURSOR.match(cursor)):
         raise UsageError(
-            f"not a place in the list of decisions: {cursor[:80]!r}", hint="use the header AIP-Next"
+            f"invalid cursor for the list of decisions: {cursor[:80]!r}",
+            hint="use the value of the previous response's AIP-Next header",
         )
     return float(match[1]), int(match[2])

@@ -93,7 +93,7 @@ async def _complete(chat: CallersChat, request: Request) -> ASGIApp:
     is_retry = request.headers.get("x-stainless-retry-count", "0") != "0"
     reply = await completion_turns.begin(chat, params, idempotency_key(request), is_retry, time.time())
     turn = reply.turns[-1]
-    # A non-streaming client usually disconnects on a timeout and then retries, so its turn keeps running.
+    # A disconnect stops the turn only for a stream without an idempotency key. Other clients usually timed out, and will retry.
     stops = bool(params.stream) and not idempotency_key(request)
     leave = partial(chat.leave, turn["conversation"], turn["turn"], stops=stops)
 

@@ -37,7 +37,9 @@ async def receive(request: Request) -> Response:
     try:
         key = await asyncio.to_thread(secret.resolve, trigger.secret, service.home)
     except AIPError:  # Do not show this error's text to unauthenticated clients.
-        raise PlatformUnavailable("the trigger's secret cannot be read", hint="aip secret set NAME") from None
+        raise PlatformUnavailable(
+            "the trigger's secret cannot be read", hint="store the secret with `aip secret set NAME`"
+        ) from None
     try:
         event = verified_event(trigger.webhook, key, request.headers, body, time.time())
     except SignatureRefused as error:

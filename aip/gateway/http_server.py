@@ -29,7 +29,7 @@ FULL_PAUSE_S = 0.1
 CLIENT_CERTIFICATE = "client_certificate"  # The key in a request's `state`.
 
 
-class Connection(AutoHTTPProtocol):  # type: ignore[misc,valid-type]  # One of two classes, by what is installed.
+class Connection(AutoHTTPProtocol):  # type: ignore[misc,valid-type]  # Uvicorn picks the base class at import.
     """An HTTP connection that puts the client's certificate into the `state` of each request."""
 
     app_state: dict[str, Any]
@@ -110,7 +110,7 @@ async def serving(
     """Serve while the context is open. Then close the listener, and give the requests in progress `LEAVE_S` to end."""
     config = uvicorn.Config(
         app,
-        lifespan="off",  # The app's own lifespan opens this server.
+        lifespan="off",  # This server is started from within the app's lifespan, and must not run it again.
         log_level="warning",
         access_log=False,
         server_header=False,

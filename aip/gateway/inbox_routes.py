@@ -1,9 +1,9 @@
-"""Inbox routes: the files and steps behind a pending approval, past decisions, and receipts.
+"""Routes for an approver's inbox: a pending approval's files and preceding steps, past decisions, and their receipts.
 
 `approval_routes.py` lists and decides the approvals.
 
-A file can be read only while a pending approval that the caller may decide links to it in its arguments. Any other request gets
-the same response as for an approval that does not exist.
+A caller can read a file only while it is linked in the arguments of a pending approval that the caller may decide. Any other
+request gets the same response as for an approval that does not exist.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ ID = Parameter("id", "The id of the wait, as `/approvals` lists it")
 
 
 def attachment(name: str, data: bytes) -> Response:
-    """Return a file as a download. If a browser rendered it, its scripts could read the console's access key."""
+    """Return a file as a download, never for display: scripts in a displayed file could read the web console's access key."""
     headers = {
         "Content-Disposition": f"attachment; filename*=UTF-8''{quote(name, safe='')}",
         "Content-Security-Policy": "sandbox; default-src 'none'",
@@ -83,7 +83,10 @@ async def file(request: Request) -> Response:
 
 
 async def file_of_any_wait(request: Request, sha256: str) -> Response | None:
-    """Return the file with this digest if one of the caller's oldest pending approvals links to it, or else None."""
+    """Return the file with the digest `sha256` as a download, or None unless a pending approval of the caller links to it.
+
+    Only the oldest `SEARCHED_MAX` approvals are searched.
+    """
     query = WaitQuery(kinds=("approval",), limit=SEARCHED_MAX)
     for wait in (await service_of(request).waits(_caller(request), query))["rows"]:
         if link := approval_files.by_digest(wait).get(sha256):

@@ -26,7 +26,9 @@ from .body import read_bytes
 from .openapi import ANY_OBJECT, Operation
 from .requests import RequestBody, caller_of, json_response, read_body, service_of
 
-OPERATOR = "gateway"  # The signer's name if one signature is enough. The person is recorded as well.
+# The operator name under which the gateway signs the lifting of a kill order, if one signature is enough. The caller is
+# recorded too.
+OPERATOR = "gateway"
 
 KILL_BYTES_MAX = 16 * 2**10
 
@@ -62,14 +64,14 @@ def kill_switch_for(request: Request, role: Role = Role.ADMIN) -> KillService:
     caller = caller_of(request, "kill", role)
     if caller.project.name != DEFAULT:
         raise NotAllowed(
-            f"only members of the project {DEFAULT} may see or give kill orders",
+            f"only members of the project '{DEFAULT}' may see or give kill orders",
             hint="to end a run of yours: aip cancel RUN",
         )
     return KillService(service_of(request).home, caller.person)
 
 
 async def standing_orders(request: Request) -> Response:
-    """List the kill orders in force. The role viewer is enough, so that sites need no admin key."""
+    """List the kill orders in force. The role `viewer` is enough, so other platforms can poll them without an admin key."""
     return json_response({"orders": await asyncio.to_thread(kill_switch_for(request, Role.VIEWER).orders)})
 
 

@@ -40,7 +40,8 @@ async def logins(request: Request) -> Response:
 async def begin(request: Request) -> Response:
     storage = _named(request)
     if not storage.row()["needed"] and await _resume(request, storage):
-        return json_response({})  # The login was completed, but a crash left its question unanswered.
+        # The user had logged in before a crash. `_resume` has now released the waiting agent.
+        return json_response({})
     return json_response(await storage.begin(callback_url(request)))
 
 

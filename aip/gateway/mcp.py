@@ -56,7 +56,8 @@ PATH, SCOPE = "/mcp", "mcp"
 SESSION = "mcp-session-id"
 # The maximum number of sessions (of older clients) per replica. Each takes about 40 KiB.
 SESSIONS_MAX = 2_000
-SESSIONS_OPENING_MAX = 100  # Extra sessions allowed while idle ones are being evicted.
+# How many sessions may exceed `SESSIONS_MAX` while idle sessions are being evicted.
+SESSIONS_OPENING_MAX = 100
 SESSION_IDLE_S = 86_400.0  # Some clients never close their session, while others resume it the next day.
 INVALID_REQUEST = -32_600  # JSON-RPC 2.0, section 5.1.
 FORM_HINT = "POST JSON as application/json, and accept application/json and text/event-stream"
@@ -70,7 +71,7 @@ class CallersAgents:
         self.caller = caller
         self._kind = kind
         self.project = caller.project.tenant
-        # Callers who have the same tools get the same scope.
+        # The cache key for the tool list. It is the same for callers who see the same tools.
         self.scope = " ".join((caller.project.name, kind, *sorted(caller.capabilities)))
 
     async def revision(self) -> int:
@@ -130,7 +131,8 @@ async def lifespan(service: Service) -> AsyncIterator[ASGIApp]:
 
     protection = security(request_state_key(service.home), person_of)
     server = AgentServer(agents_of, service.updated, VERSION, protection).server
-    # Without this hook, the SDK lists all tools on each call to look for header arguments (`x-mcp-header`), which no agent has.
+    # Without this override, the SDK lists all tools on each call, to find arguments that are passed as HTTP headers
+    # (`x-mcp-header`). No agent has such arguments.
     server.get_tool_input_schema = lambda name: None
 
     def manager(*, json_response: bool) -> StreamableHTTPSessionManager:
@@ -232,7 +234,7 @@ class Sessions:
 
         while len(self._sessions) > SESSIONS_MAX:
             idle = [(id, entry.caller) for id, entry in self._sessions.items() if not entry.requests][:-1]
-            if not idle:  # The newest session is spared, since its client is about to use it.
+            if not idle:  # `idle` omits the newest session, since its client is about to use it.
                 return
             counts = Counter(entry.caller.name for entry in self._sessions.values())
             id, caller = max(idle, key=lambda pair: counts[pair[1].name])

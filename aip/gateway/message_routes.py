@@ -80,7 +80,7 @@ def _messages(request: Request, role: Role = Role.OPERATOR) -> CallersMessages:
 
 
 def _channels(request: Request) -> CallersMessages:
-    """Return the caller's messages for queue and topic routes, which need the same scope and role as under `/acp`."""
+    """Return the caller's access to the broker for a queue or topic route. This needs ACP's key scope and the role `operator`."""
     return CallersMessages(service_of(request), caller_of(request, acp.SCOPE, Role.OPERATOR))
 
 
@@ -187,7 +187,9 @@ async def subscribe(request: Request) -> Response:
 async def unsubscribe(request: Request) -> Response:
     broker, query = _channels(request), request.query_params
     if not (query.get("topic") and query.get("to")):
-        raise UsageError("a subscription is named by its topic and its subscriber", hint="add ?topic=…&to=…")
+        raise UsageError(
+            "the query parameter `topic` or `to` (the subscriber) is missing", hint="add ?topic=…&to=…"
+        )
     await broker.unsubscribe(query["topic"], query["to"])
     return Response(status_code=204)
 

@@ -3,9 +3,10 @@
 A `Mount` declares a protocol: its path, the keys that may use it, and the limits on its requests. Its app sees a request only
 after all checks have passed, and finds the caller in `request.state.caller`:
 
-    AuthMiddleware     the caller by key, token or certificate; rates; for `public` paths the rate of the address alone
-    Mounted            the Host and Origin headers, the scope of the key, the size, time and nesting of the body
-    the mount's app    roles and everything else, through `Service`
+    layer             what it checks
+    AuthMiddleware    the key, token or certificate, and rate limits (on `public` paths, only the client address's rate limit)
+    Mounted           the Host and Origin headers, the key's scope, and the body's size, arrival time and nesting depth
+    the mount's app   roles and everything else, through `Service`
 
 Every refusal uses the protocol's own error format (`Mount.problem`).
 
@@ -59,9 +60,9 @@ class Mount:
     path: str
     lifespan: Lifespan
     scopes: tuple[str, ...]  # A key that is limited to scopes needs one of these.
-    # Paths that need no key, such as `/.well-known/…`, with their rate limit per client address. `{type}` expands to each
-    # public type of gateway.yaml. Below `path`, a key is still checked if sent, since the caller's project may have a type of
-    # that name.
+    # Maps the paths that need no key, such as `/.well-known/…`, to their rate limit per client address. `{type}` expands to
+    # each public agent type in gateway.yaml. On public paths under `path`, a key that is sent is still checked, since the
+    # caller may mean their own project's agent type of the same name.
     public: Mapping[str, float] = field(default_factory=dict)
     # The body becomes a message to an agent, so it has the same size and nesting limits.
     size_bytes_max: int = DEFAULT_LIMITS.payload_bytes_max
@@ -136,7 +137,7 @@ class Mounted:
             if app is None:
                 raise PlatformUnavailable(
                     f"the gateway could not open {self.mount.path}",
-                    hint="the log of its replica has the cause; then restart the gateway",
+                    hint="find the cause in the gateway replica's log, fix it, and restart the gateway",
                 )
             await app(scope, receive, send)
 
@@ -163,7 +164,7 @@ class Mounted:
             body = await read_bytes(request, self.mount.size_bytes_max, self.mount.body_s_max)
             check_nesting(body, self.mount.nesting_max)
             if self._app is None:
-                raise PlatformUnavailable("the gateway is starting, or ending")
+                raise PlatformUnavailable("the gateway is unavailable while it starts or shuts down")
             await self._app(scope, again(body, receive), answer)
         except ClientDisconnect:
             if not is_answered:

@@ -99,7 +99,9 @@ class OnDemand:
                 with closing(Platform(self._home, record)) as platform:
                     # Avoid `connect`, which would start missing actors even on a platform that is shutting down.
                     if not await asyncio.to_thread(platform.answers):
-                        raise PlatformUnavailable("the platform is starting, or ending")
+                        raise PlatformUnavailable(
+                            "the platform does not respond: it is starting or shutting down"
+                        )
                 joined = Joined(self._home, record.platform_id)
                 await joined.opened()
                 self._joined = joined

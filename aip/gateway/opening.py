@@ -49,7 +49,7 @@ def close_gateway(home: Home) -> bool:
 def reopen_gateway(home: Home) -> str:
     """Open the recorded gateway on the running platform. Return its URL, or "" if none is recorded or it is already open."""
     with (home.platform / "gateway.lock").open("ab") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # Several commands may have waited for the same platform start.
+        fcntl.flock(lock, fcntl.LOCK_EX)  # Several commands may try to reopen the gateway at the same time.
         if serving.read(home) is not None or (opening := recorded(home)) is None:
             return ""
         _deploy(home, opening)
@@ -78,7 +78,8 @@ def _deploy(home: Home, opening: Opening) -> None:
             endpoint.context()
         except (OSError, ValueError) as error:  # An SSLError is an OSError.
             raise UsageError(
-                f"the certificate cannot be used: {error}", hint="PEM files: --cert, --cert-key, --client-ca"
+                f"the certificate cannot be used: {error}",
+                hint="pass PEM files to --cert, --cert-key and --client-ca",
             ) from None
     former = serving.read(home)
     public = former.public if former else ()  # Keep the types that programs have published (`aip.network`).

@@ -26,8 +26,9 @@ SPARE_CONNECTIONS = 1_000  # Connections reserved for urgent requests and refusa
 # File descriptors reserved for journals, the platform's sockets and connections to vendors.
 OWN_FILES = 1_000
 RETRY_AFTER_S = 1.0
-BEGUN_IN_ROUND = 32  # Starting a request takes up to a millisecond.
-# With 10,000 open streams, a full garbage collection pauses the replica for half a second, though their objects are all live.
+BEGUN_IN_ROUND = 32  # The maximum requests started per event loop iteration. Each takes up to a millisecond.
+# From 1,000 concurrent requests on, full garbage collections run 10 times less often. With 10,000 open streams, each one pauses
+# the replica for half a second and frees none of their objects.
 CROWD_REQUESTS, CROWD_COLLECTIONS_RARER = 1_000, 10
 
 IS_URGENT = ContextVar("is_urgent", default=False)  # Whether the current request is urgent.
@@ -64,7 +65,7 @@ class RoundLimit:
     """Admits tasks in arrival order, at most `BEGUN_IN_ROUND` per event loop iteration."""
 
     def __init__(self) -> None:
-        # Tasks admitted since the last `_next_round`, which is scheduled when the limit is reached.
+        # The number of tasks admitted since `_next_round` last reset this count.
         self._passed = 0
         self._waiting: deque[asyncio.Future[None]] = deque()
 

@@ -27,7 +27,7 @@ from .requests import int_parameter, json_response, read_arguments, service_of
 from .service import Service
 
 PATH = "/v1/offers/"
-# A payment must be valid for the call's timeout plus this long, for the facilitator to settle it.
+# A payment must be valid for the call's timeout plus this long, so that the payment provider has time to collect it.
 SETTLE_S = 60.0
 
 PAYMENT = Parameter(SIGNATURE, "Without a key: a payment for the terms in PAYMENT-REQUIRED", place="header")

@@ -1,4 +1,4 @@
-"""Resolves the gateway's callers to their recorded names (`aip/governance/projects/names.py`)."""
+"""Maps token subjects and email addresses to the platform's stored user names (`aip/governance/projects/names.py`)."""
 
 from __future__ import annotations
 
@@ -42,13 +42,13 @@ class People:
             names.settle([*map(_trusted, issuers)], page, lambda: _evidence(home, page), time.time())
 
     async def spelled(self, person: str) -> str:
-        """Return the canonical spelling of an admitted caller's name. The spelling of a new email address is recorded."""
+        """Return `person` in its canonical capitalization. For an email address, that is the first one seen, which is stored."""
 
         def record() -> None:
             with self._file.changed() as names:
                 names.record(person)
 
-        # Match the spelling of `user_of`.
+        # Only email addresses have a stored spelling, and not those of an application's users, which `user_of` normalizes.
         if not is_address(person) or issuer_of(person).startswith(f"{APP}/"):
             return folded(person)
         if (await self._names(True)).is_new(person):
@@ -56,7 +56,7 @@ class People:
         return self._file.current().spelled(person)
 
     def name_of(self, url: str, account: Account) -> str:
-        """Return the name that the account is bound to (see `Bindings.name_of`), or its own name if it has no id."""
+        """Return the user name for an account at the issuer `url`, or "" if the name in its token belongs to another account."""
         return self._file.current().bindings(url, account).name_of(account) if account.id else account.name
 
     def recorded(self, url: str, subject: str) -> str:
@@ -64,7 +64,10 @@ class People:
         return self._file.current().person(url, subject)
 
     async def bind(self, url: str, account: Account) -> bool:
-        """Record a new account, and return whether it may be admitted."""
+        """Store which name belongs to `account` at the issuer `url`, if it is new.
+
+        Return False if another account has the name.
+        """
 
         def record() -> None:
             with self._file.changed() as names:
@@ -76,7 +79,10 @@ class People:
         return bool(self.name_of(url, account))
 
     async def of_issuer(self, url: str, subject: str) -> str:
-        """Return the person for an issuer's subject (see `Names.person`)."""
+        """Return the platform's user name for `subject` at the token issuer `url`.
+
+        Return "" if an earlier AIP version may have used that name without recording its issuer.
+        """
 
         def presume() -> None:
             with self._file.changed() as names:
@@ -86,7 +92,7 @@ class People:
         if url not in names.issuers:
             raise PlatformUnavailable(
                 f"the name of the issuer {url} is no longer recorded",
-                hint="aip gateway down, then aip gateway up",
+                hint="restart the gateway to record it again: `aip gateway down`, then `aip gateway up`",
             )
         if names.changes_presumption(url, subject):
             await asyncio.to_thread(presume)
@@ -127,7 +133,10 @@ def _trusted(issuer: Issuer) -> Trusted:
 
 
 def _evidence(home: Home, page: Page) -> Evidence:
-    """Collect the people known to a data directory of an earlier version. Only its audit log has past memberships and keys."""
+    """Collect the members, keys and logins that an earlier AIP version recorded, to infer each person's token issuer.
+
+    `page` holds the current projects and keys. Past memberships and keys come from the audit log.
+    """
     members = {person for project in page.all() for person in project.members}
     named = {f"user:{getpass.getuser()}", *(key.person for key in page.keys.values() if not key.code)}
     sessions = [
@@ -150,10 +159,10 @@ def _evidence(home: Home, page: Page) -> Evidence:
                 granted.add(person)
             elif kind_of(person) != "person":
                 named.add(person)
-            # If the key belongs to the platform's owner, the person is also in `named`.
+            # Count the key as a console login. This is harmless for the platform's owner, who is in `named` anyway.
             elif "role" in detail:
                 sessions.append(Session(person, project, Role.named(detail["role"])))
-        # A log that starts at index 0 may still be incomplete, because a lost log also restarts at 0.
+        # Index 0 alone does not prove that the audit log is complete, because a log that was lost also restarts at 0.
         is_complete = (
             path.exists() and members <= granted and json.loads(next(lines(path), b"{}")).get("index") == 0
         )

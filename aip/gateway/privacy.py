@@ -34,7 +34,7 @@ def reads_message(caller: Caller, message: Mapping[str, Any]) -> bool:
 
 
 def own_failures(caller: Caller, chosen: Selection) -> Selection:
-    """Limit a selection to the failed messages that the caller may list and retry."""
+    """Return the filter for failed messages `chosen`, narrowed to the messages that the caller may list and retry."""
     return msgspec.structs.replace(chosen, person=caller.person, is_admin=caller.role is Role.ADMIN)
 
 

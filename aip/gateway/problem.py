@@ -70,7 +70,8 @@ STATUS = {
 
 # These errors mean that the work continues as a durable message, which will hold the outcome.
 WAITS = (ApprovalNeeded.code, Sleeping.code, EffectInDoubt.code)
-DATE_S_MAX = 2**32  # The cap on a Retry-After date, since an agent can raise an error with any details.
+# The latest Unix time for a Retry-After header. The value comes from an agent, and may be huge.
+DATE_S_MAX = 2**32
 
 _MESSAGE_ID = re.compile(r"m-[0-9a-z]+")
 _encode = msgspec.json.Encoder().encode
@@ -132,7 +133,10 @@ def shown_error(error: Exception) -> AIPError:
 
 
 def unhandled(error: AIPError) -> AIPError:
-    """Mark a refusal as raised before any work began. The mark is not in `details`, which an agent could forge."""
+    """Mark `error` as raised before the request had any effect, and return it.
+
+    The mark is an attribute and not part of `error.details`, because an agent could forge those.
+    """
     vars(error)["is_unhandled"] = True
     return error
 

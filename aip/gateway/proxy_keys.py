@@ -1,4 +1,7 @@
-"""The model proxy of one replica. Each key has a budget, the kill target `guard.key/ID`, and private transcripts."""
+"""Proxies model requests for access keys, within one gateway replica.
+
+Each key has its own budget and private transcripts, and a kill order on `guard.key/ID` stops its requests.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,8 @@ class KeyProxies:
         kept_until_s = key.expires_at and key.expires_at + DAYS_MAX * DAY_S
         account = Account(key.account, key.budget, rights["budget"], kept_until_s)
         proxy = self._proxies[key.id][0] if key.id in self._proxies else self._proxy(caller, address, account)
-        proxy.budget.terms = account  # The project may have been given a quota meanwhile.
+        # Refresh a cached proxy's limits, since the project may have been given a quota.
+        proxy.budget.terms = account
         self._proxies[key.id] = proxy, time.monotonic()
         origin = Origin(
             key.account, address, rights["person"], rights["may"], (("person", caller.person),), key.account

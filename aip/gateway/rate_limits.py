@@ -1,17 +1,17 @@
 """Rate limits: per caller by key or name, per unauthenticated client by address, and for all unauthenticated clients together.
 
-A request is charged to its address only after its credential has proved invalid. While an address is over its limit, its
-requests are refused without hashing a key or verifying a token. The holder of a valid key behind the same address (a company's
-or a proxy's) is not affected by the other clients there:
+A request counts against its client address only after its credential has proved invalid. While an address is over its limit,
+requests from it are refused without hashing a key or verifying a token. Known credentials have their own token buckets, so
+other clients behind the same address (a company's or a proxy's) cannot lock out the holder of a valid key:
 
-    credential of the request                  what is charged if it is invalid
-    the id of a key that exists                a bucket for this key id and address
-    a token that was accepted before           a bucket for this token and address
-    anything else, or nothing                  the address, and the bucket of all unauthenticated clients
-    none, but the call was paid for            nothing
+    invalid credential                         the bucket that it counts against
+    a key whose id exists                      the bucket for this key id and address
+    a token that was accepted before           the bucket for this token and address
+    any other credential, or none              the address's bucket, and the bucket of all unauthenticated clients
+    none, on a call that the client pays for   no bucket
 
-This module is pure: time is an argument. At most `NAMES_MAX` buckets are kept; the shared bucket stops a client that uses more
-addresses than that.
+This module is pure: time is an argument. At most `NAMES_MAX` buckets are kept. A client that uses more addresses than that is
+still stopped by the bucket of all unauthenticated clients.
 """
 
 from __future__ import annotations

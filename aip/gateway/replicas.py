@@ -1,10 +1,10 @@
 """Forwards a request to the one gateway replica that can answer it.
 
-The kernel distributes connections over the replicas, but a session of an older protocol lives in one replica's memory. So each
-replica has a name, which prefixes its session ids, and also serves the full app on a Unix socket in the platform's socket
-folder. A forwarded request is authenticated again there. The client's address and certificate travel in a header that is
-trusted only on this socket: the folder belongs to the platform's account (0700), whose processes can read the platform's key
-anyway.
+The kernel distributes connections over the replicas, but a session of an older MCP version lives in one replica's memory. So
+each replica prefixes its session ids with its name, and also serves the full app on a Unix socket, to which the others forward
+requests. A forwarded request is authenticated again. The client's address and certificate travel in a header that is trusted
+only on this socket. That is safe because only the platform's OS user can access the socket's folder (0700), and that user can
+read the platform's key anyway.
 """
 
 from __future__ import annotations
@@ -96,7 +96,9 @@ class Replicas:
         except httpx2.ConnectError:
             raise ReplicaGone("there is no such session", hint="begin a new one") from None
         except httpx2.TransportError as error:
-            raise PlatformUnavailable("the replica of this session ended while it had the request") from error
+            raise PlatformUnavailable(
+                "the gateway replica that holds this session exited during the request"
+            ) from error
         async with aclosing(answer):
             relayed = [(key.lower(), value) for key, value in answer.headers.raw]
             relayed = [(key, value) for key, value in relayed if key not in _OF_ONE_CONNECTION]

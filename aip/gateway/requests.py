@@ -84,7 +84,10 @@ async def read_body(request: Request, kind: type[M], most: int = 0) -> M:
 
 
 def not_json(request: Request, why: str) -> InvalidPayload:
-    """Return the error for a body that is not JSON. Only this checks the content type, since `curl -d` labels JSON as a form."""
+    """Return the error for a body that failed to parse as JSON, where `why` is the parser's message.
+
+    The content type is checked only after such a failure, because `curl -d` labels valid JSON as a form.
+    """
     media_type = _media_type(request)
     if media_type in ("", "application/json") or media_type.endswith("+json"):
         return Malformed(f"the body is not JSON: {why}")
@@ -99,7 +102,7 @@ def _media_type(request: Request) -> str:
 
 def _encoded(value: Any, packs: bool) -> tuple[bytes, str]:
     if packs:
-        with suppress(OverflowError):  # A schema may have an integer beyond 64 bits.
+        with suppress(OverflowError):  # Fall back to JSON for an integer beyond MessagePack's 64 bits.
             return _pack(value), MSGPACK
     try:
         return _encode(value), JSON
@@ -134,7 +137,7 @@ class _ValueResponse(Response):
 
 def json_response(value: Any, status: int = 200) -> Response:
     """Return a response with the value as JSON, or as MessagePack if the client accepts that."""
-    # Encode errors as JSON immediately, because an event stream that has already begun reuses only the response body.
+    # Encode an error at once and always as JSON, because its body may be copied into an event stream that has already begun.
     if status >= 300:
         return Response(_encoded(value, False)[0], status, media_type="application/json")
     return _ValueResponse(value, status)

@@ -1,8 +1,9 @@
 """Protected-resource metadata (RFC 9728): tells a client that has no key where it gets a token for a mounted protocol.
 
-It is published if gateway.yaml lists an issuer. A 401 then links to the document, which lists the issuers. The client logs in
-at one of them and requests a token for `resource`, which must be an `audience` of that issuer in gateway.yaml. It requests the
-`scope` given in the 401 (RFC 6750, 3). That holds the scopes of the first issuer, because clients choose the first.
+The metadata is published if gateway.yaml lists a token issuer. A 401 response then links to the metadata, which lists the
+issuers. The client logs in at one of them and requests a token for the metadata's `resource`, which must be an `audience` of
+that issuer in gateway.yaml. The client also requests the `scope` given in the 401 (RFC 6750, 3). The gateway sends the scopes
+of the first issuer there, because clients choose the first.
 """
 
 from __future__ import annotations

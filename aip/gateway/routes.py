@@ -1,4 +1,4 @@
-"""The routes of the gateway: `/v1`, the platform as REST, and the public key of agents' identities.
+"""The gateway's routes: the REST API under `/v1`, and the public key that verifies agents' identity tokens.
 
 The OpenAPI document (`openapi.py`) describes the requests of each path. Each handler checks the role and scope that it needs.
 """
@@ -119,7 +119,7 @@ async def buy(request: Request) -> Response:
 async def statement(request: Request) -> Response:
     caller, query = caller_of(request, "agents", Role.VIEWER), request.query_params
     if query.get("project", caller.project.name) != caller.project.name:
-        raise NotFound("a key shows the statement of its own project only")
+        raise NotFound("this key cannot read the bank statement of another project")
     since, until = float_parameter(request, "since") or 0.0, float_parameter(request, "until") or 0.0
     report = await service_of(request).statement(caller, since, until)
     if query.get("format") != "csv":
@@ -221,7 +221,7 @@ async def answer(request: Request) -> Response:
     body = await read_body(request, AnswersBody)
     if not idempotency_key(request):
         raise UsageError(
-            "a repeated call needs its Idempotency-Key",
+            "the Idempotency-Key header is missing: answers need the key of the original call",
             hint="the key is in the `details` of the response that asked the questions",
         )
     return await _call(request, body.arguments, body.answers)

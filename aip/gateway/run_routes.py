@@ -94,8 +94,8 @@ class Resume(RunAction):
 class Retry(RunAction):
     task: str
     all: bool = False  # For a `for_each` task, also retry the finished items.
-    fresh: bool = False  # Repeat the effects, even for work whose steps have diverged.
-    keep: bool = False  # Resume from the task's recorded steps, and repeat no effect.
+    fresh: bool = False  # Run the effects again, even if the task failed with `steps.diverged`.
+    keep: bool = False  # Resume from the task's recorded steps, so that no effect runs twice.
 
     def perform(self, platform: Platform, run: str, caller: Caller) -> dict[str, Any]:
         effects = platform.retry(

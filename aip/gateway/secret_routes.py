@@ -26,7 +26,10 @@ class SecretBody(RequestBody):
 def _deployer(request: Request) -> Caller:
     caller = caller_of(request, "runs", Role.OPERATOR)
     if not caller.deploys:
-        raise NotAllowed("secrets need a deploy key", hint="the owner makes one: `aip project key --deploy`")
+        raise NotAllowed(
+            "managing secrets needs a deploy key",
+            hint="ask the platform's owner to create one: `aip project key --deploy`",
+        )
     return caller
 
 
@@ -59,9 +62,11 @@ def _change(service: Service, caller: Caller, name: str, value: str) -> None:
         with suppress(NotFound):
             exists = bool(secret.resolve(use, service.home))
         holders = [other.name for other in page.all() if other.allows(use)]
-        # A variable in the platform's environment would override the stored secret.
+        # Also refuse the name of an environment variable, which would override the stored secret.
         if os.environ.get(name) or (holders != [project] and (holders or exists)):
-            raise NotAllowed(f"the secret {name} is not this project's alone", hint="choose another name")
+            raise NotAllowed(
+                f"the secret name {name} is already in use outside this project", hint="choose another name"
+            )
         if not (value or exists):
             raise NotFound(f"there is no secret {name}", hint="see `aip secret list`")
         if not holders:

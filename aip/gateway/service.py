@@ -260,7 +260,7 @@ class Service:
 
     async def sent(self, sale: str) -> None:
         """Notify the bank that an anonymous client has received the answer that it paid for."""
-        # If this fails, the only consequence is that the client can fetch the answer again.
+        # Ignore a failure: the bank then just keeps the answer available to the client for longer.
         with suppress(AIPError):
             await self._bank.sent(sale)
 
@@ -307,9 +307,9 @@ class Service:
         self._revision = (float("-inf"), 0)
 
     async def updated(self, after: int) -> Updates:
-        """Return the current revision, and the changes that agents have reported since update number `after`."""
+        """Return the revision number of the deployed agent types, and the resources that changed since update number `after`."""
         updates = await self.cell.registry.updates(after)
-        # Refresh the cache now, because notified clients request the lists immediately.
+        # Update the cached revision now, because clients that are notified of a change list the agents immediately.
         self._revision = (time.monotonic(), updates.revision)
         return updates
 
@@ -393,7 +393,9 @@ class Service:
         """Send a heartbeat for an outside agent, or withdraw it. A caller authenticated by a DID may act only for itself."""
         name = caller.person.removeprefix("user:")
         if name.startswith("did:") and name != agent:
-            raise NotAllowed(f"{name[:200]} may not act for {agent[:200]}", hint="act for yourself")
+            raise NotAllowed(
+                f"{name[:200]} may not act for {agent[:200]}", hint="name your own DID as the agent"
+            )
         if method == "heartbeat":
             return await self.cell.registry.heartbeat(agent, caller.project.tenant)
         await self.cell.registry.withdraw(agent, caller.project.tenant, caller.person)
@@ -410,11 +412,14 @@ class Service:
         return await self._in_thread(self._exchange.exchange, presentation, self.record)
 
     async def once(self, name: str, created_s: float) -> None:
-        """Record a request's signature. Raises `ProofRefused` if the signature was used before."""
+        """Record that a request signature was used, to prevent replay. Raises `ProofRefused` if it was used before.
+
+        `name` is a digest that identifies the signature, and `created_s` is the time of signing.
+        """
         await self.cell.registry.once(name, created_s)
 
     async def give(self, key: AccessKey) -> None:
-        """Store the key issued to an agent that signs its requests."""
+        """Store `key`, a new access key for an outside agent that has authenticated with a signed request."""
         await self._in_thread(give_once, self.projects, key, self.record, time.time())
 
     def record(self, changes: Sequence[tuple[str, str, Json]]) -> None:
@@ -467,7 +472,7 @@ class Service:
         return await self._in_thread(approvals.waiting, self.platform, reader, query)
 
     async def approvals(self, caller: Caller, **wanted: Any) -> Sequence[ApprovalRow]:
-        """Return the waiting items that match these arguments of `WaitQuery.of`, including those that wait for other people."""
+        """Return the pending approvals and questions, including other people's. `wanted` holds filters for `WaitQuery.of`."""
         return (await self.waits(caller, WaitQuery.of(all=True, **wanted)))["rows"]
 
     async def decide(
@@ -521,7 +526,8 @@ class Service:
             with tempfile.TemporaryDirectory(prefix="aip-plan-") as place, contextlib.ExitStack() as stack:
                 folder = Path(place)
                 upload = Upload(plan, file, bundle, folder, self.home.code)
-                if caller.deploys:  # Write the audit entry before any of the trusted code runs.
+                # A deploy key's code runs as trusted, so write the audit entry before any of it runs.
+                if caller.deploys:
                     stack.enter_context(removed_if_refused(self.home, upload.bundle()[0]))
                     detail = {"person": caller.person, "credential": caller.key, "code": upload.bundle()[0]}
                     self.record([("code.trusted", project.name, detail)])
@@ -548,7 +554,8 @@ class Service:
 
     async def submit(self, caller: Caller, spec: RunSpec, *, update: bool) -> str:
         """Submit a run or update a service, and return the run's id. Raises `KeyReused`."""
-        if update and caller.deploys:  # Bypass `platform`, whose requests would time out during an install.
+        # Call the orchestrator directly, since `platform`'s timeout is too short to install packages.
+        if update and caller.deploys:
             await self.check_stored(caller)
             await self._in_thread(self.platform._check_update, spec)
             await self._in_thread(continue_own_agents, self.platform, spec)
@@ -595,9 +602,9 @@ class Service:
         return await self._in_thread(lambda: list(itertools.islice(found, most)))
 
     async def follow(self, found: Iterator[T | None], beat_s: float) -> AsyncIterator[T | None]:
-        """Yield the items of a blocking iterator, and None after `beat_s` without one.
+        """Yield the items of the blocking iterator `found`, and None as a keep-alive after `beat_s` seconds without an item.
 
-        The iterator may itself yield None, so that its thread is released if the reader has disconnected.
+        `found` may itself yield None while it waits. That frees its thread if the client has disconnected.
         """
         loop = asyncio.get_running_loop()
         sent_at = loop.time()
@@ -682,7 +689,7 @@ def unnamed_agent(caller: Caller, found: TypeRecord) -> str:
 
 
 def rights_of(caller: Caller) -> Rights:
-    """Return the call fields that carry the caller's identity, rights and paying account."""
+    """Return the keyword arguments that attach the caller's identity, permissions and budget to an agent call."""
     tenant = caller.project.tenant
     return {
         "person": Claims(caller.person, caller.role.included, attributes_of(caller.attributes), tenant),

@@ -1,4 +1,4 @@
-"""HTTP routes for a project's services, which are unfinished runs without tasks, and for the agents that they serve."""
+"""HTTP routes for a project's services and their agents. A service is a run without tasks, which keeps agents available."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from .requests import bool_parameter, caller_of, json_response, service_of
 
 Json = dict[str, Any]
 
-# The maximum number of listed services that get a health report. Each reads up to 200 files.
+# The maximum number of services in a listing that get a health report, since one report reads up to 200 files.
 HEALTHS_MAX = 50
 
 

@@ -153,6 +153,6 @@ def test_a_site_reads_the_standing_orders_with_a_viewers_key(home: Home) -> None
     assert (order["target"], order["level"], order["by"]) == ("till", "terminate", "user:ada")
     with (
         RemotePlatform(place(home, "acme"), Served(home)) as platform,
-        pytest.raises(NotAllowed, match="members of the project default"),
+        pytest.raises(NotAllowed, match="members of the project 'default'"),
     ):
         platform._get("/kill/orders")

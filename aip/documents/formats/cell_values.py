@@ -48,7 +48,7 @@ class _Section(NamedTuple):
     kind: str  # date, time, duration, percent, word or number
     unit: str
     decimals: int
-    # The pattern of an unscaled code such as `000-0000`; "0" and "#" are digit placeholders.
+    # The characters of a format for identifiers, such as `000-0000`, in which "0" and "#" stand for digits.
     mask: tuple[str, ...]
     condition: tuple[str, float] | None
     is_scaled: bool = False
@@ -57,7 +57,10 @@ class _Section(NamedTuple):
 
 
 def digits(value: float, decimals: int = 0, scale: int = 0) -> str:
-    """Format a number in full, with at least `decimals` decimals. Only float noise, as in 0.30000000000000004, is dropped."""
+    """Format `value` times 10**`scale` without rounding, with at least `decimals` decimals.
+
+    Only floating-point noise, as in 0.30000000000000004, is dropped.
+    """
     text = repr(value + 0.0)
     if len(text) > 16 and abs(value) < 1e12 and float(short := f"{value:.15g}") == float(f"{value:.12g}"):
         text = short
@@ -182,7 +185,7 @@ def _section(pieces: list[str]) -> _Section:
         kind = "duration" if "[" in codes else "time" if re.fullmatch("[^yde]*[hs][^yde]*", codes) else "date"
         return _Section(kind, "", 0, (), condition)
     kind = "percent" if "%" in codes else "number" if re.search("[0#?]", codes) else "word"
-    # The unit of a scaled number, such as the K in `0,"K"`, does not apply to the stored value.
+    # A format such as `0,"K"` shows the value divided by 1,000. Its unit K would be wrong beside the stored value.
     is_divided = re.search(r"[0#?],+(?![0#?,])", codes) or re.search(r"^[\s(-]*\.\s", words)
     is_scaled = is_divided or re.search(r"\d", words)
     unit = "".join(re.findall("[$€£¥₹₩₽]", words)) if is_scaled else " ".join(words.split()).strip(" -−+()")

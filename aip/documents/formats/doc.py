@@ -154,7 +154,10 @@ class _Doc:
         return self._parts.document(mime, self._story(0, starts[1]), self._story(starts[6], starts[7]))
 
     def _pages(self, number: int) -> tuple[list[int], list[Modifiers]]:
-        """Return the stream offset at which each run or paragraph ends, and the modifiers of each."""
+        """Read the formatting of text runs or of paragraphs, depending on whether `number` is `_RUNS` or `_PARAGRAPHS`.
+
+        Returns two parallel lists: the stream offset at which each ends, and its formatting properties.
+        """
         index, by_end = self._structure(number), dict[int, Modifiers]()
         count = (len(index) - 4) // 8
         for at in unpack_from(f"<{count}I", index, 4 * count + 4):

@@ -113,14 +113,18 @@ class Grid:
         if row not in lone or row in self.hidden_rows:
             return False
         column = min(column for column, text in self.rows[row].items() if text)
-        is_first = column <= min(self.rows[below], default=column)  # Otherwise the cell is a column header.
+        # A cell that starts to the right of the next row's first cell is a column header, not a title.
+        is_first = column <= min(self.rows[below], default=column)
         if not is_sheet:
             return is_first and any(merge[0] == merge[2] == row for merge in self.merges)
         is_apart = below > row + 1
         return not _is_amount(self.rows[row][column]) and (is_apart or (is_first and row not in spans))
 
     def _fill_merges(self, rows: list[int], columns: list[int], lone: set[int]) -> dict[int, set[int]]:
-        """Fill the merged cells. Returns the columns that are merged horizontally, by row."""
+        """Repeat each merged label, or else a merge mark, in all cells that the merge covers.
+
+        `lone` holds the rows with only one text. Returns a mapping from rows to their horizontally merged columns.
+        """
         spans: dict[int, set[int]] = {}
         filled = 0
         for top, left, bottom, right in self.merges:
@@ -144,7 +148,7 @@ class Grid:
         return spans
 
     def _is_year_among_amounts(self, down: list[int], column: int) -> bool:
-        """Return whether a merged number such as 2000 is an amount, not a year, judging by the adjacent cells in its column."""
+        """Return whether a year-like number such as 2000, merged over the rows `down`, has an amount directly above or below."""
         near = [down[0] - 1, down[-1] + 1] if down[1:] and down[0] - 1 in self.rows else [down[0] - 1]
         return any(_is_amount(self.rows.get(row, {}).get(column, "")) for row in near)
 
@@ -186,7 +190,7 @@ class Grid:
         if not body or not cells:
             return False
         if all(self.rows[index].get(min(cells), "").endswith(":") for index in (row, body[0])):
-            # The first column holds the labels of a form.
+            # Labels that end in a colon indicate a form, which has no header row.
             return True
         numbers = [text for text in cells.values() if _is_amount(text)]
         # A header row may number its columns 1, 2, 3, for example for months.
@@ -216,7 +220,7 @@ class Grid:
             below = self.rows[body[0]]
             others = ((header.get(col), below.get(col)) for col in columns if col not in spans[rows[0]])
             if all(not upper or not lower or upper == lower for upper, lower in others):
-                # The header has two rows.
+                # Combine the two header rows into one name per column.
                 names = {col: dict.fromkeys((header.get(col), below.get(col))) for col in columns}
                 header, body = {col: " / ".join(filter(None, names[col])) for col in columns}, body[1:]
         for column in self.hidden_columns.intersection(columns):

@@ -320,7 +320,8 @@ class _OpenDocument:
                     addresses = re.sub(r"(?:'[^']*'|[^\s:.']*)\.", "", node.get("target-range-address", ""))
                     rules += self._rules(node.iterfind("condition"), areas_of(addresses))
                 case "table":
-                    # LibreOffice writes its conditional formats into the styles too.
+                    # Read the rules in styles only if the sheet has no others, because LibreOffice writes each rule in both
+                    # places.
                     for name, areas in () if rules else self._mapped.items():
                         rules += self._rules(self._styles["table-cell", name].iterfind("map"), areas)
                     apply_rules(rules, grid, node.get("name", ""), self._omissions)

@@ -56,7 +56,10 @@ class Package:
         return self._archive.open(self._names[part.lower()])
 
     def elements(self, part: str) -> Iterator[Element]:
-        """Yield each element of a part at its end tag, without namespaces. `AlternateContent` keeps only its first form."""
+        """Parse the XML file `part` of the archive, and yield each element at its end tag, without namespaces.
+
+        Of the alternatives in an `AlternateContent` element, only the first is kept.
+        """
         # This is safe: Expat limits entity expansion and loads no external entities.
         for _, element in iterparse(self.open(part)):  # noqa: S314
             element.tag = _local(element.tag)

@@ -289,7 +289,8 @@ class _Page:
         )
         for end in range(start + 1, stop):
             left, right, baseline = place(end)
-            back = size / 3 if self.text[end] in ".," else size  # Accents and ligatures overlap.
+            # How far a character may overlap the previous one, as accents and ligatures do.
+            back = size / 3 if self.text[end] in ".," else size
             if not is_whole and not (abs(baseline - base) < size / 10 and -back < left - x1 < size / 3):
                 return end, x0, x1, base
             x0, x1 = min(x0, left), max(x1, right)
@@ -436,7 +437,10 @@ def _is_vertical_writing(words: list[Word]) -> bool:
 
 
 def _placed(words: list[Word], own: int, turn: int, rules: Rules, upright: list[Word]) -> Block:
-    """Add to `upright` the rotated words that lie in ruled cells, such as narrow headers. Return the other words as a block."""
+    """Lay out rotated `words`. Those in ruled table cells, such as narrow headers, are appended to `upright`.
+
+    Returns the other words as a block. `own` is the words' rotation and `turn` is the page's, both in quarter turns.
+    """
     if own == _ASKEW:
         return Block(" ".join(word.text for word in words))
     phrases: list[Word] = []
@@ -447,7 +451,7 @@ def _placed(words: list[Word], own: int, turn: int, rules: Rules, upright: list[
             phrases.append(word)
     rest = []
     for phrase in phrases:
-        # A rotation of 0 only flips `y`, which converts the box back to file coordinates.
+        # With 0 quarter turns, `_turned` only flips `y`, which converts the box back to the PDF's coordinates.
         box = _turned((phrase.x0, phrase.y - 0.7 * phrase.size, phrase.x1, phrase.y), 0)
         left, top, right, bottom = _turned(box, (turn - own) % 4)
         crossing = rules.crossing((top + bottom) / 2)

@@ -254,7 +254,8 @@ def _end_of_table(lines: list[Line], start: int) -> int:
         is_far = rise > (
             max(TABLE_PITCH * line.size, 1.5 * pitch) if pitch else 1.5 * TABLE_PITCH * line.size
         )
-        if is_far or line.is_ruled or last.is_ruled:  # A header may be spaced or ruled unlike its body.
+        # A wide gap or a change of ruling lines ends the table, unless it separates the header from the body.
+        if is_far or line.is_ruled or last.is_ruled:
             is_header = len(last.cells) > 2 and not any(
                 is_value(cell.text) for row in lines[start:end] for cell in row.cells
             )

@@ -11,7 +11,7 @@ from operator import attrgetter
 
 SPACE = 0.1  # A smaller gap does not separate words.
 CELL_GAP = 0.7  # A wider gap separates cells; a space in a monospaced font is 0.6.
-NUMBER_GAP = 0.4  # A wider gap separates numbers; a space between thousands is at most 0.3.
+NUMBER_GAP = 0.4  # A wider gap (in font sizes) separates two numbers. The space within 1 000 is at most 0.3.
 SAME_LINE = 0.4
 SNAP_POINTS = 2.5  # Ruling lines this close together are merged.
 
@@ -53,7 +53,8 @@ class Cell:
         self.words, self.x0, self.x1 = words, words[0].x0, words[-1].x1
         parts = [words[0].text]
         for before, word in pairwise(words):
-            # The box of a letter like f can overlap a space. Some PDF writers put zero-width spaces inside numbers.
+            # Split at a gap, and at a space character beside a letter, since a letter like f can overlap the space. A space
+            # between digits is not enough, since some PDF writers put zero-width spaces inside numbers.
             if not -0.4 * word.size < word.x0 - before.x1 <= SPACE * word.size or (
                 word.order == before.order + len(before.text) + 1
                 and (word.text[0].isalpha() or before.text[-1].isalpha())
@@ -255,7 +256,7 @@ def _cells(words: list[Word], rules: list[float]) -> list[Cell]:
 def _is_apart(words: list[Word], place: int, gap: float) -> bool:
     before, word = words[place - 1], words[place]
     if _BEFORE_NUMBER.fullmatch(before.text) and is_amount(word.text):
-        # A currency symbol may be at the far left of its cell, or directly after another number.
+        # A currency symbol belongs to the next amount, even a distant one, unless the symbol directly follows another amount.
         earlier = words[max(0, place - 2)]
         return is_amount(earlier.text) and before.x0 - earlier.x1 < CELL_GAP * word.size < word.x0 - before.x1
     if gap < 2 and _AFTER_NUMBER.fullmatch(word.text) and is_amount(before.text):

@@ -1,8 +1,8 @@
 """Detects PDF lines that look like one table but are two. No I/O.
 
-Stacked tables are split where two signs agree: a line of column names is set off by space, and it is styled like a header. A
-single sign only produces a warning (a "doubt"). A split produces a warning too, unless a caption or a grid confirms it, since a
-bold row within one table also shows both signs.
+Two tables, one above the other, are split at a line of column names that is both set off by space and styled like a header. If
+only one of these two signs is present, the result is just a warning (a "doubt"). A bold row within one table can show both
+signs, so a split also produces a warning, unless a caption or ruling lines confirm it.
 
 Side-by-side tables are never split, since a wrong split would separate values from their rows. Any sign of them produces a
 warning.
@@ -79,7 +79,10 @@ def doubts_of(table: Table, lines: list[Line], rules: Rules, above: Line | None)
 
 
 def doubts_of_first(table: Table, lines: list[Line], rules: Rules, before: Table) -> Iterator[str]:
-    """Yield a warning if the header of a page's first table may be a row continued from the previous page."""
+    """Yield a warning if the apparent header of a page's first table may be a data row of `before`.
+
+    `before` is the last table of the previous page.
+    """
     is_new = (
         any(table.header)
         and _texts(lines[0]) != list(filter(None, before.header))
@@ -181,7 +184,10 @@ def _headers(lines: list[Line], rules: Rules) -> Iterator[_HeaderSigns]:
 
 
 def _plain_headers(lines: list[Line]) -> Iterator[int]:
-    """Yield unstyled lines that may be headers: they have words above a column of numbers, or shift a column's position."""
+    """Yield the index of each line that may be a table header although it is not styled like one.
+
+    Such a line has words above a column of numbers, or has a cell that aligns only with the rows below it.
+    """
     full = [at for at, line in enumerate(lines) if len(line.cells) > 1]
     rows = [lines[at] for at in full]
     first_value = next(
@@ -208,7 +214,7 @@ def _is_terse(line: Line) -> bool:
 
 
 def _has_moved(line: Line, above: list[Line], below: list[Line]) -> bool:
-    """Return whether a cell has an alignment (left, right, centre) with the rows below that it has with no row above."""
+    """Return whether a cell of `line` aligns (left, right or centre) with all rows `below`, but not so with any row `above`."""
     for cell in line.cells[1:]:
         ways = set.intersection(*(_alignments(cell, row) for row in below))
         if ways and not any(ways & _alignments(cell, row) for row in above):
@@ -247,7 +253,10 @@ def _has_names(line: Line) -> bool:
 
 
 def _covers(line: Line, below: Line) -> bool:
-    """Return whether a line has a name above each cell of `below` except the row label, or begins a bold multi-line header."""
+    """Return whether `line` can be the header of the row `below`.
+
+    It can if it has a cell for each column, apart from the row label's, or if both lines are bold parts of one header.
+    """
     has_no_label = line.cells[0].x0 > below.cells[0].x1
     is_upper = _has_names(below) and all(_font(row.cells)[0] for row in (line, below))
     return is_upper or len(line.cells) + has_no_label >= len(below.cells)
@@ -299,7 +308,7 @@ def _seam(table: Table, lines: list[Line], rules: Rules, above: Line | None) -> 
     for at in range(2, len(columns) - 1):
         labels = [row[at] for row in rows if row[at]]
         if 2 * sum(text.endswith(":") for text in labels) > len(labels):
-            continue  # Each value of a form has its own label.
+            continue  # A column of labels that end in a colon belongs to a form, and begins no second table.
         x = (columns[at - 1][1] + columns[at][0]) / 2
         left = [[cell for cell in line.cells if cell.x0 + cell.x1 < 2 * x] for line in lines]
         right = [[cell for cell in line.cells if cell.x0 + cell.x1 >= 2 * x] for line in lines]
@@ -319,7 +328,8 @@ def _seam(table: Table, lines: list[Line], rules: Rules, above: Line | None) -> 
             or (is_text and (_has_captions(lines, above, table, at) or _has_other_font(left, right)))
         ):
             return at
-        # Labels after amounts are also common within one table, as in Item, Quantity, Unit, Price.
+        # A text column after amounts may begin a second table. That needs more evidence, since it is also common within one
+        # table, as in Item, Quantity, Unit, Price.
         if is_text and at - 1 in amounts and max(amounts) > at and not amounts.issuperset(range(at)):
             is_wide = gaps[at - 1] > WIDE_GAP_MIN * max(gaps[: at - 1] + gaps[at:])
             totals = [text.partition(" ")[0] for text in (rows[-1][0], rows[-1][at])]
@@ -340,7 +350,7 @@ def _is_written_apart(left: list[list[Cell]], right: list[list[Cell]]) -> bool:
 
 
 def _has_captions(lines: list[Line], above: Line | None, table: Table, at: int) -> bool:
-    """Return whether a line at the top has a separate caption for each side, rather than parts of wrapped column names."""
+    """Return whether a line at the top of `table` holds two captions: one over the first column and one over column `at`."""
     for line, below in pairwise([above, *lines[:2]] if above else lines[:2]):
         if len(line.cells) == 2 and len(below.cells) > 3 and below.y - line.y < 4 * line.size:
             first, second = line.cells

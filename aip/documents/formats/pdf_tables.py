@@ -87,21 +87,24 @@ def table_of(lines: list[Line], rules: Rules, before: Table | None) -> Table | N
 
 
 def _widen(line: Line, after: Line, heads: list[Row], rules: Rules, columns: list[Span]) -> list[str]:
-    """Extend each header in `line` (`heads[0]`) over the columns that it spans. Returns the headers whose span is unclear."""
+    """Copy each header text of `line` into all columns that it spans, and return the texts whose span is unclear.
+
+    `heads` holds the header rows from `line` downwards, and its first row is changed in place. `after` is the next line.
+    """
     row, below = heads[0], _merged(heads[1:])
     first = 1 if len(columns) > 2 else 0  # The label column belongs to no group.
     reaches = {
         cell: [at for at, text in enumerate(_row(replace(line, cells=[cell]), columns, repeats=True)) if text]
         for cell, span in zip(line.cells, _spans(line), strict=True)
-        if span == (cell.x0, cell.x1)  # Otherwise, ruling lines on both sides fix its span.
+        if span == (cell.x0, cell.x1)  # Skip cells whose span is already set by ruling lines on both sides.
     }
     taken = [at for reach in reaches.values() for at in reach]
     underlines = rules.between(line.y, after.y - after.size / 2)
     repeated, unclear = _repeated(below), []
     names = [{row[at] for at in group} - {""} for group in repeated]
     if any(len(group) != 1 for group in names) or len(set[str]().union(*names)) < len(names):
-        # Repeating columns count as groups only if each group has exactly one distinct name, since units under wrapped names
-        # also repeat.
+        # Repeating column names may be mere units, such as "EUR". They mark column groups only if each group has exactly one
+        # header above it, and these headers all differ.
         repeated = []
     for cell, reach in reaches.items():
         under = [
@@ -109,7 +112,8 @@ def _widen(line: Line, after: Line, heads: list[Row], rules: Rules, columns: lis
             for x0, x1 in underlines
             if x0 < cell.x0 + 1 and cell.x1 - 1 < x1 and x1 - x0 > cell.x1 - cell.x0 + line.size
             if abs(x0 + x1 - cell.x0 - cell.x1) < (x1 - x0) / 4
-            or cell.x0 - x0 < line.size  # The name is centred on the underline, or at its left.
+            # The header must be centred on its underline, or start at the underline's left end.
+            or cell.x0 - x0 < line.size
         ]
         middle, is_plain = (cell.x0 + cell.x1) / 2, len(heads) == 2 and len(line.cells) == len(repeated)
         alike = [
@@ -155,7 +159,10 @@ def _repeated(names: Row) -> list[list[int]]:
 
 
 def _is_tier(line: Line, after: Line, named: list[int], columns: range) -> bool:
-    """Return whether a header line is its own header level: it has its own font, is spaced apart, or groups columns evenly."""
+    """Return whether the header `line` labels groups of columns, as opposed to wrapping into the next line, `after`.
+
+    The signs are a different font, a wide gap below it, or texts at evenly spaced column indexes (`named`).
+    """
     fonts = [
         {(word.is_bold, round(word.size)) for cell in row.cells for word in cell.words}
         for row in (line, after)
@@ -168,7 +175,10 @@ def _is_tier(line: Line, after: Line, named: list[int], columns: range) -> bool:
 def _may_reach_further(
     cell: Cell, after: Line, reach: list[int], free: set[int], below: Row, is_apart: bool
 ) -> bool:
-    """Return whether a header may also span an unnamed adjacent column, rather than just begin a wrapped name."""
+    """Return whether the header `cell` may also span an adjacent column that has no header on this line (one in `free`).
+
+    Otherwise the cell is just the first line of its own column's wrapped name.
+    """
     beside = [at for at in (reach[0] - 1, reach[-1] + 1) if at in free]
     name_below = below[reach[0]]
     if not beside or not name_below or _GOES_ON.search(cell.text):
@@ -265,8 +275,8 @@ def _columns(lines: list[Line]) -> list[Span]:
         met = columns[hits[0] : hits[-1] + 1]
         left, right = min(met[0][0], span[0]), max(met[-1][1], span[1])
         if len(met) > 1:
-            # Keep debit and credit columns apart, although no row fills both. A long text must not merge with the amounts
-            # beside it either.
+            # Do not merge two columns of amounts, such as debit and credit, even if no row fills both. Do not merge a long text
+            # with the amounts beside it either.
             with_amounts = [col for col in met if any(col[0] <= x0 and x1 <= col[1] for x0, x1 in amounts)]
             if any(left < x0 and x1 < right for x0, x1 in gaps) or len(with_amounts) > (span in amounts):
                 continue

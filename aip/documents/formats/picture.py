@@ -28,7 +28,10 @@ Image.MAX_IMAGE_PIXELS = None  # Disable Pillow's limit; `PIXELS_MAX` is checked
 
 
 def parse(data: bytes, mime: str) -> Document:
-    """Render page N, where `mime` ends in `;page=N`. That page of the result is the picture in base64; the others are empty."""
+    """Render one page as an image. `mime` is the media type followed by `;page=N`, which selects the page.
+
+    Page N of the returned document holds the image in base64, and all other pages are empty.
+    """
     mime, _, number = mime.partition(";page=")
     picture, count = _of_pdf(data, int(number)) if mime == PDF else _of_picture(data, mime, int(number))
     encoded = base64.b64encode(picture).decode()
@@ -67,7 +70,7 @@ def _of_picture(data: bytes, mime: str, number: int) -> tuple[bytes, int]:
 
 
 def _heif() -> str:
-    """Load the HEIC decoder if it is installed. AIP does not depend on it, because it bundles GPL code."""
+    """Load the HEIC decoder, an optional package because it contains GPL code. Returns Pillow's name for the format."""
     with suppress(ModuleNotFoundError):
         import_module("pillow_heif").register_heif_opener()
         return "HEIF"

@@ -89,7 +89,7 @@ class _Group:
     fallback_chars: int = 1  # The number of fallback characters after each Unicode character.
     # Collects text that is not part of the body, a header, a note or a text box.
     collected: list[str] | None = None
-    table: str = ""  # Set inside the font, style or colour table.
+    table: str = ""  # "fonttbl", "stylesheet" or "colortbl" inside those RTF tables, and otherwise empty.
     is_skipped: bool = False
     on_end: Callable[[], object] | None = None
 

@@ -97,7 +97,7 @@ class Story:
         return root
 
     def _span(self, table: Element) -> None:
-        """Derive each cell's column span from its borders, since these formats have no column grid."""
+        """Derive each cell's column span from the positions of its borders, since `.doc` and RTF files store no column grid."""
         grid: list[int] = []
         for edge in sorted({edge for row in table for edge in self._edges[row][1:]}):
             if not grid or edge > grid[-1] + _EDGE_TWIPS:
@@ -116,7 +116,7 @@ def form_field(is_check_box: bool, result: int, entries: list[str]) -> Element:
 
 
 class Parts(Package):
-    """An in-memory Word package. Each part is named after its kind."""
+    """An in-memory substitute for a `.docx` archive. Its XML parts have plain names such as `document` and `styles`."""
 
     def __init__(self) -> None:
         kinds = ("document", "styles", "numbering", "footnotes", "endnotes", "comments")

@@ -106,7 +106,10 @@ class Numbering:
         return self._abstracts.get(value(self._lists.get(id, NOTHING), "abstractNumId"), NOTHING)
 
     def next(self, looks: list[Element]) -> tuple[str, int]:
-        """Advance the numbering, and return the label and depth of the paragraph whose properties come from `looks`."""
+        """Count the next list item, and return its label (such as "2.1") and its nesting depth.
+
+        `looks` holds the paragraph's XML element, followed by the elements of its styles.
+        """
         id = _first(looks, "pPr/numPr/numId")
         if id == "0" or id not in self._lists:
             return "", 0

@@ -124,7 +124,7 @@ def _grid(package: Package, part: str, strings: list[str], looks: list[str], is_
             top, bottom, left, right = unpack_from("<4I", record)
             grid.merges.append((top, left, bottom, right))
         elif 12 <= kind <= 18:
-            raise ValueError("the sheet has cells without a column, which the format does not document")
+            raise ValueError("the sheet uses undocumented cell records that have no column number")
         if text := text.strip():
             grid.rows[row][unpack_from("<I", record)[0]] = text
     for kind, record in _records(package, package.first(part, "comments")):
